@@ -61,6 +61,13 @@ func TestIncident(t *testing.T) {
 	w.do("a reload", chromedp.Reload())
 	w.rows(12)
 
+	// A search narrows the chosen error.
+	w.enter("#search", "")
+	w.choose(`#errors input[value="mailbox does not exist"]`)
+	w.enter("#search", "id:mail-")
+	w.shows("#choice", "Search: id:mail-. Last error: mailbox does not exist")
+	w.choose(`#errors input[data-all]`)
+
 	// A slow change shows its progress, guards the page, and can be stopped and repeated.
 	const mayLeave = `dispatchEvent(new Event("beforeunload", { cancelable: true }))`
 	retry := func(rate string) {

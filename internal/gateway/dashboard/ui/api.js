@@ -33,10 +33,23 @@ async function post(method, request, accept, timeout = 15_000) {
 // call makes a unary call and returns the parsed response.
 export const call = async (method, request = {}) => JSON.parse(await post(method, request, 'application/json'));
 
+let level = 0;
+
+// hasLevel reports whether the cluster has reached a feature level. A call that needs a higher level
+// takes two seconds to fail, which would slow its polling loop down to once a minute.
+export async function hasLevel(needed) {
+  if (level < needed) level = (await call('Cluster/Level')).level ?? 0;
+  return level >= needed;
+}
+
+// lastOverview is the latest result of overview.
+export let lastOverview = {};
+
 // overview fetches the cluster's problems and load statistics. Every page polls it, because it also
 // sets the page's clock and the problem count in the navigation bar.
 export async function overview() {
   const o = await call('Cluster/Overview');
+  lastOverview = o;
   if (+o.madeMs) setNow(+o.madeMs);
   const { length } = o.problems ?? [], badge = $('#problem-count');
   badge.hidden = !length;

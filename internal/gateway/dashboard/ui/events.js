@@ -1,6 +1,7 @@
 // Queries and formatting for the events and consumer groups of a topic, shared by several pages.
 import { call } from './api.js';
-import { now, printable, DAY } from './words.js';
+import { backlogOf } from './backlog.js';
+import { now, printable, decodeBytes, DAY } from './words.js';
 
 // toBar converts an EventCount of the API to the form that Timeline uses. kind is 'due' or
 // 'pending'.
@@ -36,6 +37,9 @@ export const states = {
 // and position.
 export const eventName = e => e.messageId ? printable(e.messageId) : `${e.partition ?? 0}/${e.position.dueMs}-${e.position.sequence ?? 0}`;
 
+// taskName returns the name of an event's task, or '' if it has none.
+export const taskName = e => decodeBytes(e.headers?.find(h => h.name === 'task')?.value, 200);
+
 // prettyJSON indents compact JSON. It returns the text unchanged if it is not JSON or would not
 // survive a round trip, for example because JavaScript would round one of its numbers.
 export function prettyJSON(text) {
@@ -53,12 +57,13 @@ export async function groupsOf(topic, after, limit) {
   const { groups = [] } = await call('Groups/List', { topic, after, limit });
   return Promise.all(groups.map(async ({ name }) => {
     const { partitions = [] } = await call('Groups/Describe', { topic, group: name });
-    const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0), oldest = partitions.map(p => +p.oldestMs).filter(Boolean);
+    const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0);
+    const backlog = await backlogOf(topic, name, partitions);
     const worst = Object.keys(states).find(s => partitions.some(p => p.state === s));
     const [state, blocked] = states[worst] ?? ['Unknown', false];
     return {
-      name, worst, state, lag: sum('lag'), more: partitions.some(p => p.lagMore), oldest: oldest.length ? Math.min(...oldest) : 0,
-      inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead'), stalled: blocked && sum('lag') > 0,
+      name, worst, state, lag: backlog.count, more: backlog.more, oldest: backlog.since,
+      inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead'), stalled: blocked && backlog.count > 0,
     };
   }));
 }

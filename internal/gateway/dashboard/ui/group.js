@@ -2,6 +2,7 @@
 // each partition, and its jobs.
 import { call, poll, overview, requireFound, Failure } from './api.js';
 import { confirmAction } from './ask.js';
+import { backlogOf, readySince } from './backlog.js';
 import { states } from './events.js';
 import { updateJobs } from './jobs.js';
 import { lineChart } from './timeline.js';
@@ -18,16 +19,17 @@ poll(overview);
 // The partition table initially has initialPartitions rows, and fetchLimit rows when expanded.
 const initialPartitions = 5, fetchLimit = 200;
 
-let paused = false, showAll = false, backlog = 0;
+let paused = false, showAll = false, unfinished = 0;
 
 const loadPartitions = poll(requireFound(async () => {
   const described = await call('Groups/Describe', { topic, group });
   const { group: g, partitions = [] } = described, policy = g.policy;
-  const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0), order = Object.keys(states), stalled = p => states[p.state]?.[1] && +p.lag > 0;
+  const backlog = await backlogOf(topic, group, partitions);
+  const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0), order = Object.keys(states), stalled = p => states[p.state]?.[1] && +p.lag > 0 && backlog.count > 0;
   const worst = order.find(s => partitions.some(p => p.state === s)), stuck = partitions.filter(stalled), more = partitions.some(p => p.lagMore) ? '+' : '';
   paused = !!policy.paused;
-  backlog = sum('lag');
-  updateJobs({ ready: sum('lag'), running: sum('inFlight'), backoff: sum('retrying'), dead: sum('dead') }, loadPartitions);
+  unfinished = sum('lag');
+  updateJobs({ unfinished, inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, loadPartitions);
   render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. An event is dead-lettered after ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)}`);
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);
@@ -40,7 +42,7 @@ const loadPartitions = poll(requireFound(async () => {
   const problems = +described.pushUnavailableSinceMs ? [pushProblem(described)] : [];
   if (stuck.length) {
     const [description, , kind, remedy] = states[worst], colour = worst === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late';
-    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? 'The group is paused.' : sentence(description)), ` ${plural(backlog, 'event')}${more} ${backlog === 1 ? 'is' : 'are'} waiting. `, remedy)));
+    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? 'The group is paused.' : sentence(description)), ` ${plural(backlog.count, 'event')}${backlog.more ? '+' : ''} ${backlog.count === 1 ? 'is' : 'are'} waiting. `, remedy)));
   }
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems);
@@ -50,17 +52,22 @@ const loadPartitions = poll(requireFound(async () => {
     const colour = stalled(p) ? ' late' : +p.lag ? '' : ' quiet', done = +(p.cursor?.dueMs ?? 0);
     return el('tr', { 'data-id': p.partition ?? 0 },
       el('td', {}, int(p.partition ?? 0)), el('td', { class: stalled(p) ? 'late' : '' }, states[p.state]?.[0] ?? 'Unknown'), el('td', { class: 'n' + colour }, int(p.lag ?? 0) + (p.lagMore ? '+' : '')),
-      el('td', { class: 'n' + colour }, +p.oldestMs ? formatDuration(now() - p.oldestMs) : '–'), el('td', { class: 'n wide' }, int(p.inFlight ?? 0)), el('td', { class: 'n wide' + (p.retrying ? ' late' : ' quiet') }, int(p.retrying ?? 0)),
+      el('td', { class: 'n' + colour }, readySince(p) ? formatDuration(now() - readySince(p)) : '–'), el('td', { class: 'n wide' }, int(p.inFlight ?? 0)), el('td', { class: 'n wide' + (p.retrying ? ' late' : ' quiet') }, int(p.retrying ?? 0)),
       el('td', { class: 'n wide' }, done ? formatTimestamp(done) : '–'));
   }));
   $('#more').hidden = partitions.length <= initialPartitions;
   render($('#more'), showAll ? 'Show fewer' : `Show ${Math.min(partitions.length, fetchLimit) - initialPartitions} more`);
 
-  const oldest = partitions.map(p => +p.oldestMs).filter(Boolean);
-  render($('#lag'), int(backlog) + more);
+  render($('#lag'), int(unfinished) + more);
   $('#lag').classList.toggle('late', stuck.length > 0);
-  render($('#oldest'), backlog ? `The oldest event has been waiting for ${oldest.length ? formatDuration(now() - Math.min(...oldest)) : '0 ms'}.` : 'No events are waiting.');
+  render($('#oldest'), describeBacklog(backlog));
 }));
+
+function describeBacklog({ count, more, since }) {
+  if (!count && !more) return 'No backlog: no job could run now.';
+  const age = since ? ` The oldest has been waiting for ${formatDuration(now() - since)}.` : '';
+  return `Backlog: ${more ? int(count) + '+ jobs' : plural(count, 'job')} could run now.${age}`;
+}
 
 // pushProblem returns the list item for an unavailable push target.
 function pushProblem({ pushUnavailableSinceMs, pushError = '' }) {
@@ -72,16 +79,19 @@ function pushProblem({ pushUnavailableSinceMs, pushError = '' }) {
     '. Check the target. Delivery resumes automatically when it recovers.'));
 }
 
-poll(async () => {
+const loadHour = poll(async () => {
   const { minutes = [] } = await call('Groups/LastHour', { topic, group });
   for (const f of $$('.figure')) {
     const lag = f.dataset.of === 'lag', points = minutes.map(m => +(m[f.dataset.of] ?? 0)), name = $('.quiet', f).textContent;
-    if (lag && points.length) points[points.length - 1] = backlog; // match the current value shown next to the chart
+    if (lag && points.length) points[points.length - 1] = unfinished; // match the current value shown next to the chart
     const latest = points.at(-1) ?? 0;
     if (!lag) render($('.value', f), int(latest), ' ', el('small', {}, '/min'));
     lineChart($('svg', f), points, { steps: 60, label: `${name} in the last hour: ${int(latest)} now, peak ${int(Math.max(...points, 0))}` });
   }
 });
+
+// The charts have no width until the group has loaded.
+new ResizeObserver(loadHour).observe($('.figures'));
 
 $('#more').addEventListener('click', () => { showAll = !showAll; loadPartitions(); });
 

@@ -1,11 +1,13 @@
 // The jobs on the page of a consumer group. A tab selects their state, the search field filters
 // them, and a table groups them by their last error. The user can retry, cancel or purge one job,
 // or all selected ones.
-import { call, callStream, poll, Failure } from './api.js';
+import { call, callStream, hasLevel, poll, Failure } from './api.js';
 import { confirmAction } from './ask.js';
+import { jobStatesLevel } from './backlog.js';
 import { changeJobs, countJobs } from './bulk.js';
-import { eventName, prettyJSON } from './events.js';
+import { eventName, prettyJSON, taskName } from './events.js';
 import { pager } from './pages.js';
+import { confirmSignal, readJob, recordView } from './record.js';
 import { parseSearch } from './search.js';
 import { $, $$, el, render, int, plural, formatDuration, formatTimestamp, decodeBytes, printable, now } from './words.js';
 
@@ -34,9 +36,9 @@ const tabs = {
   dead: { none: `${printable(group)} has no dead letters.`, actions: ['redrive', 'purge'], changes: ['retry', 'purge'], columns: [['Dead-lettered', j => formatDuration(now() - j.diedMs) + ' ago']] },
 };
 
-let tab; // undefined until the group's counts are known
+let tab; // undefined until firstTab or the user has chosen one
 let pattern = null; // the selected group of errors; null selects all of them
-let opened = null; // { id, content } of the job whose details are shown
+let opened = null; // { id, content, job } of the job whose details are shown
 let listed = new Map(), reloadCounts;
 
 const search = () => $('#search').value.trim();
@@ -93,21 +95,36 @@ const load = poll(async () => {
   showList();
 });
 
+// firstTab returns the tab in the URL, or else the worst state that has jobs. The group's counts
+// only rule states out: a retrying job may be in backoff, running, ready or snoozed.
+async function firstTab({ dead, retrying, inFlight, unfinished }) {
+  const wanted = parameters.get('jobs');
+  if (Object.hasOwn(tabs, wanted)) return wanted;
+  if ((dead && wanted !== 'retrying') || !await hasLevel(jobStatesLevel)) return 'dead';
+  const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying };
+  for (const name of Object.keys(possible).filter(name => possible[name])) {
+    const { jobs } = await call('Jobs/List', { topic, group, selector: { states: ['JOB_STATE_' + name.toUpperCase()] }, limit: 1, payloadBytes: 1 });
+    if (jobs) return name;
+  }
+  return 'all';
+}
+
+$('#search').value = parameters.get('search') ?? '';
+
 // updateJobs receives the group's numbers of jobs, and a function that reloads them. Its first call
-// selects the tab: the one in the URL, or else the worst state that may have jobs.
-export function updateJobs(counts, reload) {
+// selects the tab.
+export async function updateJobs(counts, reload) {
   reloadCounts = reload;
   render($('#dead-count'), counts.dead ? int(counts.dead) : '');
   if (tab) return;
-  const names = Object.keys(tabs).toReversed();
-  tab = names.find(name => name === parameters.get('jobs')) ?? names.find(name => counts[name]) ?? 'dead';
-  $('#search').value = parameters.get('search') ?? '';
+  const first = await firstTab(counts).catch(() => 'all'); // the list reports a lasting failure
+  if (tab) return;
+  tab = first;
   restart();
 }
 
 // restart discards the results of the previous tab or search, and loads the new ones.
 function restart() {
-  pattern = null;
   opened = null;
   listed = new Map();
   counted = false;
@@ -124,6 +141,7 @@ function restart() {
 
 // navigate shows a tab with the current search, and records both in the URL.
 function navigate(name) {
+  if (name !== tab) pattern = null;
   tab = name;
   restart();
   parameters.set('jobs', tab);
@@ -137,32 +155,53 @@ $('#tabs').addEventListener('click', e => {
 });
 
 // Every edit applies at once, so that a change never covers more jobs than the field describes.
-$('#search').addEventListener('input', () => navigate(tab));
+$('#search').addEventListener('input', () => navigate(tab ?? 'all'));
 
 function showList() {
   const { columns } = tabs[tab], heading = (text, kind) => el('th', { class: kind }, text);
+  const hasTasks = [...listed.values()].some(j => taskName(j.event));
   $('#list').hidden = !listed.size;
-  render($('#list thead tr'), heading('Event', 'event'), heading('Last error'), heading('Attempt', 'n wide attempts'), heading('Failures', 'n wide attempts'),
+  render($('#list thead tr'), heading('Event', 'event'), ...(hasTasks ? [heading('Task', 'task')] : []), heading('Last error'), heading('Attempt', 'n wide attempts'), heading('Failures', 'n wide attempts'),
     ...columns.map(([name]) => heading(name, 'n wide fact')), el('th', { class: 'actions' }, el('span', { class: 'vh' }, 'Actions')));
   const colspan = $$('#list th').filter(th => th.checkVisibility()).length;
   render($('#list tbody'), ...[...listed].flatMap(([id, j]) => [
     el('tr', { class: 'pick', 'data-id': id, 'aria-current': id === opened?.id && 'true' },
       el('td', {}, el('button', { class: 'plain mono', type: 'button', 'aria-expanded': String(id === opened?.id) }, el('bdi', {}, eventName(j.event))),
         ...(isCancelled(j) ? [el('span', { class: 'late' }, ' cancelled')] : [])),
+      ...(hasTasks ? [el('td', { class: 'mono' }, el('bdi', {}, taskName(j.event) || '–'))] : []),
       el('td', { class: j.error ? 'mono' : 'quiet' }, el('bdi', {}, printable(j.error ?? '') || '–')),
       el('td', { class: 'n wide' }, int(j.attempt ?? 0)), el('td', { class: 'n wide' }, int(j.failures ?? 0)), ...columns.map(([, cell]) => el('td', { class: 'n wide' }, cell(j))),
       el('td', { class: 'actions' }, ...actionsOf(j).map(name => el('button', { type: 'button', 'data-action': name, class: actions[name].danger && 'danger' }, actions[name].verb + '…')))),
-    ...(id === opened?.id ? [el('tr', { id: 'job', 'data-id': 'details' }, el('td', { colspan }, opened.content.cloneNode(true)))] : []),
+    ...(id === opened?.id ? [el('tr', { id: 'job', 'data-id': 'details' }, el('td', { colspan }, opened.content.cloneNode(true), ...recordSection(opened.job)))] : []),
   ]));
 }
 
+const recordSection = job => [
+  job?.stored ? recordView(job, 'Steps and signals') : '',
+  job?.takesSignals ? el('button', { type: 'button', id: 'signal' }, 'Send a signal…') : '',
+];
+
+const loadRecord = poll(async () => {
+  const mine = opened, j = listed.get(mine?.id);
+  if (!j) return;
+  mine.job = await readJob(topic, group, refOf(j));
+  showList();
+});
+
+function signalOpenedJob() {
+  const j = listed.get(opened.id);
+  confirmSignal({ topic, event: refOf(j), name: eventName(j.event), jobs: [opened.job], refresh });
+}
+
 $('#list tbody').addEventListener('click', async click => {
+  if (click.target.id === 'signal') { signalOpenedJob(); return; }
   const id = click.target.closest('tr').dataset.id, j = listed.get(id), action = click.target.closest('button')?.dataset.action;
   if (!j) return;
   if (action) { confirmJobAction(actions[action], j); return; }
   const mine = opened = id === opened?.id ? null : { id, content: el('p', { class: 'quiet' }, 'Loading…') };
   showList();
   if (!mine) return;
+  loadRecord();
   mine.content = await details(j);
   showList();
 });
@@ -194,7 +233,7 @@ async function details(j) {
 // ---- Changes of one job ----------------------------------------------------------------------------------------------
 
 const totalDone = parts => +(parts.at(-1)?.done ?? 0);
-const refresh = () => { reloadCounts(); load(); loadErrors(); };
+const refresh = () => { reloadCounts(); load(); loadErrors(); loadRecord(); };
 
 // changeLetter redrives or purges one dead letter.
 async function changeLetter(method, j) {

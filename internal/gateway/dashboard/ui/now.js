@@ -113,7 +113,7 @@ const hasNewDead = g => now() - (g.lastDeadMs ?? 0) < DAY;
 
 // failingRow returns the row of a group with failed jobs. Its links open the tabs of those jobs.
 function failingRow(g) {
-  const count = (jobs, colour) => el('td', { class: 'n ' + (+g[jobs] ? colour : 'quiet') }, +g[jobs] ? el('a', { href: pageURL('/ui/group', { topic: g.topic, name: g.group, jobs: jobs === 'dead' ? 'dead' : 'backoff' }) }, int(g[jobs])) : '0');
+  const count = (jobs, colour) => el('td', { class: 'n ' + (+g[jobs] ? colour : 'quiet') }, +g[jobs] ? el('a', { href: pageURL('/ui/group', { topic: g.topic, name: g.group, jobs }) }, int(g[jobs])) : '0');
   const colour = hasNewDead(g) ? 'fail' : '';
   return el('tr', { 'data-id': JSON.stringify([g.topic, g.group]) }, el('td', { class: 'name' }, groupLink(g.topic, g.group)), el('td', { class: 'name' }, topicLink(g.topic)),
     count('retrying', 'late'), count('dead', colour), el('td', { class: 'n wide ' + colour }, +g.lastDeadMs ? formatDuration(now() - g.lastDeadMs) + ' ago' : '–'));

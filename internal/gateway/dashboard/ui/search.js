@@ -21,6 +21,7 @@ function header(text) {
 const filters = {
   id: ['idPrefix', String],
   key: ['orderingKey', toBase64],
+  task: ['headers', name => header('task=' + name)],
   header: ['headers', header],
   'failed-after': ['failedAfterMs', time],
   'failed-before': ['failedBeforeMs', time],

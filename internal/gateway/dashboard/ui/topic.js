@@ -5,6 +5,7 @@ import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
 import { confirmAction, toast } from './ask.js';
 import { live } from './live.js';
 import { splitPage, pager } from './pages.js';
+import { confirmSignal, readJob, recordView } from './record.js';
 import { listSchedules } from './schedules.js';
 import { Timeline } from './timeline.js';
 import { $, el, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, groupLink, DAY } from './words.js';
@@ -69,6 +70,7 @@ $('#due tbody').addEventListener('click', click => {
 
 function choose(event, id) {
   chosen = { event, id };
+  showRecords([]);
   loadEvents();
   loadEvent();
   if (matchMedia('(max-width: 1020px)').matches) $('#event').scrollIntoView(); // in a narrow window, the panel is below the list
@@ -92,8 +94,13 @@ const loadEvent = poll(async () => {
     response = await call('Events/Get', { topic, event: requested.event });
   } catch (e) {
     if (!(e instanceof Failure) || e.reason !== 'not_found') throw e;
+    // The records of an event's jobs can outlast it.
+    const { groups = [] } = await call('Groups/List', { topic, limit: maxRecords + 1 });
+    await loadRecords(requested, groups.map(g => g.name));
+    if (requested !== chosen) return;
+    const existed = requested.name || requested.jobs.some(job => job.stored);
     $('#change').hidden = $('#repeat').hidden = true;
-    render(side, el('p', { class: 'quiet' }, requested.name ? 'The event no longer exists: it was cancelled or deleted by retention.' : e.message));
+    render(side, el('p', { class: 'quiet' }, existed ? 'The event no longer exists: it was cancelled or deleted by retention.' : e.message));
     return;
   }
   if (requested !== chosen) return;
@@ -118,7 +125,23 @@ const loadEvent = poll(async () => {
     el('div', {}, el('h3', {}, 'State in each group'), groups.length
       ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), outcome(g))))
       : el('p', { class: 'quiet' }, 'The topic has no groups.')));
+  await loadRecords(requested, requested.groups);
 });
+
+// Each group takes a call, so the panel shows the records of only the first maxRecords groups.
+const maxRecords = 20;
+
+async function loadRecords(requested, groups) {
+  const jobs = await Promise.all(groups.slice(0, maxRecords).map(group => readJob(topic, group, requested.event)));
+  requested.jobs = jobs.filter(Boolean);
+  if (requested === chosen) showRecords(requested.jobs, groups.length > maxRecords);
+}
+
+function showRecords(jobs, more) {
+  $('#signal').hidden = !jobs.some(job => job.takesSignals);
+  render($('#records'), ...jobs.filter(job => job.stored).map(job => recordView(job, 'Job in ', groupLink(topic, job.group))),
+    ...(more ? [el('p', { class: 'quiet' }, `Steps are shown for the first ${maxRecords} groups. almanac event get shows all.`)] : []));
+}
 
 // condition formats one comparison of an event guard, such as "users/ada version = 0".
 const signs = { RELATION_GREATER: '>', RELATION_LESS: '<', RELATION_NOT_EQUAL: '≠' };
@@ -182,6 +205,11 @@ $('#take').addEventListener('click', () => {
     title: `Cancel ${name}?`, text: 'No group will receive it. This cannot be undone.', verb: 'Cancel 1 event', danger: true,
     work: async () => reportResult((await call('Events/Cancel', { topic, events: [event] })).results[0]),
   });
+});
+
+$('#signal').addEventListener('click', () => {
+  const { event, name = 'the event', jobs } = chosen;
+  confirmSignal({ topic, event, name, jobs, refresh });
 });
 
 $('#again').addEventListener('click', () => {

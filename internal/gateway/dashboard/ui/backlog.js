@@ -1,0 +1,36 @@
+// The backlog of a consumer group: its jobs that could run now. The lag and the oldest due time of
+// Groups/Describe also cover the retry list, in which a job may be snoozed for months.
+import { call, hasLevel, lastOverview } from './api.js';
+import { now } from './words.js';
+
+// jobStatesLevel is the feature level from which a node tells ready jobs from snoozed ones.
+export const jobStatesLevel = 6;
+
+// A count reads every job, so a backlog that is known to exceed maxCounted stays a lower bound.
+const maxCounted = 1000;
+
+// readySince returns since when a partition's oldest job could run, or 0 if that is unknown.
+export const readySince = p => p.retrying ? 0 : +(p.oldestMs ?? 0);
+
+function earliest(times) {
+  const past = times.filter(ms => ms > 0 && ms <= now());
+  return past.length ? Math.min(...past) : 0;
+}
+
+// backlogOf returns the backlog's count, whether there may be more, and since when its oldest job
+// could run. That time is 0 if unknown, because the overview has only the groups furthest behind.
+export async function backlogOf(topic, group, partitions) {
+  const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0);
+  if (!sum('retrying') || !await hasLevel(jobStatesLevel)) {
+    return { count: sum('lag'), more: partitions.some(p => p.lagMore), since: earliest(partitions.map(p => +p.oldestMs)) };
+  }
+  const surveyed = +lastOverview.groups?.find(g => g.topic === topic && g.group === group)?.readySinceMs;
+  const since = earliest([surveyed, ...partitions.map(readySince)]);
+  const atLeast = Math.max(0, sum('lag') - sum('retrying'));
+  if (atLeast > maxCounted) return { count: atLeast, more: true, since };
+  if (!atLeast && surveyed > now()) return { count: 0, more: false, since: 0 };
+  const counted = await call('Jobs/Count', { topic, group, selector: { states: ['JOB_STATE_READY', 'JOB_STATE_RUNNING'] } });
+  const more = !!counted.token;
+  const count = Math.max(+(counted.count ?? 0), more ? atLeast : 0);
+  return { count, more, since: count || more ? since : 0 };
+}
