@@ -1,4 +1,4 @@
-"""Runs each phase of each driver against a fresh server, and prints two tables.
+"""Runs each phase of each driver against a fresh server, and prints tables.
 
 A driver takes the arguments SYSTEM ADDRESS PHASE SECONDS, and prints one line of JSON. The phases:
 
@@ -9,6 +9,13 @@ lateness  A running worker receives 100 jobs per second, each due a second after
 publish, put and transaction are like schedule. Each call adds a due job with an ID, writes a key
 or row, or does both atomically. process-in-transaction is like process, but each job reads and
 writes a key in the transaction that acks it.
+
+In steps, 64 callers each start a run of three empty steps, and await its result. single-run has one
+caller. The worker shares the callers' process. A Restate workflow has an ID and keeps its result,
+as the runs of Almanac and DBOS do. A call of a Restate service does neither.
+
+enqueue and process-tasks are like publish and process, but use tasks. process-with-results runs
+jobs with IDs through `work`, and stores their results.
 """
 
 import argparse
@@ -38,10 +45,26 @@ ROWS = [
     ("blocking", "Almanac, Python with threads", "python", "almanac"),
     ("asyncio", "Almanac, Python with asyncio", "python", "almanac-asyncio"),
     ("pg-boss", "pg-boss on PostgreSQL", "node", "pg-boss"),
+    ("dbos", "DBOS on PostgreSQL", "node", "dbos"),
+    ("restate", "Restate, workflow", "node", "restate-workflow"),
+    ("restate", "Restate, service", "node", "restate-service"),
 ]
+ON_POSTGRESQL = ("pg-boss", "dbos")
+JOB_ROWS = ("bullmq", "typescript", "celery", "blocking", "asyncio")
+STEP_ROWS = ("typescript", "dbos", "restate")
 TRANSACTION_PHASES = ["publish", "put", "transaction", "process", "process-in-transaction"]
 # pg-boss polls at intervals, so the rate of its workers would only reflect their settings.
 TRANSACTION_ROWS = {"typescript": TRANSACTION_PHASES, "asyncio": TRANSACTION_PHASES, "pg-boss": TRANSACTION_PHASES[:3]}
+
+RESTATE_CONFIG = """
+disable-telemetry = true
+listen-mode = "tcp"
+bind-ip = "127.0.0.1"
+advertised-host = "127.0.0.1"
+bind-address = "127.0.0.1:{peer}"
+ingress.bind-address = "127.0.0.1:{ingress}"
+admin.bind-address = "127.0.0.1:{admin}"
+"""
 
 Row = tuple[str, str, Callable[[str], Any]]
 """A name, a title, and a function that measures a phase."""
@@ -63,12 +86,16 @@ def server(system: str) -> Iterator[str]:
         if is_almanac:
             command = ["almanac", "start", f"--data-dir={data}", f"--http={address}"]
             command += [f"--listen=127.0.0.1:{grpc}", f"--peer=127.0.0.1:{peer}"]
-        elif system == "pg-boss":
+        elif system in ON_POSTGRESQL:
             user, stop = "nobody" if os.getuid() == 0 else None, signal.SIGQUIT
             if user:
                 shutil.chown(data, user)
             subprocess.run(["initdb", "-A", "trust", "-U", "bench", data], stdout=log, user=user, cwd=data, check=True)
             command = ["postgres", "-D", data, "-h", "127.0.0.1", "-p", str(port), "-k", data]
+        elif system.startswith("restate"):
+            Path(data, "restate.toml").write_text(RESTATE_CONFIG.format(ingress=port, admin=grpc, peer=peer))
+            command = ["restate-server", "--config-file=restate.toml"]
+            address += f",127.0.0.1:{grpc}"
         else:
             command = ["redis-server", "--dir", data, "--bind", "127.0.0.1", "--port", str(port)]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
@@ -88,7 +115,7 @@ def server(system: str) -> Iterator[str]:
 
 
 def ready(system: str, port: int) -> bool:
-    if system == "pg-boss":
+    if system in ON_POSTGRESQL:
         return subprocess.call(["pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]) == 0
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
@@ -107,7 +134,7 @@ def rate(result: Any) -> str:
 def print_jobs(rows: list[Row]) -> None:
     print("| system | jobs scheduled/s | jobs processed/s | median lateness | p99 lateness |\n|---|--:|--:|--:|--:|")
     for name, title, run in rows:
-        if name != "pg-boss":
+        if name in JOB_ROWS:
             rates = " | ".join(rate(run(phase)) for phase in ("schedule", "process"))
             percentiles = statistics.quantiles(run("lateness")["lateness_ms"], n=100, method="inclusive")
             print(f"| {title} | {rates} | {percentiles[49]:.1f} ms | {percentiles[98]:.1f} ms |", flush=True)
@@ -121,13 +148,33 @@ def print_transactions(rows: list[Row]) -> None:
             print(f"| {title} | {rates} |", flush=True)
 
 
+def print_steps(rows: list[Row]) -> None:
+    print("\n| three steps | runs/s, 64 callers | median, 1 caller | p99, 1 caller |\n|---|--:|--:|--:|")
+    for name, title, run in rows:
+        if name in STEP_ROWS:
+            percentiles = statistics.quantiles(run("single-run")["latency_ms"], n=100, method="inclusive")
+            latencies = f"{percentiles[49]:.1f} ms | {percentiles[98]:.1f} ms"
+            print(f"| {title} | {rate(run('steps'))} | {latencies} |", flush=True)
+
+
+def print_tasks(rows: list[Row]) -> None:
+    phases = ["publish", "enqueue", "process-with-results", "process-tasks"]
+    print(f"\n| per second | {' | '.join(phases)} |\n|---|{'--:|' * len(phases)}")
+    for name, title, run in rows:
+        if name == "typescript":
+            print(f"| {title} | {' | '.join(rate(run(phase)) for phase in phases)} |", flush=True)
+
+
+TABLES = {"jobs": print_jobs, "transactions": print_transactions, "steps": print_steps, "tasks": print_tasks}
+
+
 def main() -> None:
-    names = [name for name, *_ in ROWS]
+    names = sorted({name for name, *_ in ROWS})
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("node_driver", help="the path of the installed driver.mjs")
     parser.add_argument("--seconds", type=int, default=5, help="the length of each phase")
     parser.add_argument("--only", type=lambda text: text.split(","), default=names, help=f"some of {','.join(names)}")
-    parser.add_argument("--table", choices=["jobs", "transactions"], help="print only this table")
+    parser.add_argument("--table", choices=TABLES, help="print only this table")
     options = parser.parse_args()
     if unknown := set(options.only) - set(names):
         parser.error(f"unknown systems: {', '.join(sorted(unknown))}")
@@ -140,10 +187,9 @@ def main() -> None:
         for name, title, language, system in ROWS
         if name in options.only
     ]
-    if options.table != "transactions":
-        print_jobs(rows)
-    if options.table != "jobs":
-        print_transactions(rows)
+    for table, print_table in TABLES.items():
+        if options.table in (None, table):
+            print_table(rows)
 
 
 if __name__ == "__main__":

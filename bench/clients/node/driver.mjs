@@ -1,12 +1,22 @@
-// Usage: node driver.mjs almanac|bullmq|pg-boss HOST:PORT PHASE SECONDS
+// Usage: node driver.mjs SYSTEM ADDRESS PHASE SECONDS
 //
 // Runs one phase of the benchmark against fresh servers, and prints its result as JSON. compare.py
 // describes the phases.
+import { once } from "node:events";
+import { request } from "node:http";
+import { createServer } from "node:http2";
+import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const [system, address, phase] = process.argv.slice(2);
 const seconds = Number(process.argv[5]);
 const concurrency = 100;
+
+async function threeSteps(step, n) {
+  const a = await step("a", async () => n + 1);
+  const b = await step("b", async () => a + 1);
+  return step("c", async () => b + 1);
+}
 
 /** Each system has the operations of its phases. `work` returns a function that stops the worker. */
 const systems = {
@@ -15,6 +25,7 @@ const systems = {
     const almanac = new Almanac({ endpoints: [address] });
     await almanac.createTopic("bench");
     await almanac.createGroup("bench", "workers");
+    const task = almanac.queue("bench").task("job");
     return {
       add: (payload, delay) => almanac.publish("bench", payload, { delay }),
       addBulk: (payloads) =>
@@ -41,6 +52,31 @@ const systems = {
         };
         const worker = almanac.workInTransaction("bench", "workers", handler, { concurrency });
         return () => worker.stop();
+      },
+      withResults: {
+        addBulk: (payloads) =>
+          almanac.publishMany(
+            "bench",
+            payloads.map((payload) => ({ payload, id: `job-${payload.n}` })),
+          ),
+        work(handler) {
+          const worker = almanac.work("bench", "workers", (job) => handler(job.json()), { concurrency, results: true });
+          return () => worker.stop();
+        },
+      },
+      tasks: {
+        enqueue: (n) => task.enqueue({ n }),
+        addBulk: (payloads) => task.enqueueMany(payloads.map((payload) => [payload])),
+        work(handler) {
+          task.implement((_job, payload) => handler(payload));
+          const worker = almanac.serve([task.queue], { concurrency });
+          return () => worker.stop();
+        },
+      },
+      serveSteps() {
+        const handler = (job) => threeSteps((name, run) => job.step(name, run), job.json());
+        almanac.work("bench", "workers", handler, { concurrency, results: true });
+        return async (n) => almanac.result("bench", "workers", await almanac.publish("bench", n, { id: `run-${n}` }));
       },
       close: () => almanac.close(),
     };
@@ -85,7 +121,53 @@ const systems = {
       close: () => boss.stop({ graceful: false }).then(() => pool.end()),
     };
   },
+
+  async dbos() {
+    const { DBOS } = await import("@dbos-inc/dbos-sdk");
+    const step = (name, run) => DBOS.runStep(run, { name });
+    const workflow = DBOS.registerWorkflow((n) => threeSteps(step, n), { name: "bench" });
+    const systemDatabaseUrl = `postgres://bench@${address}/postgres?sslmode=disable`;
+    DBOS.setConfig({
+      name: "bench",
+      systemDatabaseUrl,
+      systemDatabasePoolSize: 20,
+      logLevel: "error",
+      enableOTLP: false,
+    });
+    await DBOS.launch();
+    return { serveSteps: () => workflow, close: () => DBOS.shutdown() };
+  },
+
+  "restate-workflow": () => restate("workflow", (n) => `bench/run-${n}/run`),
+  "restate-service": () => restate("service", () => "bench/run"),
 };
+
+async function restate(kind, pathOf) {
+  // The SDK needs this function, which Node 20 lacks.
+  Promise.withResolvers ??= () => {
+    const result = {};
+    result.promise = new Promise((resolve, reject) => Object.assign(result, { resolve, reject }));
+    return result;
+  };
+  process.env.RESTATE_LOGGING = "ERROR";
+  const sdk = await import("@restatedev/restate-sdk");
+  const [ingress, admin] = address.split(",");
+  const handlers = { run: (context, n) => threeSteps((name, run) => context.run(name, run), n) };
+  const server = createServer(sdk.createEndpointHandler({ services: [sdk[kind]({ name: "bench", handlers })] }));
+  server.on("session", (session) => session.unref());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  await post(`http://${admin}/deployments`, { uri: `http://127.0.0.1:${server.address().port}` });
+  return { serveSteps: () => (n) => post(`http://${ingress}/${pathOf(n)}`, n), close: () => server.close() };
+}
+
+/** It avoids fetch, whose overhead would count against the server. */
+async function post(url, body) {
+  const call = request(url, { method: "POST", headers: { "content-type": "application/json" } });
+  const [response] = await once(call.end(JSON.stringify(body)), "response");
+  const answer = await text(response);
+  if (response.statusCode >= 300) throw new Error(`${url}: ${answer}`);
+  return JSON.parse(answer);
+}
 
 const since = (start) => (performance.now() - start) / 1000;
 
@@ -108,14 +190,41 @@ async function callConcurrently(call) {
   return run(seconds);
 }
 
+/** Starts the worker, and returns a function that awaits one run and checks its result. */
+async function startRuns(queue) {
+  const run = queue.serveSteps();
+  // A new server may need seconds until all its partitions have leaders.
+  await Promise.all(Array.from({ length: 100 }, (_, i) => run(-1 - i)));
+  return async (n) => {
+    const result = await run(n);
+    if (result !== n + 3) throw new Error(`run ${n} has returned ${result}`);
+  };
+}
+
 const phases = {
   schedule: (queue) => callConcurrently((n) => queue.add({ n }, 3_600_000)),
   publish: (queue) => callConcurrently(queue.publish),
   put: (queue) => callConcurrently(queue.put),
   transaction: (queue) => callConcurrently(queue.transaction),
   "process-in-transaction": (queue) => phases.process({ ...queue, work: queue.workInTransaction }),
+  enqueue: (queue) => callConcurrently(queue.tasks.enqueue),
+  "process-with-results": (queue) => phases.process(queue.withResults, "done"),
+  "process-tasks": (queue) => phases.process(queue.tasks, "done"),
+  steps: async (queue) => callConcurrently(await startRuns(queue)),
 
-  async process(queue) {
+  async "single-run"(queue) {
+    const run = await startRuns(queue);
+    const latencies = [];
+    const start = performance.now();
+    for (let n = 0; since(start) < 1 + seconds; n++) {
+      const began = performance.now();
+      await run(n);
+      if (since(start) > 1) latencies.push(performance.now() - began); // The first second warms up.
+    }
+    return { latency_ms: latencies };
+  },
+
+  async process(queue, result) {
     const total = Math.ceil(10 * seconds) * 1000;
     for (let n = 0; n < total; n += 1000) await queue.addBulk(Array.from({ length: 1000 }, (_, i) => ({ n: n + i })));
     let start;
@@ -123,6 +232,7 @@ const phases = {
     const stop = queue.work(() => {
       start ??= performance.now();
       jobs++;
+      return result;
     });
     await until(() => jobs >= total || since(start) >= seconds);
     await stop();
