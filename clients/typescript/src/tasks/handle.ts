@@ -50,7 +50,7 @@ export class TaskHandle<Result = unknown> {
         if (!missing) throw cause;
         await sleep(Math.min(backoff(retries), deadline - now()), signal, this.#client.connection.closed);
         if (now() < deadline) continue;
-        const remedy = "it may be in the outbox, rolled back, cancelled before its due time, or expired";
+        const remedy = "it may be in the outbox, rolled back or expired";
         throw new AlmanacError("deadline_exceeded", `the job ${this} is still unknown`, { remedy, cause });
       }
     }
