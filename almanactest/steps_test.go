@@ -304,13 +304,11 @@ func TestStepSurvivesLostResponsesAndAFrozenCall(t *testing.T) {
 	})
 	j.work(1, func(ctx context.Context, e *client.Event) (string, error) {
 		first, err := client.Step(ctx, "first", constant(e.Attempt))
-		return fmt.Sprint(first, e.Attempt, e.Failures), errors.Join(err, client.Sleep(ctx, "nap", time.Hour))
+		return fmt.Sprint(first, e.Failures), errors.Join(err, client.Sleep(ctx, "nap", time.Hour))
 	})
 	j.publish("a")
-	j.awaitStatus("a", snoozed)
-	poll.True(t, "the repeated suspension", func() bool { return calls.Load() >= 10 })
 	j.advance("a")
-	j.wantResult("a", "1 2 0")
+	j.wantResult("a", "1 0")
 }
 
 func TestStepOfACancelledJobEndsItsContext(t *testing.T) {

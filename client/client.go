@@ -1,9 +1,24 @@
-// Package client is the Go client for Almanac. It reads and writes keys, runs transactions,
-// publishes and consumes events, and administers the cluster.
+// Package client is the Go client for Almanac. It runs background jobs, reads and writes keys, runs
+// transactions, publishes and consumes events, and administers the cluster.
 //
-// A Client and its services are safe for concurrent use by multiple goroutines. Every error is an
-// *Error. The caller owns the slices in every result, and may reuse a slice argument once the call
-// has returned. The one exception is [Publisher.Publish], which keeps the slices of its event.
+// # Tasks
+//
+// A kind of job is one declaration, which producers and workers share:
+//
+//	var mail = client.NewQueue("mail", client.QueueOptions{})
+//	var welcome = client.NewTask[int, string](mail, "welcome", client.TaskOptions{Attempts: 10})
+//
+//	handle, err := welcome.Enqueue(ctx, c, 17)
+//	err = c.Serve(ctx, client.ServeOptions{Concurrency: 20}, welcome.Handler(sendWelcome))
+//
+// A handler becomes a durable workflow with [Step], [Sleep] and [WaitFor]. To deliver each event to
+// several groups, use [Events.Publish] and [Events.Work].
+//
+// # Conventions
+//
+// A Client and its services are safe for concurrent use by multiple goroutines. A failed call to
+// the cluster returns an *Error. The caller owns the slices in every result, and may reuse a slice
+// argument once the call has returned. The exceptions are [Publisher.Publish] and [Task.Using].
 //
 // # Retries
 //
@@ -126,6 +141,7 @@ type Client struct {
 	following   sync.Once
 	used        atomic.Pointer[server]
 	warned      sync.Map    // the set of warnings so far
+	queues      sync.Map    // the names of the queues that Queue.ensure has handled
 	hedging     atomic.Bool // set while a hedged read is in flight
 
 	mu        sync.Mutex

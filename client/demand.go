@@ -103,27 +103,41 @@ func (s *Subscription) setLimited(limited bool) {
 		d.limited = limited
 		s.wakeSender()
 	}
-	if limited && !d.watching {
+	if s.surplusLimit() > 0 && !d.watching {
 		d.watching = true
 		time.AfterFunc(surplusTimeout, s.returnSurplus)
 	}
 }
 
-// returnSurplus gives the prefetched events back to a limited group, and stops prefetching, if the
-// application has left one of them in the inbox for surplusTimeout.
+// surplusLimit returns how long an event may stay in the inbox, or 0 if there is no limit. The
+// caller must hold s.mu.
+func (s *Subscription) surplusLimit() time.Duration {
+	switch {
+	case s.inbox.demand.limited:
+		return surplusTimeout
+	case s.pool != unpooled:
+		return pooledSurplusTimeout
+	}
+	return 0
+}
+
+// returnSurplus gives the prefetched events back to the group, and stops prefetching, if the
+// application has left one of them in the inbox for too long.
 func (s *Subscription) returnSurplus() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	b, now := &s.inbox, time.Now()
-	if b.demand.watching = false; !b.demand.limited || len(b.queue) == 0 || !s.keepsEvents || s.endedErr() != nil {
+	b.demand.watching = false
+	if s.surplusLimit() == 0 || len(b.queue) == 0 || !s.keepsEvents || s.endedErr() != nil {
 		return
 	}
-	if left := surplusTimeout - now.Sub(b.queue[0].event.ReceivedAt); left > 0 {
+	if left := s.surplusLimit() - now.Sub(b.queue[0].event.ReceivedAt); left > 0 {
 		b.demand.watching = true
 		time.AfterFunc(left, s.returnSurplus)
 		return
 	}
 	s.returnQueued()
+	s.restIfPooled()
 	b.demand.wanted, b.demand.handling, b.demand.recent = 0, 0, [2]int{}
 	s.wakeSender()
 }

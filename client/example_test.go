@@ -33,6 +33,47 @@ func connectAndRun(ctx context.Context) error {
 	return workOnReminders(ctx, c)
 }
 
+var (
+	mail    = client.NewQueue("mail", client.QueueOptions{Rate: 100})
+	welcome = client.NewTask[int, string](mail, "welcome", client.TaskOptions{Attempts: 10, Timeout: time.Minute})
+)
+
+func serveMail(ctx context.Context, c *client.Client) error {
+	send := welcome.Handler(func(ctx context.Context, user int) (string, error) {
+		return fmt.Sprint("welcomed user ", user), nil // an error retries the job
+	})
+	return c.Serve(ctx, client.ServeOptions{Concurrency: 20}, send)
+}
+
+func welcomeUser(ctx context.Context, c *client.Client) error {
+	handle, err := welcome.Using(client.EnqueueOptions{Delay: time.Second}).Enqueue(ctx, c, 17)
+	if err != nil {
+		return err
+	}
+	text, err := handle.Result(ctx)
+	fmt.Println(text) // welcomed user 17
+	return err
+}
+
+func onboard(ctx context.Context, user int) (string, error) {
+	account, err := client.Step(ctx, "create", func(ctx context.Context) (string, error) {
+		return createAccount(user, client.IdempotencyKey(ctx))
+	})
+	if err != nil {
+		return "", err
+	}
+	if err := client.Sleep(ctx, "settle in", 72*time.Hour); err != nil {
+		return "", err // while the job sleeps, this is client.ErrSuspended
+	}
+	return client.TxStep(ctx, "activate", func(ctx context.Context, tx *client.Tx) (string, error) {
+		return account, tx.Put([]byte(account), []byte("active"))
+	})
+}
+
+func createAccount(user int, _ string) (string, error) { return fmt.Sprint("accounts/", user), nil }
+
+var _ = welcome.Handler(onboard)
+
 func writeAndReadKeys(ctx context.Context, c *client.Client) error {
 	key := []byte("users/ada")
 	first, err := c.KV.Put(ctx, key, []byte("balance 100")) // returns the revision of the write
@@ -121,6 +162,20 @@ func compareAndSwapWithEtcd(ctx context.Context) error {
 // the default port, so the tests compile it but do not run it.
 func Example() {
 	if err := connectAndRun(context.Background()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+// This example enqueues a job, runs it, and prints its result. It needs a node on the default port,
+// so the tests compile it but do not run it.
+func Example_tasks() {
+	ctx := context.Background()
+	c, err := client.Open(ctx, client.Options{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	go func() { log.Fatal(serveMail(ctx, c)) }()
+	if err := welcomeUser(ctx, c); err != nil {
 		log.Fatal(err)
 	}
 }

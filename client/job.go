@@ -16,6 +16,7 @@ type job struct {
 
 	sub     *Subscription
 	event   *Event
+	plan    jobPlan
 	held    context.Context // ends when the event is lost, or at the worker's stop timeout
 	cancel  context.CancelCauseFunc
 	release func() // stops extending the ack deadline
@@ -27,8 +28,8 @@ type job struct {
 }
 
 // startJob holds an event until job.answer is called.
-func startJob(ctx context.Context, s *Subscription, e *Event) *job {
-	j := &job{sub: s, event: e}
+func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job {
+	j := &job{sub: s, event: e, plan: plan}
 	j.held, j.cancel = context.WithCancelCause(ctx)
 	j.Context = j.held
 	j.release = s.hold([]*Event{e}, func() { j.cancel(ErrEventLost) })
@@ -53,6 +54,15 @@ func jobOf(ctx context.Context) (*job, error) {
 	return j, nil
 }
 
+// EventOf returns the event whose handler has the context ctx, or nil if there is none.
+func EventOf(ctx context.Context) *Event {
+	j, err := jobOf(ctx)
+	if err != nil {
+		return nil
+	}
+	return j.event
+}
+
 // lose ends the handler's context, and returns the cause.
 func (j *job) lose() error {
 	j.cancel(ErrEventLost)
@@ -72,9 +82,19 @@ func (j *job) answer(result []byte, err error) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
 	}
 	interrupted := j.held.Err() != nil
+	if err != nil && !interrupted && j.plan.afterFailure != nil {
+		err = j.plan.afterFailure(j.earlierFailures()+1, err)
+	}
 	j.release()
 	j.cancel(nil)
 	j.sub.reportResult(j.event, err, interrupted)
+}
+
+func (j *job) earlierFailures() uint32 {
+	if j.advanced.Load() {
+		return 0
+	}
+	return j.event.Failures
 }
 
 // writeAnswer finishes or suspends the job, and returns what to report on the stream.

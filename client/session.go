@@ -334,7 +334,7 @@ func (s *Subscription) outgoingCredit(report bool) []*almanacv1.SubscribeRequest
 		b.credit = 0
 	}
 	credits := b.credit
-	if s.unconfirmedNacks >= maxUnconfirmedNacks {
+	if s.unconfirmedNacks >= maxUnconfirmedNacks || s.pool == resting {
 		credits = 0
 	}
 	demandChanged := b.demand.update(b.taken)
@@ -413,7 +413,7 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 			s.repeatExtension(s.inbox.held[d.event.id()], now, s.inbox.timeout)
 		}
 	}
-	if s.draining {
+	if s.draining || s.pool == resting {
 		s.returnQueued()
 	}
 	s.signal()

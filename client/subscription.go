@@ -137,8 +137,9 @@ type Subscription struct {
 	heardAt            time.Time // when a stream last showed a sign of life
 	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
 	draining           bool      // the application takes no further events
-	reporting          bool      // a timer will set reportDue
-	reportDue          bool      // the server must be told how many events the application has taken
+	pool               poolState
+	reporting          bool // a timer will set reportDue
+	reportDue          bool // the server must be told how many events the application has taken
 
 	unconfirmedNacks int // see maxUnconfirmedNacks
 	updates          map[updateKey]*updateQueue

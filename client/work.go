@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"time"
 )
 
@@ -71,54 +70,18 @@ func WorkWithResults[R any](
 }
 
 func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler func(*job) ([]byte, error)) error {
+	if err := o.check(); err != nil {
+		return err
+	}
+	w := newWorker(&o, results, func(*Event) jobPlan { return jobPlan{run: handler, timeout: o.Timeout} })
+	return w.serve(ctx, e.c, o.SubscribeOptions)
+}
+
+func (o *WorkOptions) check() error {
 	if o.Concurrency < 0 || o.StopTimeout < 0 || o.Timeout < 0 {
-		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the timeouts must not be negative"}
+		return errInvalid("the concurrency and the timeouts must not be negative")
 	}
-	if o.Concurrency = max(o.Concurrency, 1); o.Prefetch <= 0 {
-		o.Prefetch = o.Concurrency
-	}
-	s, err := e.Subscribe(ctx, o.SubscribeOptions)
-	if err != nil {
-		if ctx.Err() != nil {
-			return nil
-		}
-		return err
-	}
-	if err := s.requireRecords(); results && err != nil {
-		_ = s.Close(ctx) // It has no acks to confirm.
-		return err
-	}
-	lasting := context.WithoutCancel(ctx)
-	running, interrupt := context.WithCancelCause(lasting)
-	defer interrupt(nil)
-	taking, stopTaking := context.WithCancelCause(ctx)
-	defer stopTaking(nil)
-	w := &worker{sub: s, options: o, handler: handler, stopTaking: stopTaking}
-	var slots sync.WaitGroup
-	for range o.Concurrency {
-		slots.Go(func() { w.runSlot(taking, running) })
-	}
-	select {
-	case <-taking.Done():
-		s.drain()
-		if o.StopTimeout > 0 {
-			defer time.AfterFunc(o.StopTimeout, func() { interrupt(errStopTimeout) }).Stop()
-		}
-		if ctx.Err() == nil {
-			err = context.Cause(taking)
-		}
-	case <-s.done:
-		err = s.failure()
-		stopTaking(err)
-		interrupt(ErrEventLost)
-	}
-	slots.Wait()
-	closing, cancel := e.c.withTimeout(lasting)
-	defer cancel()
-	if closeErr := s.Close(closing); err == nil {
-		return closeErr
-	}
-	return err
+	return nil
 }
 
 var errStopTimeout = errors.New("the worker is stopping, and its stop timeout has expired")

@@ -1,9 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -12,28 +14,118 @@ import (
 // event meanwhile, so that the retry does not overlap with the handler's cleanup.
 const abandonDelay = 5 * time.Second
 
-// worker runs the handlers of one call of Work. Each unit of its concurrency is a slot.
+// worker runs the handlers of one call of Work or Serve. Each unit of its concurrency is a slot.
 type worker struct {
-	sub        *Subscription
-	options    WorkOptions
-	handler    func(*job) (result []byte, err error)
+	concurrency int
+	stopTimeout time.Duration
+	results     bool // its jobs store results
+	plan        func(*Event) jobPlan
+
+	source     *eventSource
 	stopTaking context.CancelCauseFunc
 	stuck      atomic.Int64 // number of slots that wait for an abandoned handler
+}
+
+// jobPlan says how to run an event.
+type jobPlan struct {
+	run     func(*job) (result []byte, err error)
+	timeout time.Duration
+	// afterFailure, if set, replaces the error of the job's n-th failure.
+	afterFailure func(n uint32, err error) error
+}
+
+func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {
+	return &worker{concurrency: max(o.Concurrency, 1), stopTimeout: o.StopTimeout, results: results, plan: plan}
+}
+
+// serve joins groups, runs their events until the worker stops, and leaves them.
+func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOptions) error {
+	subs, err := w.join(ctx, c, groups)
+	if err == nil {
+		err = w.runSlots(ctx, subs)
+	} else {
+		err = unlessStopped(ctx, err)
+	}
+	closing, cancel := c.withTimeout(context.WithoutCancel(ctx))
+	defer cancel()
+	for _, s := range subs {
+		err = cmp.Or(err, s.Close(closing))
+	}
+	return err
+}
+
+// unlessStopped discards the error of a worker that was asked to stop during its start.
+func unlessStopped(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return nil
+	}
+	return err
+}
+
+// join returns the subscriptions that it has opened, also after an error.
+func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions) (subs []*Subscription, _ error) {
+	for _, o := range groups {
+		if o.Prefetch <= 0 {
+			o.Prefetch = w.concurrency
+		}
+		s, err := c.Events.Subscribe(ctx, o)
+		if err != nil {
+			return subs, err
+		}
+		subs = append(subs, s)
+	}
+	if w.results {
+		return subs, subs[0].requireRecords()
+	}
+	return subs, nil
+}
+
+// runSlots runs events until ctx ends, a subscription fails or the worker is stuck. It then waits
+// for the running handlers.
+func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error) {
+	running, interrupt := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer interrupt(nil)
+	taking, stopTaking := context.WithCancelCause(ctx)
+	defer stopTaking(nil)
+	w.source, w.stopTaking = newEventSource(subs), stopTaking
+	failed := make(chan error, len(subs))
+	for _, s := range subs {
+		context.AfterFunc(s.life, func() { failed <- s.failure() })
+	}
+	var slots sync.WaitGroup
+	for range w.concurrency {
+		slots.Go(func() { w.runSlot(taking, running) })
+	}
+	select {
+	case <-taking.Done():
+		err = unlessStopped(ctx, context.Cause(taking))
+		if w.stopTimeout > 0 {
+			defer time.AfterFunc(w.stopTimeout, func() { interrupt(errStopTimeout) }).Stop()
+		}
+	case err = <-failed:
+		stopTaking(err)
+		interrupt(ErrEventLost)
+	}
+	for _, s := range subs {
+		s.drain()
+	}
+	slots.Wait()
+	return err
 }
 
 // runSlot handles one event at a time until `taking` ends. Handlers get the context `running`.
 func (w *worker) runSlot(taking, running context.Context) {
 	for taking.Err() == nil {
-		event, err := w.sub.Next(taking)
+		s, event, err := w.source.next(taking)
 		if err != nil {
 			return
 		}
-		abandoned := w.handle(running, event)
+		abandoned := w.handle(running, s, event)
 		if abandoned == nil {
 			continue
 		}
 		stuck := w.stuck.Add(1)
-		if stuck == int64(w.options.Concurrency) {
+		if stuck == int64(w.concurrency) {
 			w.stopTaking(ErrWorkerStuck)
 		}
 		select {
@@ -46,43 +138,43 @@ func (w *worker) runSlot(taking, running context.Context) {
 
 // handle runs or postpones one event. If it abandons the handler, it returns the channel that will
 // receive the handler's result.
-func (w *worker) handle(ctx context.Context, e *Event) (abandoned <-chan error) {
+func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
 	if !e.suspect() {
-		return w.run(ctx, e)
+		return w.run(ctx, s, e)
 	}
 	if suspectSlot.TryLock() {
 		defer suspectSlot.Unlock()
-		defer w.sub.awaitAnswer(e) // The next suspect may crash the process.
-		return w.run(ctx, e)
+		defer s.awaitAnswer(e) // The next suspect may crash the process.
+		return w.run(ctx, s, e)
 	}
-	err := w.sub.snoozeSuspect(e)
+	err := s.snoozeSuspect(e)
 	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
-		return w.run(ctx, e)
+		return w.run(ctx, s, e)
 	}
 	return nil // Any other error has ended the subscription, which Work reports.
 }
 
 // run calls the handler, and acks or nacks the event. Its result is that of handle.
-func (w *worker) run(ctx context.Context, e *Event) (abandoned <-chan error) {
-	j := startJob(ctx, w.sub, e)
-	w.sub.announceStart(e)
+func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
+	j := startJob(ctx, s, e, w.plan(e))
+	s.announceStart(e)
 	if e.suspect() {
 		awaitSuspectSnoozes()
 	}
 	switch {
 	case j.Err() != nil:
 		j.answer(nil, j.Err())
-	case w.options.Timeout == 0:
-		w.call(j, j.answer)
+	case j.plan.timeout == 0:
+		j.call(j.answer)
 	default:
-		return w.callWithTimeout(j)
+		return j.callWithTimeout()
 	}
 	return nil
 }
 
 // call passes the handler's result to `finish`, however the handler ends. It first waits for the
 // steps that are still in flight.
-func (w *worker) call(j *job, finish func([]byte, error)) {
+func (j *job) call(finish func([]byte, error)) {
 	var result []byte
 	err := errors.New("the handler ended its goroutine")
 	defer func() {
@@ -92,18 +184,18 @@ func (w *worker) call(j *job, finish func([]byte, error)) {
 		j.calls.close(j)
 		finish(result, err)
 	}()
-	result, err = w.handler(j)
+	result, err = j.plan.run(j)
 }
 
 // callWithTimeout is like call, but enforces the time limit. Its result is that of handle.
-func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
-	deadline := time.Now().Add(w.options.Timeout)
+func (j *job) callWithTimeout() (abandoned <-chan error) {
+	deadline := time.Now().Add(j.plan.timeout)
 	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
 	defer cancel()
 	j.Context = limited
 	var result []byte
 	returned := make(chan error, 1)
-	go w.call(j, func(value []byte, err error) {
+	go j.call(func(value []byte, err error) {
 		result = value
 		returned <- err
 	})
@@ -116,7 +208,7 @@ func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	case <-time.After(time.Until(deadline.Add(abandonDelay))):
 		abandoned = returned
 	}
-	j.answer(nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, w.options.Timeout)})
+	j.answer(nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
 	return abandoned
 }
 

@@ -1,0 +1,104 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+)
+
+// A task's cron rule is a schedule with this prefix and this header.
+const (
+	cronPrefix = "task."
+	headerCron = "task-cron"
+)
+
+// PruneCron deletes the cron rules of the handlers' queues that none of the handlers states. Pass
+// all tasks of those queues, once a deploy is complete. It deletes no other schedules.
+func (c *Client) PruneCron(ctx context.Context, handlers ...TaskHandler) (deleted int, _ error) {
+	queues, err := servedQueues(c, handlers)
+	if err != nil {
+		return 0, err
+	}
+	for _, q := range queues {
+		names, err := q.staleCronRules(ctx)
+		if err != nil {
+			return deleted, err
+		}
+		for _, name := range names {
+			if err := c.Schedules.Delete(ctx, q.name, name); err != nil {
+				return deleted, err
+			}
+			deleted++
+		}
+	}
+	return deleted, nil
+}
+
+// applyCronRules stores the stated rules, and warns about the others.
+func (q *servedQueue) applyCronRules(ctx context.Context) error {
+	for _, h := range q.handlers {
+		if h.options.Cron == "" {
+			continue
+		}
+		if err := q.putCronRule(ctx, &h.declaration); err != nil {
+			return fmt.Errorf("the cron rule of task %q: %w", h.name, err)
+		}
+	}
+	stale, err := q.staleCronRules(ctx)
+	for _, name := range stale {
+		q.c.warnOnce(fmt.Sprintf("queue %q has the cron rule %q, which this worker does not state; "+
+			"if it is obsolete, delete it with Client.PruneCron", q.name, name))
+	}
+	return err
+}
+
+// putCronRule writes a rule only if it differs, because that needs the permission to manage.
+func (q *servedQueue) putCronRule(ctx context.Context, d *declaration) error {
+	old, err := q.c.Schedules.Get(ctx, q.name, cronPrefix+d.name)
+	if err != nil && ReasonOf(err) != ReasonNotFound {
+		return err
+	}
+	if sameTimes(&old, &d.options) && headerValue(old.Headers, headerTask) == d.name && isCronRule(&old) {
+		return nil
+	}
+	_, err = q.c.Schedules.Put(ctx, q.name, cronPrefix+d.name, ScheduleDefinition{
+		Cron: d.options.Cron, TimeZone: d.options.TimeZone,
+		Headers: []Header{{headerTask, []byte(d.name)}, {headerCron, []byte("1")}},
+	})
+	return err
+}
+
+// sameTimes compares a stated rule with a stored one, which the cluster has normalized. It does not
+// know the zone names by which the cluster replaces UTC offsets.
+func sameTimes(stored *Schedule, o *TaskOptions) bool {
+	fields := strings.Fields(o.Cron)
+	if anyYear := len(fields) == 7 && fields[6] == "*"; anyYear {
+		fields = fields[:6]
+	}
+	sameZone := strings.EqualFold(cmp.Or(stored.TimeZone, "UTC"), cmp.Or(o.TimeZone, "UTC"))
+	return sameZone && stored.Cron == strings.Join(fields, " ")
+}
+
+func isCronRule(s *Schedule) bool { return headerValue(s.Headers, headerCron) == "1" }
+
+// staleCronRules returns the names of the queue's rules that no handler states.
+func (q *servedQueue) staleCronRules(ctx context.Context) (names []string, _ error) {
+	for listed, err := range q.c.Schedules.List(ctx, q.name) {
+		if err != nil {
+			return nil, err
+		}
+		task, ok := strings.CutPrefix(listed.Name, cronPrefix)
+		if !ok || q.handlers[task].options.Cron != "" {
+			continue
+		}
+		s, err := q.c.Schedules.Get(ctx, q.name, listed.Name) // A list omits the headers.
+		if err != nil && ReasonOf(err) != ReasonNotFound {
+			return nil, err
+		}
+		if isCronRule(&s) {
+			names = append(names, s.Name)
+		}
+	}
+	return names, nil
+}

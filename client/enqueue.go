@@ -1,0 +1,127 @@
+package client
+
+import (
+	"context"
+	"time"
+)
+
+// EnqueueOptions are the settings of [Task.Using].
+type EnqueueOptions struct {
+	// ID is the job's message ID, by which the queue ignores duplicates. By default, it is unique.
+	ID  string
+	Key string // the ordering key
+	// Due, Delay, Replace and Headers are those of [NewEvent]. Replace needs an ID.
+	Due     time.Time
+	Delay   time.Duration
+	Replace bool
+	Headers []Header
+
+	Tx       *Tx      // enqueue when this Almanac transaction commits
+	Database Database // enqueue when this PostgreSQL transaction commits
+}
+
+// Using returns a copy of the task that enqueues with these options, instead of any earlier ones.
+func (t Task[A, R]) Using(o EnqueueOptions) Task[A, R] {
+	t.using = o
+	return t
+}
+
+// Enqueue adds a job. After an error with ReasonUnknownOutcome, the handle tells whether it exists.
+func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[R], error) {
+	handles, err := t.EnqueueAll(ctx, c, []A{argument})
+	if len(handles) == 0 {
+		return Handle[R]{}, err
+	}
+	return handles[0], err
+}
+
+// EnqueueAll adds one job for each argument, within the limits of [Events.Publish]. Outside a
+// transaction, some jobs may exist despite an error, and so it returns the handles with the error.
+func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([]Handle[R], error) {
+	events, err := t.events(arguments)
+	if err != nil || len(events) == 0 {
+		return nil, err
+	}
+	handles := make([]Handle[R], len(events))
+	for i := range events {
+		if events[i].MessageID == "" {
+			events[i].MessageID = newJobID()
+		}
+		handles[i] = Handle[R]{c: c, queue: t.queue.name, id: events[i].MessageID, key: t.using.Key}
+	}
+	return handles, t.using.publish(ctx, c, t.queue, events)
+}
+
+// RunAll runs one child job of this task for each argument, as the function [RunAll] does.
+func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]ChildResult[R], error) {
+	j, err := jobOf(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if t.using.Tx != nil || t.using.Database != nil {
+		return nil, errInvalid("children must not set Tx or Database, because RunAll has its own transaction")
+	}
+	events, err := t.events(arguments)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.queue.ensure(ctx, j.sub.c); err != nil {
+		return nil, err
+	}
+	return RunAll[R](ctx, name, t.queue.name, QueueGroup, events)
+}
+
+// events returns one event for each argument. They differ only in their payloads.
+func (t Task[A, R]) events(arguments []A) ([]NewEvent, error) {
+	o := &t.using
+	if err := t.check(); err != nil {
+		return nil, err
+	}
+	if err := o.check(len(arguments)); err != nil {
+		return nil, err
+	}
+	headers := append([]Header{{headerTask, []byte(t.name)}}, o.Headers...)
+	events := make([]NewEvent, len(arguments))
+	for i, argument := range arguments {
+		payload, err := encodeArgument(argument)
+		if err != nil {
+			return nil, err
+		}
+		events[i] = NewEvent{
+			Payload: payload, Headers: headers, MessageID: o.ID, OrderingKey: []byte(o.Key),
+			Due: o.Due, Delay: o.Delay, Replace: o.Replace,
+		}
+	}
+	return events, nil
+}
+
+func (o *EnqueueOptions) check(jobs int) error {
+	switch {
+	case o.ID != "" && jobs > 1:
+		return errInvalid("%d jobs must not share the ID %q", jobs, o.ID)
+	case o.Replace && o.ID == "":
+		return errInvalid("a job that replaces another needs an ID")
+	case o.Tx != nil && o.Database != nil:
+		return errInvalid("a job must not set both Tx and Database")
+	case headerValue(o.Headers, headerTask) != "":
+		return errInvalid("the header %q is reserved for the task's name", headerTask)
+	}
+	return nil
+}
+
+func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, events []NewEvent) error {
+	if o.Database != nil { // This must work while Almanac is down. The rows wait for their queue.
+		return o.Database.publish(ctx, q.name, events)
+	}
+	if err := q.ensure(ctx, c); err != nil {
+		return err
+	}
+	if o.Tx != nil {
+		return o.Tx.Publish(q.name, events...)
+	}
+	_, err := c.Events.Publish(ctx, q.name, events...)
+	if ReasonOf(err) == ReasonNotFound { // The queue was deleted, so the next call must create it.
+		c.queues.Delete(q.name)
+	}
+	return err
+}

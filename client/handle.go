@@ -1,0 +1,95 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"net/url"
+	"strings"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// Handle refers to a job of a task with the result R.
+type Handle[R any] struct {
+	c              *Client
+	queue, id, key string
+}
+
+// ParseHandle rebuilds a handle from its string, which may come from a client in any language.
+func ParseHandle[R any](c *Client, s string) (Handle[R], error) {
+	parts := strings.Split(s, "/")
+	valid := len(parts) == 2 || len(parts) == 3
+	var fields [3]string
+	for i := 0; valid && i < len(parts); i++ {
+		var err error
+		fields[i], err = url.PathUnescape(parts[i])
+		valid = err == nil && fields[i] != ""
+	}
+	if !valid {
+		return Handle[R]{}, errInvalid("the handle %q must be QUEUE/ID or QUEUE/ID/KEY, with percent-encoded parts", s)
+	}
+	return Handle[R]{c: c, queue: fields[0], id: fields[1], key: fields[2]}, nil
+}
+
+// String returns the text that [ParseHandle] accepts.
+func (h Handle[R]) String() string {
+	s := url.QueryEscape(h.queue) + "/" + url.QueryEscape(h.id)
+	if h.key != "" {
+		s += "/" + url.QueryEscape(h.key)
+	}
+	return strings.ReplaceAll(s, "+", "%20")
+}
+
+// Queue returns the name of the job's queue, which is its topic.
+func (h Handle[R]) Queue() string { return h.queue }
+
+// Event identifies the job for calls such as [Tx.SendSignal] and [Events.Reschedule].
+func (h Handle[R]) Event() EventRef { return EventRef{MessageID: h.id, OrderingKey: []byte(h.key)} }
+
+// Result is like the function [Result], but also waits while the job is unknown, because it may
+// still be in a transaction. Only ctx ends the wait for a job that was rolled back or has expired.
+func (h Handle[R]) Result(ctx context.Context) (R, error) {
+	for n := 0; ; n++ {
+		result, err := Result[R](ctx, h.c, h.queue, QueueGroup, h.Event())
+		e, ok := errors.AsType[*JobError](err)
+		unknownJob := ok && e.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN
+		if !unknownJob && ReasonOf(err) != ReasonNotFound {
+			return result, err
+		}
+		if ended := sleep(ctx, h.c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
+			return result, ended
+		}
+	}
+}
+
+// Describe returns the job's status, progress and last error. The status is unknown while the job
+// or its queue does not exist.
+func (h Handle[R]) Describe(ctx context.Context) (*almanacv1.JobRecord, error) {
+	event := h.Event()
+	request := &almanacv1.RecordsDescribeRequest{Topic: h.queue, Group: QueueGroup, Event: event.proto()}
+	record, err := h.c.Records.Describe(ctx, request)
+	if ReasonOf(err) == ReasonNotFound {
+		return &almanacv1.JobRecord{Status: almanacv1.JobStatus_JOB_STATUS_UNKNOWN}, nil
+	}
+	return record, err
+}
+
+// SendSignal is [Events.SendSignal] for the job.
+func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (SignalOutcome, error) {
+	return h.c.Events.SendSignal(ctx, h.queue, h.Event(), name, value)
+}
+
+// Cancel is [Events.Cancel] for the job.
+func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) {
+	changes, err := h.c.Events.Cancel(ctx, h.queue, h.Event())
+	if err != nil {
+		return "", err
+	}
+	return changes[0].Answer, nil
+}
+
+// CancelIn cancels the job when a PostgreSQL transaction commits. Unlike Cancel, it also reaches a
+// job that is still in the outbox.
+func (h Handle[R]) CancelIn(ctx context.Context, db Database) error {
+	return db(ctx, cancelSQL, h.queue, h.id, h.key)
+}

@@ -1,0 +1,142 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// ServeOptions are the settings of [Client.Serve].
+type ServeOptions struct {
+	Concurrency int           // maximum number of jobs that run at once, over all queues; 0 means 1
+	StopTimeout time.Duration // see WorkOptions
+	Member      string        // see SubscribeOptions
+	Middleware  []Middleware  // the outermost first
+}
+
+// Middleware wraps each call of a task's handler, which `next` makes. It should return the error of
+// `next`, and should not report [ErrSuspended] as a failure.
+type Middleware func(ctx context.Context, e *Event, next func(context.Context) error) error
+
+// Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
+// creates their queues, and applies the stated settings and cron rules. It never undoes a pause.
+//
+// Queues have priority in the order of their first handlers: a free slot takes a job from the first
+// queue that has delivered one. Later queues can therefore starve.
+//
+// A job of an unknown task is snoozed for a newer worker, and reported to Options.Warn. A job
+// without a task's name, or whose argument cannot be decoded, becomes a dead letter.
+func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHandler) error {
+	work := WorkOptions{Concurrency: o.Concurrency, StopTimeout: o.StopTimeout}
+	if err := work.check(); err != nil {
+		return err
+	}
+	queues, err := servedQueues(c, handlers)
+	if err != nil {
+		return err
+	}
+	byName := map[string]*servedQueue{}
+	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(e, o.Middleware) })
+	var groups []SubscribeOptions
+	for i, q := range queues {
+		if err := q.setUp(ctx); err != nil {
+			return unlessStopped(ctx, fmt.Errorf("cannot set up queue %q: %w", q.name, err))
+		}
+		byName[q.name] = q
+		group := SubscribeOptions{Topic: q.name, Group: QueueGroup, Member: o.Member}
+		if i < len(queues)-1 {
+			group.Prefetch = priorityPrefetch(w.concurrency)
+		}
+		groups = append(groups, group)
+	}
+	return w.serve(ctx, c, groups...)
+}
+
+// servedQueue is a queue with the handlers of its tasks.
+type servedQueue struct {
+	*Queue
+	c        *Client
+	handlers map[string]TaskHandler
+	policy   *almanacv1.GroupPolicy // as of the worker's start
+}
+
+// servedQueues groups handlers by their queues, in order of appearance.
+func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ error) {
+	if len(handlers) == 0 {
+		return nil, errInvalid("at least one handler is required")
+	}
+	for _, h := range handlers {
+		if err := h.check(); err != nil {
+			return nil, err
+		}
+		i := slices.IndexFunc(queues, func(q *servedQueue) bool { return q.name == h.queue.name })
+		if i < 0 {
+			i = len(queues)
+			queues = append(queues, &servedQueue{Queue: h.queue, c: c, handlers: map[string]TaskHandler{}})
+		}
+		q := queues[i]
+		if q.options != h.queue.options {
+			return nil, errInvalid("queue %q is declared twice, with different options", q.name)
+		}
+		if _, taken := q.handlers[h.name]; taken {
+			return nil, errInvalid("task %q of queue %q has two handlers", h.name, q.name)
+		}
+		q.handlers[h.name] = h
+	}
+	return queues, nil
+}
+
+func (q *servedQueue) setUp(ctx context.Context) (err error) {
+	var attempts uint32
+	for _, h := range q.handlers {
+		attempts = max(attempts, h.attempts())
+	}
+	q.policy, err = q.apply(ctx, q.c, attempts)
+	if err != nil {
+		return err
+	}
+	return q.applyCronRules(ctx)
+}
+
+// plan decides what to do with an event of the queue.
+func (q *servedQueue) plan(e *Event, middleware []Middleware) jobPlan {
+	name := e.Task()
+	h, known := q.handlers[name]
+	switch {
+	case name == "":
+		return answerWith(GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask)))
+	case !known:
+		q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
+		return answerWith(Snooze(doubling(time.Second, time.Minute, e.Attempt)))
+	case e.Failures >= h.attempts(): // Its last attempt has missed the ack deadline, for example.
+		return answerWith(GiveUp(fmt.Errorf("the job has used all %d attempts of its task", h.attempts())))
+	}
+	return jobPlan{
+		run:          func(j *job) ([]byte, error) { return h.runWith(middleware, j) },
+		timeout:      h.options.Timeout,
+		afterFailure: func(n uint32, err error) error { return h.afterFailure(n, err, q.policy) },
+	}
+}
+
+func answerWith(err error) jobPlan {
+	return jobPlan{run: func(*job) ([]byte, error) { return nil, err }}
+}
+
+func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {
+	call := func(ctx context.Context) (err error) {
+		result, err = h.run(ctx, j.event.Payload)
+		return err
+	}
+	for _, m := range slices.Backward(middleware) {
+		next := call
+		call = func(ctx context.Context) error { return m(ctx, j.event, next) }
+	}
+	err = call(j)
+	if result == nil { // Middleware may have skipped the handler, or discarded its error.
+		result = []byte("null")
+	}
+	return result, err
+}

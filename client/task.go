@@ -1,0 +1,154 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+const headerTask = "task"
+
+// TaskOptions are the settings of a task, which its workers enforce.
+type TaskOptions struct {
+	// Attempts, Backoff and MaxBackoff override those of the queue. Each new step of a job restarts
+	// its count of attempts.
+	Attempts            uint32
+	Backoff, MaxBackoff time.Duration
+	// Timeout limits each call of the handler, as [WorkOptions.Timeout] does. 0 means no limit.
+	Timeout time.Duration
+	// Cron and TimeZone also run the task on a schedule, with the zero argument. They are those of
+	// [ScheduleDefinition].
+	Cron, TimeZone string
+}
+
+// Task is the declaration of a kind of job with the argument A and the result R, which travel as
+// JSON. Use struct{} for no argument. A Task has no handler, so a producer need not import one.
+type Task[A, R any] struct {
+	declaration
+	using EnqueueOptions
+}
+
+// declaration is the part of a Task that does not depend on its types.
+type declaration struct {
+	queue   *Queue
+	name    string
+	options TaskOptions
+}
+
+// NewTask declares a task, without any I/O. Its name must be unique in its queue.
+func NewTask[A, R any](q *Queue, name string, o TaskOptions) Task[A, R] {
+	return Task[A, R]{declaration: declaration{q, name, o}}
+}
+
+// TaskHandler is a task together with its code, for [Client.Serve].
+type TaskHandler struct {
+	declaration
+	run func(ctx context.Context, payload []byte) (result []byte, err error)
+}
+
+// Handler binds the task to a function. Its context and its error mean the same as in
+// [Events.Work], so it can use steps, [Snooze] and [GiveUp].
+func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
+	return TaskHandler{t.declaration, func(ctx context.Context, payload []byte) ([]byte, error) {
+		argument, err := decodeArgument[A](payload)
+		if err != nil {
+			return nil, GiveUp(err)
+		}
+		result, err := f(ctx, argument)
+		if err != nil {
+			return nil, err
+		}
+		return encodeValue("the job's result", &result, maxValueBytes)
+	}}
+}
+
+// Task returns the name of the event's task, or "" if it has none.
+func (e *Event) Task() string { return headerValue(e.Headers, headerTask) }
+
+func headerValue(headers []Header, name string) string {
+	for _, h := range headers {
+		if h.Name == name {
+			return string(h.Value)
+		}
+	}
+	return ""
+}
+
+func (d *declaration) check() error {
+	switch o := &d.options; {
+	case d.queue == nil || d.name == "":
+		return errInvalid("a task needs a queue and a name")
+	case o.Backoff < 0 || o.MaxBackoff < 0 || o.Timeout < 0:
+		return errInvalid("task %q: the backoff and the timeout must not be negative", d.name)
+	case o.MaxBackoff != 0 && o.MaxBackoff < o.Backoff:
+		return errInvalid("task %q: Backoff must not exceed MaxBackoff", d.name)
+	case o.TimeZone != "" && o.Cron == "":
+		return errInvalid("task %q: a time zone needs a cron rule", d.name)
+	}
+	return nil
+}
+
+func (d *declaration) attempts() uint32 {
+	return cmp.Or(d.options.Attempts, d.queue.options.Attempts, defaultTaskAttempts)
+}
+
+// afterFailure applies the task's attempts and backoff to the error of a job's n-th failure.
+func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPolicy) error {
+	if v, ok := errors.AsType[*verdict](err); ok && (v.nack.Snooze || v.nack.GiveUp) {
+		return err
+	}
+	if n >= d.attempts() {
+		return GiveUp(err)
+	}
+	if d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
+		return err
+	}
+	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,
+		duration(group.GetBackoffMs()), duration(group.GetBackoffMaxMs()))
+	jitter := 0.8 + 0.4*rand.Float64() // as in a group's own backoff
+	return &verdict{err, NackOptions{Delay: time.Duration(jitter * float64(doubling(first, limit, n)))}}
+}
+
+// doubling returns the n-th delay of an exponential backoff, counted from 1.
+func doubling(first, limit time.Duration, n uint32) time.Duration {
+	return time.Duration(min(math.Ldexp(float64(first), int(n)-1), float64(limit)))
+}
+
+// encodeArgument returns the payload of a job, in the format of docs/developing/tasks.md.
+func encodeArgument[A any](argument A) ([]byte, error) {
+	if _, none := any(argument).(struct{}); none {
+		return []byte("{}"), nil
+	}
+	data, err := encodeValue("the task's argument", &argument, math.MaxInt)
+	return fmt.Appendf(nil, `{"args":[%s]}`, data), err
+}
+
+// decodeArgument reverses encodeArgument. Python's keyword arguments count as one more argument.
+func decodeArgument[A any](payload []byte) (zero A, _ error) {
+	const what = "the task's arguments"
+	call, err := decodeValue[struct {
+		Args   []json.RawMessage          `json:"args"`
+		Kwargs map[string]json.RawMessage `json:"kwargs"`
+	}](what, payload)
+	if err != nil {
+		return zero, err
+	}
+	if len(call.Kwargs) > 0 {
+		object, _ := json.Marshal(call.Kwargs) // Its values are valid JSON.
+		call.Args = append(call.Args, object)
+	}
+	switch len(call.Args) {
+	case 0:
+		return zero, nil
+	case 1:
+		return decodeValue[A](what, call.Args[0])
+	}
+	return zero, errInvalid("cannot decode %s: there are %d, but a task in Go takes one", what, len(call.Args))
+}

@@ -1,0 +1,26 @@
+package client
+
+import "testing"
+
+func FuzzTaskArgument(f *testing.F) {
+	f.Add([]byte(`{"args": ["a\u0000"], "kwargs": {}}`))
+	f.Fuzz(func(t *testing.T, payload []byte) {
+		want, _ := decodeArgument[string](payload)
+		payload, _ = encodeArgument(want)
+		if got, err := decodeArgument[string](payload); got != want || err != nil {
+			t.Errorf("%q became %q, %v", want, got, err)
+		}
+	})
+}
+
+func FuzzHandle(f *testing.F) {
+	for _, s := range []string{"q/a+b%20c/%2F%FF", "q/id", "q", "q//", "q/%", "a/b/c/d"} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		want, _ := ParseHandle[int](nil, s)
+		if got, _ := ParseHandle[int](nil, want.String()); got != want {
+			t.Errorf("%#v became %#v", want, got)
+		}
+	})
+}
