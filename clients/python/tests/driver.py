@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from almanac import Almanac, AsyncAlmanac, AsyncTransaction, Entry, Job, Transaction
+from almanac import Almanac, AsyncAlmanac, AsyncTransaction, BlockingJob, Entry, Job, NewEvent, Transaction
 
 program, settings = sys.argv[1], json.loads(sys.argv[2])
 name: str = settings["name"]
@@ -90,6 +90,48 @@ async def work_in_transaction() -> None:
 
     async with AsyncAlmanac(**options()) as almanac:
         await almanac.work(name, "workers", almanac.transactional(count), concurrency=10)
+
+
+def reach(point: str) -> None:
+    if point == settings.get("crashAt"):
+        say(f"crash {point}")
+        signal.raise_signal(signal.SIGKILL)
+
+
+def run_workflow(job: BlockingJob) -> str:
+    def draw() -> str:
+        reach("in step")
+        return str(random.random())
+
+    def charge(tx: Transaction) -> None:
+        tx.put(f"{name}/charges", number(tx.get(f"{name}/charges")) + 1)
+        reach("in transaction")
+
+    if job.id != "parent":
+        return "child"
+    reach("start")
+    value = job.step("draw", draw)
+    say(f"value {value}")
+    reach("after step")
+    job.sleep("nap", 0.05)
+    reach("after sleep")
+    reply = job.wait_for("approved")
+    reach("after wait")
+    job.transaction("charge", charge)
+    reach("after transaction")
+    [child] = job.run_all("children", name, "workers", [NewEvent("")])
+    reach("after children")
+    job.progress(1)
+    reach("after progress")
+    return f"{value} {reply} {child}"
+
+
+def workflow() -> None:
+    with Almanac(**options()) as almanac:
+        almanac.publish(name, "", id="parent")
+        almanac.send_signal(name, "approved", "yes", id="parent")
+        with almanac.start_worker(name, "workers", run_workflow, results=True):
+            say(f"result {almanac.result(name, 'workers', id='parent')}")
 
 
 def mirror() -> None:

@@ -3,7 +3,7 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 
-const { name, endpoints, user, password, ca, cert, key } = JSON.parse(process.argv[3]);
+const { name, endpoints, user, password, ca, cert, key, crashAt } = JSON.parse(process.argv[3]);
 const pem = (path) => path && readFileSync(path);
 const tls = ca && { ca: pem(ca), cert: pem(cert), key: pem(key) };
 const almanac = new Almanac({ endpoints, user, password, tls, timeout: "60s" });
@@ -20,6 +20,37 @@ async function add(tx, key, amount) {
 function untilTerminated(worker) {
   terminated.signal.addEventListener("abort", () => worker.stop());
   return worker.done;
+}
+
+function pass(point) {
+  if (point !== crashAt) return;
+  console.log("crash", point);
+  process.kill(process.pid, "SIGKILL");
+}
+
+async function runWorkflow(job) {
+  if (job.id !== "parent") return "child";
+  pass("start");
+  const value = await job.step("draw", () => {
+    pass("in step");
+    return String(Math.random());
+  });
+  console.log("value", value);
+  pass("after step");
+  await job.sleep("nap", 50);
+  pass("after sleep");
+  const reply = await job.waitFor("approved");
+  pass("after wait");
+  await job.transaction("charge", async (tx) => {
+    await add(tx, `${name}/charges`, 1);
+    pass("in transaction");
+  });
+  pass("after transaction");
+  const [child] = await job.runAll("children", name, "workers", [{ payload: "" }]);
+  pass("after children");
+  job.progress(1);
+  pass("after progress");
+  return `${value} ${reply} ${child.value}`;
 }
 
 const programs = {
@@ -67,6 +98,14 @@ const programs = {
   "work-in-transaction"() {
     const handler = (job, tx) => add(tx, `${name}/${job.id}`, 1);
     return untilTerminated(almanac.workInTransaction(name, "workers", handler, { concurrency: 10 }));
+  },
+
+  async workflow() {
+    await almanac.publish(name, "", { id: "parent" });
+    await almanac.sendSignal(name, { id: "parent" }, "approved", "yes");
+    const worker = almanac.work(name, "workers", runWorkflow, { results: true });
+    console.log("result", await almanac.result(name, "workers", { id: "parent" }));
+    await worker.stop();
   },
 
   async mirror() {

@@ -41,6 +41,7 @@ type settings struct {
 	CA        string   `json:"ca,omitempty"`
 	Cert      string   `json:"cert,omitempty"`
 	Key       string   `json:"key,omitempty"`
+	CrashAt   string   `json:"crashAt,omitempty"`
 }
 
 // run is one language's part in a scenario. It has a topic and a prefix of keys, which both have
@@ -158,9 +159,17 @@ func (r *run) await(what string, check func() string) {
 	})
 }
 
+// awaitEnd waits until the driver has exited or crashed.
+func (r *run) awaitEnd() {
+	r.t.Helper()
+	poll.Until(r.t, 30*time.Second, "the driver to end in "+r.Name, func(context.Context) string {
+		return unless(!r.process.Running(), "it is running")
+	})
+}
+
 func (r *run) awaitExit() {
 	r.t.Helper()
-	r.await("the driver to exit", func() string { return unless(!r.process.Running(), "it is running") })
+	r.awaitEnd()
 	r.must(r.process.ExitError())
 }
 

@@ -50,6 +50,7 @@ func TestScenarios(t *testing.T) {
 	running.Go(func() { t.Run("SlowLinkLosesNothing", func(t *testing.T) { slowLinkLosesNothing(t, c) }) })
 	t.Run("IsolatedNodeLosesNothing", func(t *testing.T) { isolatedNodeLosesNothing(t, c, isolated) })
 	running.Wait()
+	t.Run("WorkflowSurvivesEveryCrash", func(t *testing.T) { workflowSurvivesEveryCrash(t, c) })
 	t.Run("TransfersKeepTheirSum", func(t *testing.T) { transfersKeepTheirSum(t, c) })
 	t.Run("LongJobsRunOnce", func(t *testing.T) { longJobsRunOnce(t, c) })
 }
