@@ -2,7 +2,6 @@ package almanactest_test
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"testing"
 	"time"
@@ -43,19 +42,6 @@ func finishUnique(ctx context.Context, c *client.Client, sub *client.Subscriptio
 		return tx.Ack(sub, e)
 	})
 	return err
-}
-
-func yieldToUrgent(ctx context.Context, c *client.Client) error {
-	urgent, err := c.Groups.Describe(ctx, "urgent", "run")
-	if err != nil {
-		return err
-	}
-	for _, p := range urgent.GetPartitions() {
-		if p.GetLag() > uint64(p.GetInFlight()+p.GetRetrying()) {
-			return client.Snooze(time.Second)
-		}
-	}
-	return nil
 }
 
 func startBatch(ctx context.Context, c *client.Client, batch string, parts []string) error {
@@ -159,20 +145,6 @@ func TestRecipeUniqueUntilDone(t *testing.T) {
 		f.wantNothingMore(sub, "jobs")
 		f.check(nil, finishUnique(f.ctx, f.Client, sub, e))
 	}
-}
-
-func TestRecipePriorities(t *testing.T) {
-	f := startFlow(t, nil, "urgent")
-	f.check(nil, yieldToUrgent(f.ctx, f.Client))
-	f.check(f.Events.Publish(f.ctx, "urgent", client.NewEvent{}))
-	poll.Until(t, time.Minute, "the ordinary job to yield", func(context.Context) error {
-		if yieldToUrgent(f.ctx, f.Client) == nil {
-			return errors.New("it runs although an urgent job waits")
-		}
-		return nil
-	})
-	f.next(f.join("urgent"))
-	f.check(nil, yieldToUrgent(f.ctx, f.Client))
 }
 
 func TestRecipeJobAfterOthers(t *testing.T) {

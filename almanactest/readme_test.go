@@ -8,13 +8,17 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// README.md shows the bodies of the following functions. A test in internal/test/lint checks that
-// the page and this file match.
+// README.md shows the following variables, and the bodies of the functions. A test in
+// internal/test/lint checks that the page and this file match.
+
+var reminders = client.NewQueue("reminders", client.QueueOptions{})
+var remind = client.NewTask[int, string](reminders, "remind", client.TaskOptions{})
 
 func placeOrder(ctx context.Context, c *client.Client) error {
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		tx.Put([]byte("orders/17"), []byte("open"))
-		return tx.Publish("reminders", client.NewEvent{MessageID: "pay-17", Delay: 24 * time.Hour})
+		_, err := remind.Using(client.EnqueueOptions{Tx: tx, ID: "pay-17", Delay: 24 * time.Hour}).Enqueue(ctx, c, 17)
+		return err
 	})
 	return err
 }
