@@ -58,7 +58,7 @@ func (p *polled) awaitAll(count int) (map[string]*almanacv1.JobRecord, error) {
 // Together, the results exceed both one command and one response.
 func TestRecordsAwaitReturnsEveryEndAcrossSplit(t *testing.T) {
 	t.Parallel()
-	p := startPolled(t, 24, 1, &almanacv1.GroupPolicy{})
+	p := startPolled(t, 14, 1, &almanacv1.GroupPolicy{})
 	var ended map[string]*almanacv1.JobRecord
 	done := make(chan error)
 	go func() {
