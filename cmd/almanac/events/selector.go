@@ -112,7 +112,8 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	}
 	s := f.eventSelector(cmd, filter)
 	s.States = states
-	if s.FailedAfterMs, err = failureTime(f.failedAfter, zone); err != nil {
+	s.FailedAfterMs, err = failureTime(f.failedAfter, zone)
+	if err != nil {
 		return nil, nil, err
 	}
 	s.FailedBeforeMs, err = failureTime(f.failedBefore, zone)
