@@ -60,6 +60,10 @@ CREATE TABLE almanac.outbox_failures (
     PRIMARY KEY (row_id)
 );
 
+-- These serve find_task. They are partial, so that other events do not pay for them.
+CREATE INDEX ON almanac.outbox (id) WHERE headers ->> 'task' IS NOT NULL;
+CREATE INDEX ON almanac.outbox_failures (id) WHERE headers ->> 'task' IS NOT NULL;
+
 -- For each topic, the last batch whose rows have left the outbox, and the error that holds the next.
 CREATE TABLE almanac.outbox_topics (
     topic text COLLATE "C" PRIMARY KEY,
@@ -152,12 +156,23 @@ BEGIN
     PERFORM almanac.outbox_insert('reschedule', topic, '', id, key, at, delay, NULL);
 END $$;
 
+-- Returns a task's job that waits for the relay, or that the relay has given up with an error.
+CREATE FUNCTION almanac.find_task(topic text, id text) RETURNS TABLE (task text, payload bytea, error text)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+    SELECT o.headers ->> 'task', o.payload, NULL FROM almanac.outbox o
+    WHERE o.topic = $1 AND o.id = $2 AND o.headers ->> 'task' IS NOT NULL
+    UNION ALL
+    SELECT f.headers ->> 'task', f.payload, f.error FROM almanac.outbox_failures f
+    WHERE f.topic = $1 AND f.id = $2 AND f.headers ->> 'task' IS NOT NULL
+    ORDER BY 3 NULLS FIRST LIMIT 1
+$$;
+
 -- A caller acts with the relay's permissions in Almanac, so each role needs an explicit grant.
 REVOKE EXECUTE ON FUNCTION
     almanac.publish(text, text, text, text, timestamptz, interval, boolean, jsonb),
     almanac.publish(text, json, text, text, timestamptz, interval, boolean, jsonb),
     almanac.publish(text, jsonb, text, text, timestamptz, interval, boolean, jsonb),
-    almanac.publish_bytes, almanac.cancel, almanac.reschedule, almanac.outbox_insert
+    almanac.publish_bytes, almanac.cancel, almanac.reschedule, almanac.find_task, almanac.outbox_insert
 FROM PUBLIC;
 -- The relay needs this one, even where the default privileges of functions are revoked.
 GRANT EXECUTE ON FUNCTION almanac.outbox_version TO PUBLIC;
