@@ -1,6 +1,9 @@
 """The client for Almanac, a distributed key-value store with an event scheduler."""
 
-from almanac._blocking import Almanac, BlockingJob, Transaction, Worker
+from almanac._async_tasks import AsyncHandle, AsyncQueue, AsyncTask
+from almanac._blocking import Almanac, Worker
+from almanac._blocking_job import BlockingJob, Transaction
+from almanac._blocking_tasks import Handle, Queue, Task
 from almanac._client import AsyncAlmanac
 from almanac._encoding import quote
 from almanac._errors import AlmanacError, Refusal, UnknownOutcomeError
@@ -9,6 +12,7 @@ from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
 from almanac._keys import Change, Entry
 from almanac._records import JobError, JobInfo
 from almanac._steps import AsyncJob
+from almanac._task import Call
 from almanac._transaction import AsyncTransaction, PendingPublish
 from almanac._worker import AsyncWorker
 
@@ -16,15 +20,20 @@ __all__ = [
     "Almanac",
     "AlmanacError",
     "AsyncAlmanac",
+    "AsyncHandle",
     "AsyncJob",
+    "AsyncQueue",
+    "AsyncTask",
     "AsyncTransaction",
     "AsyncWorker",
     "BlockingJob",
+    "Call",
     "Change",
     "Entry",
     "Event",
     "EventRef",
     "GiveUp",
+    "Handle",
     "Job",
     "JobError",
     "JobInfo",
@@ -32,10 +41,12 @@ __all__ = [
     "NewEvent",
     "PendingPublish",
     "Published",
+    "Queue",
     "Refusal",
     "Schedule",
     "Snooze",
     "Suspended",
+    "Task",
     "Transaction",
     "UnknownOutcomeError",
     "Worker",

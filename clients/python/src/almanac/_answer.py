@@ -12,7 +12,7 @@ from almanac._steps import AsyncJob
 
 logger = logging.getLogger("almanac")
 
-_MAX_ERROR_BYTES = 1024
+MAX_ERROR_BYTES = 1024
 
 
 def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
@@ -61,4 +61,4 @@ class HandlerFailure(Exception):
         if isinstance(error, GiveUp):
             self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
         # The text may contain lone surrogates, which protobuf rejects.
-        self.summary = summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
+        self.summary = summary.encode(errors="replace")[:MAX_ERROR_BYTES].decode(errors="ignore")

@@ -4,82 +4,33 @@ import asyncio
 import atexit
 import contextvars
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from almanac import _records, _signals
+from almanac import _serving, _signals
 from almanac._answer import HandlerFailure
-from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
+from almanac._blocking_job import BlockingJob, Transaction
+from almanac._blocking_tasks import Handle, Queue
+from almanac._bridge import Wrapper, blocking, iterating, run, run_with_callback
 from almanac._callbacks import call_blocking, check_handler, mark_transactional
 from almanac._client import AsyncAlmanac
 from almanac._encoding import Duration
 from almanac._events import NewEvent, Published
 from almanac._http import TLS
 from almanac._job import Job, JobLost, Snooze, Suspended
+from almanac._queues import QueueOptions
 from almanac._steps import AsyncJob
 from almanac._threads import ThreadPool
-from almanac._transaction import AsyncTransaction
 from almanac._worker import AsyncWorker
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
 T = TypeVar("T")
-P = ParamSpec("P")
-
-
-class Transaction(Wrapper[AsyncTransaction]):
-    """Reads from one snapshot, sees its own writes, and buffers all changes until the commit."""
-
-    def __init__(self, transaction: AsyncTransaction) -> None:
-        self._async = transaction
-
-    get = blocking(AsyncTransaction.get)
-    scan = iterating(AsyncTransaction.scan)
-    put = direct(AsyncTransaction.put)
-    delete = direct(AsyncTransaction.delete)
-    publish = direct(AsyncTransaction.publish)
-    cancel = direct(AsyncTransaction.cancel)
-    reschedule = direct(AsyncTransaction.reschedule)
-    send_signal = direct(AsyncTransaction.send_signal)
-
-
-class BlockingJob(Job, Wrapper[AsyncJob]):
-    """The job that a blocking handler receives, with the methods of `AsyncJob`."""
-
-    __slots__ = ("_async",)
-
-    def __init__(self, job: AsyncJob) -> None:
-        self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
-        self._async = job
-        job._on_threads = True
-
-    sleep = blocking(AsyncJob.sleep)
-    wait_for = blocking(AsyncJob.wait_for)
-    progress = blocking(AsyncJob.progress)
-
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function at least once, and store its value. Later attempts get that value."""
-        bound = partial(function, *args, **kwargs)
-        body = partial(self._call_in_step, name, lambda _: bound())
-        value: T = run_with_callback(partial(self._async._step, name), body)
-        return value
-
-    def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
-        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
-        body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
-        value: T = run_with_callback(partial(self._async._transaction, name), body)
-        return value
-
-    def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
-        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
-
-        Return the result of each child in `group`, or a `JobError` in its place.
-        """
-        return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
-
-    def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
-        with self._inside_step(self._async._key_of(name)):
-            return _records.encode(f"the value of the step {name!r}", call_blocking(function, argument))
+_Middleware = Callable[[BlockingJob, Callable[[], Any]], object]
+_OnThreads = Callable[[Callable[[BlockingJob], object]], Callable[[AsyncJob], Awaitable[object]]]
 
 
 class Worker(Wrapper[AsyncWorker]):
@@ -222,30 +173,69 @@ class Almanac(Wrapper[AsyncAlmanac]):
         """Start a worker in the background, with up to `concurrency` threads for its handler."""
         check_handler(handler, blocking=True, results=results)
 
-        async def start() -> AsyncWorker:
-            async def handle(job: AsyncJob) -> object:
-                try:
-                    thread = threads.submit(contextvars.copy_context().run, _call_handler, handler, BlockingJob(job))
-                except RuntimeError:  # The interpreter is exiting, which is not the job's failure.
-                    worker._request_stop()
-                    raise JobLost from None
-                result = asyncio.wrap_future(thread)
-                while not result.done():
-                    with suppress(asyncio.CancelledError):  # A thread cannot be interrupted.
-                        await asyncio.wait([result])
-                return result.result()
-
-            worker = self._async.start_worker(
-                topic, group, handle, concurrency=concurrency, name=name, timeout=timeout, results=results
+        def start(on_threads: _OnThreads) -> AsyncWorker:
+            return self._async.start_worker(
+                topic, group, on_threads(handler), concurrency=concurrency, name=name, timeout=timeout, results=results
             )
-            # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
-            threads = ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)
-            worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
-            _workers.add(worker)
-            worker._task.add_done_callback(lambda _: _workers.discard(worker))
-            return worker
 
-        return Worker(run(start()))
+        # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
+        return run(_start(start, ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)))
+
+    def queue(self, name: str, **options: "Unpack[QueueOptions]") -> Queue:
+        """Declare a queue, or return the one with this name. Its first use creates it."""
+        return Queue(self._async.queue(name, **options))
+
+    def handle(self, text: str) -> Handle[Any]:
+        """Rebuild a handle from its string."""
+        return Handle(self._async.handle(text))
+
+    def current_job(self) -> BlockingJob:
+        """Return the job of the task that makes the call, for its steps and progress."""
+        return _serving.current_job(BlockingJob)
+
+    def middleware(self, function: _Middleware) -> _Middleware:
+        """Wrap every task in `function(job, call_next)`. The first one added is the outermost."""
+        check_handler(function, blocking=True)
+        self._async._middleware.append(function)
+        return function
+
+    def serve(self, queues: Sequence[Queue], *, concurrency: int = 10, name: str | None = None) -> None:
+        """Run tasks until SIGINT or SIGTERM, which stops all workers gracefully."""
+        with self.start_serving(queues, concurrency=concurrency, name=name) as worker, _signals.stopping_workers():
+            run(self._async._wait_for(worker._async))
+
+    def start_serving(self, queues: Sequence[Queue], *, concurrency: int = 10, name: str | None = None) -> Worker:
+        """Run tasks in the background. A free slot takes a job of the first queue that has one."""
+        specs = [queue._spec for queue in queues]
+        _serving.check_queues(self._async, specs)
+
+        def start(on_threads: _OnThreads) -> AsyncWorker:
+            sources = [_serving.source(spec, on_threads(partial(_serving.run_blocking, spec))) for spec in specs]
+            return self._async._start_worker(sources, concurrency, name)
+
+        return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
+
+
+async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool) -> Worker:
+    """Call `start` with a function that moves a blocking handler to the threads."""
+
+    async def handle(handler: Callable[[BlockingJob], object], job: AsyncJob) -> object:
+        try:
+            thread = threads.submit(contextvars.copy_context().run, _call_handler, handler, BlockingJob(job))
+        except RuntimeError:  # The interpreter is exiting, which is not the job's failure.
+            worker._request_stop()
+            raise JobLost from None
+        result = asyncio.wrap_future(thread)
+        while not result.done():
+            with suppress(asyncio.CancelledError):  # A thread cannot be interrupted.
+                await asyncio.wait([result])
+        return result.result()
+
+    worker = start(lambda handler: partial(handle, handler))
+    worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
+    _workers.add(worker)
+    worker._task.add_done_callback(lambda _: _workers.discard(worker))
+    return Worker(worker)
 
 
 _workers: set[AsyncWorker] = set()
@@ -265,7 +255,7 @@ def _stop_workers() -> None:
 def _call_handler(handler: Callable[[BlockingJob], object], job: BlockingJob) -> object:
     try:
         return call_blocking(handler, job)
-    except (Snooze, JobLost, Suspended):
+    except (Snooze, JobLost, Suspended, HandlerFailure):
         raise
     except BaseException as error:  # SystemExit would otherwise end the event loop of all clients.
         raise HandlerFailure(job, error) from None

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import re
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import Context
@@ -11,7 +12,8 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import _events, _http, _keys, _publish, _records, _signals, _topics, _transaction, api
+from almanac import _events, _http, _keys, _publish, _records, _serving, _signals, _topics, _transaction, api
+from almanac._async_tasks import AsyncHandle, AsyncQueue
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler, mark_transactional
 from almanac._consumer import Source
@@ -43,11 +45,13 @@ from almanac._job import Job
 from almanac._keys import Change, Entry
 from almanac._limits import Limits
 from almanac._method import Method, Request, Response, StreamMethod
+from almanac._queues import QueueOptions, QueueSpec
 from almanac._records import JobInfo, SignalOutcome
 from almanac._results import ResultPoller, within
 from almanac._retry import Effect
 from almanac._session import Session, Settings
 from almanac._steps import AsyncJob
+from almanac._task_format import Address
 from almanac._transaction import AsyncTransaction
 from almanac._worker import AsyncWorker, in_handler
 
@@ -55,6 +59,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 T = TypeVar("T")
+_Middleware = Callable[[AsyncJob, Callable[[], Awaitable[Any]]], Awaitable[object]]
 
 _START_RULES = {"earliest": api.START_RULE_EARLIEST, "latest": api.START_RULE_LATEST}
 _EVENT_STATES = {"pending": api.EVENT_STATES_PENDING, "due": api.EVENT_STATES_DUE, "all": api.EVENT_STATES_ALL}
@@ -65,6 +70,7 @@ class _LoopState:
     session: Session
     publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
     pollers: dict[tuple[str, str], ResultPoller] = field(default_factory=dict)
+    queue_locks: dict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     workers: set[AsyncWorker] = field(default_factory=set)
     worker_ended: asyncio.Event = field(default_factory=asyncio.Event)
     accepts_workers: bool = True
@@ -118,6 +124,8 @@ class AsyncAlmanac:
         self._settings = Settings(urls, duration_ms(timeout) / 1000, tls, token, user, password)
         self._keyspace = keyspace
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._queues: dict[str, QueueSpec] = {}
+        self._middleware: list[Callable[[Any, Any], Any]] = []
         self._closed = False
 
     async def close(self) -> None:
@@ -141,6 +149,44 @@ class AsyncAlmanac:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    # Tasks
+
+    def queue(self, name: str, **options: "Unpack[QueueOptions]") -> AsyncQueue:
+        """Declare a queue, or return the one with this name. Its first use creates it."""
+        spec = self._queues.get(name) or self._queues.setdefault(name, QueueSpec(self, name, options))
+        if options and options != spec.options:
+            raise ValueError(f"the queue {name!r} is already declared with other options")
+        return AsyncQueue(spec)
+
+    def handle(self, text: str) -> AsyncHandle[Any]:
+        """Rebuild a handle from its string."""
+        return AsyncHandle(self, Address.parse(text))
+
+    def current_job(self) -> AsyncJob:
+        """Return the job of the task that makes the call, for its steps and progress."""
+        return _serving.current_job(AsyncJob)
+
+    def middleware(self, function: _Middleware) -> _Middleware:
+        """Wrap every task in `function(job, call_next)`. The first one added is the outermost."""
+        check_handler(function, blocking=False)
+        self._middleware.append(function)
+        return function
+
+    async def serve(self, queues: Sequence[AsyncQueue], *, concurrency: int = 10, name: str | None = None) -> None:
+        """Run tasks until the call is cancelled, or SIGINT or SIGTERM stops all workers."""
+        async with self.start_serving(queues, concurrency=concurrency, name=name) as worker:
+            with _signals.stopping_workers():
+                await self._wait_for(worker)
+
+    def start_serving(
+        self, queues: Sequence[AsyncQueue], *, concurrency: int = 10, name: str | None = None
+    ) -> AsyncWorker:
+        """Run tasks in the background. A free slot takes a job of the first queue that has one."""
+        specs = [queue._spec for queue in queues]
+        _serving.check_queues(self, specs)
+        sources = [_serving.source(spec, partial(_serving.run_async, spec)) for spec in specs]
+        return self._start_worker(sources, concurrency, name)
 
     # Keys
 
@@ -314,10 +360,7 @@ class AsyncAlmanac:
 
     async def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> Published:
         """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
-        event, state = _events.encode_event(NewEvent(payload, **options), self._keyspace), self._state
-        if topic not in state.publishers:
-            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic), state.session.timeout)
-        return await state.publishers[topic].submit(event)
+        return await self._publish(topic, NewEvent(payload, **options))
 
     async def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
         """Publish up to 10,000 events in one request.
@@ -574,6 +617,12 @@ class AsyncAlmanac:
 
     async def _write(self, method: Method[Request, Response], request: Request) -> Response:
         return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
+
+    async def _publish(self, topic: str, new: NewEvent) -> Published:
+        event, state = _events.encode_event(new, self._keyspace), self._state
+        if topic not in state.publishers:
+            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic), state.session.timeout)
+        return await state.publishers[topic].submit(event)
 
     async def _result(self, topic: str, group: str, event: api.EventRef) -> Any:
         state = self._state

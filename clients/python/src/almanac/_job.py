@@ -65,6 +65,11 @@ class Job(HasPayload):
         self._timeout_error = ""  # set once the job has exceeded its time limit
 
     @property
+    def task(self) -> str:
+        """The name of the job's task, or an empty string if it has none."""
+        return self.headers.get("task", b"").decode(errors="replace")
+
+    @property
     def due(self) -> datetime:
         return decode_time(self._delivery.position.due_ms)
 
@@ -116,4 +121,5 @@ class Job(HasPayload):
 
     def __repr__(self) -> str:
         name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"
-        return f"<Job {name} of {self.topic}/{self.group}, attempt {self.attempt}>"
+        task = f" ({self.task})" if self.task else ""
+        return f"<Job {name}{task} of {self.topic}/{self.group}, attempt {self.attempt}>"

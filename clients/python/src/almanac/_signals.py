@@ -39,6 +39,15 @@ def stopping_workers() -> Iterator[None]:
                 raise _deferred.pop()
 
 
+def stop_workers() -> bool:
+    """Ask the workers of this process to stop, and report whether there are any."""
+    own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
+    for stop in own:
+        with suppress(RuntimeError):  # The worker's event loop was closed.
+            stop()
+    return bool(own)
+
+
 def _host_handler(number: int) -> Callable[[int, Any], object] | None:
     """Return the handler of the application or its server, but not Python's default for Ctrl-C."""
     handler = _previous_handlers[number]
@@ -52,10 +61,7 @@ def _handle(received: int, frame: object) -> None:
     # sends one of its own after Ctrl-C.
     for number in _SIGNALS:
         signal.signal(number, _host_handler(number) or signal.SIG_DFL)
-    own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
-    for stop in own:
-        with suppress(RuntimeError):  # The worker's event loop was closed.
-            stop()
+    own = stop_workers()
     if host := _host_handler(received):
         try:
             host(received, frame)

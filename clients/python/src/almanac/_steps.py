@@ -91,17 +91,7 @@ class AsyncJob(Job):
 
         Return the result of each child in `group`, or a `JobError` in its place.
         """
-        events = list(children)
-        _children.check(name, events)
-        attempt = self._outside_steps()
-        async with attempt.call(name, "step") as stored:
-            publish = partial(_children.publish, topic, group, events)
-            published = stored.value if stored else await self._commit(attempt, name, publish)
-            outcomes = await _children.collect(self._session, attempt, name, _records.decode(published))
-            if outcomes is not None:
-                return outcomes
-        elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
-        raise await attempt.suspend(name, _children.pause_ms(elapsed_ms), at_once=self._on_threads)
+        return await self._run_all(name, topic, group, list(children), None)
 
     async def progress(self, value: object) -> None:
         """Report progress of up to 4 KiB. The latest value is written in the background."""
@@ -117,6 +107,22 @@ class AsyncJob(Job):
         attempt = self._outside_steps()
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await self._commit(attempt, name, body))
+
+    async def _run_all(
+        self, name: str, topic: str, group: str, events: list[NewEvent], create: Callable[[], Awaitable[None]] | None
+    ) -> list[Any]:
+        _children.check(name, events)
+        attempt = self._outside_steps()
+        async with attempt.call(name, "step") as stored:
+            if create and not stored:
+                await attempt.persist(create)
+            publish = partial(_children.publish, topic, group, events)
+            published = stored.value if stored else await self._commit(attempt, name, publish)
+            outcomes = await _children.collect(self._session, attempt, name, _records.decode(published))
+            if outcomes is not None:
+                return outcomes
+        elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
+        raise await attempt.suspend(name, _children.pause_ms(elapsed_ms), at_once=self._on_threads)
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
         async def with_step(tx: AsyncTransaction) -> bytes:

@@ -33,6 +33,8 @@ class DevNode:
 
     endpoint: str
     """The node's HTTP address, for other clients."""
+    grpc_endpoint: str
+    """The address for the command line, such as the `--endpoints` of an outbox relay."""
     client: Almanac
 
     def __init__(self, at: datetime | None = None) -> None:
@@ -134,6 +136,8 @@ class DevNode:
             for line in lines:
                 if not endpoint.done():
                     log += line
+                    if found := re.search(rb"development node at ([^;]+);", line):
+                        self.grpc_endpoint = found[1].decode()
                     if found := re.match(rb"dashboard: http://([^/]+)/", line):
                         endpoint.set_result(found[1].decode())
         if not endpoint.done():

@@ -1,0 +1,52 @@
+import sys
+
+from asgiref.sync import sync_to_async
+from django.db import connection
+from django.dispatch import receiver
+from django.tasks import default_task_backend, task
+from django.tasks.signals import task_enqueued, task_finished, task_started
+
+signals = {}
+
+
+@receiver([task_enqueued, task_started, task_finished])
+def record(task_result, **_):
+    signals.setdefault(task_result.id, []).append([task_result.status, sys.exception() is not None])
+
+
+@task
+def signals_of(result_id):
+    return signals[result_id]
+
+
+@task
+def add(a, b):
+    return a + b
+
+
+@task(takes_context=True)
+def fail_until(context, attempt):
+    if context.attempt < attempt:
+        raise LookupError("é" * 2000)
+    return context.task_result.id
+
+
+@task
+def database_process():
+    with connection.cursor() as cursor:
+        return cursor.execute("SELECT pg_backend_pid()").fetchone()[0]
+
+
+@task
+async def database_process_async():
+    return await sync_to_async(database_process.func)()
+
+
+@task
+def approve():
+    return default_task_backend.client.current_job().wait_for("approved")
+
+
+@task
+def tick():
+    default_task_backend.client.put("ticked", "yes")

@@ -1,0 +1,171 @@
+import asyncio
+import re
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from importlib import resources
+from pathlib import Path
+
+import psycopg
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.tasks import default_task_backend
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
+from django.test import override_settings
+from django.utils import timezone
+
+from almanac import AsyncAlmanac, GiveUp, JobError, api
+from almanac.django import AlmanacBackend
+from almanac.django._discovery import find_task
+from almanac.testing import _program
+
+TIMEOUT = 60
+
+
+def until(condition):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.01)
+
+
+def finished(result):
+    until(lambda: result.refresh() or result.is_finished)
+    return result
+
+
+def test_result_is_rebuilt_from_its_id(tasks):
+    enqueued = tasks.add.using(queue_name="urgent").enqueue((1,), b=[b"two"])
+    assert tasks.signals[enqueued.id] == [["READY", False]]
+    result = asyncio.run(tasks.add.aget_result(finished(enqueued).id))
+    assert (result.return_value, result.args, result.kwargs) == ([1, "two"], [[1]], {"b": ["two"]})
+    assert (result.task.queue_name, result.attempts, result.errors) == ("urgent", 1, [])
+    assert result.enqueued_at <= result.started_at
+    assert result.finished_at
+    with pytest.raises(TaskResultMismatch):
+        tasks.tick.get_result(result.id)
+    for missing in "", "17", "default:17", "other:17", "default:\0":
+        with pytest.raises(TaskResultDoesNotExist):
+            tasks.add.get_result(missing)
+
+
+def test_retries_send_signals_and_keep_the_last_error(tasks):
+    result = finished(tasks.fail_until.enqueue(2))
+    assert (result.return_value, result.attempts) == (result.id, 2)
+    result = finished(tasks.fail_until.enqueue(3))
+    assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 2, LookupError)
+    signals = finished(tasks.signals_of.enqueue(result.id)).return_value
+    assert signals == [["RUNNING", False], ["READY", True], ["RUNNING", False], ["FAILED", True]]
+    assert "return a + b" in finished(tasks.add.enqueue(1, "2")).errors[0].traceback
+    assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
+
+
+def test_dropped_connection_fails_no_later_job(tasks):
+    for task in tasks.database_process, tasks.database_process_async, tasks.database_process:
+        process = finished(asyncio.run(task.aenqueue())).return_value
+        with connection.cursor() as cursor:
+            assert cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [process]).fetchone()[0]
+
+
+def test_handle_signals_and_cancels(tasks):
+    approved, cancelled = tasks.approve.enqueue(), tasks.approve.enqueue()
+    until(lambda: default_task_backend.handle(approved.id).info().status == "snoozed")
+    default_task_backend.handle(approved.id).send_signal("approved", 7)
+    default_task_backend.handle(cancelled.id).cancel()
+    assert finished(approved).return_value == 7
+    assert finished(cancelled).errors[0].exception_class is JobError
+
+
+def test_task_commits_or_rolls_back_with_atomic(tasks):
+    add = tasks.add.using(backend="outbox")
+    with transaction.atomic():
+        discarded = add.enqueue(1, 1)
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        kept = add.enqueue("%s\0", "é")
+        assert add.get_result(kept.id).args == ["%s\0", "é"]
+    assert finished(kept).return_value == "%s\0é"
+    with pytest.raises(TaskResultDoesNotExist):
+        discarded.refresh()
+
+
+def test_row_that_the_relay_rejects_is_a_failed_result(node, tasks):
+    call_command("almanac_sync")
+    node.client.call(api.Events.AlterTopic, api.AlterTopicRequest(name="default", max_event_bytes=10_000))
+    assert finished(tasks.add.using(backend="outbox").enqueue("x" * 20_000, "")).status == "FAILED"
+
+
+def test_both_clients_enqueue_and_cancel_through_psycopg(node, dsn):
+    queue = node.client.queue("plain")
+    task = queue.task(name="t")(lambda n: n)
+
+    async def enqueue():
+        async with AsyncAlmanac(node.endpoint) as client, await psycopg.AsyncConnection.connect(dsn) as database:
+            with pytest.raises(TypeError, match="needs AsyncAlmanac"):
+                task.using(database=database).enqueue(0)
+            return str(await client.queue("plain").reference("t").using(database=database).enqueue(7))
+
+    handle = node.client.handle(asyncio.run(enqueue()))
+    with node.client.start_serving([queue]), psycopg.connect(dsn, autocommit=True) as database:
+        assert handle.result(TIMEOUT) == 7
+        later = task.using(database=database, delay=timedelta(days=300), key="k").enqueue(1)
+        until(lambda: later.info().status == "pending")
+        later.cancel(database=database)
+        until(lambda: later.info().status == "cancelled")
+
+
+def test_only_tasks_of_the_project_are_found():
+    for path in "os.getpid", "this.s", "shop.tasks.record", "shop.missing.task", "shop..task", "task":
+        assert find_task(path) is None
+    assert "this" not in sys.modules
+
+
+def test_threads_share_one_client():
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(lambda: default_task_backend.client).result() is default_task_backend.client
+
+
+def test_wrong_settings_get_clear_errors(tasks):
+    for options in {"URL": ""}, {"OUTBOX": "x"}, {"QUEUES": {"x": {}}}, {"QUEUES": {"default": {"retries": 1}}}:
+        with pytest.raises(ImproperlyConfigured):
+            AlmanacBackend("wrong", {"OPTIONS": options})
+    with pytest.raises(InvalidTask):
+        tasks.add.using(priority=1)
+    with pytest.raises(CommandError, match="--queues"):
+        call_command("almanac_worker", "--queues=missing")
+
+
+def test_settings_of_the_manual_are_valid():
+    manual = (Path(__file__).parents[3] / "docs/developing/django.md").read_text()
+    for example in re.findall(r"^TASKS = .*?^}", manual, re.MULTILINE | re.DOTALL):
+        variables = {}
+        exec(example, variables)
+        AlmanacBackend("manual", variables["TASKS"]["default"])
+
+
+def test_package_has_the_schema_of_the_program():
+    schema = subprocess.check_output([_program(), "outbox", "schema"], text=True)
+    assert resources.files("almanac.django").joinpath("outbox.sql").read_text() == schema
+
+
+def test_run_after_and_cron_rules_follow_the_time(node, tasks):
+    call_command("almanac_sync", "--prune")
+    due = node.now() + timedelta(days=10)
+    with override_settings(USE_TZ=False):
+        result = tasks.add.using(run_after=timezone.make_naive(due)).enqueue(1, 2)
+        assert timezone.is_naive(result.enqueued_at)
+    assert default_task_backend.handle(result.id).info().next_run == due
+    failing = tasks.add.using(run_after=due).enqueue(1, "2")
+    node.advance_to_next()
+    until(lambda: node.client.get("ticked"))
+    assert tasks.add.get_result(result.id).status == "READY"
+    node.advance_to(due)
+    assert finished(result).return_value == 3
+    finished(failing)
+    node.advance(timedelta(days=6))  # The event's ID has now expired.
+    assert tasks.add.get_result(result.id).args == [1, 2]
+    assert tasks.add.get_result(failing.id).status == "FAILED"

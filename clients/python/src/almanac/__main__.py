@@ -1,0 +1,80 @@
+"""The commands `python -m almanac worker` and `python -m almanac sync`."""
+
+import argparse
+import asyncio
+import importlib
+import logging
+import sys
+from collections.abc import Sequence
+
+from almanac import Almanac, AlmanacError, AsyncAlmanac, _bridge, _processes
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m almanac", description="Run the tasks that modules declare.")
+    commands = parser.add_subparsers(dest="command", required=True)
+    worker = commands.add_parser("worker", help="run jobs until SIGINT or SIGTERM")
+    _processes.add_arguments(worker)
+    sync = commands.add_parser("sync", help="apply the settings and cron rules of the queues that have tasks")
+    sync.add_argument("--prune", action="store_true", help="delete the cron rules that the modules lack")
+    for command in worker, sync:
+        command.add_argument("modules", nargs="+", metavar="MODULE", help="a module with tasks, such as app.tasks")
+    return parser
+
+
+def _find_client(modules: Sequence[str]) -> Almanac | AsyncAlmanac:
+    values = [value for name in modules for value in vars(importlib.import_module(name)).values()]
+    # `isinstance` would evaluate the lazy proxies of web frameworks.
+    clients: set[Almanac | AsyncAlmanac] = {
+        value for value in values if issubclass(type(value), Almanac | AsyncAlmanac)
+    }
+    with_queues = [client for client in clients if _core(client)._queues]
+    if len(with_queues) != 1:
+        sys.exit(f"almanac: the modules must define or import one client with queues, but have {len(with_queues)}")
+    return with_queues[0]
+
+
+def _core(client: Almanac | AsyncAlmanac) -> AsyncAlmanac:
+    return client._async if isinstance(client, Almanac) else client
+
+
+def _sync(client: Almanac | AsyncAlmanac, names: Sequence[str], *, prune: bool) -> None:
+    for name in names:
+        _bridge.run(_core(client).queue(name).sync(prune=prune))
+
+
+def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], concurrency: int) -> None:
+    logging.getLogger("almanac").info("The worker serves %s", ", ".join(names))
+    if isinstance(client, Almanac):
+        client.serve([client.queue(name) for name in names], concurrency=concurrency)
+    else:
+        asyncio.run(client.serve([client.queue(name) for name in names], concurrency=concurrency))
+
+
+def _main() -> None:
+    options = _parser().parse_args()
+    client = _find_client(options.modules)
+    if not logging.getLogger().handlers:
+        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
+        logging.getLogger("httpx").setLevel(logging.WARNING)
+    declared = [name for name, queue in _core(client)._queues.items() if queue.tasks]
+    if not declared:
+        sys.exit("almanac: the modules declare no tasks")
+    if options.command == "sync":
+        _sync(client, declared, prune=options.prune)
+        return
+    names = options.queues or declared
+    if len(set(names).intersection(declared)) < len(names):
+        sys.exit(f"almanac: --queues must name distinct queues with tasks: {', '.join(declared)}")
+    _processes.run(
+        options.processes,
+        sync=lambda: _sync(client, names, prune=False),
+        serve=lambda: _serve(client, names, options.concurrency),
+    )
+
+
+if __name__ == "__main__":
+    try:
+        _main()
+    except AlmanacError as error:
+        sys.exit(f"almanac: {error}")

@@ -1,0 +1,71 @@
+"""What blocking handlers and transactions receive."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+from almanac import _records
+from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
+from almanac._callbacks import call_blocking
+from almanac._events import NewEvent
+from almanac._job import Job
+from almanac._steps import AsyncJob
+from almanac._transaction import AsyncTransaction
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class Transaction(Wrapper[AsyncTransaction]):
+    """Reads from one snapshot, sees its own writes, and buffers all changes until the commit."""
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._async = transaction
+
+    get = blocking(AsyncTransaction.get)
+    scan = iterating(AsyncTransaction.scan)
+    put = direct(AsyncTransaction.put)
+    delete = direct(AsyncTransaction.delete)
+    publish = direct(AsyncTransaction.publish)
+    cancel = direct(AsyncTransaction.cancel)
+    reschedule = direct(AsyncTransaction.reschedule)
+    send_signal = direct(AsyncTransaction.send_signal)
+
+
+class BlockingJob(Job, Wrapper[AsyncJob]):
+    """The job that a blocking handler receives, with the methods of `AsyncJob`."""
+
+    __slots__ = ("_async",)
+
+    def __init__(self, job: AsyncJob) -> None:
+        self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
+        self._async = job
+        job._on_threads = True
+
+    sleep = blocking(AsyncJob.sleep)
+    wait_for = blocking(AsyncJob.wait_for)
+    progress = blocking(AsyncJob.progress)
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function at least once, and store its value. Later attempts get that value."""
+        bound = partial(function, *args, **kwargs)
+        body = partial(self._call_in_step, name, lambda _: bound())
+        value: T = run_with_callback(partial(self._async._step, name), body)
+        return value
+
+    def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
+        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
+        value: T = run_with_callback(partial(self._async._transaction, name), body)
+        return value
+
+    def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
+        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
+
+        Return the result of each child in `group`, or a `JobError` in its place.
+        """
+        return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
+
+    def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
+        with self._inside_step(self._async._key_of(name)):
+            return _records.encode(f"the value of the step {name!r}", call_blocking(function, argument))

@@ -1,0 +1,106 @@
+"""The queues, tasks and handles of the blocking client. SQL runs on the calling thread."""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from almanac import _async_tasks, _outbox, _serving
+from almanac._async_tasks import AsyncHandle, AsyncQueue
+from almanac._blocking_job import BlockingJob, Transaction
+from almanac._bridge import Wrapper, blocking, run
+from almanac._callbacks import check_handler
+from almanac._encoding import Duration
+from almanac._events import CancelOutcome
+from almanac._outbox import Connection
+from almanac._queues import TaskOptions
+from almanac._records import JobError
+from almanac._task import BaseTask, Call, assign_id, check_destination
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Handle(Wrapper[AsyncHandle[R]]):
+    """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
+
+    def __init__(self, handle: AsyncHandle[R]) -> None:
+        self.id = handle.id
+        self._async = handle
+
+    info = blocking(AsyncHandle[Any].info)
+    send_signal = blocking(AsyncHandle[Any].send_signal)
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Wait until the job has ended, and return its result, or raise `JobError`.
+
+        It also waits while the job is unknown, because it may still be in an outbox.
+        """
+        return run(self._async.result(timeout))
+
+    def cancel(
+        self, *, transaction: Transaction | None = None, database: Connection | None = None
+    ) -> CancelOutcome | None:
+        """Cancel the job. In a transaction or through a database, the outcome is not known."""
+        check_destination(transaction, database)
+        if database:
+            _outbox.execute(database, _outbox.cancel(self._async._job))
+            return None
+        return run(self._async.cancel(transaction=transaction._async if transaction else None))
+
+    def __str__(self) -> str:
+        return str(self._async)
+
+
+class Task(BaseTask[P, R, Transaction]):
+    """A kind of job. Calling it runs its function directly."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = self._local_function()(*args, **kwargs)
+        return result
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Create a job with these arguments, which are stored as JSON."""
+        event = self._event(args, kwargs)
+        job = assign_id(self._queue, event)
+        if self._database:
+            _outbox.execute(self._database, _outbox.publish(job.queue, event))
+        else:
+            run(_async_tasks.publish(self._queue, event, self._transaction._async if self._transaction else None))
+        return Handle(AsyncHandle(self._queue.client, job))
+
+
+class Queue(Wrapper[AsyncQueue]):
+    """A topic with the group `workers`, whose events are calls of tasks."""
+
+    def __init__(self, queue: AsyncQueue) -> None:
+        self.name = queue.name
+        self._async = queue
+        self._spec = queue._spec
+
+    sync = blocking(AsyncQueue.sync)
+
+    def task(
+        self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Callable[[Callable[P, R]], Task[P, R]]:
+        """Return a decorator that declares a task. By default, it has the function's name."""
+
+        def declare(function: Callable[P, R]) -> Task[P, R]:
+            check_handler(function, blocking=True)
+            task: Task[P, R] = Task(self._spec, function.__name__ if name is None else name, function)
+            return task._register(options)
+
+        return declare
+
+    def reference(self, name: str) -> Task[..., Any]:
+        """Return a task whose code is in another program. Annotate the variable with its types."""
+        return Task(self._spec, name, None)
+
+    def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
+        """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
+        return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
+
+    def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
+        """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does."""
+        return run(self._async._run_all(_serving.current_job(BlockingJob)._async, name, list(calls)))

@@ -1,0 +1,85 @@
+"""Runs copies of the current command as worker processes, and restarts those that end."""
+
+import argparse
+import logging
+import os
+import select
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+
+from almanac import _signals
+
+logger = logging.getLogger("almanac")
+
+# A child stops when this pipe closes. Unlike a signal, that also works if the supervisor is killed,
+# and does not count as a second signal if systemd sends one to every process.
+_PIPE_VARIABLE = "ALMANAC_SUPERVISOR_FD"
+_CHECK_INTERVAL = 0.1
+_RESTART_INTERVAL = 1
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--queues",
+        type=lambda text: text.split(","),
+        metavar="A,B",
+        help="the queues to serve, the most urgent first (default: all, in the order of their declaration)",
+    )
+    parser.add_argument("--concurrency", type=_count, default=10, metavar="N", help="jobs per process (default: 10)")
+    parser.add_argument("--processes", type=_count, metavar="N", help="run N processes, and restart those that end")
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError("must be a whole number of at least 1")
+    return int(text)
+
+
+def run(processes: int | None, *, sync: Callable[[], object], serve: Callable[[], object]) -> None:
+    """Call `serve` in this process, or in each of its children."""
+    if pipe := os.environ.pop(_PIPE_VARIABLE, None):
+        threading.Thread(target=_stop_with_supervisor, args=[int(pipe)], daemon=True).start()
+    if pipe or not processes:
+        serve()
+        return
+    sync()  # A wrong address or setting ends the command, instead of restarting its children forever.
+    _supervise(processes)
+
+
+def _stop_with_supervisor(pipe: int) -> None:
+    select.select([pipe], [], [])
+    while True:  # The worker may not have started yet.
+        _signals.stop_workers()
+        time.sleep(_CHECK_INTERVAL)
+
+
+def _supervise(count: int) -> None:
+    signals: list[int] = []
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda received, _: signals.append(received))
+    read_end, write_end = os.pipe()
+
+    def start() -> subprocess.Popen[bytes]:
+        # A new interpreter inherits no threads or database connections, as a fork would.
+        environment = os.environ | {_PIPE_VARIABLE: str(read_end)}
+        return subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=environment, pass_fds=[read_end])
+
+    children = [start() for _ in range(count)]
+    while not signals:
+        for index, child in enumerate(children):
+            if child.poll() is not None:
+                logger.error(
+                    "The worker process %d ended with status %d, and is restarted", child.pid, child.returncode
+                )
+                children[index] = start()
+        time.sleep(_RESTART_INTERVAL)
+    os.close(write_end)
+    while any(child.poll() is None for child in children):
+        if len(signals) > 1:
+            for child in children:
+                child.kill()
+        time.sleep(_CHECK_INTERVAL)

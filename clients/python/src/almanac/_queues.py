@@ -1,0 +1,239 @@
+"""What the code declares about a queue and its tasks, and how that reaches the cluster."""
+
+import logging
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from almanac import api
+from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
+from almanac._errors import AlmanacError
+from almanac._job import Job
+from almanac._limits import Limits
+from almanac._task_format import GROUP
+
+if TYPE_CHECKING:
+    from almanac._client import AsyncAlmanac
+
+logger = logging.getLogger("almanac")
+
+_DAY_MS = 86_400_000
+_RETENTION_MS = 7 * _DAY_MS
+_ATTEMPTS = 36  # With the default backoff, they last about a day.
+_SPARE_DELIVERIES = 15
+_DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000, "dead_retention_ms": 30 * _DAY_MS}
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+class _RetryOptions(TypedDict, total=False):
+    attempts: int
+    backoff: Duration
+    max_backoff: Duration
+    timeout: Duration | None
+
+
+class TaskOptions(_RetryOptions, total=False):
+    """The keyword arguments of `task`."""
+
+    cron: str
+    time_zone: str
+
+
+class QueueOptions(_RetryOptions, total=False):
+    """The keyword arguments of `queue`."""
+
+    rate: str
+    max_in_flight: int
+    key_in_flight: int
+    ordered: bool
+    ack_deadline: Duration
+    retention: Duration
+    dead_retention: Duration
+
+
+@dataclass(frozen=True)
+class _Task:
+    function: Callable[..., Any]
+    limits: Limits
+    schedule: api.ScheduleDefinition | None
+
+
+class QueueSpec:
+    """The part of a queue that the blocking client, the asyncio client and Django share."""
+
+    def __init__(self, client: "AsyncAlmanac", name: str, options: QueueOptions) -> None:
+        if not isinstance(name, str) or not re.fullmatch(r"[^/\x00-\x1f]{1,255}", name):
+            raise ValueError(f"a queue's name must have 1 to 255 characters and no slash, but is {name!r}")
+        check_options(options, QueueOptions)
+        self.client = client
+        self.name = name
+        self.options = options
+        self.tasks: dict[str, _Task] = {}
+        self.discover: Callable[[str], Callable[..., Any] | None] | None = None
+        """Finds the tasks of a framework that has no list of them."""
+        self._policy = _stated_policy(options)
+        self._retention_ms = duration_ms(options.get("retention", _RETENTION_MS / 1000))
+        self._default_limits = self._limits({})
+        self._created = False
+
+    def add(self, name: str, function: Callable[..., Any], options: TaskOptions) -> None:
+        check_options(options, TaskOptions)
+        if name in self.tasks:
+            raise ValueError(f"the queue {self.name!r} already has a task {name!r}; give one of them another name=")
+        self.tasks[name] = _Task(function, self._limits(options), _schedule(name, options))
+
+    def find(self, name: str) -> Callable[..., Any] | None:
+        if name in self.tasks:
+            return self.tasks[name].function
+        return self.discover(name) if self.discover else None
+
+    def limits_of(self, job: Job) -> Limits:
+        task = self.tasks.get(job.task)
+        return task.limits if task else self._default_limits
+
+    async def create(self) -> None:
+        """Create what is missing, as far as a producer may. Concurrent first uses take turns."""
+        if self._created:
+            return
+        async with self.client._state.queue_locks[self.name]:
+            if self._created:
+                return
+            try:
+                await self._open_topic()
+                await self._open_group()
+            except AlmanacError as error:
+                if error.reason != "permission_denied":
+                    raise
+            self._created = True
+
+    async def sync(self, *, prune: bool = False) -> None:
+        """Apply the stated settings and cron rules. It writes only what differs."""
+        topic = await self._open_topic()
+        if "retention" in self.options and topic.retention_ms != self._retention_ms:
+            request = api.AlterTopicRequest(name=self.name, retention_ms=self._retention_ms)
+            await self.client._write(api.Events.AlterTopic, request)
+        await self._sync_group()
+        await self._sync_schedules(prune)
+        self._created = True
+
+    def _limits(self, own: TaskOptions) -> Limits:
+        attempts = own.get("attempts", self.options.get("attempts", _ATTEMPTS))
+        if not isinstance(attempts, int) or not 1 <= attempts <= 1_000_000:
+            raise ValueError(f"attempts must be a whole number from 1 to 1,000,000, but is {attempts!r}")
+        timeout = time_limit(own.get("timeout", self.options.get("timeout")))
+        backoff = _stated_backoff(own)
+        policy = _DEFAULT_POLICY | self._policy | backoff
+        if policy["backoff_ms"] > policy["backoff_max_ms"]:
+            raise ValueError("backoff (1 s by default) must not exceed max_backoff (1 h by default)")
+        if not backoff:
+            return Limits(timeout, attempts)
+        return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"])
+
+    def _counts(self, at_least: int) -> dict[str, Any]:
+        """Return the group's limits under which each task can use all its attempts."""
+        all_limits = [self._default_limits, *(task.limits for task in self.tasks.values())]
+        attempts = max(at_least, *(limits.attempts or 0 for limits in all_limits))
+        return {"max_attempts": attempts, "max_deliveries": attempts + _SPARE_DELIVERIES}
+
+    async def _open_topic(self) -> api.Topic:
+        try:  # Unlike creating, this needs no permission to manage.
+            describe = api.DescribeTopicRequest(name=self.name)
+            return (await self.client.call(api.Events.DescribeTopic, describe, read_only=True)).topic
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+        create = api.CreateTopicRequest(name=self.name, retention_ms=self._retention_ms, if_not_exists=True)
+        return (await self.client._write(api.Events.CreateTopic, create)).topic
+
+    async def _open_group(self) -> api.GroupPolicy:
+        policy = api.GroupPolicy(**_DEFAULT_POLICY | self._policy | self._counts(_ATTEMPTS))
+        start = api.GroupStart(rule=api.START_RULE_EARLIEST)
+        request = api.GroupsCreateRequest(topic=self.name, group=GROUP, start=start, policy=policy, if_not_exists=True)
+        return (await self.client._write(api.Groups.Create, request)).group.policy
+
+    async def _sync_group(self) -> None:
+        existing = await self._open_group()
+        changes = {field: value for field, value in self._policy.items() if value != getattr(existing, field)}
+        # They are only raised, because another worker may have a task with more attempts.
+        changes |= {field: count for field, count in self._counts(1).items() if count > getattr(existing, field)}
+        if changes:
+            logger.info("The queue %r gets the settings %s", self.name, changes)
+            request = api.GroupsAlterRequest(topic=self.name, group=GROUP, policy=api.GroupPolicy(**changes))
+            await self.client._write(api.Groups.Alter, request)
+
+    async def _sync_schedules(self, prune: bool) -> None:
+        stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
+        for name, definition in stated.items():
+            if await self._stored_schedule(name) != definition:
+                request = api.SchedulesPutRequest(topic=self.name, name=name, definition=definition)
+                await self.client._write(api.Schedules.Put, request)
+        async for schedule in self.client.list_schedules(self.name):
+            if schedule.name in stated or not schedule.name.startswith("task."):
+                continue
+            stored = await self._stored_schedule(schedule.name)
+            if not any(header.name == "task-cron" for header in stored.headers):
+                continue
+            if prune:
+                await self.client.delete_schedule(self.name, schedule.name)
+                logger.info("The cron rule %r of the queue %r is deleted", schedule.name, self.name)
+            else:
+                message = "The queue %r has the cron rule %r, which this code lacks; prune it if it is obsolete"
+                logger.warning(message, self.name, schedule.name)
+
+    async def _stored_schedule(self, name: str) -> api.ScheduleDefinition:
+        request = api.SchedulesGetRequest(topic=self.name, name=name)
+        try:
+            stored = (await self.client.call(api.Schedules.Get, request, read_only=True)).schedule.definition
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+            return api.ScheduleDefinition()
+        stored.time_zone = stored.time_zone or "UTC"
+        return stored
+
+
+def check_options(options: Mapping[str, object], kind: type) -> None:
+    """Reject the keys that a TypedDict lacks, which Python does not do for `**options`."""
+    if unknown := options.keys() - kind.__annotations__.keys():
+        raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(kind.__annotations__)}")
+
+
+def _stated_policy(options: QueueOptions) -> dict[str, Any]:
+    policy: dict[str, Any] = _stated_backoff(options)
+    for name in "max_in_flight", "key_in_flight":
+        if (count := options.get(name)) is not None:
+            if not isinstance(count, int) or count < 0:
+                raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
+            policy[name] = count
+    if "ack_deadline" in options:
+        policy["ack_deadline_ms"] = duration_ms(options["ack_deadline"])
+    if "dead_retention" in options:
+        policy["dead_retention_ms"] = duration_ms(options["dead_retention"])
+    if "ordered" in options:
+        policy["mode"] = api.GROUP_MODE_ORDERED if options["ordered"] else api.GROUP_MODE_SHARED
+    if "rate" in options:
+        if not (rate := re.fullmatch(r"(\d+(?:\.\d+)?)/([smhd])", str(options["rate"]))):
+            raise ValueError(f"a rate must look like '100/s', '5/m', '10/h' or '1/d', but is {options['rate']!r}")
+        policy["rate_events"] = float(rate[1]) / _UNIT_SECONDS[rate[2]]
+    return policy
+
+
+def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
+    policy = {}
+    if "backoff" in options:
+        policy["backoff_ms"] = duration_ms(options["backoff"])
+    if "max_backoff" in options:
+        policy["backoff_max_ms"] = duration_ms(options["max_backoff"])
+    if not all(0 < delay <= 365 * _DAY_MS for delay in policy.values()):
+        raise ValueError("backoff and max_backoff must be positive, and at most 365 days")
+    return policy
+
+
+def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
+    if "cron" not in options:
+        if "time_zone" in options:
+            raise ValueError("`time_zone` needs `cron`")
+        return None
+    headers = encode_headers({"task": task, "task-cron": "1"})
+    return api.ScheduleDefinition(cron=options["cron"], time_zone=options.get("time_zone", "UTC"), headers=headers)

@@ -1,0 +1,96 @@
+"""Turns a job of a queue into the call of its task, inside the client's middleware."""
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import lru_cache, partial
+from typing import Any, TypeVar
+
+from almanac._callbacks import call_async, call_blocking
+from almanac._consumer import Source
+from almanac._job import GiveUp, Job, Snooze
+from almanac._queues import QueueSpec
+from almanac._steps import AsyncJob
+from almanac._task_format import GROUP, decode_arguments
+
+J = TypeVar("J", bound=Job)
+
+logger = logging.getLogger("almanac")
+
+_MAX_UNKNOWN_DELAY = 60
+
+_current_job: ContextVar[Job | None] = ContextVar("almanac_job", default=None)
+
+
+def current_job(kind: type[J]) -> J:
+    if not isinstance(job := _current_job.get(), kind):
+        raise RuntimeError("current_job works only in a task that a worker of this kind of client runs")
+    return job
+
+
+def check_queues(client: object, queues: Sequence[QueueSpec]) -> None:
+    if not queues or len(set(queues)) < len(queues):
+        raise ValueError("a worker needs at least one queue, and each only once")
+    for queue in queues:
+        if queue.client is not client:
+            raise ValueError(f"the queue {queue.name!r} belongs to another client")
+        if not (queue.tasks or queue.discover):
+            raise ValueError(f"the queue {queue.name!r} has no tasks; import the modules that declare them")
+
+
+def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -> Source:
+    return Source(queue.name, GROUP, handler, queue.limits_of, results=True, prepare=queue.sync)
+
+
+async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
+    with _prepared(queue, job, call_async) as call:
+        return await call()
+
+
+def run_blocking(queue: QueueSpec, job: Job) -> object:
+    with _prepared(queue, job, call_blocking) as call:
+        return call()
+
+
+def check_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+    """Raise TypeError if the number or the names of the arguments do not fit."""
+    _check_shape(function, len(args), tuple(kwargs))
+
+
+@lru_cache(maxsize=4096)
+def _check_shape(function: Callable[..., object], count: int, names: tuple[str, ...]) -> None:
+    # A decorator may supply some of the arguments of the function that it wraps.
+    inspect.signature(function, follow_wrapped=False).bind(*range(count), **dict.fromkeys(names))
+
+
+@contextmanager
+def _prepared(queue: QueueSpec, job: Job, invoke: Callable[[Any, Any], Any]) -> Iterator[Callable[[], Any]]:
+    task = _bind(queue, job)
+    call = partial(invoke, lambda _: task(), job)
+    for middleware in reversed(queue.client._middleware):
+        call = partial(invoke, partial(middleware, job), call)
+    token = _current_job.set(job)
+    try:
+        yield call
+    finally:
+        _current_job.reset(token)
+
+
+def _bind(queue: QueueSpec, job: Job) -> Callable[[], object]:
+    if not job.task:
+        raise GiveUp("the job has no header `task`")
+    function = queue.find(job.task)
+    if not function:
+        delay = min(2 ** min(job.attempt - 1, 10), _MAX_UNKNOWN_DELAY)
+        logger.warning("%r is snoozed for %d s, because this worker has no task %r", job, delay, job.task)
+        raise Snooze(delay)
+    if job._limits.exhausted(job.failures):  # No worker could answer for the last attempt.
+        raise GiveUp(f"the task {job.task} has used up its attempts after {job.failures} failures")
+    try:
+        args, kwargs = decode_arguments(job.payload)
+        check_arguments(function, args, kwargs)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
+    return partial(function, *args, **kwargs)

@@ -1,0 +1,118 @@
+"""The part of a task that does no I/O, and is the same in both clients."""
+
+import copy
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
+
+from almanac._encoding import Duration, Headers, Key, MessageId, encode_id, encode_key
+from almanac._events import NewEvent
+from almanac._outbox import Connection
+from almanac._queues import QueueSpec, TaskOptions, check_options
+from almanac._serving import check_arguments
+from almanac._task_format import Address, encode_arguments, new_id
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Tx = TypeVar("Tx")
+
+
+class JobOptions(TypedDict, total=False):
+    """The keyword arguments of `using` that `NewEvent` describes."""
+
+    id: MessageId | None
+    key: Key | None
+    headers: Headers | None
+    delay: Duration | None
+    at: datetime | None
+    replace: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Call(Generic[R]):
+    """A task with its arguments and options, for `enqueue_many` and `run_all`."""
+
+    _queue: str
+    _event: NewEvent
+
+
+class BaseTask(Generic[P, R, Tx]):
+    def __init__(self, queue: QueueSpec, name: str, function: Callable[P, Any] | None) -> None:
+        if not isinstance(name, str) or not name:
+            raise ValueError(f"a task's name must be text, but is {name!r}")
+        self.name = name
+        self._queue = queue
+        self._function = function
+        self._options: JobOptions = {}
+        self._transaction: Tx | None = None
+        self._database: Connection | None = None
+
+    def using(
+        self, *, transaction: Tx | None = None, database: Connection | None = None, **options: "Unpack[JobOptions]"
+    ) -> "Self":
+        """Return a copy of the task that enqueues with these options.
+
+        Its jobs commit with Almanac's `transaction`, or with the open transaction of the
+        PostgreSQL connection `database`.
+        """
+        check_options(options, JobOptions)
+        if "task" in (options.get("headers") or ()):
+            raise ValueError("the header `task` is reserved for the task's name")
+        task = copy.copy(self)
+        task._options = self._options | options
+        task._transaction = transaction or self._transaction
+        task._database = database or self._database
+        check_destination(task._transaction, task._database)
+        return task
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
+        """Return a call for the queue's `enqueue_many` or `run_all`."""
+        if self._transaction or self._database:
+            raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
+        return Call(self._queue.name, self._event(args, kwargs))
+
+    def _register(self, options: TaskOptions) -> "Self":
+        if "cron" in options:
+            self._event((), {})  # A cron rule passes no arguments.
+        self._queue.add(self.name, self._local_function(), options)
+        return self
+
+    def _local_function(self) -> Callable[P, Any]:
+        if not self._function:
+            raise TypeError(f"the task {self.name} is only a reference; use `enqueue`")
+        return self._function
+
+    def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
+        if self._function:
+            check_arguments(self._function, args, kwargs)
+        event = NewEvent(encode_arguments(self.name, args, kwargs), **self._options)
+        if event.id == "" or (event.replace and event.id is None):
+            raise ValueError("`id` must not be empty, and `replace` needs one")
+        event.headers = {**(event.headers or {}), "task": self.name}
+        return event
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name} of {self._queue.name}>"
+
+
+def check_destination(transaction: object, database: object) -> None:
+    if transaction and database:
+        raise ValueError("`transaction` and `database` must not both be set")
+
+
+def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
+    event.id = encode_id(event.id) or new_id()
+    return Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
+
+
+def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
+    events = []
+    for call in calls:
+        if not isinstance(call, Call) or call._queue != queue.name:
+            raise ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}")
+        events.append(copy.copy(call._event))
+    return events

@@ -1,0 +1,125 @@
+"""Enqueues Django's tasks, and reads their results."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.tasks import Task, TaskResult
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+from django.utils.json import normalize_json
+
+from almanac import Almanac, AlmanacError, Handle
+from almanac._task_format import Address
+from almanac.django import _results
+
+_OPTIONS = "CLIENT", "OUTBOX", "QUEUES", "TASKS"
+
+# Django creates a backend for each thread and each asynchronous context. They share their client.
+_clients: dict[str, Almanac] = {}
+
+
+class AlmanacBackend(BaseTaskBackend):
+    """The value of BACKEND in the setting TASKS."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, params)
+        self.outbox: str | None = self.options.get("OUTBOX")
+        """The alias of the database through which tasks are enqueued."""
+        self.queue_order: list[str] = list(params.get("QUEUES", self.queues))
+        key = repr((alias, params))
+        self.client = _clients.get(key) or _clients.setdefault(key, self._new_client())
+
+    def validate_task(self, task: Task) -> None:
+        super().validate_task(task)
+        if len(task.queue_name) > _results.MAX_QUEUE_NAME:
+            raise InvalidTask(f"A queue's name must not have more than {_results.MAX_QUEUE_NAME} characters.")
+
+    def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
+        self.validate_task(task)
+        at = task.run_after
+        if at and timezone.is_naive(at):
+            at = timezone.make_aware(at, timezone.get_default_timezone())
+        database = connections[self.outbox] if self.outbox else None
+        reference = self.client.queue(task.queue_name).reference(task.module_path).using(at=at, database=database)
+        handle = reference.enqueue(*normalize_json(args), **normalize_json(kwargs))
+        result = _results.new(task, handle.id, args, kwargs)
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        job = self._address(result_id)
+        # In the other order, the relay could move the job between the two lookups.
+        result = self._find_in_outbox(job) or self._find_in_almanac(job)
+        if not result:
+            raise TaskResultDoesNotExist(result_id)
+        return result
+
+    def handle(self, result_id: str) -> Handle[Any]:
+        """Return Almanac's handle of a job, to cancel it, send it a signal or read its progress."""
+        return self.client.handle(str(self._address(result_id)))
+
+    def _new_client(self) -> Almanac:
+        try:
+            if unknown := self.options.keys() - _OPTIONS:
+                raise ValueError(f"there is no option {min(unknown)!r}; the options are {', '.join(_OPTIONS)}")
+            if self.outbox and (self.outbox not in connections or connections[self.outbox].vendor != "postgresql"):
+                raise ValueError("OUTBOX must be the alias of a PostgreSQL database")
+            client = Almanac(**self.options.get("CLIENT", {}))
+            for name, options in self.options.get("QUEUES", {}).items():
+                if not self._has_queue(name):
+                    raise ValueError(f"the queue {name!r} is not in the backend's QUEUES")
+                client.queue(name, **options)
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"TASKS[{self.alias!r}]['OPTIONS']: {error}") from error
+        return client
+
+    def _has_queue(self, name: str) -> bool:
+        return not self.queues or name in self.queues
+
+    def _address(self, result_id: str) -> Address:
+        job = _results.parse_id(result_id)
+        if not job or not self._has_queue(job.queue):
+            raise TaskResultDoesNotExist(result_id)
+        return job
+
+    def _find_in_outbox(self, job: Address) -> TaskResult | None:
+        if not self.outbox:
+            return None
+        with connections[self.outbox].cursor() as cursor:
+            cursor.execute("SELECT task, payload, error FROM almanac.find_task(%s, %s)", [job.queue, job.id])
+            row = cursor.fetchone()
+        if not row:
+            return None
+        name, payload, error = row
+        result = _results.rebuild(self.alias, job, name, bytes(payload))
+        if error:
+            _results.set_rejected(result, error)
+        return result
+
+    def _find_in_almanac(self, job: Address) -> TaskResult | None:
+        # The event comes first, because its ID can expire at the moment when the job succeeds.
+        call = self._read_call(job)
+        info = self.client.handle(str(job)).info()
+        call = call or _results.stored_call(info)
+        if not call or info.status in ("unknown", "finished"):
+            return None
+        result = _results.rebuild(self.alias, job, *call)
+        _results.set_state(result, info)
+        return result
+
+    def _read_call(self, job: Address) -> tuple[str, bytes] | None:
+        try:
+            event = self.client.get_event(job.queue, id=job.id)
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+            return None
+        return event.headers.get("task", b"").decode(errors="replace"), event.payload

@@ -1,0 +1,140 @@
+"""Converts between Django's TaskResult and what Almanac stores about a job."""
+
+import re
+import time
+import traceback
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from django.conf import settings
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.base import TaskError
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.utils import timezone
+
+from almanac import JobInfo, _records
+from almanac._answer import MAX_ERROR_BYTES
+from almanac._encoding import decode_time, encode_json
+from almanac._task_format import Address, decode_arguments, encode_arguments
+from almanac.django._discovery import find_task
+
+MAX_QUEUE_NAME = 30  # Django's IDs have fewer than 64 characters, of which the job's ID takes 33.
+UNKNOWN_WORKER = "unknown"
+
+_MAX_CLOCK_SKEW_MS = 3_600_000
+_OWN_ERROR = "almanac.JobError"  # for failures that are not an exception of the task
+_STATUSES = {
+    "running": TaskResultStatus.RUNNING,
+    "succeeded": TaskResultStatus.SUCCESSFUL,
+    "dead": TaskResultStatus.FAILED,
+    "cancelled": TaskResultStatus.FAILED,
+}
+
+
+def parse_id(result_id: str) -> Address | None:
+    queue, _, id = str(result_id).rpartition(":")
+    valid = 0 < len(queue) <= MAX_QUEUE_NAME and "/" not in queue and 0 < len(id) < 64
+    return Address(queue, id) if valid and result_id.isprintable() else None
+
+
+def new(task: Task, id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
+    return TaskResult(
+        task=task,
+        id=f"{task.queue_name}:{id}",
+        status=TaskResultStatus.READY,
+        enqueued_at=_time_of(id),
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=list(args),
+        kwargs=dict(kwargs),
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def rebuild(backend: str, job: Address, name: str, payload: bytes) -> TaskResult:
+    task = find_task(name)
+    if not task:
+        raise TaskResultDoesNotExist(f"this project has no task {name!r}")
+    return new(task.using(queue_name=job.queue, backend=backend), job.id, *decode_arguments(payload))
+
+
+def update(result: TaskResult, **fields: object) -> None:
+    """Change a result, which is frozen for everything but its backend."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def set_rejected(result: TaskResult, error: str) -> None:
+    update(result, status=TaskResultStatus.FAILED, errors=[TaskError(exception_class_path=_OWN_ERROR, traceback=error)])
+
+
+def set_state(result: TaskResult, info: JobInfo) -> None:
+    attempts = info.failures + (info.status == "running")
+    update(result, status=_STATUSES.get(info.status, TaskResultStatus.READY), worker_ids=[UNKNOWN_WORKER] * attempts)
+    if info.ended:
+        update(result, finished_at=_local(info.ended))
+    if info.status == "cancelled":
+        set_rejected(result, "the job was cancelled")
+    elif info.status == "succeeded":
+        stored = info.result
+        started = _local(decode_time(stored["started_ms"]))
+        update(result, _return_value=stored["value"], started_at=started, last_attempted_at=started)
+        update(result, worker_ids=[UNKNOWN_WORKER] * (stored["attempts"] - 1) + [stored["worker"]])
+    elif info.error:
+        path = re.match(r"(\w+(?:\.[\w<>]+)+): ", info.error)
+        update(result, errors=[TaskError(exception_class_path=path[1] if path else _OWN_ERROR, traceback=info.error)])
+
+
+def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
+    """Return the job's stored result.
+
+    It repeats the call if there is room, because the event and its ID can expire earlier.
+    """
+    assert result.started_at
+    outcome = {
+        "value": value,
+        "started_ms": int(result.started_at.timestamp() * 1000),
+        "attempts": result.attempts,
+        "worker": result.worker_ids[-1],
+    }
+    with_call = outcome | {"task": result.task.module_path, "args": result.args, "kwargs": result.kwargs}
+    if len(encode_json("the task's result", with_call)) <= _records.MAX_VALUE_BYTES:
+        return with_call
+    _records.encode("the task's result", outcome)  # It must fail before success is signalled.
+    return outcome
+
+
+def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
+    stored = info.result
+    if not isinstance(stored, dict) or not stored.keys() >= {"task", "args", "kwargs"}:
+        return None
+    return stored["task"], encode_arguments(stored["task"], stored["args"], stored["kwargs"])
+
+
+def describe(error: BaseException) -> TaskError:
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return TaskError(exception_class_path=path, traceback="".join(traceback.format_exception(error)))
+
+
+def encode_error(error: BaseException) -> str:
+    """Return the class and the message, and then as much of the traceback's end as fits."""
+    described = describe(error)
+    head = f"{described.exception_class_path}: {error}".encode(errors="replace")[: MAX_ERROR_BYTES // 4] + b"\n"
+    tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
+    return (head + tail).decode(errors="ignore")
+
+
+def _time_of(id: str) -> datetime | None:
+    """Return the time in a generated ID. Other producers may choose any ID."""
+    if not re.fullmatch("[0-9a-f]{32}", id):
+        return None
+    created_ms = int(id[:12], 16)
+    return _local(decode_time(created_ms)) if created_ms < time.time() * 1000 + _MAX_CLOCK_SKEW_MS else None
+
+
+def _local(moment: datetime) -> datetime:
+    return moment if settings.USE_TZ else moment.astimezone(timezone.get_default_timezone()).replace(tzinfo=None)

@@ -1,0 +1,121 @@
+"""Runs Django's tasks in a worker."""
+
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+
+from django import db
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks.signals import task_finished, task_started
+from django.utils import timezone
+from django.utils.json import normalize_json
+
+from almanac import GiveUp, Job, JobLost, Queue, Snooze, Suspended
+from almanac._answer import HandlerFailure
+from almanac._serving import check_arguments
+from almanac._worker import default_name
+from almanac.django import AlmanacBackend, _results
+from almanac.django._discovery import find_task
+
+
+def load(alias: str, names: Sequence[str] | None) -> tuple[AlmanacBackend, list[Queue]]:
+    """Return a backend, and some or all of its queues with their tasks declared."""
+    backend = task_backends[alias]
+    if not isinstance(backend, AlmanacBackend):
+        raise ImproperlyConfigured(f"TASKS[{alias!r}]['BACKEND'] must be 'almanac.django.AlmanacBackend'")
+    names = names or backend.queue_order
+    if not names or len(set(filter(backend._has_queue, names))) < len(names):
+        raise ImproperlyConfigured(f"--queues must name distinct queues that TASKS[{alias!r}]['QUEUES'] allows")
+    middleware = backend.client._async._middleware
+    if _like_a_request not in middleware:
+        middleware.insert(0, _like_a_request)
+    queues = [backend.client.queue(name) for name in names]
+    for queue in queues:
+        if not queue._spec.discover:
+            _declare_tasks(backend, queue)
+    return backend, queues
+
+
+def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
+    @cache
+    def runner(task: Task) -> Callable[..., object]:
+        return partial(_run, backend, task.using(queue_name=queue.name, backend=backend.alias))
+
+    def discover(path: str) -> Callable[..., object] | None:
+        task = find_task(path)
+        return runner(task) if task else None
+
+    for path, options in backend.options.get("TASKS", {}).items():
+        try:
+            task = find_task(path)
+            if not task or task.module_path != path:
+                raise ValueError("no task is defined there")
+            if task.queue_name != queue.name:  # It may be enqueued here, but its cron rule is in its own queue.
+                options = {name: value for name, value in options.items() if name not in ("cron", "time_zone")}
+            if "cron" in options:
+                check_arguments(task.func, [None] * task.takes_context, {})
+            queue.task(name=path, **options)(runner(task))
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"TASKS[{backend.alias!r}]['OPTIONS']['TASKS'][{path!r}]: {error}") from error
+    queue._spec.discover = discover
+
+
+def _like_a_request(job: Job, call_next: Callable[[], object]) -> object:
+    """Manage the thread's connections, and store an error in the form that `get_result` reads.
+
+    An asynchronous task uses the same connections, because its queries return to this thread.
+    """
+    db.reset_queries()
+    db.close_old_connections()
+    try:
+        return call_next()
+    except (Snooze, Suspended, JobLost):
+        raise
+    except BaseException as error:
+        failure = HandlerFailure(job, error)
+        failure.summary = _results.encode_error(error)
+        raise failure from None
+    finally:
+        db.close_old_connections()
+
+
+def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object) -> object:
+    job = backend.client.current_job()
+    result = _results.new(task, job.id, args, kwargs)
+    now = timezone.now()
+    workers = [_results.UNKNOWN_WORKER] * job.failures + [default_name()]
+    _results.update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers)
+    task_started.send(type(backend), task_result=result)
+    try:
+        value = _call(result, args, kwargs)
+        job._raise_if_timed_out()
+        outcome = _results.encode_outcome(result, value)
+    except BaseException as error:
+        _record_error(job, result, error)
+        # Its receivers read the exception from `sys.exc_info`.
+        task_finished.send_robust(type(backend), task_result=result)
+        raise
+    _results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+    # The error of a receiver must not repeat a task that has succeeded.
+    task_finished.send_robust(type(backend), task_result=result)
+    return outcome
+
+
+def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object]) -> object:
+    task = result.task
+    if task.takes_context:
+        args = TaskContext(task_result=result), *args
+    try:
+        check_arguments(task.func, args, kwargs)
+    except TypeError as error:
+        raise GiveUp(f"the arguments of {task.module_path} are invalid: {error}") from None
+    return normalize_json(task.call(*args, **kwargs))
+
+
+def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
+    _results.update(result, status=TaskResultStatus.READY)
+    if isinstance(error, Snooze | Suspended | JobLost) and not job._timeout_error:
+        return
+    result.errors.append(_results.describe(error))
+    if isinstance(error, GiveUp) or job._limits.exhausted(job._failures + 1):
+        _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())

@@ -1,0 +1,29 @@
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import BaseCommand, CommandError
+
+from almanac import AlmanacError, _processes
+from almanac.django import _runner
+
+
+class Command(BaseCommand):
+    help = "Run tasks until SIGINT or SIGTERM."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("--backend", default="default", help="an alias in the setting TASKS")
+        _processes.add_arguments(parser)
+
+    def handle(self, **options: Any) -> None:
+        try:
+            backend, queues = _runner.load(options["backend"], options["queues"])
+            if options["verbosity"]:
+                self.stdout.write(f"The worker serves {', '.join(queue.name for queue in queues)}")
+            _processes.run(
+                options["processes"],
+                sync=lambda: [queue.sync() for queue in queues],
+                serve=lambda: backend.client.serve(queues, concurrency=options["concurrency"]),
+            )
+        except (AlmanacError, ImproperlyConfigured) as error:
+            raise CommandError(error) from error

@@ -1,0 +1,293 @@
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from datetime import timedelta
+
+import pytest
+
+from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, _pool, api
+
+TIMEOUT = 60
+DAY_MS = 86_400_000
+
+
+def add(a, b=0):
+    return a + b
+
+
+def policy(almanac, name):
+    return almanac.call(api.Groups.Describe, api.GroupsDescribeRequest(topic=name, group="workers")).group.policy
+
+
+def error_of(handle):
+    with pytest.raises(JobError) as raised:
+        handle.result(TIMEOUT)
+    return raised.value.error or raised.value.status
+
+
+def test_first_use_creates_the_queue_and_producers_never_alter_it(almanac, proxy, proxied, name):
+    task = proxied.queue(name, rate="120/m").task()(add)
+    assert not proxy.requests
+    handle = task.using(key="a/b").enqueue(1, b=2)
+    almanac.queue(name, rate="1/s", attempts=99).reference("add").enqueue(1)
+
+    group = policy(almanac, name)
+    assert (group.rate_events, group.max_attempts, group.max_deliveries) == (2, 36, 51)
+    assert (group.backoff_max_ms, group.dead_retention_ms) == (3_600_000, 30 * DAY_MS)
+    assert almanac.call(api.Events.DescribeTopic, api.DescribeTopicRequest(name=name)).topic.retention_ms == 7 * DAY_MS
+    event = almanac.get_event(name, id=handle.id, key="a/b")
+    assert (event.headers, event.json()) == ({"task": b"add"}, {"args": [1], "kwargs": {"b": 2}})
+    assert str(handle) == f"{name}/{handle.id}/a%2Fb"
+    assert almanac.handle(str(handle)).cancel() == "withdrawn"
+    assert error_of(handle) == "cancelled"
+
+
+def test_tasks_have_steps_children_and_middleware(almanac, name, until):
+    queue = almanac.queue(name)
+    child = queue.task()(add)
+    almanac.middleware(lambda job, call_next: {job.task: call_next()})
+    almanac.middleware(lambda _, call_next: [call_next()])
+
+    @queue.task()
+    def parent():
+        almanac.current_job().progress("waiting")
+        return queue.run_all("all", [child.prepare(almanac.current_job().wait_for("go"))])[0]
+
+    handle = almanac.transaction(lambda tx: parent.using(transaction=tx).enqueue())
+    almanac.start_serving([queue], concurrency=1)
+    until(lambda: handle.info().progress == "waiting")
+    assert handle.send_signal("go", 7) == "sent"
+    assert handle.result(TIMEOUT) == {"parent": [{"add": [7]}]}
+
+
+def test_asyncio_handle_waits_for_a_job_and_a_queue_that_do_not_exist_yet(node, name):
+    almanac = AsyncAlmanac(node.endpoint)
+    queue = almanac.queue(name)
+
+    @almanac.middleware
+    async def negate(_, call_next):
+        return -await call_next()
+
+    @queue.task()
+    async def total(n):
+        return sum(await queue.run_all("all", [total.prepare(1)] * n)) if n > 1 else 1
+
+    async def main():
+        async with almanac:
+            handle = almanac.handle(f"{name}/7")
+            result = asyncio.create_task(handle.result(TIMEOUT))
+            assert (await handle.info()).status == "unknown"
+            almanac.start_serving([queue])
+            many = await queue.enqueue_many([total.prepare(1)] * 2)
+            assert many[0].id != many[1].id
+            assert await many[1].result(TIMEOUT) == -1
+            await almanac.transaction(lambda tx: total.using(id=7, transaction=tx).enqueue(3))
+            assert await result == 3
+
+    asyncio.run(main())
+
+
+def test_pending_job_is_cancelled_in_a_transaction(almanac, name):
+    handle = almanac.queue(name).reference("add").using(delay=3600).enqueue()
+    assert handle.info().status == "pending"
+    almanac.transaction(lambda tx: handle.cancel(transaction=tx))
+    assert error_of(handle) == "cancelled"
+
+
+def test_each_task_has_its_own_attempts_backoff_and_time_limit(almanac_node, until):
+    almanac = almanac_node.client
+    queue = almanac.queue("q", attempts=1)
+
+    @queue.task(attempts=4, backoff=timedelta(days=1), max_backoff=timedelta(days=3))
+    def fails():
+        raise ValueError(almanac.current_job().attempt)
+
+    @queue.task(timeout=0.05)
+    def hangs():
+        until(lambda: almanac.current_job().lost)
+
+    @queue.task(attempts=2, backoff=0.001)
+    def advances():
+        job = almanac.current_job()
+        return [job.step(f"step {n}", lambda n=n: n // (job.attempt > n)) for n in range(4)]
+
+    almanac.start_serving([queue])
+    assert error_of(hangs.enqueue()) == "the job exceeded its time limit of 0.05 s"
+    assert advances.enqueue().result(TIMEOUT) == [0, 1, 2, 3]
+    start, handle = almanac_node.now(), fails.enqueue()
+    for days in 1, 3, 6:
+        almanac_node.advance_job("q", "workers", id=handle.id)
+        assert (almanac_node.now() - start).days == days
+    assert error_of(handle) == "ValueError: 4"
+
+
+def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
+    queue = almanac.queue(name, backoff=0.001)
+    crashed = queue.task(attempts=1)(add).enqueue(1)
+    delivery = almanac.call(api.Events.Receive, api.ReceiveRequest(topic=name, group="workers")).events[0]
+    expire = api.DeliveryUpdate(id=delivery.id, action=api.DELIVERY_ACTION_EXTEND, duration_ms=1)
+    almanac.call(
+        api.Events.UpdateDeliveries, api.UpdateDeliveriesRequest(topic=name, group="workers", updates=[expire])
+    )
+    almanac.start_serving([queue])
+    assert "used up its attempts" in error_of(crashed)
+    for payload, task, cause in (
+        ("", "", "no header"),
+        ("{", "add", "Expecting"),
+        ([1], "add", "must be"),
+        ("", "add", "missing"),
+    ):
+        ref = almanac.publish(name, payload, headers={"task": task}).ref
+        with pytest.raises(JobError, match=cause):
+            almanac.result(name, "workers", ref, timeout=TIMEOUT)
+
+    handle = queue.reference("new").enqueue()
+    until(lambda: "has no task 'new'" in caplog.text)
+    queue.task(name="new")(lambda: almanac.current_job().failures)
+    assert handle.result(TIMEOUT) == 0
+
+
+def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, until, caplog):
+    almanac, runs = almanac_node.client, []
+    old = almanac.queue("q", rate="500/s", max_in_flight=3)
+    for task in "kept", "removed":
+        old.task(name=task, cron="@hourly", attempts=50)(lambda: runs.append(almanac.current_job().task))
+    with almanac.start_serving([old]):
+        old.reference("kept").enqueue().result(TIMEOUT)
+        almanac_node.advance_to(almanac.get_schedule("q", "task.removed").next_run)
+        until(lambda: "removed" in runs)
+    almanac.put_schedule("q", "task.manual", cron="@daily")
+    almanac.pause_schedule("q", "task.kept")
+    almanac.call(api.Groups.Alter, api.GroupsAlterRequest(topic="q", group="workers", policy={"paused": True}))
+
+    with Almanac(almanac_node.endpoint) as deployed:
+        new = deployed.queue("q", rate="7/s", ordered=True)
+        new.task(name="kept", cron="0 9 * * *")(lambda: None)
+        new.sync()
+        until(lambda: "task.removed" in caplog.text)
+        assert len(list(almanac.list_schedules("q"))) == 3
+        new.sync(prune=True)
+    group = policy(almanac, "q")
+    assert (group.rate_events, group.max_in_flight, group.max_attempts, group.paused) == (7, 3, 50, True)
+    assert [(rule.cron, rule.paused) for rule in almanac.list_schedules("q")] == [
+        ("0 9 * * *", True),
+        ("@daily", False),
+    ]
+
+
+def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
+    call = almanac_node.client.call
+
+    def connect(user):
+        token = call(api.Access.CreateToken, api.CreateTokenRequest(token=api.Token(name=user, user=user))).secret
+        client = Almanac(almanac_node.endpoint, token=token)
+        client.queue("q", retention=timedelta(days=1), rate="1000/m").task(name="t", cron="@yearly")(lambda: 7)
+        return client
+
+    for user in "publish", "subscribe":
+        call(api.Access.CreateUser, api.CreateUserRequest(user=api.User(name=user, grants=[f"{user}:q"])))
+    with connect("root") as root, connect("publish") as producer, connect("subscribe") as worker:
+        root.call(api.Access.Set, api.AccessSetRequest(on=True))
+        with pytest.raises(AlmanacError, match=r"^permission_denied"):
+            worker.serve([worker.queue("q")])
+        root.queue("q").sync()
+        worker.start_serving([worker.queue("q")])
+        assert producer.queue("q").reference("t").enqueue().result(TIMEOUT) == 7
+
+
+def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, monkeypatch):
+    monkeypatch.setattr(_pool, "_MAX_JOB_WAIT", TIMEOUT)
+    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(3)], []
+    tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
+    started, finish = threading.Event(), threading.Event()
+    queues[2].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
+    pool = almanac.start_serving(queues, concurrency=1)._async._pool
+    assert started.wait(TIMEOUT)
+    for task in reversed(tasks):
+        task.enqueue()
+    until(lambda: all(demand.waiting for demand in pool._demands[:2]))
+    finish.set()
+    until(lambda: len(order) == 3)
+    assert order == [0, 1, 2]
+
+
+def test_backlog_of_the_first_queue_goes_before_that_of_the_second(almanac, name, until, monkeypatch):
+    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(2)], []
+    for rank, queue in enumerate(queues):
+        queue.enqueue_many([queue.task(name="t")(lambda rank=rank: order.append(rank)).prepare()] * 100)
+    almanac.start_serving(queues, concurrency=3)
+    until(lambda: len(order) == 200)
+    assert sum(order[:100]) < 30  # A slow node can answer a poll before it has found all jobs.
+
+
+def test_busy_worker_returns_the_job_that_it_has_fetched_ahead(almanac, name, until):
+    first, second = almanac.queue(name), almanac.queue(f"{name}-second")
+    started, finish = threading.Event(), threading.Event()
+    task = first.task(name="t")(lambda: almanac.current_job().failures)
+    second.task(name="holds")(lambda: (started.set(), finish.wait())).enqueue()
+    pool = almanac.start_serving([first, second], concurrency=1)._async._pool
+    try:
+        assert started.wait(TIMEOUT)
+        handle = task.enqueue()
+        until(lambda: pool.has_backlog(0))
+        almanac.start_serving([first])
+        assert handle.result(TIMEOUT) == 0
+    finally:
+        finish.set()
+
+
+def test_mistakes_fail_before_any_request(proxy, proxied):
+    queue = proxied.queue("q")
+    task = queue.task()(add)
+    for message, call in {
+        "no option 'retries'": lambda: proxied.queue("a", retries=1),
+        "no option 'countdown'": lambda: task.using(countdown=1),
+        "100/s": lambda: proxied.queue("a", rate="fast"),
+        "other options": lambda: proxied.queue("q", attempts=1),
+        "must not exceed max_backoff": lambda: proxied.queue("a", backoff=7200),
+        "attempts must be": lambda: queue.task(name="a", attempts=0)(add),
+        "already has a task": lambda: queue.task()(add),
+        "missing a required": lambda: queue.task(name="a", cron="@daily")(add),
+        "needs AsyncAlmanac": lambda: queue.task()(asyncio.sleep),
+        "too many": lambda: task.enqueue(1, 2, 3),
+        "as JSON": lambda: task.enqueue({1}),
+        "`replace` needs": lambda: task.using(replace=True).enqueue(1),
+        "of the queue 'b'": lambda: proxied.queue("b").enqueue_many([task.prepare(1)]),
+        "has no tasks": lambda: proxied.serve([proxied.queue("b")]),
+        "queue/id": lambda: proxied.handle("17"),
+        "only in a task": proxied.current_job,
+    }.items():
+        with pytest.raises((TypeError, ValueError, RuntimeError), match=message):
+            call()
+    assert not proxy.requests
+
+
+APP = """
+import os
+from almanac import AsyncAlmanac
+almanac = AsyncAlmanac({endpoint!r})
+print(os.getpid(), flush=True)
+@almanac.queue({name!r}, ack_deadline=2).task()
+async def parent():
+    return os.getppid()
+"""
+
+
+@pytest.mark.parametrize(("ending", "status"), [(signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)])
+def test_command_restarts_its_processes_and_leaves_none_behind(node, almanac, name, tmp_path, ending, status):
+    (tmp_path / "app.py").write_text(APP.format(endpoint=node.endpoint, name=name))
+    command = [sys.executable, "-m", "almanac", "worker", "app", "--processes", "2"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as supervisor:
+        try:
+            _, *children = [int(supervisor.stdout.readline()) for _ in range(3)]
+            for child in children:
+                os.kill(child, signal.SIGKILL)
+            assert almanac.queue(name).reference("parent").enqueue().result(TIMEOUT) == supervisor.pid
+        finally:
+            supervisor.send_signal(ending)
+        supervisor.communicate(timeout=TIMEOUT)  # The output ends only with the last child.
+    assert supervisor.returncode == status

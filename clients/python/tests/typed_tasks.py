@@ -1,0 +1,30 @@
+"""Only mypy reads this file. It fails if a line that is marked as an error has none."""
+
+from typing_extensions import assert_type
+
+from almanac import Almanac, AsyncAlmanac, JobError, JobInfo, Task
+
+
+def blocking(almanac: Almanac) -> None:
+    mail = almanac.queue("mail")
+
+    @mail.task(attempts=3)
+    def welcome(user: int) -> str:
+        return almanac.current_job().step("format", hex, user)
+
+    assert_type(welcome.using(delay=1).enqueue(17).result(), str)
+    assert_type(welcome.enqueue(user=17).info(), JobInfo)
+    assert_type(mail.run_all("all", [welcome.prepare(17)]), list[str | JobError])
+    welcome.enqueue("17")  # type: ignore[arg-type]
+    welcome.using(dealy=1)  # type: ignore[call-arg]
+    remote: Task[[int], str] = mail.reference("welcome")
+    remote.enqueue()  # type: ignore[call-arg]
+
+
+async def asynchronous(almanac: AsyncAlmanac) -> None:
+    @almanac.queue("mail").task()
+    async def welcome(user: int) -> str:
+        return await almanac.current_job().step("format", hex, user)
+
+    assert_type(await (await welcome.enqueue(17)).result(), str)
+    await welcome.enqueue("17")  # type: ignore[arg-type]
