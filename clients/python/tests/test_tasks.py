@@ -270,7 +270,7 @@ APP = """
 import os
 from almanac import AsyncAlmanac
 almanac = AsyncAlmanac({endpoint!r})
-print(os.getpid(), flush=True)
+os.write(1, b"%d\\n" % os.getpid())
 @almanac.queue({name!r}, ack_deadline=2).task()
 async def parent():
     return os.getppid()
