@@ -95,6 +95,7 @@ type Options struct {
 	Trying func(addresses []string)
 	// Warn receives each warning once, such as that a topic exists with other settings than those
 	// requested. By default, the client logs them with package slog.
+	// A step that a suspension has skipped is reported once per attempt.
 	Warn func(message string)
 	// Certs is a directory with the certificates for TLS. It must contain the cluster's CA
 	// certificate, ca.crt. For mutual TLS, it must also contain the client's certificate and key,

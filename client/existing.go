@@ -23,9 +23,12 @@ func (c *Client) warnIfDifferent(object string, request, existing proto.Message)
 }
 
 func (c *Client) warnOnce(message string) {
-	if _, repeated := c.warned.LoadOrStore(message, true); repeated {
-		return
+	if _, repeated := c.warned.LoadOrStore(message, true); !repeated {
+		c.warn(message)
 	}
+}
+
+func (c *Client) warn(message string) {
 	if c.opts.Warn != nil {
 		c.opts.Warn(message)
 	} else {

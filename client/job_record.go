@@ -31,6 +31,9 @@ func (j *job) load() (*almanacv1.JobRecord, error) {
 		err := j.sub.c.persist(j, 0, func(ctx context.Context, s *server) *Error {
 			return s.unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
 		})
+		if ReasonOf(err) == ReasonUnimplemented {
+			return nil, errNoRecords()
+		}
 		if err != nil {
 			return nil, err
 		}

@@ -74,6 +74,9 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 		return v, errNestedStep()
 	}
 	if err := j.calls.enter(); err != nil {
+		if kind == kindStep && errors.Is(err, ErrSuspended) {
+			j.warnIfSkipped(name)
+		}
 		return v, err
 	}
 	defer j.calls.leave()
@@ -81,10 +84,27 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	if err == nil {
 		v, err = body(s)
 	}
+	if err != nil && !onlySuspended(err) {
+		j.callFailed.Store(true)
+	}
 	if err != nil && j.held.Err() != nil {
 		j.calls.interrupt(context.Cause(j.held))
 	}
 	return v, err
+}
+
+// warnIfSkipped reports a step that the suspension has kept from running, because the job may be
+// waiting for its effect.
+func (j *job) warnIfSkipped(name string) {
+	record, _ := j.load() // Without the record, the step counts as new.
+	if stored, _ := findStep(record.GetSteps(), kindStep, name); stored != nil {
+		return
+	}
+	j.skipWarning.Do(func() {
+		j.sub.c.warn(fmt.Sprintf("the step %q has not run, because job %q of topic %q was already suspended; "+
+			"run it before the sleep or wait, or move the slow work that precedes it into a step",
+			name, j.event.MessageID, j.event.Topic))
+	})
 }
 
 func (j *job) openStep(ctx context.Context, kind stepKind, name string) (*step, error) {

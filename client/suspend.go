@@ -14,7 +14,8 @@ import (
 
 // ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
 // handler should return it. Even if it does not, all further steps fail with the same error, and
-// the worker suspends the job whatever the handler returns.
+// the worker suspends the job. The attempt fails instead only if a step has failed, and the handler
+// returns another error, alone or joined with this one.
 var ErrSuspended = errors.New("the job is suspended, and will run again later")
 
 // suspension is an ErrSuspended with the write that carries it out.
@@ -22,6 +23,18 @@ type suspension struct{ write *almanacv1.RecordWrite }
 
 func (s *suspension) Error() string { return ErrSuspended.Error() }
 func (s *suspension) Unwrap() error { return ErrSuspended }
+
+// onlySuspended reports whether err is ErrSuspended, or wraps nothing else.
+func onlySuspended(err error) bool {
+	for e := err; e != nil; e = errors.Unwrap(e) {
+		if joined, ok := e.(interface{ Unwrap() []error }); ok {
+			if slices.ContainsFunc(joined.Unwrap(), func(part error) bool { return !onlySuspended(part) }) {
+				return false
+			}
+		}
+	}
+	return errors.Is(err, ErrSuspended)
+}
 
 // suspendDelay is the time that the goroutines of a handler have to get from one step to the next,
 // while another one waits to suspend the job.

@@ -30,17 +30,18 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 	if timeout != 0 {
 		w.DurationMs = new(wholeMillis(max(timeout, 0)))
 	}
-	signal, err := withStep(ctx, kindWait, name, func(s *step) (*almanacv1.JobStep, error) {
+	value, err = withStep(ctx, kindWait, name, func(s *step) (zero T, _ error) {
 		if signalled, err := s.wait(ctx, w); !signalled || err != nil {
-			return nil, err
+			return zero, err
 		}
-		return s.signal()
+		signal, err := s.signal()
+		if err != nil {
+			return zero, err
+		}
+		received = true
+		return decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
 	})
-	if signal == nil {
-		return value, false, err
-	}
-	value, err = decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
-	return value, true, err
+	return value, received, err
 }
 
 // wait starts or checks a sleep or a wait, and suspends the job unless that is over.
