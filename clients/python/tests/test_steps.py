@@ -289,3 +289,86 @@ def test_wait_without_a_timeout_goes_on_after_a_wake_up(almanac_node):
     assert almanac_node.advance_job("t", "g", id="j").status == "snoozed"
     almanac.send_signal("t", "go", "not stored without results", id="j")
     assert almanac.result("t", "g", id="j", timeout=TIMEOUT) is None
+
+
+def fail():
+    raise OSError("smtp")
+
+
+def test_concurrent_wait_does_not_hide_the_failure_of_a_step(run):
+    async def handle(job, _):
+        wait = asyncio.create_task(job.wait_for("ok"))
+        try:
+            await asyncio.gather(wait, job.step("ask", fail))
+        finally:
+            await asyncio.wait([wait])
+
+    with pytest.raises(JobError, match="smtp"):
+        run(handle)
+
+
+def test_step_that_fails_after_the_suspension_fails_the_attempt(run):
+    started, suspended = threading.Event(), threading.Event()
+
+    def handle(job):
+        pool.submit(job.step, "ask", lambda: (started.set(), suspended.wait(), fail()))
+        started.wait()
+        try:
+            job.wait_for("ok")
+        finally:
+            suspended.set()
+
+    with ThreadPoolExecutor() as pool, pytest.raises(JobError, match="smtp"):
+        run(handle)
+
+
+def test_job_waits_after_a_caught_failure_and_reports_a_skipped_step(run, almanac, topic, caplog, until):
+    def handle(job):
+        with suppress(OSError):
+            job.step("optional", fail)
+        try:
+            return job.wait_for("ok")
+        except BaseException as error:
+            for name in "ask", "other":
+                with suppress(BaseException):
+                    job.step(name, fail)
+            almanac.send_signal(topic, "ok", 7, id="j")
+            raise RuntimeError("wrapped") from error
+
+    assert run(handle) == 7
+    until(lambda: "'ask' has not run" in caplog.text)
+    assert "'other' has not run" not in caplog.text
+
+
+def test_transaction_that_signals_a_missing_event_fails_its_job(run, topic):
+    with pytest.raises(JobError, match="item_refused"):
+        run(lambda job: job.transaction("t", lambda tx: tx.send_signal(topic, "s", id="missing")))
+
+
+def test_result_that_is_too_large_fails_only_its_child(run, topic):
+    def handle(job):
+        if job.id != "j":
+            return "x" * job.json()
+        large, small = job.run_all("all", topic, "g", [NewEvent(262_140), NewEvent(1)])
+        return "too large" in large.message, small
+
+    assert run(handle) == [True, "x"]
+
+
+def test_error_for_a_missing_outcome_names_both_causes(almanac, topic):
+    almanac.publish(topic, id="j")
+    almanac.start_worker(topic, "g", lambda _: None)
+    with pytest.raises(JobError, match=r"results=True.*expired"):
+        almanac.result(topic, "g", id="j", timeout=TIMEOUT)
+
+
+def test_below_level_6_worker_with_results_takes_no_job_and_step_fails(proxy, proxied, almanac, topic):
+    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=5).SerializeToString())
+    almanac.create_group(topic, "g", max_attempts=1)
+    almanac.publish(topic, id="j")
+    with pytest.raises(AlmanacError, match="feature level 6"):
+        proxied.work(topic, "g", print, results=True)
+    assert not proxy.bodies("Receive")
+    proxied.start_worker(topic, "g", lambda job: job.step("a", fail))
+    with pytest.raises(JobError, match="feature level 6"):
+        almanac.result(topic, "g", id="j", timeout=TIMEOUT)

@@ -185,6 +185,8 @@ def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
         token = call(api.Access.CreateToken, api.CreateTokenRequest(token=api.Token(name=user, user=user))).secret
         client = Almanac(almanac_node.endpoint, token=token)
         client.queue("q", retention=timedelta(days=1), rate="1000/m").task(name="t", cron="@yearly")(lambda: 7)
+        client.queue("q").task(name="spaces", cron=" 0  3 * * MON ", time_zone="Europe/Berlin")(lambda: None)
+        client.queue("q").task(name="year", cron="0 0 3 * * * *", time_zone="UTC")(lambda: None)
         return client
 
     for user in "publish", "subscribe":

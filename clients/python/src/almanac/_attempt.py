@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NoReturn, TypeVar
@@ -11,8 +12,11 @@ from almanac._errors import AlmanacError
 from almanac._job import Job, JobLost, Suspended
 from almanac._lease import Lease
 from almanac._retry import backoff, is_outage
+from almanac._session import Session
 
 T = TypeVar("T")
+
+logger = logging.getLogger("almanac")
 
 _KINDS = {
     api.STEP_STATE_DONE: "step",
@@ -31,12 +35,17 @@ _IDLE_TURNS = 16
 class Attempt:
     """It exists only for jobs that use their record, and only the worker's event loop uses it."""
 
-    def __init__(self, job: Job, lease: Lease, lose: Callable[[], object]) -> None:
+    def __init__(self, session: Session, job: Job, lease: Lease, lose: Callable[[], object]) -> None:
         self.steps: dict[str, api.JobStep] = {}
         self.signals: dict[str, bytes] = {}
         self.loaded_ms = 0
         self.suspension: api.RecordWrite | None = None
-        """Once it is set, it is the worker's answer, whatever the handler does."""
+        """Once it is set, it is the worker's answer, unless that would hide a call's failure."""
+        self.call_failed = False
+        self.late_failure: Exception | None = None
+        """The error of a call that another thread had in flight at the suspension."""
+        self._reported_skip = False
+        self._session = session
         self._job = job
         self._lease = lease
         self._lose = lose
@@ -57,13 +66,10 @@ class Attempt:
         if self.suspension:
             raise Suspended
         self._job.raise_if_lost()
-        _records.check_name(name)
-        if name in self._names:
-            raise ValueError(f"the name {name!r} is used twice in one attempt; in a loop, add the index to it")
-        self._names.add(name)
         self._in_flight += 1
         self._idle.clear()
         try:
+            self._claim(name)
             async with self._loading:
                 if not self._key:
                     await self.load()
@@ -71,10 +77,22 @@ class Attempt:
             yield stored
             if not stored:
                 self._job._failures = 0
+        except Exception as error:
+            self.call_failed = True
+            if self.suspension:
+                self.late_failure = error
+            raise
         finally:
             self._in_flight -= 1
             if not self._in_flight:
                 self._idle.set()
+
+    def report_if_skipped(self, name: str) -> None:
+        """Warn of a step that comes after the suspension. The job may be waiting for its effect."""
+        if self.suspension and name not in self.steps and not self._reported_skip:
+            self._reported_skip = True
+            remedy = "run it before the sleep or wait, or with asyncio, move the slow work that precedes it into a step"
+            logger.warning("The step %r has not run, because %r was already suspended; %s", name, self._job, remedy)
 
     def stored(self, name: str, kind: str) -> api.JobStep | None:
         step = self.steps.get(name)
@@ -117,6 +135,7 @@ class Attempt:
         while True:
             self._job.raise_if_lost()
             try:
+                await self._session.require_records()
                 return await call()
             except AlmanacError as error:
                 if not is_outage(error):
@@ -163,6 +182,12 @@ class Attempt:
         await self._idle.wait()
         if self._progress_writer:
             await self._progress_writer
+
+    def _claim(self, name: str) -> None:
+        _records.check_name(name)
+        if name in self._names:
+            raise ValueError(f"the name {name!r} is used twice in one attempt; in a loop, add the index to it")
+        self._names.add(name)
 
     async def _wait_until_idle(self) -> None:
         calls = 0

@@ -101,7 +101,10 @@ def _encode_outcome(record: api.JobRecord) -> bytes:
         outcome = {"result": _records.decode_result(record)}
     except JobError as error:
         outcome = {"status": error.status, "error": error.error}
-    return encode_json("a child's outcome", outcome)
+    encoded = encode_json("a child's outcome", outcome)
+    if len(encoded) + len(b"[]") > _records.MAX_VALUE_BYTES:
+        return encode_json("a child's outcome", {"status": "succeeded"})
+    return encoded
 
 
 def _first_chunk(outcomes: Sequence[bytes]) -> bytes:

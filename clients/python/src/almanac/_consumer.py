@@ -75,7 +75,10 @@ class Consumer:
         """Run jobs until the pool stops. An error stops the pool."""
         pool = self._pool
         try:
-            await self._prepare()
+            if self._source.results:
+                await self._prepare(self._session.require_records)
+            if self._source.prepare:
+                await self._prepare(self._source.prepare)
             while not self._stopping.done():
                 if len(pool.abandoned) == pool.size:
                     raise AlmanacError(
@@ -96,9 +99,9 @@ class Consumer:
             if self._held:
                 await asyncio.wait(self._held.values())
 
-    async def _prepare(self) -> None:
-        while self._source.prepare and not self._stopping.done():
-            prepared = asyncio.ensure_future(self._source.prepare())
+    async def _prepare(self, action: Callable[[], Awaitable[None]]) -> None:
+        while not self._stopping.done():
+            prepared = asyncio.ensure_future(action())
             await asyncio.wait([prepared, self._stopping], return_when=asyncio.FIRST_COMPLETED)
             if not prepared.done():
                 prepared.cancel()
@@ -252,6 +255,8 @@ class Consumer:
             deadline, failures = time.monotonic() + self._session.timeout, 0
             while not job._acked:
                 try:
+                    if isinstance(update, api.RecordWrite):
+                        await self._session.require_records()
                     await lease.send(update)
                     break
                 except AlmanacError as error:

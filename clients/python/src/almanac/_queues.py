@@ -1,5 +1,6 @@
 """What the code declares about a queue and its tasks, and how that reaches the cluster."""
 
+import copy
 import logging
 import re
 from collections.abc import Callable, Mapping
@@ -165,7 +166,7 @@ class QueueSpec:
     async def _sync_schedules(self, prune: bool) -> None:
         stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
         for name, definition in stated.items():
-            if await self._stored_schedule(name) != definition:
+            if _normalize(await self._stored_schedule(name)) != _normalize(definition):
                 request = api.SchedulesPutRequest(topic=self.name, name=name, definition=definition)
                 await self.client._write(api.Schedules.Put, request)
         async for schedule in self.client.list_schedules(self.name):
@@ -184,13 +185,11 @@ class QueueSpec:
     async def _stored_schedule(self, name: str) -> api.ScheduleDefinition:
         request = api.SchedulesGetRequest(topic=self.name, name=name)
         try:
-            stored = (await self.client.call(api.Schedules.Get, request, read_only=True)).schedule.definition
+            return (await self.client.call(api.Schedules.Get, request, read_only=True)).schedule.definition
         except AlmanacError as error:
             if error.reason != "not_found":
                 raise
             return api.ScheduleDefinition()
-        stored.time_zone = stored.time_zone or "UTC"
-        return stored
 
 
 def check_options(options: Mapping[str, object], kind: type) -> None:
@@ -237,3 +236,13 @@ def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
         return None
     headers = encode_headers({"task": task, "task-cron": "1"})
     return api.ScheduleDefinition(cron=options["cron"], time_zone=options.get("time_zone", "UTC"), headers=headers)
+
+
+def _normalize(rule: api.ScheduleDefinition) -> api.ScheduleDefinition:
+    """Remove the differences in spelling that the cluster does not store."""
+    fields = rule.cron.split()
+    any_year = fields[6:] == ["*"]
+    normalized = copy.copy(rule)
+    normalized.cron = " ".join(fields[:6] if any_year else fields)
+    normalized.time_zone = (rule.time_zone or "UTC").lower()
+    return normalized

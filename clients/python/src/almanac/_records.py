@@ -27,7 +27,8 @@ SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
 _EXPLANATIONS = {
     "dead": "the job is dead",
     "cancelled": "the job was cancelled",
-    "finished": "the job has no stored outcome: its worker lacks results=True, or it was skipped or purged",
+    "finished": "the job has no stored outcome: its worker lacks results=True, or it was skipped, purged or expired",
+    "succeeded": "the child has succeeded, but its result is too large for its parent to store",
     "unknown": "the job has not been published, or has expired",
 }
 
@@ -39,7 +40,7 @@ class JobError(AlmanacError):
         super().__init__("no_result", _EXPLANATIONS.get(status, status) + (f": {error}" if error else ""))
         self.args = status, error  # Copying and pickling pass them to the constructor.
         self.status = status
-        """One of `dead`, `cancelled`, `finished` and `unknown`."""
+        """`dead`, `cancelled`, `finished`, `unknown`, or for an oversized child, `succeeded`."""
         self.error = error
         """The last error of a dead job."""
 

@@ -26,6 +26,8 @@ from almanac._rotation import Rotation
 _FEATURE_LEVEL = 5
 # From this feature level on, every node accepts batches.
 _BATCH_LEVEL = 6
+_RECORDS_LEVEL = 6
+_FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
 # slot after a while, because it may be waiting for one of the calls behind it.
@@ -247,11 +249,21 @@ class Session:
                 remedy = "check that a majority of the nodes is running: `almanac cluster status`"
                 raise NotSentError("unavailable", "the node does not know the cluster's time", remedy)
 
+    async def require_records(self) -> None:
+        """Raise an error unless the cluster can store the steps and results of jobs."""
+        if self._level >= _RECORDS_LEVEL:
+            return
+        level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=_RECORDS_LEVEL))).level
+        if level < _RECORDS_LEVEL:
+            message = f"the steps and results of jobs need feature level {_RECORDS_LEVEL}, but the cluster has {level}"
+            raise AlmanacError("unimplemented", message, _FINALIZE)
+        self._level = level
+
     async def _check_level(self, timeout: float) -> None:
         response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=_FEATURE_LEVEL), timeout)
         if response.level < _FEATURE_LEVEL:
             message = f"this client needs feature level {_FEATURE_LEVEL}, but the cluster has level {response.level}"
-            raise AlmanacError("unimplemented", message, "upgrade all nodes, and then run `almanac cluster finalize`")
+            raise AlmanacError("unimplemented", message, _FINALIZE)
         self._level = response.level
 
     async def _log_in(self, timeout: float) -> None:

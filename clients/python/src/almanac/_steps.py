@@ -99,12 +99,12 @@ class AsyncJob(Job):
         await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
-        attempt = self._outside_steps()
+        attempt = self._before_step(name)
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await attempt.store(name, await body(None)))
 
     async def _transaction(self, name: str, body: _TransactionBody) -> Any:
-        attempt = self._outside_steps()
+        attempt = self._before_step(name)
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await self._commit(attempt, name, body))
 
@@ -112,7 +112,7 @@ class AsyncJob(Job):
         self, name: str, topic: str, group: str, events: list[NewEvent], create: Callable[[], Awaitable[None]] | None
     ) -> list[Any]:
         _children.check(name, events)
-        attempt = self._outside_steps()
+        attempt = self._before_step(name)
         async with attempt.call(name, "step") as stored:
             if create and not stored:
                 await attempt.persist(create)
@@ -125,12 +125,17 @@ class AsyncJob(Job):
         raise await attempt.suspend(name, _children.pause_ms(elapsed_ms), at_once=self._on_threads)
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
+        step_index = None  # among the items of the commit
+
         async def with_step(tx: AsyncTransaction) -> bytes:
+            nonlocal step_index
+            step_index = None
             value = await body(tx)
             self.raise_if_lost()
             step = api.TxnStep(
                 topic=self.topic, group=self.group, delivery_id=self._delivery.id, name=name, value=value
             )
+            step_index = len(tx._event_items)
             tx._add(api.TxnItem(step=step))
             return value
 
@@ -138,7 +143,8 @@ class AsyncJob(Job):
             try:
                 return await _transaction.run(self._session, self._keyspace, with_step)
             except Exception as error:
-                if isinstance(error, AlmanacError) and error.refused and error.refused.outcome == "late":
+                refused = error.refused if isinstance(error, AlmanacError) else None
+                if refused and refused.index == step_index and refused.outcome == "late":
                     attempt.lose()
                 # Any error can be the effect of an earlier commit of this step, whose writes the
                 # function has then read.
@@ -157,6 +163,11 @@ class AsyncJob(Job):
         assert self._attempt
         return self._attempt.idempotency_key(name)
 
+    def _before_step(self, name: str) -> Attempt:
+        if self._attempt:
+            self._attempt.report_if_skipped(name)
+        return self._outside_steps()
+
     def _outside_steps(self) -> Attempt:
         if self._current_step_key():
             raise RuntimeError("a step's function must not use steps, sleeps or waits, because later attempts skip it")
@@ -167,7 +178,7 @@ class AsyncJob(Job):
             raise JobLost(f"the handler of {self!r} has ended")
         self._choose_ack("record")
         if not self._attempt:
-            self._attempt = Attempt(self, self._lease, partial(self._lose, self))
+            self._attempt = Attempt(self._session, self, self._lease, partial(self._lose, self))
         return self._attempt
 
     async def _close(self) -> None:
