@@ -435,7 +435,8 @@ export class Almanac implements AsyncDisposable {
 
   #work<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
     checkOptions("work", options);
-    return this.#startWorker([{ updater: new Updater(this.#connection, topic, group), runner }], options);
+    const updater = new Updater(this.#connection, topic, group);
+    return this.#startWorker([{ updater, runner, results: options.results ?? false }], options);
   }
 
   #startWorker<T>(sources: Source<T>[], options: WorkerOptions<T>): Worker {

@@ -1,11 +1,11 @@
 import { randomBytes } from "node:crypto";
-import { invalid } from "./errors.js";
+import { AlmanacError, invalid } from "./errors.js";
 import type { NewEvent } from "./events.js";
 import { Records } from "./gen/almanac/v1/records_pb.js";
 import { type HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
 import { decodeState, type FailedStatus, JobError } from "./records.js";
-import { decodeStored, maxValueBytes } from "./stored.js";
+import { decodeStored, maxNameBytes, maxValueBytes } from "./stored.js";
 import type { Transaction } from "./transaction.js";
 import { encodeKey } from "./values.js";
 
@@ -27,7 +27,8 @@ interface Manifest {
   readonly keys: string[];
 }
 
-type Outcome = { status: "succeeded"; result: unknown } | { status: FailedStatus; error: string };
+type Outcome =
+  { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
 
 const maxChildren = 1000;
 const minDelay = 100;
@@ -39,27 +40,37 @@ export async function runAll<T>(
   name: string,
   children: Children,
 ): Promise<PromiseSettledResult<T>[] | Waiting> {
+  const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
+  if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
   const events = [...children.events]; // The transaction may run again.
   const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children, events)));
   // The outcomes are copied into steps, because the children may expire before the parent ends.
   const outcomes: Outcome[] = [];
   let current: Outcome[] | undefined;
   for (let n = 0; outcomes.length < manifest.keys.length; n++) {
-    const chunkName = `${name}/outcomes/${n}`;
-    let chunk = record.stored(chunkName);
+    let chunk = record.stored(chunkName(name, n));
     if (!chunk) {
       current ??= await readOutcomes(lease, manifest);
       if (!current) return new Waiting(Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay));
       const rest = current.slice(outcomes.length);
-      chunk = await record.step(chunkName, () => firstChunk(rest));
+      chunk = await record.step(chunkName(name, n), () => firstChunk(rest));
     }
     outcomes.push(...decodeStored<Outcome[]>(chunk));
   }
-  return outcomes.map((outcome) =>
-    outcome.status === "succeeded"
-      ? { status: "fulfilled", value: outcome.result as T }
-      : { status: "rejected", reason: new JobError(outcome.status, outcome.error) },
-  );
+  return outcomes.map(settle<T>);
+}
+
+function chunkName(name: string, n: number): string {
+  return `${name}/outcomes/${n}`;
+}
+
+function settle<T>(outcome: Outcome): PromiseSettledResult<T> {
+  if (outcome.status === "succeeded") return { status: "fulfilled", value: outcome.result as T };
+  const reason =
+    outcome.status === "too_large"
+      ? new AlmanacError("too_large", "the child has succeeded, but its result is too large for its parent to store")
+      : new JobError(outcome.status, outcome.error);
+  return { status: "rejected", reason };
 }
 
 function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]): Manifest {
@@ -89,12 +100,18 @@ async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Mani
     for (const record of records) {
       const [i] = unread[record.index] as [number, string];
       const { status, result, error } = decodeState(record);
-      outcomes[i] = status === "succeeded" ? { status, result } : { status: status as FailedStatus, error };
+      outcomes[i] = status === "succeeded" ? success(result) : { status: status as FailedStatus, error };
     }
     unread = unread.filter(([i]) => !outcomes[i]);
     if (unread.length === 0) return outcomes;
     if (!incomplete) return undefined;
   }
+}
+
+/** A result of nearly the maximum size leaves no room for the rest of its chunk. */
+function success(result: unknown): Outcome {
+  const outcome = { status: "succeeded", result } as const;
+  return Buffer.byteLength(JSON.stringify([outcome])) > maxValueBytes ? { status: "too_large" } : outcome;
 }
 
 /** Returns as many outcomes as fit into one step, and at least one. */

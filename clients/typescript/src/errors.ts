@@ -20,6 +20,7 @@ export type Reason =
   | "permission_denied"
   | "quota_exceeded"
   | "rate_limited"
+  | "step_skipped"
   | "too_large"
   | "unauthenticated"
   | "unavailable"

@@ -41,6 +41,10 @@ export class HeldRecord {
     this.#merge(record);
   }
 
+  has(name: string): boolean {
+    return this.#steps.has(name);
+  }
+
   /** Returns the value of a step that an earlier attempt has stored. */
   stored(name: string): Uint8Array | undefined {
     return this.#find(name, "step")?.value;

@@ -3,6 +3,7 @@ import { now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "./gen/almanac/v1/records_pb.js";
+import { requireRecords } from "./level.js";
 import { backoff, isOutage } from "./retry.js";
 import { type Answer, maxCallTimeout, type RecordChange, type Updater } from "./updater.js";
 import { enumName } from "./values.js";
@@ -58,8 +59,14 @@ export class Lease {
     this.#restartExpiry();
   }
 
+  /** An earlier release rejects the calls for records in a way that looks like an outage. */
+  requireRecords(): Promise<void> {
+    return this.whileHeld(({ connection }) => requireRecords(connection, this.abort.signal));
+  }
+
   /** Reads the job's record. Like `write`, it throws if the job is lost. */
   async load(): Promise<JobRecord> {
+    await this.requireRecords();
     for (;;) {
       const record = await this.whileHeld((updater) => updater.load(this.#delivery));
       if (this.abort.signal.aborted) throw this.abort.signal.reason;
@@ -70,6 +77,7 @@ export class Lease {
   }
 
   async write(change: RecordChange): Promise<RecordOutcome> {
+    await this.requireRecords();
     const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change));
     if (outcome === RecordOutcome.LATE) throw this.lose("its delivery has ended");
     return outcome;

@@ -33,7 +33,10 @@ export interface JobState<Result = unknown> {
 const failures: Record<FailedStatus, [message: string, remedy: string]> = {
   dead: ["the job is dead", 'fix the cause, and run "almanac event retry"'],
   cancelled: ["the job was cancelled", ""],
-  finished: ["the job has finished without a stored outcome", "start its worker with { results: true }"],
+  finished: [
+    "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired",
+    "start its worker with { results: true }, or raise the topic's retention",
+  ],
   unknown: ["the job does not exist, or has expired", "if it has an ordering key, pass { id, key }"],
 };
 

@@ -36,12 +36,13 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
     } catch (error) {
       failure = { error };
     }
-    const suspend = await steps.end();
+    const suspend = await steps.end(failure);
     if (suspend) return { record: suspend };
     if (failure) throw failure.error;
     if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
     // The handler may have caught the error of a step that the signal has prevented.
     if (steps.interrupted) throw job.signal.reason;
+    await lease.requireRecords();
     const value = results && result !== undefined ? encodeStored("the job's result", result) : undefined;
     return { record: { action: RecordAction.FINISH, value } };
   };

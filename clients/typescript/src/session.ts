@@ -57,9 +57,13 @@ export class Session {
     return this.#level > 0;
   }
 
-  /** The cluster's feature level, as of the last setup. */
+  /** The cluster's feature level, as last reported. */
   get level(): number {
     return this.#level;
+  }
+
+  raiseLevel(level: number): void {
+    this.#level = Math.max(this.#level, level);
   }
 
   /** Gives an attempt its token. Concurrent attempts share one login and one check of the level. */

@@ -9,17 +9,10 @@ import { HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
 import { ProgressWriter } from "./progress.js";
 import { checkName, decodeStored } from "./stored.js";
+import { hideUnhandledSuspensions, isSuspension, Suspension } from "./suspension.js";
 import type { Transaction } from "./transaction.js";
 import type { RecordChange } from "./updater.js";
 import { type Duration, delayMillis, millis } from "./values.js";
-
-/**
- * Unwinds a handler whose job goes to sleep. It is not a failure. The job sleeps even if the
- * handler catches it.
- */
-export class Suspension extends Error {
-  override name = "Suspension";
-}
 
 const maxSleep = millis("365d");
 
@@ -37,6 +30,8 @@ export class Steps {
   readonly #waiting: Waiting[] = [];
   #record: Promise<HeldRecord> | undefined;
   #progress: ProgressWriter | undefined;
+  #callFailed = false;
+  #reportedSkip = false;
   #state: "running" | "suspended" | "ended" = "running";
 
   constructor(lease: Lease, keyspace: string, onError: (error: unknown) => void) {
@@ -50,10 +45,12 @@ export class Steps {
   }
 
   step<T>(name: string, run: (idempotencyKey: string) => unknown): Promise<T> {
+    this.#reportIfSkipped(name);
     return this.#call(name, (record) => record.step(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
   transaction<T>(name: string, run: (tx: Transaction) => unknown): Promise<T> {
+    this.#reportIfSkipped(name);
     return this.#call(name, (record) => record.transaction(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
@@ -67,6 +64,7 @@ export class Steps {
   }
 
   runAll<T>(name: string, children: Children): Promise<PromiseSettledResult<T>[]> {
+    this.#reportIfSkipped(name);
     const run = (record: HeldRecord) => runAll<T>(this.#lease, record, name, children);
     return this.#call(name, run, (outcomes) => outcomes);
   }
@@ -79,9 +77,10 @@ export class Steps {
 
   /**
    * Rejects further calls, and waits until those in flight are stored or the job's signal aborts.
-   * If the job is suspended, it returns the write that must end the delivery.
+   * If the job is suspended, it returns the write that must end the delivery. `failure` is what the
+   * handler has thrown.
    */
-  async end(): Promise<RecordChange | undefined> {
+  async end(failure: { error: unknown } | undefined): Promise<RecordChange | undefined> {
     if (this.#state === "running") this.#state = "ended";
     if (this.#inFlight.size > 0 || this.#progress) {
       await new Promise<unknown>((resolve) => {
@@ -90,6 +89,8 @@ export class Steps {
       });
     }
     if (this.#state !== "suspended") return undefined;
+    // A wait may have suspended the job while a step's error was still unwinding the handler.
+    if (this.#callFailed && failure && !isSuspension(failure.error)) return undefined;
     const conditions = this.#waiting.map(({ until }) => until);
     const awaited = conditions.filter((until) => typeof until === "string");
     const delays = conditions.filter((until) => typeof until === "number");
@@ -99,6 +100,7 @@ export class Steps {
 
   #call<V, T>(name: string, run: (record: HeldRecord) => Promise<V | Waiting>, decode: (value: V) => T): Promise<T> {
     const result: Promise<T> = this.#track(name, run).then(decode, (error) => {
+      this.#callFailed ||= !(error instanceof Suspension);
       this.interrupted ||= this.#lease.abort.signal.aborted;
       // The handler may not be awaiting this call yet, and Node ends at an unhandled rejection.
       if (error instanceof Suspension || this.interrupted) result.catch(() => {});
@@ -125,12 +127,28 @@ export class Steps {
       await nextTurn();
     } while (this.#inFlight.size > 0);
     if (this.#state === "running") this.#state = "suspended";
+    hideUnhandledSuspensions();
     throw new Suspension(`the job is suspended at "${name}"`);
+  }
+
+  /** The job may be waiting for the effect of a step that the suspension has kept from running. */
+  #reportIfSkipped(name: string): void {
+    if (this.#state !== "suspended") return;
+    void this.#record?.then((record) => {
+      if (record.has(name) || this.#reportedSkip) return;
+      this.#reportedSkip = true;
+      const message = `the step "${name}" has not run, because the job was already suspended`;
+      const remedy = "run it before the sleep or wait, or move the slow work that precedes it into a step";
+      this.#onError(new AlmanacError("step_skipped", message, { remedy }));
+    });
   }
 
   #claim(name: string): void {
     checkName(name);
-    if (this.#state === "suspended") throw new Suspension(`the job is suspended before "${name}"`);
+    if (this.#state === "suspended") {
+      hideUnhandledSuspensions();
+      throw new Suspension(`the job is suspended before "${name}"`);
+    }
     if (this.#state === "ended") {
       throw new AlmanacError("closed", `the handler has ended before "${name}"`, { remedy: "await every step" });
     }

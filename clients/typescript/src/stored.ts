@@ -21,7 +21,7 @@ export type Stored<T> = T extends JsonValue
 type JsonValue = string | number | boolean | null | JsonValue[] | { [name: string]: JsonValue };
 
 export const maxValueBytes = 256 * 1024;
-const maxNameBytes = 256;
+export const maxNameBytes = 256;
 
 export function checkName(name: string): string {
   const bytes = Buffer.byteLength(checkText("a name", name));

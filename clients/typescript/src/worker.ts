@@ -7,6 +7,7 @@ import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease } from "./lease.js";
+import { requireRecords } from "./level.js";
 import { checkOptions } from "./options.js";
 import { Pool } from "./pool.js";
 import { backoff, isTransient } from "./retry.js";
@@ -55,6 +56,8 @@ export interface Worker extends AsyncDisposable {
 export interface Source<T> {
   readonly updater: Updater;
   readonly runner: Runner<T>;
+  /** Whether the runner stores results. */
+  readonly results: boolean;
   /** Creates the group. Without it, the first poll does so. */
   prepare?(stopping: AbortSignal): Promise<void>;
   /** Overrides the worker's time limit. */
@@ -165,6 +168,7 @@ export class PollingWorker<T> implements Worker {
       // bounded.
       const max = Math.min(this.#pool.available(source.rank), 3 * this.#concurrency - source.held, maxPollEvents);
       try {
+        if (!groupExists && source.results) await requireRecords(source.updater.connection, stopping);
         if (!groupExists && source.prepare) await source.prepare(stopping);
         else if (max <= 0) await this.#change();
         else await this.#receive(source, max, groupExists);

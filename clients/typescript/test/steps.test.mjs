@@ -234,3 +234,73 @@ test("result moves on from a node that hangs", async (t) => {
   t.after(() => client.close());
   assert.equal(await client.result("hang", "g", ref, { timeout: "2m" }), "done");
 });
+
+const fail = () => Promise.reject(new Error("smtp"));
+
+test("a concurrent wait does not hide the failure of a step", async () => {
+  await start("hidden", async (job) => {
+    const calls = [job.waitFor("ok"), job.step("ask", fail)];
+    await Promise.all(calls).finally(() => Promise.allSettled(calls));
+  });
+  await assert.rejects(result("hidden"), { status: "dead", error: /smtp/ });
+});
+
+test("a job sleeps after a caught failure, also if it wraps the suspension", async () => {
+  await start("caught", async (job) => {
+    await job.step("ask", fail).catch(() => {});
+    await Promise.any([job.sleep("nap", "1d")]).catch((cause) => Promise.reject(new Error("wrapped", { cause })));
+  });
+  await awaitStatus("caught", "snoozed");
+});
+
+test("the first new step that a suspension skips is reported", async () => {
+  const errors = [];
+  const handler = async (job) => {
+    if (job.attempt === 1) await job.step("stored", () => {}).then(fail);
+    await job.waitFor("ok").catch(() => {});
+    await Promise.all(["stored", "ask", "other"].map((name) => job.step(name, fail)));
+  };
+  await start("skipped", handler, { onError: (error) => errors.push(error) });
+  await awaitStatus("skipped", "snoozed");
+  assert.deepEqual(
+    errors.map(({ reason }) => reason),
+    [undefined, "step_skipped"],
+  );
+  assert.match(errors[1].message, /"ask"/);
+});
+
+test("a transaction that signals a missing event fails its job", async () => {
+  await start("missing", (job) => job.transaction("t", (tx) => tx.sendSignal("missing", { id: "no" }, "s")));
+  await assert.rejects(result("missing"), { status: "dead" });
+});
+
+test("runAll checks its name first, and a result that is too large fails only its child", async () => {
+  await start("limits", async (job) => {
+    if (job.id !== ref.id) return "x".repeat(job.json());
+    await assert.rejects(job.runAll("k".repeat(250), "absent", "g", [{ payload: 1 }]), { reason: "invalid_argument" });
+    const outcomes = await job.runAll("k", "limits", "g", [{ payload: 262_130 }, { payload: 1 }]);
+    return outcomes.map(({ value, reason }) => value ?? reason.reason);
+  });
+  assert.deepEqual(await result("limits"), ["too_large", "x"]);
+});
+
+test("the error for a missing outcome names both causes", async () => {
+  await start("plain", () => {}, { results: false });
+  await assert.rejects(result("plain"), { message: /no results.*expired/, remedy: /results.*retention/ });
+});
+
+test("below feature level 6, a worker with results takes no job, and a step fails", async (t) => {
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const response = await forward();
+    if (method !== "Level") return response;
+    const headers = [...response.headers].filter(([name]) => name !== "content-length");
+    return new Response(Uint8Array.of(8, 5), { headers }); // level: 5
+  });
+  const worker = await start("level", fail, { client });
+  await assert.rejects(worker.done, /feature level 6/);
+  await assert.rejects(client.serve([client.queue("level").task("a", fail).queue]).done, /feature level 6/);
+  assert.equal((await node.client.getJob("level", "g", ref)).failures, 0);
+  const plain = client.work("level", "g", (job) => job.step("a", fail), { onError() {} });
+  await assert.rejects(result("level"), /feature level 6/);
+  await plain.stop();
+});

@@ -165,6 +165,15 @@ test("a worker applies what differs, keeps pauses, and prunes only on request", 
   assert.deepEqual(await rules(), ["task.manual false"]);
 });
 
+test("an unchanged rule is not written again, however it is spelled", async (t) => {
+  for (const client of [node.client, await denying(t, "Put")]) {
+    const queue = client.queue("spelling");
+    queue.task("a", fail, { cron: " 0  3 * * MON ", timeZone: "Europe/Berlin" });
+    queue.task("b", fail, { cron: "0 0 3 * * * *", timeZone: "UTC" });
+    await queue.sync();
+  }
+});
+
 test("a free slot takes a job of the first queue that has one", async () => {
   const order = [];
   const [high, low] = ["high", "low"].map((name) => node.client.queue(name, { partitions: 1 }));

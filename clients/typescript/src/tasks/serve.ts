@@ -61,6 +61,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
   return {
     updater: new Updater(queue.client.connection, queue.name, group),
     runner: ackOnReturn(keyspace, (job) => run({ queue: queue.name, task: taskName(job), job }, 0), true),
+    results: true,
     prepare(stopping) {
       queue.served = true;
       return syncQueue(queue, false, stopping);

@@ -90,9 +90,16 @@ async function syncRules({ client, name: topic, tasks }: Queue, prune: boolean, 
 }
 
 function sameRule(a: ScheduleDefinition, b: ScheduleDefinition): boolean {
-  const encode = (rule: ScheduleDefinition) =>
-    create(ScheduleDefinitionSchema, encodeDefinition({ ...rule, timeZone: rule.timeZone ?? "UTC" }));
+  const encode = (rule: ScheduleDefinition) => create(ScheduleDefinitionSchema, encodeDefinition(normalize(rule)));
   return equals(ScheduleDefinitionSchema, encode(a), encode(b));
+}
+
+/** Removes the differences in spelling that the cluster does not store. */
+function normalize(rule: ScheduleDefinition): ScheduleDefinition {
+  const fields = (rule.cron ?? "").trim().split(/\s+/);
+  const anyYear = fields.length === 7 && fields[6] === "*";
+  if (anyYear) fields.pop();
+  return { ...rule, cron: fields.join(" "), timeZone: (rule.timeZone || "UTC").toLowerCase() };
 }
 
 /** Another program may prune a rule at the same time. */
