@@ -171,7 +171,7 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 			if err := e.p.cancelCopies(e.v, &g, pos); err != nil {
 				return err
 			}
-			if err := s.endRecord(pos, StatusCancelled); err != nil {
+			if err := s.cancelRecord(pos); err != nil {
 				return err
 			}
 			if s.g.Retrying == 0 {

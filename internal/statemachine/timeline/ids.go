@@ -85,6 +85,13 @@ type takenID struct {
 	replaced bool // an earlier publish, validated but not written yet, will replace this event
 }
 
+// expiredID is the ID of an event that is due at once, in a topic without a deduplication window.
+// It deduplicates nothing, but must find the event until all groups have finished it.
+type expiredID struct {
+	id string
+	located
+}
+
 // located holds two positions of an event: its current position (`now`), and the position at which
 // it was first published (`handle`).
 type located struct{ now, handle base.Position }
@@ -173,6 +180,9 @@ func (a *publisher) findTaken(events []NewEvent) (err error) {
 // findTaken.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
+		if a.keepJobs {
+			a.expired = append(a.expired, expiredID{id, at})
+		}
 		return
 	}
 	if a.taken == nil {
@@ -196,6 +206,13 @@ func (a *publisher) free(id string) error {
 // writes them together and in key order, which is faster than writing each entry along with its
 // event.
 func (a *publisher) writeTaken() error {
+	for _, e := range a.expired {
+		a.value = appendID(a.value[:0], &takenID{freeMS: a.clockMS, located: e.located})
+		if err := a.v.Set(a.p.idKey(bucketAt(0, a.clockMS), e.id), a.value); err != nil {
+			return err
+		}
+	}
+	a.expired = nil
 	for i, id := range a.ids {
 		t := a.taken[id]
 		if !t.fresh || i > 0 && id == a.ids[i-1] {

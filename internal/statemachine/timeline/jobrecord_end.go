@@ -21,16 +21,47 @@ func (r *jobRecord) end(outcome JobStatus, nowMS int64) {
 	r.checkMS, r.endedMS = 0, max(nowMS, 1)
 }
 
-// endRecord gives a job's record its outcome, if it has none. The clock of an idle range stands
-// still, so the retention starts only with the next sweep, which knows the time.
+// endRecord gives a job's record its outcome, if it has none.
 func (s *settler) endRecord(pos base.Position, outcome JobStatus) error {
 	r, err := s.records().get(pos)
 	if r == nil || r.outcome != 0 {
 		return err
 	}
+	return s.setOutcome(r, outcome)
+}
+
+// setOutcome leaves the start of the retention to the next sweep, which knows the time. The clock
+// of an idle range stands still.
+func (s *settler) setOutcome(r *jobRecord, outcome JobStatus) error {
 	r.outcome = outcome
-	r.checkMS = max(s.clockMS, 1)
+	r.checkMS, r.endedMS = max(s.clockMS, 1), 0
 	return s.records().put(r)
+}
+
+// cancelRecord marks a job's record as cancelled, unless the job had already ended.
+func (s *settler) cancelRecord(pos base.Position) error {
+	r, err := s.records().get(pos)
+	if r == nil {
+		return err
+	}
+	state, err := s.p.deliveryState(s.v, &s.g, pos)
+	if state.DeliveryState == Acked || err != nil {
+		return err
+	}
+	r.hasResult, r.result = false, nil // A replayed job may still have that of its earlier run.
+	return s.setOutcome(r, StatusCancelled)
+}
+
+// purgeDeadLetters deletes the dead letters of a job that has succeeded after a replay or a reset.
+// A redrive would repeat its steps.
+func (s *settler) purgeDeadLetters(pos base.Position) error {
+	purger := redriver{settler: *s}
+	err := s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error {
+		_, _, err := purger.redriveOrPurge(d.Number, false)
+		return err
+	})
+	s.g = purger.g
+	return err
 }
 
 // endSettledRecords updates the records of the jobs that a batch has acked or dead-lettered.
@@ -51,7 +82,7 @@ func (s *settler) endSettledRecords(b *SettleBatch, outcomes []Outcome) error {
 		case r.outcome != 0: // The record is from before a replay, whose run has written nothing.
 			err = s.records().remove(r)
 		case outcomes[i] == Done:
-			err = s.endRecord(pos, StatusSucceeded)
+			err = cmp.Or(s.endRecord(pos, StatusSucceeded), s.purgeDeadLetters(pos))
 		}
 		if err != nil {
 			return err

@@ -2,7 +2,6 @@ package timeline
 
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -111,77 +110,33 @@ func ReadRecords(r storage.Reader, topic base.TopicID, clockMS int64, q *RecordQ
 }
 
 func (x *recordReader) view(ref *Ref) (j JobView, err error) {
-	pos, value, taken, err := x.p.findJob(x.r, x.clockMS, ref)
+	pos, event, err := x.p.resolveJob(x.r, x.clockMS, ref)
+	if pos == (base.Position{}) || err != nil {
+		return JobView{Status: StatusUnknown}, err
+	}
+	record, err := x.p.readRecord(x.r, x.Group, pos)
 	if err != nil {
 		return j, err
 	}
-	record, err := x.findRecord(ref, pos, value != nil, taken)
-	if err != nil {
-		return j, err
-	}
-	var handle base.Position
+	handle := pos
 	switch {
-	case value != nil && (record == nil || record.position == pos):
-		e, err := decodeEvent(pos, value)
-		if err != nil {
-			return j, err
-		}
-		handle = e.Handle
-		j, err = x.viewOfEvent(&e)
-		if err != nil {
-			return j, err
-		}
+	case event != nil:
+		handle = event.Handle
+		j, err = x.viewOfEvent(event)
 	case record != nil:
 		handle = record.handle
-		j = JobView{Status: StatusFinished, Position: record.position}
-	case taken:
-		return x.viewOfDeleted(pos)
+		j = JobView{Status: StatusFinished, Position: pos}
 	default:
-		return JobView{Status: StatusUnknown}, nil
+		j, err = x.viewOfDeleted(pos)
 	}
 	if record != nil && record.outcome != 0 && !j.Status.Ended() {
 		record = nil // A replay or a reset has restarted the job.
 	}
 	j.addRecord(record)
-	if x.Entries {
+	if x.Entries && err == nil {
 		err = x.addEntries(&j, record, handle)
 	}
 	return j, err
-}
-
-// findRecord returns the record that a reference names, given the results of findJob. A record
-// outlives its event's ID and handle, so it has its own indexes.
-func (x *recordReader) findRecord(ref *Ref, pos base.Position, found, taken bool) (*jobRecord, error) {
-	if x.g.RecordBytes == 0 {
-		return nil, nil
-	}
-	if !found && !taken {
-		pos = ref.Position
-	}
-	record, err := x.p.readRecord(x.r, x.Group, pos)
-	certain := taken || (ref.MessageID == "" && (found || record != nil))
-	if certain || err != nil {
-		return record, err
-	}
-	prefix := x.p.recordIndexPrefix(x.Group, indexByHandle, ref.Position.Seq)
-	matches := func(r *jobRecord) bool { return r.handle == ref.Position }
-	if ref.MessageID != "" {
-		prefix = x.p.recordIndexPrefix(x.Group, indexByID, KeyHash([]byte(ref.MessageID)))
-		matches = func(r *jobRecord) bool { return r.messageID == ref.MessageID }
-	}
-	err = searchBackwards(x.r, prefix, func(suffix []byte) (bool, error) {
-		at, _, err := keys.DecodePosition(suffix)
-		if err != nil || (found && at.Compare(pos) <= 0) { // An ID names its newest event.
-			return true, err
-		}
-		r, err := x.p.readRecord(x.r, x.Group, at)
-		if r == nil || !matches(r) {
-			return false, err
-		}
-		record = r
-		return true, nil
-	})
-	return record, err
 }
 
 // viewOfEvent returns what is known about a job apart from its record.
@@ -218,7 +173,7 @@ func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 	return j, err
 }
 
-// viewOfDeleted describes a job of which only the message ID remains.
+// viewOfDeleted describes a job that has neither an event nor a record.
 func (x *recordReader) viewOfDeleted(pos base.Position) (JobView, error) {
 	meta, _, err := x.p.readMeta(x.r)
 	if pos.Compare(meta.Floor) > 0 {

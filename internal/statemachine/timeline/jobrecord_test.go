@@ -417,3 +417,41 @@ func FuzzDecodeJobRecords(f *testing.F) {
 		wantCorrupt(t, CheckRecord(testPartition, keys.FamilyJob, b, nil))
 	})
 }
+
+func TestIDNamesTheSameEventForSignalsAndResults(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	w.policy = base.TopicPolicy{DedupWindowMS: base.WhilePending}
+	name := Ref{MessageID: "a"}
+	expect := func(p base.Position, status JobStatus, outcome Outcome) {
+		t.Helper()
+		signal := RecordWrite{Partition: testPartition, Action: ActionSignal, Event: name, Name: fmt.Sprint(w.nowMS)}
+		if job, got := w.job(name), w.apply(signal); job.Position != p || job.Status != status || got != outcome {
+			t.Fatalf("the job is %+v, and a signal has the outcome %d", job, got)
+		}
+	}
+	both := w.publish(NewEvent{MessageID: "a"}, NewEvent{MessageID: "a"})
+	older, newer := both[0].Position, both[1].Position
+	expect(newer, StatusReady, Done)
+	w.answer(older, FailureSnooze)
+	w.want(Done, newer, RecordWrite{Action: ActionFinish})
+	w.pass(oneDayMS)
+	expect(newer, StatusSucceeded, Already)
+	w.reset(Start{Rule: StartEarliest}, false)
+	expect(newer, StatusReady, Done)
+	_, err := ApplyCancel(w.v, at(w.nowMS), &w.policy,
+		&Cancel{Partition: testPartition, Events: []Ref{{Position: newer}}, KeepJobs: true})
+	w.check(err)
+	w.pass(1)
+	expect(newer, StatusCancelled, Already)
+}
+
+func TestJobThatSucceedsLosesItsDeadLetter(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	p := w.publish(NewEvent{})[0].Position
+	w.answer(p, FailureGiveUp)
+	w.deadLetterOp(DeadLetterOp{Replay: []base.Position{p}})
+	w.want(Done, p, RecordWrite{Action: ActionFinish})
+	if o := w.deadLetterOp(DeadLetterOp{Retry: &p}); o != NotFound || w.group().Dead > 0 {
+		t.Errorf("a redrive has the outcome %d in the group %+v", o, w.group())
+	}
+}

@@ -24,7 +24,7 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 	if id := w.Event.MessageID; id != "" { // A committed transaction may be about to publish the event.
 		a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 	}
-	e, err := p.findEvent(t.view, t.clock.Millis(), &w.Event)
+	_, e, err := p.resolveJob(t.view, t.clock.Millis(), &w.Event)
 	if e != nil {
 		a.lockKeys = append(a.lockKeys, p.recordLockKey(noGroup, e.Handle))
 		a.signalled = e.Handle

@@ -86,12 +86,12 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if err != nil {
 		return 0, err
 	}
-	event, err := ed.p.findEvent(w.v, w.clockMS, &write.Event)
-	if err != nil {
-		return 0, err
+	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, &write.Event)
+	if pos == (base.Position{}) || err != nil {
+		return NotFound, err
 	}
 	if event == nil {
-		return w.missingOutcome(ed.p, groups, &write.Event)
+		return Already, nil
 	}
 	if held, err := w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle)); held || err != nil {
 		return Locked, err
@@ -120,17 +120,6 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 		return outcome, err
 	}
 	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
-}
-
-// missingOutcome tells an event that has ended and left a trace from one that is unknown.
-func (w *recordWriter) missingOutcome(p *partition, groups []Group, ref *Ref) (Outcome, error) {
-	for _, g := range groups {
-		x := recordReader{RecordQuery: &RecordQuery{Group: g.Group}, r: w.v, clockMS: w.clockMS, p: p, g: g}
-		if job, err := x.view(ref); job.Status != StatusUnknown || err != nil {
-			return Already, err
-		}
-	}
-	return NotFound, nil
 }
 
 func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, name string) error {

@@ -376,12 +376,12 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		case Done:
 			w.record.hasResult, w.record.result = w.HasValue, w.Value
 			w.record.end(StatusSucceeded, s.clockMS)
+			err = cmp.Or(s.records().put(w.record), s.purgeDeadLetters(w.Event.Position))
 		case Retrying:
 			w.record.wakeMS = s.clockMS + b.Failures[i-len(b.Acks)].DelayMS
-		default:
-			continue
+			err = s.records().put(w.record)
 		}
-		if err := s.records().put(w.record); err != nil {
+		if err != nil {
 			return err
 		}
 	}

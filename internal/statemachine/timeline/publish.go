@@ -44,6 +44,7 @@ type publisher struct {
 	results      []Published
 	ids          []string           // sorted message IDs of the events
 	taken        map[string]takenID // deduplication entries by message ID, including those from this command
+	expired      []expiredID        // not written yet
 	quota        quota
 	freed        []base.Position // replaced events that were due but undecided; cursors may wait at them
 }

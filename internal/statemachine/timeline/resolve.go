@@ -19,6 +19,7 @@ type Ending struct {
 	Policy    *base.TopicPolicy
 	Attempt   base.Attempt
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
+	KeepJobs  bool           // the range has reached WaitingLevel
 }
 
 // Ended describes the effects of committing or aborting one write intent. The range's leader uses
@@ -82,6 +83,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		return err
 	}
 	a := publisher{editor: editor{v: e.View, policy: e.Policy, clockMS: e.Clock.Millis()}, revision: e.Committed}
+	a.keepJobs = e.KeepJobs
 	if err := a.open(p.id); err != nil {
 		return err
 	}

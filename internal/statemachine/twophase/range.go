@@ -303,6 +303,7 @@ func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
 	}
 	e := timeline.Ending{View: r.View, Clock: r.Clock, Policy: r.Policy, Attempt: o.Attempt, Committed: o.Committed}
+	e.KeepJobs = r.KeepJobs
 	ended, n, err := e.In(span)
 	r.Ended = append(r.Ended, ended...)
 	return n, err
