@@ -674,5 +674,12 @@ const (
 	// Liveness: a snapshot that waits for the rate limit counts as silent.
 	SnapshotWaitIsSilence
 
+	// E14: a later write of a step replaces its value.
+	StepOverwritten
+	// E14: a suspension overlooks a signal that has overtaken it.
+	SuspensionMissesSignal
+	// E14: a transaction commits although its step exists.
+	TransactionRepeatsStep
+
 	bugCount // the number of bugs; must be last
 )

@@ -69,6 +69,8 @@ type Mutation struct {
 	updates bool
 	// jobs has workers run long jobs under these faults.
 	jobs jobFaults
+	// workflows gives some jobs steps, waits and signals.
+	workflows bool
 	// anonymous keeps members from identifying themselves, as below command.AssignLevel. Only then
 	// does a new leader fence deliveries that are still running.
 	anonymous bool
@@ -286,6 +288,12 @@ var mutations = []Mutation{
 	jobBug("new head without yield", "allocator/chains.go", plannedChanges, mutation.NewHeadWithoutYield),
 	jobBug("limited delivery unrecorded", "dispatch/deliver.go", changesAndCrashes, mutation.LimitedDeliveryUnrecorded).
 		with(func(p *Mutation) { p.limited, p.caught = true, `too many events in flight` }),
+	{name: "step overwritten", rule: "E14", where: "timeline/jobrecord_write.go", caught: `has changed from`,
+		workflows: true, bugs: []mutation.Bug{mutation.StepOverwritten}},
+	{name: "wake-up lost", rule: "E14", where: "timeline/jobrecord_wait.go", caught: `did not recover: e\d+`,
+		workflows: true, bugs: []mutation.Bug{mutation.SuspensionMissesSignal}},
+	{name: "step committed twice", rule: "E14", where: "timeline/jobrecord_txn.go", caught: `has committed \d+ times`,
+		workflows: true, bugs: []mutation.Bug{mutation.TransactionRepeatsStep}},
 }
 
 // jobBug returns a mutation that takes an event from a live member.
@@ -397,7 +405,7 @@ func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed u
 			cfg := Config{
 				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
-				Merges: p.merges, Watches: p.watches, Jobs: p.jobs, Limited: p.limited,
+				Merges: p.merges, Watches: p.watches, Jobs: p.jobs, Limited: p.limited, Workflows: p.workflows,
 			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true
