@@ -314,7 +314,7 @@ func waitingState(u *timeline.Unfinished, nowMS int64) JobState {
 		return JobPending
 	case u.NotBeforeMS <= nowMS:
 		return JobReady
-	case u.Snoozed || u.Failures == 0: // entries from before timeline.WaitingLevel lack the flag
+	case u.Snoozed || u.Failures == 0:
 		return JobSnoozed
 	}
 	return JobBackoff

@@ -171,6 +171,11 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 // were snoozed, or got no further than a client's prefetch buffer.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
 
+// isSnoozed reports whether the entry waits for the end of a snooze. One from before WaitingLevel
+// does not say what happened last. In doubt it counts as snoozed, so that retrying the jobs in
+// backoff does not wake it.
+func (e *Retry) isSnoozed() bool { return e.Snoozed || (e.FailedMS == 0 && e.Untaken > 0) }
+
 // keptBytes returns what the entry adds to Group.KeptBytes.
 func (e *Retry) keptBytes() uint64 {
 	if !e.Kept {
