@@ -130,3 +130,49 @@ func TestTransactionCancelsJobsWhoseIDsHaveExpired(t *testing.T) {
 		t.Errorf("the next job is %+v, %v", e, err)
 	}
 }
+
+func TestJobsBehindAWaitingKeyOutliveRetentionInOrder(t *testing.T) {
+	const day = 24 * time.Hour
+	s := almanactest.Start(t)
+	c, ctx := s.Client(), t.Context()
+	check := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1, Retention: day}))
+	check(c.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED},
+	}))
+	sub, err := c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	check(nil, err)
+	defer sub.Close(ctx)
+	ids := []string{"a", "b", "c"}
+	for _, id := range ids {
+		check(c.Events.Publish(ctx, "t", client.NewEvent{MessageID: id, OrderingKey: []byte("k")}))
+	}
+	e, err := sub.Next(ctx)
+	check(nil, err)
+	check(nil, sub.Nack(client.NackOptions{Delay: 100 * day}, e))
+	check(nil, sub.Flush(ctx))
+	s.Advance(10 * day)
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
+		g, err := c.Groups.Describe(ctx, "t", "g")
+		check(nil, err)
+		if int(g.Partitions[0].Retrying) == len(ids) {
+			break
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("the jobs still hold back the cursor: %v", g)
+		}
+	}
+	s.Advance(100 * day)
+	for _, id := range ids {
+		e, err := sub.Next(ctx)
+		if err != nil || e.MessageID != id {
+			t.Fatalf("the next job is %+v, %v; want %s", e, err, id)
+		}
+		check(nil, sub.Ack(e))
+	}
+}

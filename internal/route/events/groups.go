@@ -360,6 +360,9 @@ func (g Groups) Reset(
 			}
 			return err
 		})
+		if err == nil && o.KeepWaiting && group.Policy.Mode == timeline.Ordered {
+			err = checkResetScan(effects)
+		}
 		if err != nil || o.DryRun {
 			return err
 		}
@@ -380,6 +383,18 @@ func (g Groups) Reset(
 	}
 	slices.SortFunc(effects, func(a, b timeline.ResetEffect) int { return cmp.Compare(a.Partition, b.Partition) })
 	return effects, err
+}
+
+// checkResetScan rejects a reset whose search for blocked jobs would stall a range.
+func checkResetScan(effects []timeline.ResetEffect) error {
+	for _, e := range effects {
+		if e.Dropped > 0 && e.Skipped > e.Dropped+timeline.MaxResetScan {
+			return fault.New(fault.Invalid, "a reset that keeps the waiting jobs of an ordered group can skip "+
+				"%d events of a partition, but partition %d has %d", timeline.MaxResetScan, e.Partition, e.Skipped).
+				WithRemedy("reset the group in several steps, starting with an earlier time")
+		}
+	}
+	return nil
 }
 
 // List returns the groups of a topic, sorted by name.

@@ -138,7 +138,11 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 
 func (fx *Effects) recordsWritten(e *timeline.RecordEffects) {
 	fx.settled(&e.Settle, e.Outcomes)
-	for _, job := range e.Retries {
+	fx.retrying(e.Retries)
+}
+
+func (fx *Effects) retrying(jobs []timeline.JobAt) {
+	for _, job := range jobs {
 		fx.Groups = append(fx.Groups,
 			GroupChange{Partition: job.Partition, Group: job.Group, Retrying: []base.Position{job.Position}})
 	}
@@ -147,6 +151,7 @@ func (fx *Effects) recordsWritten(e *timeline.RecordEffects) {
 func (fx *Effects) swept(list []timeline.Swept) {
 	fx.Swept = append(fx.Swept, list...)
 	for i := range list {
+		fx.retrying(list[i].SetAside)
 		for _, g := range list[i].Overtaken {
 			fx.Groups = append(fx.Groups, GroupChange{Partition: list[i].Partition, Group: g, Gone: list[i].Floor})
 		}

@@ -45,7 +45,7 @@ type ChangeGroup struct {
 	Partitions []base.PartitionID
 	Delete     bool
 	To         Start // the new cursor; ignored if Delete is set
-	// KeepWaiting makes a reset keep the retry entries up to the new cursor. It requires
+	// KeepWaiting makes a reset keep the waiting jobs up to the new cursor. It requires
 	// WaitingLevel.
 	KeepWaiting bool
 	// Old makes the command behave as it did in earlier releases. It is not part of the command's
@@ -207,15 +207,8 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 	families := []keys.Family{keys.FamilyAcked}
 	if c.Delete {
 		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob)
-	} else {
-		if g.Cursor, err = p.start(v, clockMS, &c.To); err != nil {
-			return err
-		}
-		g.Generation++
-		g.Acked = 0
-		if err := p.resetRetries(v, &g, c); err != nil {
-			return err
-		}
+	} else if err := p.reset(v, clockMS, &g, c); err != nil {
+		return err
 	}
 	if err := p.voidAcks(v, c.Group); err != nil {
 		return err

@@ -24,6 +24,7 @@ func NextSweep(
 	}
 	for _, old := range []func() (int64, error){
 		l.requests, l.ids, l.deadLetters, l.cancelled, l.events, l.checkpoint, l.recordChecks, l.endedRecords,
+		l.blockedCursors,
 	} {
 		ms, err := old()
 		if err != nil {

@@ -20,7 +20,7 @@ type ResetEffect struct {
 	WaitingEffect
 }
 
-// WaitingEffect counts the retry entries that a reset without KeepWaiting removes.
+// WaitingEffect counts the retry entries and blocked jobs that a reset without KeepWaiting removes.
 type WaitingEffect struct {
 	Dropped uint64 // their events are among the skipped ones
 	Woken   uint64 // their events lie after the new cursor, and so are delivered without further delay
@@ -30,6 +30,40 @@ type WaitingEffect struct {
 // event, and no cursor can go back below the retention floor.
 func (s *Start) needsCopy(e *Retry) bool {
 	return e.Kept && s.Rule != StartLatest && e.Position.Compare(s.Behind) > 0
+}
+
+// reset updates a group's record and retry list for a reset.
+func (p *partition) reset(v storage.View, clockMS int64, g *Group, c *ChangeGroup) error {
+	cursor, err := p.start(v, clockMS, &c.To)
+	if err != nil {
+		return err
+	}
+	if c.KeepWaiting {
+		if err := p.keepBlockedJobs(v, g, cursor); err != nil {
+			return err
+		}
+	}
+	g.Cursor = cursor
+	g.Generation++
+	g.Acked = 0
+	return p.resetRetries(v, g, c)
+}
+
+// keepBlockedJobs adds the blocked jobs up to a new cursor to the retry list. The proposer bounds
+// this work, with the help of ReadReset.
+func (p *partition) keepBlockedJobs(v storage.View, g *Group, cursor base.Position) error {
+	blocked, err := p.blockedJobs(v, g, cursor, math.MaxInt)
+	if err != nil {
+		return err
+	}
+	s := settler{v: v, p: p, g: *g, longLists: true}
+	for i := range blocked {
+		if err := s.putRetry(&blocked[i], false); err != nil {
+			return err
+		}
+	}
+	*g = s.g
+	return nil
 }
 
 // resetRetries removes the retry entries that a reset does not keep. g has the new cursor.
@@ -130,7 +164,12 @@ func ReadReset(
 		}
 		return true
 	})
+	if err != nil {
+		return e, false, err
+	}
 	e.Again, e.Skipped = uint64(max(again, 0)), uint64(max(skipped, 0))
+	blocked, err := p.blockedJobs(r, &g, lesser(e.Cursor, endOf(clockMS)), MaxResetScan)
+	e.Dropped += uint64(len(blocked))
 	return e, err == nil, err
 }
 

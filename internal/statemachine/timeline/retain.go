@@ -63,6 +63,11 @@ func (s *sweeper) retain(groups []Group) error {
 	if x.beforeMS <= 0 && x.surplusBytes == 0 {
 		return nil
 	}
+	for i := range groups {
+		if err := s.setAsideBlocked(&groups[i], &x); err != nil {
+			return err
+		}
+	}
 	unneeded, err := s.p.unneeded(s.v, &s.meta, groups, s.clockMS)
 	if err != nil {
 		return err

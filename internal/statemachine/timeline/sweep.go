@@ -30,6 +30,7 @@ type Swept struct {
 	// RetentionHard). An event counts once for each such group.
 	Dropped   uint64
 	Overtaken []base.GroupID // groups that had not finished some events that RetentionHard deleted
+	SetAside  []JobAt        // blocked jobs that entered retry lists, so that retention can pass them
 	Floor     base.Position  // retention has deleted all events up to here
 	More      bool           // the Sweep used up its read budget, so another Sweep may find more work
 }

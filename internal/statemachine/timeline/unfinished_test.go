@@ -215,6 +215,35 @@ func TestResetReportsOrKeepsWaitingJobs(t *testing.T) {
 	}
 }
 
+func TestBlockedJobsSurviveResetAndDoNotStopRetention(t *testing.T) {
+	for _, heads := range []int{1, 100} { // without and with indexes
+		for _, reset := range []bool{false, true} {
+			w := newWaitingWorld(t, newView(t), Policy{Mode: Ordered})
+			for i := range heads {
+				key := fmt.Append(nil, i)
+				p := w.publish(NewEvent{OrderingKey: key}, NewEvent{OrderingKey: key, MessageID: string(key)}, NewEvent{})
+				w.answer(p[0].Position, FailureSnooze)
+				w.answer(p[2].Position, 0)
+			}
+			w.publish(NewEvent{OrderingKey: []byte("not blocked")})
+			remaining := 1
+			if reset {
+				remaining = 0
+				if e := w.reset(Start{Rule: StartLatest}, true); int(e.Dropped) != 2*heads || e.Skipped != e.Dropped+1 {
+					t.Errorf("the effect is %+v", e)
+				}
+			}
+			w.pass(2 * oneDayMS)
+			if n := w.records(keys.FamilyTimeline); n != remaining || int(w.group().Retrying) != 2*heads {
+				t.Errorf("reset %v: %d events remain, and the group is %+v", reset, n, w.group())
+			}
+			if _, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "0"}); !ok {
+				t.Errorf("reset %v: the blocked job has lost its ID: %v", reset, err)
+			}
+		}
+	}
+}
+
 func TestReadyTimeIgnoresJobsThatCannotRun(t *testing.T) {
 	for _, behind := range []int{1, 100} { // without and with indexes
 		w := newWaitingWorld(t, newView(t), Policy{Mode: Ordered})
