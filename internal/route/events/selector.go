@@ -57,6 +57,10 @@ func (s *Selector) matches(j *Job) bool {
 
 func (s *Selector) boundsFailureTime() bool { return s.FailedAfterMS != 0 || s.FailedBeforeMS != 0 }
 
+func (s *Selector) filtersFailures() bool {
+	return s.Error != nil || s.ErrorContains != "" || s.ErrorPattern != nil || s.boundsFailureTime()
+}
+
 func (s *Selector) matchesFailureTime(ms int64) bool {
 	if ms == 0 {
 		return !s.boundsFailureTime()
@@ -74,7 +78,8 @@ func (s *Selector) matchesError(text string) bool {
 // errorPattern replaces the numbers and IDs in an error's text with "#". These are the words that
 // contain a digit, and email addresses. It keeps only the first line, so a stack trace is left out.
 func errorPattern(text string) string {
-	text, _, _ = strings.Cut(text, "\n")
+	text, _, _ = strings.Cut(strings.TrimLeft(text, "\r\n"), "\n")
+	text = strings.TrimRight(text, "\r")
 	pattern := make([]byte, 0, 128)
 	for text != "" {
 		end := 0
