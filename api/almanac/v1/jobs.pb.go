@@ -944,7 +944,7 @@ type JobsChangeRequest struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The jobs to change.
 	Selector *JobSelector `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
-	// The token of the previous response; empty for the first call.
+	// The token of the previous response; for the first call, empty or a dry run's start_token.
 	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	// The change. It is required.
 	Action JobAction `protobuf:"varint,5,opt,name=action,proto3,enum=almanac.v1.JobAction" json:"action,omitempty"`
@@ -1043,7 +1043,10 @@ type JobsChangeResponse struct {
 	// The jobs that matched but were left alone, sorted by reason.
 	Left []*JobsLeft `protobuf:"bytes,2,rep,name=left,proto3" json:"left,omitempty"`
 	// The token with which to continue; empty if the change is complete.
-	Token         []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	Token []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	// For a dry run: a token for the first call of the same change. That change then leaves out jobs
+	// that were published, or that have failed, started or become ready, since the dry run began.
+	StartToken    []byte `protobuf:"bytes,4,opt,name=start_token,json=startToken,proto3" json:"start_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1099,12 +1102,20 @@ func (x *JobsChangeResponse) GetToken() []byte {
 	return nil
 }
 
+func (x *JobsChangeResponse) GetStartToken() []byte {
+	if x != nil {
+		return x.StartToken
+	}
+	return nil
+}
+
 // JobsLeft counts the jobs that a change has left alone for one reason.
 type JobsLeft struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "cancelled", "gone" (the job has ended meanwhile), "retry_list_full", or a state such as
 	// "running" to which the action does not apply. A cancel also reports the jobs that match the
-	// filters, and may still run because their state was not selected.
+	// filters, and may still run because their state was not selected. After a start_token, "changed"
+	// means that the job may not have matched in the dry run.
 	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The number of jobs.
 	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
@@ -1243,11 +1254,13 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05token\x18\x04 \x01(\fR\x05token\x12-\n" +
 	"\x06action\x18\x05 \x01(\x0e2\x15.almanac.v1.JobActionR\x06action\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x12\n" +
-	"\x04rate\x18\a \x01(\rR\x04rate\"n\n" +
+	"\x04rate\x18\a \x01(\rR\x04rate\"\x8f\x01\n" +
 	"\x12JobsChangeResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
 	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\fR\x05token\"8\n" +
+	"\x05token\x18\x03 \x01(\fR\x05token\x12\x1f\n" +
+	"\vstart_token\x18\x04 \x01(\fR\n" +
+	"startToken\"8\n" +
 	"\bJobsLeft\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count*\xc2\x01\n" +

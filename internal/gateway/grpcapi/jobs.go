@@ -149,6 +149,7 @@ func jobToken(m *events.JobMark) []byte {
 		return b // a node of an earlier release can continue this listing
 	}
 	b = binary.AppendVarint(b, m.EndMS)
+	b = codec.AppendBool(b, m.Previewed)
 	b = binary.AppendUvarint(b, uint64(len(m.Below)))
 	return codec.AppendNumbers(b, m.Below...)
 }
@@ -164,6 +165,7 @@ func jobMarkOf(token []byte) (m events.JobMark, err error) {
 	}
 	if d.Len() > 0 {
 		m.EndMS = d.Varint()
+		m.Previewed = d.Bool()
 		m.Below = codec.List(&d, 1, func(d *codec.Reader, n *uint64) { *n = d.Uvarint() })
 	}
 	if err := d.End("a token"); err != nil || m.Topic == 0 || m.After.DueMS < 0 {
@@ -217,7 +219,9 @@ func (s *jobsServer) Change(
 	}
 	result, err := s.jobs.ChangeJobs(ctx,
 		&events.JobChange{JobQuery: *q, Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate)})
-	resp := &almanacv1.JobsChangeResponse{Changed: result.Changed, Token: jobToken(result.Next)}
+	resp := &almanacv1.JobsChangeResponse{
+		Changed: result.Changed, Token: jobToken(result.Next), StartToken: jobToken(result.Start),
+	}
 	for _, reason := range slices.Sorted(maps.Keys(result.Left)) {
 		resp.Left = append(resp.Left, &almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason]})
 	}

@@ -38,11 +38,13 @@ type JobsChanged struct {
 	Changed uint64
 	Left    map[string]uint64 // the matching jobs that were left alone, by reason
 	Next    *JobMark          // nil after the last batch
+	Start   *JobMark          // for a dry run: where the change of the counted jobs begins
 }
 
 // Besides its state, these are the reasons to leave a job alone. They are part of the API.
 const (
 	leftCancelled = "cancelled"
+	leftChanged   = "changed"
 	leftGone      = "gone"
 	leftListFull  = "retry_list_full"
 )
@@ -67,6 +69,9 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 		return JobsChanged{}, err
 	}
 	b.result.Next = next
+	if c.DryRun {
+		b.result.Start = b.startMark()
+	}
 	err = b.apply(ctx)
 	if err == nil && c.Rate > 0 && next != nil {
 		end := b.began.Add(time.Duration(b.size()) * time.Second / time.Duration(c.Rate))
@@ -122,6 +127,39 @@ func (b *jobBatch) afterCutoff(j *Job) bool {
 	return j.Event.Revision.Millis() >= b.at.EndMS && j.Event.Handle == j.Event.Position
 }
 
+// startMark returns the beginning of this listing, with the same cutoff.
+func (b *jobBatch) startMark() *JobMark {
+	m := &JobMark{
+		Topic: b.at.Topic, Group: b.at.Group, Source: b.query.sources(b.store.Level())[0],
+		EndMS: b.at.EndMS, Previewed: true,
+	}
+	if b.query.Partition != nil {
+		m.Partition = *b.query.Partition
+	}
+	return m
+}
+
+// mayHaveEntered reports whether a matching job may have begun to match at or after a time. A job
+// has no history, so this relies on the times of its latest transitions.
+func (s *Selector) mayHaveEntered(j *Job, sinceMS int64) bool {
+	if j.Event.Revision.Millis() >= sinceMS { // it was rescheduled, and may be new
+		return true
+	}
+	if j.State == JobPending {
+		return false
+	}
+	if j.Event.Position.DueMS >= sinceMS && !s.has(JobPending) {
+		return true
+	}
+	failed := j.FailedMS >= sinceMS
+	if s.has(JobReady) && s.has(JobRunning) && s.has(JobBackoff) && s.has(JobSnoozed) {
+		return failed && s.filtersFailures() // its earlier state was selected too
+	}
+	started := j.State == JobRunning && j.SinceMS >= sinceMS
+	woke := j.State == JobReady && j.NextMS >= sinceMS
+	return failed || started || woke
+}
+
 // reasonToLeave returns why the change does not apply to a job, or "" if it does.
 func (c *JobChange) reasonToLeave(j *Job) string {
 	applies := c.has(j.State)
@@ -145,7 +183,11 @@ func (b *jobBatch) add(j *Job) bool {
 	if b.afterCutoff(j) {
 		return true
 	}
-	if reason := b.change.reasonToLeave(j); reason != "" || b.change.DryRun {
+	reason := b.change.reasonToLeave(j)
+	if reason == "" && b.at.Previewed && b.change.mayHaveEntered(j, b.at.EndMS) {
+		reason = leftChanged
+	}
+	if reason != "" || b.change.DryRun {
 		b.count(reason)
 		return true
 	}

@@ -44,6 +44,7 @@ type JobMark struct {
 	Number    uint64        // the lowest number of the next dead letter
 	Below     []uint64      // for sourceNewestDead: each partition's remaining numbers are lower
 	EndMS     int64         // a bulk change ignores jobs that are published or die from this time on
+	Previewed bool          // EndMS is from a dry run, whose jobs the change must not exceed
 }
 
 // JobQuery requests a page of a group's jobs.
@@ -127,7 +128,10 @@ func (l *jobListing) readSources(ctx context.Context, t *catalogue.Topic, source
 		return err
 	}
 	start := func(s JobSource) {
-		l.at = JobMark{Topic: t.ID, Group: group.ID, Source: s, Partition: partitions.from, EndMS: l.at.EndMS}
+		l.at = JobMark{
+			Topic: t.ID, Group: group.ID, Source: s, Partition: partitions.from,
+			EndMS: l.at.EndMS, Previewed: l.at.Previewed,
+		}
 	}
 	if l.at.Topic == 0 {
 		start(sources[0])

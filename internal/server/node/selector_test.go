@@ -302,6 +302,88 @@ func TestJobsChangeRetriesEachJobOnce(t *testing.T) {
 	}
 }
 
+func TestJobsChangeKeepsToItsDryRun(t *testing.T) {
+	t.Parallel()
+	const (
+		retry  = almanacv1.JobAction_JOB_ACTION_RETRY
+		cancel = almanacv1.JobAction_JOB_ACTION_CANCEL
+		purge  = almanacv1.JobAction_JOB_ACTION_PURGE
+		die    = almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP
+		fail   = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
+		snooze = almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE
+	)
+	// Each case has one job in its state, and one that is running. After the dry run, the running job
+	// gets the same answer, and so does a new one.
+	for name, x := range map[string]struct {
+		selector *almanacv1.JobSelector
+		action   almanacv1.JobAction
+		answer   almanacv1.DeliveryAction
+		delay    time.Duration
+		want     uint64
+	}{
+		"purge dead":             {inStates(jobDead), purge, die, 0, 1},
+		"retry dead":             {inStates(jobBackoff, jobDead), retry, die, 0, 1},
+		"cancel dead":            {inStates(jobDead), cancel, die, 0, 1},
+		"retry backoff":          {inStates(jobBackoff), retry, fail, time.Hour, 1},
+		"cancel backoff":         {inStates(jobBackoff), cancel, fail, time.Hour, 1},
+		"cancel all that die":    {inStates(allJobStates...), cancel, die, 0, 2},
+		"cancel all that snooze": {inStates(allJobStates...), cancel, snooze, time.Hour, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+			decide := func(_ string, u *almanacv1.DeliveryUpdate) {
+				u.Action, u.DurationMs = x.answer, x.delay.Milliseconds()
+			}
+			p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+			p.answer(1, decide)
+			r, _ := p.preview(x.selector, x.action)
+
+			u := &almanacv1.DeliveryUpdate{Id: p.deliveries[0].Id}
+			decide("", u)
+			p.check(p.events.UpdateDeliveries(p.ctx,
+				&almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{u}}))
+			p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+			p.answer(1, decide)
+			p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}, client.NewEvent{Delay: time.Hour}))
+			if got, err := p.Jobs.Change(p.ctx, r, nil); err != nil || got.Changed != x.want {
+				t.Errorf("%+v, %v; want %d changes", got, err, x.want)
+			}
+		})
+	}
+}
+
+func TestJobsChangeLeavesJobThatBecameReadyAfterDryRun(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	p.answer(1, func(_ string, u *almanacv1.DeliveryUpdate) {
+		u.Action, u.DurationMs = almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE, 1000
+	})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{Delay: time.Second}))
+	r, counted := p.preview(inStates(jobReady), almanacv1.JobAction_JOB_ACTION_CANCEL)
+	poll.True(t, "both jobs are ready", func() bool {
+		ready, err := p.Jobs.Count(p.ctx, &almanacv1.JobsCountRequest{Topic: "t", Group: "g", Selector: r.Selector})
+		return err == nil && ready.Count == 2
+	})
+	got, err := p.Jobs.Change(p.ctx, r, nil)
+	if err != nil || got.Changed > counted || got.Changed+got.Left["changed"] != 2 {
+		t.Errorf("%+v, %v; the dry run counted %d", got, err, counted)
+	}
+}
+
+// preview makes a dry run, and returns the request for its change, and its count.
+func (p *polled) preview(s *almanacv1.JobSelector, action almanacv1.JobAction) (*almanacv1.JobsChangeRequest, uint64) {
+	r := &almanacv1.JobsChangeRequest{Topic: "t", Group: "g", Selector: s, Action: action, DryRun: true}
+	first, err := almanacv1.NewJobsClient(p.Conn()).Change(p.ctx, r)
+	p.check(first, err)
+	r.Token = first.StartToken
+	counted, err := p.Jobs.Change(p.ctx, r, nil)
+	p.check(counted, err)
+	r.DryRun = false
+	return r, counted.Changed
+}
+
 func TestJobsCountFindsFrequentErrorAfterManyRareOnes(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})

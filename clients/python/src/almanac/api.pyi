@@ -1773,7 +1773,8 @@ class JobsChangeResponse(Message):
     changed: b.int
     left: MutableSequence[JobsLeft]
     token: b.bytes
-    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ...) -> None: ...
+    start_token: b.bytes
+    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ...) -> None: ...
 
 class JobsLeft(Message):
     reason: b.str
