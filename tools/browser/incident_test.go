@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 
 	"github.com/almanacdb/almanac/client"
@@ -16,6 +17,17 @@ func (w *window) enter(selector, text string) {
 	w.t.Helper()
 	w.until(fmt.Sprintf(`{ const i = document.querySelector(%q); i.value = %q; i.dispatchEvent(new Event("input")) }`,
 		selector, text))
+}
+
+// pretendLevel5 makes later pages see a cluster whose upgrade from 0.1.0 is not finalized.
+func (w *window) pretendLevel5() {
+	const script = `{ const real = fetch;
+		fetch = (url, o) => url.endsWith("Cluster/Level") ? Response.json({ level: 5 }) : real(url, o) }`
+	_, err := chromedp.Call(w.ctx, page.AddScriptToEvaluateOnNewDocument,
+		page.AddScriptToEvaluateOnNewDocumentParams{Source: script})
+	if err != nil {
+		w.t.Fatal(err)
+	}
 }
 
 func TestIncident(t *testing.T) {
@@ -53,6 +65,8 @@ func TestIncident(t *testing.T) {
 	w.shows("#errors tbody tr:nth-child(2)", "1,000")
 
 	// An incomplete filter offers no change, and the URL keeps a search.
+	w.enter("#search", "from:2026-02-31")
+	w.shows("#no-jobs", "a time in UTC")
 	w.enter("#search", "key:")
 	w.shows("#no-jobs", "needs a value")
 	w.until(`!document.querySelector("#bulk").checkVisibility()`)
@@ -93,9 +107,23 @@ func TestIncident(t *testing.T) {
 	w.shows("#choice", "State: ready.")
 	w.press(`[data-change="cancel"]`)
 	w.shows("dialog p", "for all groups")
+	check(api.Events.Publish(ctx, "mail", client.NewEvent{MessageID: "unconfirmed"}))
 	w.press("dialog .main")
 	w.shows("#bulk-status", "Cancelled 1,000 jobs.")
 	w.press(`[data-tab="all"]`)
-	w.shows("#errors tbody tr:first-child", "200")
+	w.shows("#errors tbody tr:first-child", "201")
+
+	// Before an upgrade is finalized, one tab has all jobs that wait for another attempt.
+	member, err = api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "mail", Group: "send"})
+	check(member, err)
+	e, err := member.Next(ctx)
+	check(e, err)
+	check(nil, member.Nack(client.NackOptions{Delay: time.Hour}, e))
+	check(nil, member.Close(ctx))
+	w.pretendLevel5()
+	w.goTo("/ui/group?topic=mail&name=send&jobs=backoff")
+	w.shows(`#tabs [aria-pressed="true"]`, "Retrying")
+	w.shows("#list tbody", "unconfirmed")
+	w.until(`document.querySelectorAll("#tabs button:not([hidden])").length === 3`)
 	w.checkNoBrowserErrors()
 }

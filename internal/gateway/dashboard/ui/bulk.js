@@ -8,7 +8,7 @@ const maxErrorGroups = 500;
 
 // responses yields the response to each call, and continues with its token.
 async function* responses(method, request) {
-  let token;
+  let { token } = request;
   do {
     const response = await call(method, { ...request, token });
     token = response.token;
@@ -42,7 +42,7 @@ const changes = {
   purge: { verb: 'Purge', done: 'Purged', danger: true, effect: group => `${group} will never receive these jobs again. This cannot be undone.` },
 };
 
-const leftReasons = { backoff: 'in backoff', cancelled: 'already cancelled', gone: 'finished meanwhile', retry_list_full: 'without room in the retry list' };
+const leftReasons = { backoff: 'in backoff', cancelled: 'already cancelled', changed: 'changed since the count', gone: 'finished meanwhile', retry_list_full: 'without room in the retry list' };
 
 function leftText({ left }) {
   const parts = [...left].map(([reason, count]) => `${int(count)} ${leftReasons[reason] ?? reason}`);
@@ -72,7 +72,8 @@ async function run(request, showProgress) {
   setActive({ dryRun: !!request.dryRun, stopped: false });
   showProgress(0);
   try {
-    for await (const { changed = 0, left = [], token } of responses('Jobs/Change', request)) {
+    for await (const { changed = 0, left = [], token, startToken } of responses('Jobs/Change', request)) {
+      total.startToken = startToken;
       total.changed += +changed;
       for (const { reason, count } of left) total.left.set(reason, (total.left.get(reason) ?? 0) + +count);
       showProgress(total.changed);
@@ -114,7 +115,8 @@ export async function changeJobs(name, selection, description, refresh) {
     work(values) {
       const rate = fields && Number(values[rateField]);
       if (fields && !(Number.isInteger(rate) && rate > 0)) throw new Failure('the rate must be a whole number above 0');
-      return () => apply({ ...request, rate }, done, preview.changed).finally(refresh);
+      // The token leaves out the jobs that arrive or fail while the dialog is open.
+      return () => apply({ ...request, rate, token: preview.startToken }, done, preview.changed).finally(refresh);
     },
   });
 }

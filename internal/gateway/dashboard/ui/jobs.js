@@ -33,8 +33,16 @@ const tabs = {
   },
   backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
   snoozed: { none: 'No job is snoozed.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
+  retrying: { none: 'No job is waiting for another attempt.', actions: ['retry', 'cancel'], changes: [], columns: [nextAttempt] },
   dead: { none: `${printable(group)} has no dead letters.`, actions: ['redrive', 'purge'], changes: ['retry', 'purge'], columns: [['Dead-lettered', j => formatDuration(now() - j.diedMs) + ' ago']] },
 };
+
+const allStates = ['pending', 'ready', 'running', 'backoff', 'snoozed', 'dead'];
+
+// Below jobStatesLevel, a node lists only three states, and changes only dead jobs in bulk.
+let hasAllStates = true;
+const offeredTabs = () => hasAllStates ? ['all', ...allStates] : ['running', 'retrying', 'dead'];
+const offeredChanges = () => hasAllStates || tab === 'dead' ? tabs[tab].changes : [];
 
 let tab; // undefined until firstTab or the user has chosen one
 let pattern = null; // the selected group of errors; null selects all of them
@@ -42,7 +50,7 @@ let opened = null; // { id, content, job } of the job whose details are shown
 let listed = new Map(), reloadCounts;
 
 const search = () => $('#search').value.trim();
-const statesOfTab = () => tab === 'all' ? Object.keys(tabs).slice(1) : [tab];
+const statesOfTab = () => tab === 'all' ? allStates : [tab];
 
 // selection returns the part of a request that selects jobs. It throws if the search is invalid.
 const selection = (states, errorPattern) => ({
@@ -99,8 +107,9 @@ const load = poll(async () => {
 // only rule states out: a retrying job may be in backoff, running, ready or snoozed.
 async function firstTab({ dead, retrying, inFlight, unfinished }) {
   const wanted = parameters.get('jobs');
-  if (Object.hasOwn(tabs, wanted)) return wanted;
-  if ((dead && wanted !== 'retrying') || !await hasLevel(jobStatesLevel)) return 'dead';
+  if (offeredTabs().includes(wanted)) return wanted;
+  if (dead && !['retrying', 'backoff', 'snoozed'].includes(wanted)) return 'dead';
+  if (!hasAllStates) return inFlight && !retrying ? 'running' : 'retrying';
   const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying };
   for (const name of Object.keys(possible).filter(name => possible[name])) {
     const { jobs } = await call('Jobs/List', { topic, group, selector: { states: ['JOB_STATE_' + name.toUpperCase()] }, limit: 1, payloadBytes: 1 });
@@ -111,14 +120,16 @@ async function firstTab({ dead, retrying, inFlight, unfinished }) {
 
 $('#search').value = parameters.get('search') ?? '';
 
-// updateJobs receives the group's numbers of jobs, and a function that reloads them. Its first call
-// selects the tab.
+// updateJobs receives the group's numbers of jobs, and a function that reloads them. It selects a tab
+// at first, and again if a finalized upgrade removes the current one.
 export async function updateJobs(counts, reload) {
   reloadCounts = reload;
   render($('#dead-count'), counts.dead ? int(counts.dead) : '');
-  if (tab) return;
+  hasAllStates = await hasLevel(jobStatesLevel).catch(() => hasAllStates);
+  for (const b of $$('#tabs button')) b.hidden = !offeredTabs().includes(b.dataset.tab);
+  if (offeredTabs().includes(tab)) return;
   const first = await firstTab(counts).catch(() => 'all'); // the list reports a lasting failure
-  if (tab) return;
+  if (offeredTabs().includes(tab)) return;
   tab = first;
   restart();
 }
@@ -129,7 +140,7 @@ function restart() {
   listed = new Map();
   counted = false;
   for (const b of $$('#tabs button')) b.setAttribute('aria-pressed', b.dataset.tab === tab);
-  for (const b of $$('#bulk button')) b.hidden = !tabs[tab].changes.includes(b.dataset.change);
+  for (const b of $$('#bulk button')) b.hidden = !offeredChanges().includes(b.dataset.change);
   $('#matches').hidden = true;
   render($('#no-jobs'), 'Searching…');
   pages.restart();

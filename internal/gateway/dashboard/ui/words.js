@@ -82,7 +82,8 @@ export function parseDuration(text) {
 // for invalid input.
 export function parseTime(text) {
   const [, day, clock = '00:00'] = text.trim().match(/^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))? ?(?:Z|UTC)?$/i) ?? [];
-  return Date.parse(`${day}T${clock}Z`);
+  const exists = new Date(day).toJSON()?.startsWith(day); // Date turns February 31 into a day in March
+  return exists ? Date.parse(`${day}T${clock}Z`) : NaN;
 }
 
 // formatInterval formats the time interval [a, b) in UTC, with a precision that suits its length.
