@@ -1,9 +1,19 @@
 package main
 
 import (
+	"context"
+	"errors"
+	"io"
 	"strings"
 	"testing"
+	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
@@ -45,5 +55,93 @@ func TestEventCancelReportsJobsThatItLeaves(t *testing.T) {
 	for _, count := range []string{"1", "0"} {
 		s.want(s.ok("event", "cancel", "t", "--id-prefix", "r", "--group", "g", "--state", "ready,backoff"),
 			count+" cancelled for all groups of the topic; matched but left alone: 1 running\n")
+	}
+}
+
+func TestSelectorRejectsAmbiguousFlags(t *testing.T) {
+	t.Parallel()
+	s, _ := jobsShell(t)
+	weekday := time.Now().AddDate(0, 0, 3).Weekday().String() + " 9:00"
+	for _, states := range []string{"backoff", "pending,backoff"} {
+		r := s.run("event", "count", "t", "--group", "g", "--state", states, "--from", weekday)
+		if r.code != cli.ExitUsage || !strings.Contains(r.err, "is ambiguous") {
+			t.Errorf("%s: %+v", states, r)
+		}
+	}
+	for _, step := range [][2]string{
+		{"event retry --state dead --key a --key b", "--key must not be repeated"},
+		{"event cancel --state ready --state backoff --all", "--state must not be repeated"},
+		{"event list --state dead --task a --task b", "must not be repeated"},
+		{"dlq purge --error-contains a --error-contains route", "must not be repeated"},
+		{"event retry --key a --older-than 1h", "--key alone"},
+	} {
+		r := s.run(strings.Fields(step[0] + " t --group g")...)
+		if r.code != cli.ExitUsage || !strings.Contains(r.err, step[1]) {
+			t.Errorf("%s: %+v", step[0], r)
+		}
+	}
+	s.jobs("pending,backoff", "--from", "14:00", "--to", "tomorrow 9:00", "--header", "a=1", "--header", "b=2")
+	s.jobs("running", "--state", "dead")
+	s.ok("event", "list", "t", "--key", "a", "--key", "b", "--from", weekday)
+}
+
+// lateYes is a user who confirms a prompt after the function has run.
+type lateYes func()
+
+func (meanwhile lateYes) Read(p []byte) (int, error) {
+	meanwhile()
+	return copy(p, "y\n"), io.EOF
+}
+
+func TestPurgeKeepsJobThatDiesDuringPrompt(t *testing.T) {
+	t.Parallel()
+	s, member := jobsShell(t)
+	var out strings.Builder
+	a := s.app("", &out, &out)
+	a.Terminal = true
+	a.In = lateYes(func() {
+		s.ok("event", "publish", "t", "x", "--id", "late")
+		e, err := member.Next(t.Context())
+		if err == nil {
+			err = errors.Join(member.Nack(client.NackOptions{GiveUp: true}, e), member.Flush(t.Context()))
+		}
+		if err != nil {
+			t.Error(err)
+		}
+	})
+	code := run(t.Context(), a, strings.Fields("dlq purge t --group g"))
+	if code != 0 || !strings.Contains(out.String(), "(1 event)") {
+		t.Errorf("exit %d: %s", code, &out)
+	}
+	if dead := s.jobs("dead"); !strings.Contains(dead, "id=late") || strings.Contains(dead, "id=dead") {
+		t.Errorf("the dead jobs are %q", dead)
+	}
+}
+
+func TestBulkCommandsWarnOnEarlierRelease(t *testing.T) {
+	t.Parallel()
+	s, _ := jobsShell(t)
+	s.terminal = true
+	s.dial = append(s.dial, grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		options ...grpc.CallOption,
+	) error {
+		switch out := out.(type) {
+		case *almanacv1.LevelResponse:
+			out.Level = 5
+			return nil
+		case *almanacv1.JobsChangeResponse, *almanacv1.JobsCountResponse:
+			return status.Error(codes.Unimplemented, "unknown method")
+		}
+		return invoke(ctx, method, in, out, conn, options...)
+	}))
+	for line, want := range map[string]string{
+		"event cancel t --id-prefix r":                  "already due were left alone",
+		"group reset t --group g --to latest --dry-run": "drops any waiting jobs",
+		"dlq purge t --group g":                         "group g cannot be undone",
+	} {
+		if r := s.input("y\n", strings.Fields(line)...); r.code != 0 || !strings.Contains(r.err, want) {
+			t.Errorf("%s: %+v", line, r)
+		}
 	}
 }

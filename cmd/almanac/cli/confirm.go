@@ -29,7 +29,7 @@ func (a *App) Confirm(yes, all bool, doing string) error {
 	switch {
 	case yes:
 		return nil
-	case !a.interactive():
+	case !a.Interactive():
 		if all {
 			return Usage(fmt.Errorf("%s requires --yes when there is no terminal for a confirmation prompt", doing),
 				"add --yes")
@@ -57,8 +57,8 @@ func (a *App) Confirm(yes, all bool, doing string) error {
 // StderrIsTerminal reports whether stderr is a terminal, so that a user sees messages immediately.
 func (a *App) StderrIsTerminal() bool { return a.Terminal || IsTerminal(a.Err) }
 
-// interactive reports whether a user can see a prompt and reply to it.
-func (a *App) interactive() bool {
+// Interactive reports whether a user can see a prompt and reply to it.
+func (a *App) Interactive() bool {
 	return a.Terminal || IsTerminal(a.In) && IsTerminal(a.Err)
 }
 

@@ -1,6 +1,7 @@
 package events
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -19,8 +21,9 @@ import (
 // bulkFlags are the flags of a command that changes the selected jobs.
 type bulkFlags struct {
 	selectorFlags
-	dryRun bool
-	rate   int
+	dryRun  bool
+	rate    int
+	confirm func(jobs uint64) error // if set, it must approve the count of a dry run
 }
 
 // addBulk adds the flags that all such commands define alike.
@@ -34,6 +37,7 @@ func (f *bulkFlags) addForLetters(flags *pflag.FlagSet) {
 	f.state = "dead"
 	f.add(flags)
 	f.addBulk(flags)
+	trackRepeats(flags)
 }
 
 // needsSelector reports whether a command on dead letters has flags beyond letterFlags. Without
@@ -88,6 +92,16 @@ func (f *bulkFlags) change(
 		label += " for all groups of the topic"
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
+		if f.confirm != nil {
+			jobs, startToken, err := previewChange(cmd.Context(), c, request)
+			if err != nil {
+				return err
+			}
+			if err := f.confirm(jobs); err != nil {
+				return err
+			}
+			request.Token = startToken
+		}
 		meter := cli.NewMeter(a)
 		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
 		meter.Clear()
@@ -102,6 +116,30 @@ func (f *bulkFlags) change(
 			Flag("dry_run", f.dryRun).Objects("left", "", left)
 		return errors.Join(err, a.Emit(a.Out, r, fmt.Sprintf("%d %s%s", result.Changed, label, leftText)))
 	})
+}
+
+// previewChange makes a dry run. It returns the count, and a token that limits a change to those jobs.
+func previewChange(
+	ctx context.Context, c *client.Client, change *almanacv1.JobsChangeRequest,
+) (jobs uint64, startToken []byte, err error) {
+	request := proto.CloneOf(change)
+	request.DryRun = true
+	// Only the plain call returns the token. If it fails, the client's method either finds a working
+	// node, or returns the error with its reason and remedy.
+	plain := almanacv1.NewJobsClient(c.Conn())
+	first, err := plain.Change(ctx, request)
+	if err != nil {
+		if _, err := c.Jobs.Change(ctx, request, nil); err != nil {
+			return 0, nil, err
+		}
+		first, err = plain.Change(ctx, request)
+	}
+	if err != nil || len(first.Token) == 0 {
+		return first.GetChanged(), first.GetStartToken(), err
+	}
+	request.Token = first.Token
+	rest, err := c.Jobs.Change(ctx, request, nil)
+	return first.Changed + rest.Changed, first.StartToken, err
 }
 
 // describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.

@@ -77,6 +77,7 @@ almanac event cancel reminders --group mail --state pending,ready,backoff --head
 		"select jobs by their state in this consumer group. The cancel still affects all groups")
 	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)
 	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic, or all jobs in --state")
+	trackRepeats(cmd.Flags())
 	return cmd
 }
 
@@ -159,8 +160,8 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 	})
 }
 
-// noteDueMatches warns of the matching events that a cancel of pending events leaves to run. It
-// ignores errors, because the cancel has succeeded, and counting needs another permission.
+// noteDueMatches warns of the matching events that a cancel of pending events leaves to run. If it
+// cannot count them, which needs a finalized upgrade and another permission, it warns without a count.
 //
 // It counts jobs and not events, because retention may have left a waiting job with only a copy.
 func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic string, s *almanacv1.JobSelector) {
@@ -168,10 +169,23 @@ func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic str
 	for name := range strings.SplitSeq(states, ",") {
 		s.States = append(s.States, jobStates[name])
 	}
-	groups, _ := c.Groups.List(ctx, topic)
+	const uncounted = "matching events that are already due were left alone, and may run; they could not be counted"
+	groups, err := c.Groups.List(ctx, topic)
+	if err != nil {
+		a.Note(uncounted)
+		return
+	}
+	if len(groups) > 0 && belowLevel(ctx, c, waitingLevel) {
+		a.Note(uncounted + ", because the upgrade is not finalized. To cancel one, pass --id")
+		return
+	}
 	for _, g := range groups {
 		due, err := c.Jobs.Count(ctx, &almanacv1.JobsCountRequest{Topic: topic, Group: g.GetName(), Selector: s})
-		if err == nil && due.GetCount() > 0 {
+		if err != nil {
+			a.Note(uncounted)
+			return
+		}
+		if due.GetCount() > 0 {
 			a.Note(fmt.Sprintf(
 				"matched but left alone: %s already due, which may run; to cancel them, add --group %s --state %s",
 				eventCount(due.GetCount()), g.GetName(), states))

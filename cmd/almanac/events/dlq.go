@@ -188,12 +188,21 @@ command is interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes || bulk.dryRun, false,
-				"purging dead letters of group "+cli.Printable([]byte(f.group))); err != nil {
-				return err
+			doing := "purging dead letters of group " + cli.Printable([]byte(f.group))
+			if a.Interactive() && !yes && !bulk.dryRun && !anyGiven(cmd, "number") {
+				bulk.confirm = func(jobs uint64) error {
+					return a.Confirm(jobs == 0, false, fmt.Sprintf("%s (%s)", doing, eventCount(jobs)))
+				}
 			}
-			if needsSelector(cmd) {
-				return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_PURGE, "purged")
+			if needsSelector(cmd) || bulk.confirm != nil {
+				err := bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_PURGE, "purged")
+				if needsSelector(cmd) || client.ReasonOf(err) != client.ReasonUnimplemented {
+					return err
+				}
+				// A node of an earlier release has no dry run, but it can purge.
+			}
+			if err := a.Confirm(yes, false, doing); err != nil {
+				return err
 			}
 			return f.change(cmd, a, args[0], "purged",
 				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {

@@ -12,12 +12,8 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-const (
-	// recordsLevel is the feature level from which jobs have records.
-	recordsLevel = 6
-	// maxValueRunes limits the width of a value in the table of a timeline.
-	maxValueRunes = 60
-)
+// maxValueRunes limits the width of a value in the table of a timeline.
+const maxValueRunes = 60
 
 // jobRecord is the record of an event's job in one group.
 type jobRecord struct {
@@ -29,7 +25,7 @@ type jobRecord struct {
 func readJobRecords(
 	ctx context.Context, c *client.Client, topic string, groups []string, ref client.EventRef,
 ) (records []jobRecord, err error) {
-	if belowRecordsLevel(ctx, c) {
+	if belowLevel(ctx, c, recordsLevel) {
 		return nil, nil
 	}
 	for _, group := range groups {
@@ -46,15 +42,6 @@ func readJobRecords(
 		}
 	}
 	return records, nil
-}
-
-// belowRecordsLevel reports whether the cluster is known to lack records. Describe would tell that
-// too, but only after waiting two seconds for the level to rise.
-func belowRecordsLevel(ctx context.Context, c *client.Client) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	cluster, err := almanacv1.NewClusterClient(c.Conn()).Level(ctx, &almanacv1.LevelRequest{})
-	return err == nil && cluster.Level > 0 && cluster.Level < recordsLevel
 }
 
 // stored reports whether the job has a record. Describe also returns the status of other jobs.

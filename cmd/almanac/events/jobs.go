@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -27,7 +26,7 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 	if limit > 0 {
 		r.Limit = uint32(min(limit, jobsPerPage))
 	}
-	if slices.Contains([]string{"running", "retrying", "dead"}, f.state) && !anyGiven(cmd, jobFilters...) {
+	if f.isPlainList(cmd) {
 		r.State, r.Selector = s.States[0], nil // this form also works before an upgrade is finalized
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
@@ -168,6 +167,9 @@ almanac event retry reminders --group mail --older-than 1h --rate 100`,
 				bulk.key = ref.key
 				return bulk.changeWithLetters(cmd, a, args[0], &letters,
 					almanacv1.JobAction_JOB_ACTION_RETRY, "retried")
+			case one && !anyGiven(cmd, "id", "at-position"):
+				return cli.Usage(errors.New("--key alone does not identify an event"),
+					"add --id to retry one job, or --state dead,backoff to retry all failed jobs with this key")
 			case one && anyGiven(cmd, "number", "older-than", "rate"):
 				return cli.Usagef("--id and --at-position cannot be combined with --number, --older-than or --rate")
 			case !one && !anyGiven(cmd, "partition", "number", "older-than"):
@@ -198,5 +200,6 @@ almanac event retry reminders --group mail --older-than 1h --rate 100`,
 	bulk.addBulk(cmd.Flags())
 	cmd.Flags().StringVar(&bulk.state, "state", "", "retry the jobs in these states, such as dead,backoff")
 	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of jobs to retry per second (default: no limit)")
+	trackRepeats(cmd.Flags())
 	return cmd
 }

@@ -68,6 +68,7 @@ func (f *selectorFlags) addForReading(cmd *cobra.Command, verb string) {
 		"which events to "+verb+": \"pending\" (not due yet), \"due\" or \"all\"; with --group, "+jobStatesText)
 	cmd.Flags().StringVar(&f.group, "group", "", verb+" the jobs of this consumer group. Requires --state")
 	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("state", completeListState))
+	trackRepeats(cmd.Flags())
 }
 
 // readsJobs reports whether the flags of addForReading refer to a group's jobs.
@@ -75,6 +76,12 @@ func (f *selectorFlags) readsJobs(cmd *cobra.Command) bool {
 	first, _, _ := strings.Cut(f.state, ",")
 	_, isJobState := jobStates[first]
 	return (isJobState && f.state != "pending") || anyGiven(cmd, "group") || anyGiven(cmd, failureFilters...)
+}
+
+// isPlainList reports whether the command is an `event list --group` that release 0.1.0 accepts too.
+func (f *selectorFlags) isPlainList(cmd *cobra.Command) bool {
+	return cmd.Name() == "list" && slices.Contains([]string{"running", "retrying", "dead"}, f.state) &&
+		!anyGiven(cmd, jobFilters...)
 }
 
 func anyGiven(cmd *cobra.Command, flags ...string) bool {
@@ -93,20 +100,49 @@ func rejectEmpty(cmd *cobra.Command, flags ...string) error {
 	return nil
 }
 
+// trackedValue is the value of a flag that keeps only its last occurrence.
+type trackedValue struct {
+	pflag.Value
+	occurrences int
+}
+
+func (v *trackedValue) Set(text string) error {
+	v.occurrences++
+	return v.Value.Set(text)
+}
+
+// trackRepeats prepares a selector's flags for rejectRepeated. The flags cannot reject a repetition
+// themselves, because commands without a selector have always accepted it.
+func trackRepeats(flags *pflag.FlagSet) {
+	for _, name := range append([]string{"state"}, jobFilters...) {
+		if flag := flags.Lookup(name); flag != nil && name != "header" {
+			flag.Value = &trackedValue{Value: flag.Value}
+		}
+	}
+}
+
+func rejectRepeated(cmd *cobra.Command, flags ...string) (err error) {
+	cmd.Flags().Visit(func(flag *pflag.Flag) {
+		if v, ok := flag.Value.(*trackedValue); ok && v.occurrences > 1 && slices.Contains(flags, flag.Name) {
+			err = cli.Usagef("--%s must not be repeated", flag.Name)
+		}
+	})
+	return err
+}
+
 // selector returns the selector that the flags describe, and the time zone of --tz.
 func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *time.Location, error) {
 	if err := rejectEmpty(cmd, jobFilters...); err != nil {
+		return nil, nil, err
+	}
+	if err := rejectRepeated(cmd, jobFilters...); err != nil {
 		return nil, nil, err
 	}
 	states, err := f.states(cmd)
 	if err != nil {
 		return nil, nil, err
 	}
-	parse := cli.ParsePast
-	if slices.Contains(states, almanacv1.JobState_JOB_STATE_PENDING) {
-		parse = cli.ParseWhen
-	}
-	filter, zone, err := f.filter(parse)
+	filter, zone, err := f.filter(parseJobDueTime)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -145,6 +181,9 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed {
 		return nil, cli.Usagef("selecting the jobs of a group requires --state, which is %s", jobStatesText)
 	}
+	if err := rejectRepeated(cmd, "state"); err != nil && !f.isPlainList(cmd) {
+		return nil, cli.Usagef("--state must not be repeated; pass %s", jobStatesText)
+	}
 	for name := range strings.SplitSeq(f.state, ",") {
 		state, ok := jobStates[strings.TrimSpace(name)]
 		if !ok {
@@ -153,6 +192,21 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 		states = append(states, state)
 	}
 	return states, nil
+}
+
+// parseJobDueTime rejects a recurring day such as "monday". Jobs are due both in the past and in the
+// future, and a time must not change its meaning with --state.
+func parseJobDueTime(text string, now time.Time, zone *time.Location) (time.Time, error) {
+	next, err := cli.ParseWhen(text, now, zone)
+	if err != nil {
+		return next, err
+	}
+	previous, err := cli.ParsePast(text, now, zone)
+	if err != nil || previous.Equal(next) {
+		return next, err
+	}
+	return next, cli.Usage(fmt.Errorf("the due time %q is ambiguous for a group's jobs", text),
+		fmt.Sprintf("write %s or %s", previous.Format(time.RFC3339), next.Format(time.RFC3339)))
 }
 
 // failureTime parses an optional time in the past. A time of day refers to today.

@@ -20,6 +20,9 @@ func (f *taskFlag) Set(name string) error {
 	if name == "" {
 		return errors.New("the name must not be empty")
 	}
+	if *f != "" && string(*f) != name {
+		return errors.New("the flag must not be repeated")
+	}
 	*f = taskFlag(name)
 	return nil
 }
