@@ -39,3 +39,18 @@ func TestTaskFlagSelectsJobs(t *testing.T) {
 		}
 	}
 }
+
+func TestPublishSetsHeaders(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t")
+	s.ok(strings.Fields("event publish t {} --in 1h --count 2 --header task=welcome --header a=b,c=d")...)
+	if out := s.ok("event", "list", "t", "--header", "a=b,c=d"); strings.Count(out, " task=welcome ") != 2 {
+		t.Errorf("the events are %q", out)
+	}
+	for _, flags := range []string{"--header task", "--header task=welcome --file -"} {
+		if r := s.run(strings.Fields("event publish t " + flags)...); r.code != cli.ExitUsage {
+			t.Errorf("%s: %+v", flags, r)
+		}
+	}
+}

@@ -32,6 +32,7 @@ type publishFlags struct {
 	whenFlags
 	id, key, file   string
 	onlyIf          string
+	headers         []string
 	count, fromLine int
 	expect          int64
 	replace, atomic bool
@@ -85,6 +86,7 @@ If the topic has a rate limit, the command slows down to stay within the limit.`
 		Example: `almanac event publish reminders 'call back' --in 5s
 almanac event publish reminders 'call back' --at 'tomorrow 9:00'
 almanac event publish reminders 'order 17 is not paid' --in 30m --only-if 'orders/17 value = open'
+almanac event publish reminders '{"args": [17]}' --header task=remind
 almanac event publish reminders --file events.jsonl`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -131,6 +133,7 @@ almanac event publish reminders --file events.jsonl`,
 		"message ID, used for deduplication. The topic ignores an event whose ID it has seen within its "+
 			"deduplication window")
 	flags.StringVar(&f.key, "key", "", "ordering key; events with the same key go to the same partition")
+	flags.StringArrayVar(&f.headers, "header", nil, "header of each event, written as NAME=VALUE; can be repeated")
 	flags.IntVar(&f.count, "count", 1, "number of events to publish")
 	flags.BoolVar(&f.replace, "replace", false,
 		"if a pending (not yet due) event has the same message ID, replace it with the new event")
@@ -157,6 +160,9 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 	if f.key != "" {
 		e.OrderingKey = []byte(f.key)
 	}
+	if e.Headers, err = parseHeaders(f.headers); err != nil {
+		return e, nil, err
+	}
 	if cmd.Flags().Changed("only-if") {
 		if e.OnlyIf, err = keys.ParseGuard(f.onlyIf, keyspace); err != nil {
 			return e, nil, cli.Usage(fmt.Errorf("--only-if: %w", err),
@@ -166,10 +172,10 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 	many := cmd.Flags().Changed("count")
 	switch {
 	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" ||
-		f.key != "" || cmd.Flags().NArg() == 2):
+		f.key != "" || len(f.headers) > 0 || cmd.Flags().NArg() == 2):
 		err = cli.Usagef(
-			"--file cannot be combined with PAYLOAD, --at, --in, --id, --key or --count; set each event's fields in " +
-				"the file instead")
+			"--file cannot be combined with PAYLOAD, --at, --in, --id, --key, --header or --count; set each " +
+				"event's fields in the file instead")
 	case f.fromLine < 1 || f.file == "" && cmd.Flags().Changed("from-line"):
 		err = cli.Usagef("--from-line requires --file and must be at least 1")
 	case many && f.count < 1:
