@@ -48,7 +48,7 @@ def test_result_is_rebuilt_from_its_id(tasks):
     assert result.finished_at
     with pytest.raises(TaskResultMismatch):
         tasks.tick.get_result(result.id)
-    for missing in "", "17", "default:17", "other:17", "default:\0":
+    for missing in "", "17", "default:17", "default:@fff.1.1", "default:@0.1.1", "other:17", "default:\0":
         with pytest.raises(TaskResultDoesNotExist):
             tasks.add.get_result(missing)
 
@@ -78,6 +78,35 @@ def test_handle_signals_and_cancels(tasks):
     default_task_backend.handle(cancelled.id).cancel()
     assert finished(approved).return_value == 7
     assert finished(cancelled).errors[0].exception_class is JobError
+
+
+def test_job_that_is_cancelled_before_it_is_due_has_failed(node, tasks):
+    result = tasks.add.using(run_after=node.now() + timedelta(days=1)).enqueue(1, 2)
+    default_task_backend.handle(result.id).cancel()
+    assert finished(result).status == tasks.add.get_result(result.id).status == "FAILED"
+
+
+def test_jobs_of_other_producers_have_distinct_ids_that_resolve(node, tasks):
+    call_command("almanac_sync")
+    ids = set()
+    for options in {}, {}, {"id": "order:17"}, {"id": "keyed", "key": "k"}:
+        event = node.client.publish("default", {"args": [1]}, headers={"task": "shop.tasks.fail_until"}, **options)
+        result_id = node.client.result("default", "workers", event.ref, timeout=TIMEOUT)["value"]
+        assert tasks.fail_until.get_result(result_id).return_value == result_id
+        ids.add(result_id)
+    assert len(ids) == 4
+    assert "default:order:17" in ids
+
+
+def test_result_that_cannot_be_stored_fails_at_once(tasks):
+    for large, cause in (False, "Unsupported type"), (True, "the limit is"):
+        result = finished(tasks.unstorable.using(queue_name="urgent").enqueue(large))
+        assert (result.status, result.attempts) == ("FAILED", 1)
+        assert cause in result.errors[0].traceback
+
+
+def test_fan_out_returns_the_values_of_the_children(tasks):
+    assert finished(tasks.fan_out.enqueue()).return_value == [3, "dead"]
 
 
 def test_task_commits_or_rolls_back_with_atomic(tasks):
@@ -162,6 +191,7 @@ def test_run_after_and_cron_rules_follow_the_time(node, tasks):
     failing = tasks.add.using(run_after=due).enqueue(1, "2")
     node.advance_to_next()
     until(lambda: node.client.get("ticked"))
+    assert finished(tasks.tick.get_result(node.client.get("ticked").text())).status == "SUCCESSFUL"
     assert tasks.add.get_result(result.id).status == "READY"
     node.advance_to(due)
     assert finished(result).return_value == 3

@@ -117,15 +117,18 @@ def test_each_task_has_its_own_attempts_backoff_and_time_limit(almanac_node, unt
     almanac.start_serving([queue])
     assert error_of(hangs.enqueue()) == "the job exceeded its time limit of 0.05 s"
     assert advances.enqueue().result(TIMEOUT) == [0, 1, 2, 3]
-    start, handle = almanac_node.now(), fails.enqueue()
-    for days in 1, 3, 6:
+    handle = fails.enqueue()
+    for days in 1, 2, 3:
+        start = almanac_node.now()
         almanac_node.advance_job("q", "workers", id=handle.id)
-        assert (almanac_node.now() - start).days == days
+        assert (almanac_node.now() - start) / timedelta(days=1) == pytest.approx(days, rel=0.21)
     assert error_of(handle) == "ValueError: 4"
 
 
 def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
     queue = almanac.queue(name, backoff=0.001)
+    seen = set()
+    almanac.middleware(lambda job, call_next: seen.add(job.task) or call_next())
     crashed = queue.task(attempts=1)(add).enqueue(1)
     delivery = almanac.call(api.Events.Receive, api.ReceiveRequest(topic=name, group="workers")).events[0]
     expire = api.DeliveryUpdate(id=delivery.id, action=api.DELIVERY_ACTION_EXTEND, duration_ms=1)
@@ -133,11 +136,12 @@ def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
         api.Events.UpdateDeliveries, api.UpdateDeliveriesRequest(topic=name, group="workers", updates=[expire])
     )
     almanac.start_serving([queue])
-    assert "used up its attempts" in error_of(crashed)
+    assert crashed.result(TIMEOUT) == 1  # Its only attempt had never started.
     for payload, task, cause in (
         ("", "", "no header"),
         ("{", "add", "Expecting"),
         ([1], "add", "must be"),
+        ({"a": 1}, "add", "must be"),
         ("", "add", "missing"),
     ):
         ref = almanac.publish(name, payload, headers={"task": task}).ref
@@ -146,8 +150,42 @@ def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
 
     handle = queue.reference("new").enqueue()
     until(lambda: "has no task 'new'" in caplog.text)
+    assert seen == {"", "add", "new"}
     queue.task(name="new")(lambda: almanac.current_job().failures)
     assert handle.result(TIMEOUT) == 0
+
+
+def test_result_that_cannot_be_stored_does_not_repeat_the_task(almanac, name):
+    queue, runs = almanac.queue(name, backoff=0.001), []
+    task = queue.task(name="t")(lambda large: runs.append(large) or ("x" * 300_000 if large else object()))
+    almanac.start_serving([queue])
+    assert "as JSON" in error_of(task.enqueue(False))
+    assert "the limit is" in error_of(task.enqueue(True))
+    assert runs == [False, True]
+
+
+def test_producer_creates_a_deleted_queue_again(almanac, name):
+    queue = almanac.queue(name)
+    task = queue.reference("t")
+    queue.sync()
+    for enqueue in (
+        task.enqueue,
+        lambda: queue.enqueue_many([task.prepare()])[0],
+        lambda: almanac.transaction(lambda tx: task.using(transaction=tx).enqueue()),
+    ):
+        almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=name))
+        with pytest.raises(AlmanacError, match=r"^not_found"):
+            enqueue()
+        assert enqueue().info().status != "unknown"
+
+
+def test_long_backoff_raises_the_default_maximum(node, name):
+    for hours in 2, 3:
+        with Almanac(node.endpoint) as almanac:
+            queue = almanac.queue(name, backoff=timedelta(hours=hours))
+            queue.task(backoff=timedelta(days=1))(add)
+            queue.sync()
+            assert policy(almanac, name).backoff_max_ms == hours * 3_600_000
 
 
 def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, until, caplog):
@@ -201,16 +239,18 @@ def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
 
 
 def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, monkeypatch):
-    monkeypatch.setattr(_pool, "_MAX_JOB_WAIT", TIMEOUT)
-    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(3)], []
+    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+    # At this rate, a job that the busy worker fetched and returned would not come again.
+    queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
+    order = []
     tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
     started, finish = threading.Event(), threading.Event()
     queues[2].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
     pool = almanac.start_serving(queues, concurrency=1)._async._pool
     assert started.wait(TIMEOUT)
+    until(lambda: pool.has_backlog(0) and pool.has_backlog(1))  # Their polls have ended.
     for task in reversed(tasks):
         task.enqueue()
-    until(lambda: all(demand.waiting for demand in pool._demands[:2]))
     finish.set()
     until(lambda: len(order) == 3)
     assert order == [0, 1, 2]
@@ -226,7 +266,7 @@ def test_backlog_of_the_first_queue_goes_before_that_of_the_second(almanac, name
     assert sum(order[:100]) < 30  # A slow node can answer a poll before it has found all jobs.
 
 
-def test_busy_worker_returns_the_job_that_it_has_fetched_ahead(almanac, name, until):
+def test_busy_worker_returns_the_job_that_finds_no_slot(almanac, name, until):
     first, second = almanac.queue(name), almanac.queue(f"{name}-second")
     started, finish = threading.Event(), threading.Event()
     task = first.task(name="t")(lambda: almanac.current_job().failures)
@@ -250,7 +290,7 @@ def test_mistakes_fail_before_any_request(proxy, proxied):
         "no option 'countdown'": lambda: task.using(countdown=1),
         "100/s": lambda: proxied.queue("a", rate="fast"),
         "other options": lambda: proxied.queue("q", attempts=1),
-        "must not exceed max_backoff": lambda: proxied.queue("a", backoff=7200),
+        "must not exceed max_backoff": lambda: proxied.queue("a", backoff=2, max_backoff=1),
         "attempts must be": lambda: queue.task(name="a", attempts=0)(add),
         "already has a task": lambda: queue.task()(add),
         "missing a required": lambda: queue.task(name="a", cron="@daily")(add),
@@ -259,6 +299,7 @@ def test_mistakes_fail_before_any_request(proxy, proxied):
         "as JSON": lambda: task.enqueue({1}),
         "`replace` needs": lambda: task.using(replace=True).enqueue(1),
         "of the queue 'b'": lambda: proxied.queue("b").enqueue_many([task.prepare(1)]),
+        "share one id": lambda: queue.enqueue_many(task.using(id="x").prepare(n) for n in range(2)),
         "has no tasks": lambda: proxied.serve([proxied.queue("b")]),
         "queue/id": lambda: proxied.handle("17"),
         "only in a task": proxied.current_job,

@@ -48,5 +48,16 @@ def approve():
 
 
 @task
-def tick():
-    default_task_backend.client.put("ticked", "yes")
+def unstorable(large):
+    return "x" * 300_000 if large else object()
+
+
+@task
+def fan_out():
+    total, failure = default_task_backend.run_all("sums", add, [[1, 2], [1, "2"]])
+    return total, failure.status
+
+
+@task(takes_context=True)
+def tick(context):
+    default_task_backend.client.put("ticked", context.task_result.id)

@@ -3,9 +3,11 @@
 import asyncio
 import logging
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
-from almanac import api
+from almanac import _records, api
 from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
 from almanac._lease import Update
 from almanac._steps import AsyncJob
@@ -47,6 +49,20 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
         return update(action=api.DELIVERY_ACTION_RELEASE)
     return _failure(job, failure.action, failure.summary)
+
+
+def encode_result(value: object) -> bytes:
+    with storing_result():
+        return _records.encode("the job's result", value)
+
+
+@contextmanager
+def storing_result() -> Iterator[None]:
+    """Give up on an error, because a retry would repeat finished work only to fail again."""
+    try:
+        yield
+    except Exception as error:
+        raise GiveUp(f"the handler has finished, but its result is unusable: {error}") from error
 
 
 def _is_suspension(error: object, depth: int = 0) -> bool:

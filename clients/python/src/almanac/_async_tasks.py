@@ -134,8 +134,11 @@ class AsyncQueue:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
         events = events_of(self._spec, calls)
         jobs = [assign_id(self._spec, event) for event in events]
+        if len(set(jobs)) < len(jobs):
+            raise ValueError("several jobs cannot share one id")
         await self._spec.create()
-        await self._spec.client.publish_many(self.name, events)
+        with self._spec.noting_failure():
+            await self._spec.client.publish_many(self.name, events)
         return [AsyncHandle(self._spec.client, job) for job in jobs]
 
     async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
@@ -147,12 +150,15 @@ class AsyncQueue:
         await self._spec.sync(prune=prune)
 
     async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
-        return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
+        with self._spec.noting_failure():
+            return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
 
 
 async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> None:
     await queue.create()
     if transaction:
         transaction._publish(queue.name, event)
+        transaction._on_failed_commit.add(queue.note_failure)
     else:
-        await queue.client._publish(queue.name, event)
+        with queue.noting_failure():
+            await queue.client._publish(queue.name, event)

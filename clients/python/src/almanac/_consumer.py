@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from almanac import _records, _suspects, api
-from almanac._answer import HandlerFailure, answer, answer_error
+from almanac import _suspects, api
+from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._callbacks import call_async
 from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import Job, JobLost
@@ -181,7 +181,7 @@ class Consumer:
                 else:
                     self._start(job, _suspects.snooze, slot=None, may_start=None)
                     snoozes.append(self._held[job])
-            self._pool.set_backlog(self._rank, len(deliveries) == count)
+            self._pool.end_poll(self._rank, full=len(deliveries) == count)
         finally:
             asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: poll.set_result(None))
 
@@ -217,7 +217,7 @@ class Consumer:
             job._choose_ack("record")
         try:
             value = await call_async(handler, job)
-            return _records.encode("the job's result", value) if self._source.results else None
+            return encode_result(value) if self._source.results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
         finally:

@@ -1,6 +1,9 @@
 """The limits of a job that its worker enforces, because they can differ within a group."""
 
+import random
 from dataclasses import dataclass
+
+MAX_DELAY_MS = 365 * 86_400_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,7 +17,9 @@ class Limits:
         return self.attempts is not None and failures >= self.attempts
 
     def delay_ms(self, failures: int) -> int:
-        return min(self.backoff_ms << min(failures - 1, 64), self.max_backoff_ms)
+        delay = min(self.backoff_ms << min(failures - 1, 64), self.max_backoff_ms)
+        jitter = random.uniform(0.8, 1.2)  # as in a group's own backoff
+        return min(round(delay * jitter), MAX_DELAY_MS)
 
 
 NO_LIMITS = Limits()

@@ -1,7 +1,8 @@
 """Shares a worker's slots between its groups. A free slot takes a job of the first that has one.
 
-A poll covers one group, and cannot be aborted. Each group but the last therefore asks for one job
-more than can start. A full response means a backlog, for which later groups leave the slots free.
+A group polls only for free slots, because a job that is returned has still used up its group's
+rate. It is known to be empty only while its long poll is open. Otherwise it may have a backlog, for
+which later groups leave the slots free. A poll cannot be aborted, so a job may find no slot left.
 """
 
 import asyncio
@@ -42,23 +43,16 @@ class Pool:
 
     def room(self, rank: int) -> int:
         """Return the number of jobs that a group may ask for now."""
-        if self._demands[rank].waiting:
-            return 0
-        free = 0 if any(self.has_backlog(earlier) for earlier in range(rank)) else self._free
-        if rank == self._last or (self.has_backlog(rank) and not free):
-            return free
-        return free + 1
+        return 0 if any(self.has_backlog(earlier) for earlier in range(rank)) else self._free
 
     def has_backlog(self, rank: int) -> bool:
         return rank != self._last and self._demands[rank].backlog
 
-    def set_backlog(self, rank: int, backlog: bool) -> None:
-        demand = self._demands[rank]
-        demand.backlog = backlog
-        if demand.reservation:
-            demand.reservation.cancel()
-            demand.reservation = None
-        self._assign()
+    def end_poll(self, rank: int, *, full: bool) -> None:
+        """Learn from a poll whose jobs have claimed their slots."""
+        self._set_backlog(rank, full)
+        if not self.room(rank):  # No poll follows, so a new job would go unnoticed.
+            self._set_backlog(rank, True)
 
     def claim(self, rank: int) -> Slot:
         loop = asyncio.get_running_loop()
@@ -80,7 +74,15 @@ class Pool:
         if not slot.done():
             self._demands[rank].waiting.remove(slot)
             slot.set_result(False)
-            self.set_backlog(rank, True)
+            self._set_backlog(rank, True)
+
+    def _set_backlog(self, rank: int, backlog: bool) -> None:
+        demand = self._demands[rank]
+        demand.backlog = backlog
+        if demand.reservation:
+            demand.reservation.cancel()
+            demand.reservation = None
+        self._assign()
 
     def _assign(self) -> None:
         self.changed.set()
@@ -91,5 +93,5 @@ class Pool:
             if self.has_backlog(rank):
                 if self._free and not demand.reservation:
                     loop = asyncio.get_running_loop()
-                    demand.reservation = loop.call_later(_MAX_RESERVATION, self.set_backlog, rank, False)
+                    demand.reservation = loop.call_later(_MAX_RESERVATION, self._set_backlog, rank, False)
                 return

@@ -3,7 +3,8 @@
 import copy
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -11,7 +12,7 @@ from almanac import api
 from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
 from almanac._job import Job
-from almanac._limits import Limits
+from almanac._limits import MAX_DELAY_MS, Limits
 from almanac._task_format import GROUP
 
 if TYPE_CHECKING:
@@ -108,6 +109,19 @@ class QueueSpec:
                     raise
             self._created = True
 
+    def note_failure(self, error: AlmanacError) -> None:
+        """Let the next use create the queue again if it has been deleted."""
+        if error.reason == "not_found":
+            self._created = False
+
+    @contextmanager
+    def noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except AlmanacError as error:
+            self.note_failure(error)
+            raise
+
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. It writes only what differs."""
         topic = await self._open_topic()
@@ -124,9 +138,9 @@ class QueueSpec:
             raise ValueError(f"attempts must be a whole number from 1 to 1,000,000, but is {attempts!r}")
         timeout = time_limit(own.get("timeout", self.options.get("timeout")))
         backoff = _stated_backoff(own)
-        policy = _DEFAULT_POLICY | self._policy | backoff
+        policy = _override(_override(_DEFAULT_POLICY, self._policy), backoff)
         if policy["backoff_ms"] > policy["backoff_max_ms"]:
-            raise ValueError("backoff (1 s by default) must not exceed max_backoff (1 h by default)")
+            raise ValueError("backoff (1 s by default) must not exceed max_backoff")
         if not backoff:
             return Limits(timeout, attempts)
         return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"])
@@ -148,14 +162,15 @@ class QueueSpec:
         return (await self.client._write(api.Events.CreateTopic, create)).topic
 
     async def _open_group(self) -> api.GroupPolicy:
-        policy = api.GroupPolicy(**_DEFAULT_POLICY | self._policy | self._counts(_ATTEMPTS))
+        policy = api.GroupPolicy(**_override(_DEFAULT_POLICY, self._policy) | self._counts(_ATTEMPTS))
         start = api.GroupStart(rule=api.START_RULE_EARLIEST)
         request = api.GroupsCreateRequest(topic=self.name, group=GROUP, start=start, policy=policy, if_not_exists=True)
         return (await self.client._write(api.Groups.Create, request)).group.policy
 
     async def _sync_group(self) -> None:
         existing = await self._open_group()
-        changes = {field: value for field, value in self._policy.items() if value != getattr(existing, field)}
+        wanted = _override({"backoff_max_ms": existing.backoff_max_ms}, self._policy)
+        changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
         # They are only raised, because another worker may have a task with more attempts.
         changes |= {field: count for field, count in self._counts(1).items() if count > getattr(existing, field)}
         if changes:
@@ -198,6 +213,12 @@ def check_options(options: Mapping[str, object], kind: type) -> None:
         raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(kind.__annotations__)}")
 
 
+def _override(policy: dict[str, Any], stated: dict[str, Any]) -> dict[str, Any]:
+    """Apply stated settings. A backoff that is stated alone raises a lower maximum."""
+    maximum = max(policy["backoff_max_ms"], stated.get("backoff_ms", 0))
+    return policy | {"backoff_max_ms": maximum} | stated
+
+
 def _stated_policy(options: QueueOptions) -> dict[str, Any]:
     policy: dict[str, Any] = _stated_backoff(options)
     for name in "max_in_flight", "key_in_flight":
@@ -224,7 +245,7 @@ def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
         policy["backoff_ms"] = duration_ms(options["backoff"])
     if "max_backoff" in options:
         policy["backoff_max_ms"] = duration_ms(options["max_backoff"])
-    if not all(0 < delay <= 365 * _DAY_MS for delay in policy.values()):
+    if not all(0 < delay <= MAX_DELAY_MS for delay in policy.values()):
         raise ValueError("backoff and max_backoff must be positive, and at most 365 days")
     return policy
 

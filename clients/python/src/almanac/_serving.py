@@ -67,8 +67,7 @@ def _check_shape(function: Callable[..., object], count: int, names: tuple[str, 
 
 @contextmanager
 def _prepared(queue: QueueSpec, job: Job, invoke: Callable[[Any, Any], Any]) -> Iterator[Callable[[], Any]]:
-    task = _bind(queue, job)
-    call = partial(invoke, lambda _: task(), job)
+    call = partial(invoke, partial(_call_task, queue), job)
     for middleware in reversed(queue.client._middleware):
         call = partial(invoke, partial(middleware, job), call)
     token = _current_job.set(job)
@@ -78,7 +77,7 @@ def _prepared(queue: QueueSpec, job: Job, invoke: Callable[[Any, Any], Any]) -> 
         _current_job.reset(token)
 
 
-def _bind(queue: QueueSpec, job: Job) -> Callable[[], object]:
+def _call_task(queue: QueueSpec, job: Job) -> object:
     if not job.task:
         raise GiveUp("the job has no header `task`")
     function = queue.find(job.task)
@@ -86,11 +85,9 @@ def _bind(queue: QueueSpec, job: Job) -> Callable[[], object]:
         delay = min(2 ** min(job.attempt - 1, 10), _MAX_UNKNOWN_DELAY)
         logger.warning("%r is snoozed for %d s, because this worker has no task %r", job, delay, job.task)
         raise Snooze(delay)
-    if job._limits.exhausted(job.failures):  # No worker could answer for the last attempt.
-        raise GiveUp(f"the task {job.task} has used up its attempts after {job.failures} failures")
     try:
         args, kwargs = decode_arguments(job.payload)
         check_arguments(function, args, kwargs)
     except (TypeError, ValueError, RecursionError) as error:
         raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
-    return partial(function, *args, **kwargs)
+    return function(*args, **kwargs)

@@ -63,6 +63,7 @@ class AsyncTransaction:
         self._writes: dict[tuple[str, bytes], Entry | None] = {}
         self._event_items: list[api.TxnItem] = []
         self._publishes: list[PendingPublish] = []
+        self._on_failed_commit: set[Callable[[AlmanacError], None]] = set()
         self._request_id = api.RequestId()
         self._outdated: AlmanacError | None = None
         self._ended = False
@@ -241,6 +242,8 @@ class AsyncTransaction:
                     api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True
                 )
         except AlmanacError as error:
+            for notify in self._on_failed_commit:
+                notify(error)
             if job and error.refused and error.refused.index == len(items) - 1:
                 if error.refused.outcome != "window_full":
                     job.lost = True

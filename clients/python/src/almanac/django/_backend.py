@@ -1,7 +1,7 @@
 """Enqueues Django's tasks, and reads their results."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
@@ -12,9 +12,13 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import Almanac, AlmanacError, Handle
-from almanac._task_format import Address
+from almanac import Almanac, AlmanacError, Handle, JobError
+from almanac import Task as AlmanacTask
+from almanac._task_format import GROUP, Address
 from almanac.django import _results
+from almanac.django._withdrawn import withdrawn_task
+
+T = TypeVar("T")
 
 _OPTIONS = "CLIENT", "OUTBOX", "QUEUES", "TASKS"
 
@@ -39,16 +43,14 @@ class AlmanacBackend(BaseTaskBackend):
 
     def validate_task(self, task: Task) -> None:
         super().validate_task(task)
-        if len(task.queue_name) > _results.MAX_QUEUE_NAME:
-            raise InvalidTask(f"A queue's name must not have more than {_results.MAX_QUEUE_NAME} characters.")
+        if len(task.queue_name) > _results.MAX_QUEUE_NAME or ":" in task.queue_name:
+            raise InvalidTask(
+                f"A queue's name must not have a colon, or more than {_results.MAX_QUEUE_NAME} characters."
+            )
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        self.validate_task(task)
-        at = task.run_after
-        if at and timezone.is_naive(at):
-            at = timezone.make_aware(at, timezone.get_default_timezone())
         database = connections[self.outbox] if self.outbox else None
-        reference = self.client.queue(task.queue_name).reference(task.module_path).using(at=at, database=database)
+        reference = self._reference(task).using(database=database)
         handle = reference.enqueue(*normalize_json(args), **normalize_json(kwargs))
         result = _results.new(task, handle.id, args, kwargs)
         task_enqueued.send(type(self), task_result=result)
@@ -64,7 +66,31 @@ class AlmanacBackend(BaseTaskBackend):
 
     def handle(self, result_id: str) -> Handle[Any]:
         """Return Almanac's handle of a job, to cancel it, send it a signal or read its progress."""
-        return self.client.handle(str(self._address(result_id)))
+        job = self._address(result_id)
+        if _results.parse_position(job.id):
+            raise ValueError(f"{result_id!r} has no handle, because it identifies its job by position")
+        return self.client.handle(str(job))
+
+    def run_all(self, name: str, task: Task, calls: Iterable[Sequence[object]]) -> list[Any]:
+        """Run a child of the current job for each list of arguments.
+
+        Return each child's value or `JobError`.
+        """
+        reference = self._reference(task)
+        children = []
+        for args in calls:
+            if not isinstance(args, list | tuple):
+                raise TypeError("each child needs a list of arguments; pass [[1], [2]], not [1, 2]")
+            children.append(reference.prepare(*normalize_json(args)))
+        outcomes = self.client.queue(task.queue_name).run_all(name, children)
+        return [outcome if isinstance(outcome, JobError) else outcome["value"] for outcome in outcomes]
+
+    def _reference(self, task: Task) -> AlmanacTask[..., Any]:
+        self.validate_task(task)
+        at = task.run_after
+        if at and timezone.is_naive(at):
+            at = timezone.make_aware(at, timezone.get_default_timezone())
+        return self.client.queue(task.queue_name).reference(task.module_path).using(at=at)
 
     def _new_client(self) -> Almanac:
         try:
@@ -105,21 +131,29 @@ class AlmanacBackend(BaseTaskBackend):
         return result
 
     def _find_in_almanac(self, job: Address) -> TaskResult | None:
+        ref = _results.parse_position(job.id)
+        id = None if ref else job.id
         # The event comes first, because its ID can expire at the moment when the job succeeds.
-        call = self._read_call(job)
-        info = self.client.handle(str(job)).info()
-        call = call or _results.stored_call(info)
-        if not call or info.status in ("unknown", "finished"):
+        event = _if_found(lambda: self.client.get_event(job.queue, ref, id=id))
+        info = _if_found(lambda: self.client.get_job(job.queue, GROUP, ref, id=id))
+        if not info or info.status in ("unknown", "finished"):
             return None
-        result = _results.rebuild(self.alias, job, *call)
+        if event and "task" in event.headers:
+            result = _results.rebuild(self.alias, job, event.headers["task"].decode(errors="replace"), event.payload)
+        elif call := _results.stored_call(info):
+            result = _results.rebuild(self.alias, job, *call)
+        elif info.status == "cancelled":
+            result = _results.new(withdrawn_task(self.alias, job.queue), job.id, (), {})
+        else:
+            return None
         _results.set_state(result, info)
         return result
 
-    def _read_call(self, job: Address) -> tuple[str, bytes] | None:
-        try:
-            event = self.client.get_event(job.queue, id=job.id)
-        except AlmanacError as error:
-            if error.reason != "not_found":
-                raise
-            return None
-        return event.headers.get("task", b"").decode(errors="replace"), event.payload
+
+def _if_found(read: Callable[[], T]) -> T | None:
+    try:
+        return read()
+    except AlmanacError as error:
+        if error.reason not in ("not_found", "invalid_argument"):  # A made-up ID can name any partition.
+            raise
+        return None

@@ -13,7 +13,7 @@ from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
-from almanac import JobInfo, _records
+from almanac import EventRef, Job, JobInfo, _records
 from almanac._answer import MAX_ERROR_BYTES
 from almanac._encoding import decode_time, encode_json
 from almanac._task_format import Address, decode_arguments, encode_arguments
@@ -33,9 +33,21 @@ _STATUSES = {
 
 
 def parse_id(result_id: str) -> Address | None:
-    queue, _, id = str(result_id).rpartition(":")
-    valid = 0 < len(queue) <= MAX_QUEUE_NAME and "/" not in queue and 0 < len(id) < 64
-    return Address(queue, id) if valid and result_id.isprintable() else None
+    queue, _, id = str(result_id).partition(":")
+    valid = 0 < len(queue) <= MAX_QUEUE_NAME and "/" not in queue and _is_usable(id)
+    return Address(queue, id) if valid and queue.isprintable() else None
+
+
+def id_of(job: Job) -> str:
+    """Return the job's message ID if that suffices to find it, and otherwise its position."""
+    if _is_usable(job.id) and not job.key:
+        return job.id
+    return f"@{job.ref.partition:x}.{job.ref.due_ms:x}.{job.ref.sequence:x}"
+
+
+def parse_position(id: str) -> EventRef | None:
+    match = re.fullmatch(r"@([0-9a-f]{1,4})\.([0-9a-f]{1,12})\.([0-9a-f]{1,16})", id)
+    return EventRef(*(int(part, 16) for part in match.groups())) if match else None
 
 
 def new(task: Task, id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
@@ -126,6 +138,10 @@ def encode_error(error: BaseException) -> str:
     head = f"{described.exception_class_path}: {error}".encode(errors="replace")[: MAX_ERROR_BYTES // 4] + b"\n"
     tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
     return (head + tail).decode(errors="ignore")
+
+
+def _is_usable(id: str) -> bool:
+    return 0 < len(id) < 64 and id.isprintable()
 
 
 def _time_of(id: str) -> datetime | None:

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from almanac import GiveUp, Job, JobLost, Queue, Snooze, Suspended
-from almanac._answer import HandlerFailure
+from almanac._answer import HandlerFailure, storing_result
 from almanac._serving import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
@@ -81,7 +81,7 @@ def _like_a_request(job: Job, call_next: Callable[[], object]) -> object:
 
 def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object) -> object:
     job = backend.client.current_job()
-    result = _results.new(task, job.id, args, kwargs)
+    result = _results.new(task, _results.id_of(job), args, kwargs)
     now = timezone.now()
     workers = [_results.UNKNOWN_WORKER] * job.failures + [default_name()]
     _results.update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers)
@@ -89,7 +89,9 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     try:
         value = _call(result, args, kwargs)
         job._raise_if_timed_out()
-        outcome = _results.encode_outcome(result, value)
+        with storing_result():
+            value = normalize_json(value)
+            outcome = _results.encode_outcome(result, value)
     except BaseException as error:
         _record_error(job, result, error)
         # Its receivers read the exception from `sys.exc_info`.
@@ -109,7 +111,7 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
         check_arguments(task.func, args, kwargs)
     except TypeError as error:
         raise GiveUp(f"the arguments of {task.module_path} are invalid: {error}") from None
-    return normalize_json(task.call(*args, **kwargs))
+    return task.call(*args, **kwargs)
 
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
