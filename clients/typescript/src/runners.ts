@@ -3,7 +3,7 @@ import type { Connection } from "./connection.js";
 import { AlmanacError } from "./errors.js";
 import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { RecordAction } from "./gen/almanac/v1/records_pb.js";
-import { type Job, Snooze } from "./job.js";
+import { GiveUp, type Job, Snooze } from "./job.js";
 import type { Lease } from "./lease.js";
 import { isOutage } from "./retry.js";
 import { Steps } from "./steps.js";
@@ -43,9 +43,18 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
     // The handler may have caught the error of a step that the signal has prevented.
     if (steps.interrupted) throw job.signal.reason;
     await lease.requireRecords();
-    const value = results && result !== undefined ? encodeStored("the job's result", result) : undefined;
+    const value = results && result !== undefined ? encodeResult(result) : undefined;
     return { record: { action: RecordAction.FINISH, value } };
   };
+}
+
+/** Gives up on an error, because a retry would repeat finished work only to fail again. */
+function encodeResult(result: unknown): Uint8Array {
+  try {
+    return encodeStored("the job's result", result);
+  } catch (cause) {
+    throw Object.assign(new GiveUp(`the handler has finished, but its result is unusable: ${cause}`), { cause });
+  }
 }
 
 export function ackInTransaction<T>(

@@ -85,6 +85,7 @@ export async function transact<T>(
 export class TransactionRun implements Transaction {
   /** Set once a read or the commit has failed because the snapshot is outdated. */
   conflict: AlmanacError | undefined;
+  readonly onFailedCommit = new Set<(error: unknown) => void>();
   readonly #connection: Connection;
   readonly #keyspace: string;
   readonly #policy: Policy;
@@ -233,6 +234,7 @@ export class TransactionRun implements Transaction {
       .call(Transactions.method.commit, request, { ...this.#policy, kind: "write" })
       .catch((error) => {
         if (isConflict(error)) this.conflict = error;
+        for (const notify of this.onFailedCommit) notify(error);
         throw error;
       });
     for (const [i, pending] of this.#publishes.entries()) {

@@ -16,6 +16,13 @@ export async function checkTypes(queue: Queue, job: Job): Promise<string[]> {
   await queue.task<[{ at: Date }]>("b").enqueue({ at: new Date() });
   // @ts-expect-error: the result has the wrong type
   queue.task<[], number>("c").implement(() => "1");
+  // @ts-expect-error: a rule passes no arguments
+  queue.task("e", (_job, id: number) => id, { cron: "@daily" });
+  await queue.task("f", (_job, id?: number) => id, { cron: "@daily" }).enqueue(1);
+  await queue
+    .task("g", (_job, id) => id + 1, { parse: async (args: unknown[]): Promise<[number]> => [Number(args[0])] })
+    .enqueue(1);
+  await queue.task("h", () => {}, { every: "1h" }).enqueue();
   await queue.task("d", () => {}).enqueue();
   const { at } = await (await task.enqueue(1)).result();
   return [at, await job.step("date", async () => new Date())];

@@ -4,6 +4,7 @@ import { test } from "node:test";
 import { Almanac } from "@almanacdb/client";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { Groups } from "@almanacdb/client/api/groups";
+import { GroupMode } from "@almanacdb/client/api/policy";
 import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
@@ -98,7 +99,8 @@ test("a task has its own attempts, backoff and time limit", async () => {
   const slow = await queue.task("slow", fail, { attempts: 3, backoff: "1d", maxBackoff: "1w" }).enqueue();
   serve([queue], { concurrency: 5 });
   assert.equal(await steps.result(), "done");
-  await assert.rejects(crashed.result(), { error: /no attempts left/ });
+  assert.equal(await crashed.result(), "ran"); // Its only attempt had never started.
+  assert.equal((await policyOf("limits")).maxAttempts, 36);
   await assert.rejects(usual.result(), { error: /failure 5/ });
   await assert.rejects(more.result(), { error: /failure 7/ });
   await assert.rejects(hung.result(), { error: /time limit of 20 ms/ });
@@ -107,9 +109,19 @@ test("a task has its own attempts, backoff and time limit", async () => {
   assert.equal((await node.advanceJob(slow)).status, "dead");
 });
 
+test("jobs that fail together are retried at different times", async () => {
+  const task = node.client.queue("jitter").task("a", fail, { backoff: "300d" });
+  const handles = await task.enqueueMany(Array(8).fill([]));
+  serve([task.queue]);
+  for (const handle of handles) await awaitStatus(handle, "backoff");
+  const times = await Promise.all(handles.map(async (handle) => (await handle.state()).next));
+  assert.ok(Math.max(...times) - Math.min(...times) > day);
+});
+
 test("a worker runs the jobs of other producers, and gives up on malformed ones", async () => {
   const queue = node.client.queue("format");
   queue.task("echo", (_job, ...args) => args);
+  queue.task("nested", (_job, n) => n, { parse: async ([args]) => args });
   queue.task("strict", () => {}, { parse: () => assert.fail("not a number") });
   await queue.sync();
   serve([queue]);
@@ -117,9 +129,47 @@ test("a worker runs the jobs of other producers, and gives up on malformed ones"
     node.client.result("format", group, await node.client.publish("format", payload, { headers }));
   assert.deepEqual(await run(""), []);
   assert.deepEqual(await run({ args: [1], kwargs: { a: 2 } }), [1, { a: 2 }]);
-  for (const payload of ["{", [1], { args: 1 }, { kwargs: [] }]) await assert.rejects(run(payload), /cannot decode/);
+  for (const payload of ["{", [1], { args: 1 }, { kwargs: [] }, { user_id: 17 }, { args: [], v: 2 }]) {
+    await assert.rejects(run(payload), /cannot decode/);
+  }
+  assert.equal(await run({ args: [[7]] }, { task: "nested" }), 7);
+  await assert.rejects(run("", { task: "nested" }), /parse must return/);
   await assert.rejects(run("", {}), /no header "task"/);
   await assert.rejects(run("", { task: "strict" }), /not a number/);
+});
+
+test("a result that cannot be stored does not repeat the task", async () => {
+  let runs = 0;
+  const task = node.client.queue("unstorable", { backoff: 1 }).task("a", (_job, large) => {
+    runs++;
+    return large ? "x".repeat(300_000) : 1n;
+  });
+  serve([task.queue]);
+  await assert.rejects((await task.enqueue(false)).result(), { error: /as JSON/ });
+  await assert.rejects((await task.enqueue(true)).result(), { error: /the limit is/ });
+  assert.equal(runs, 2);
+});
+
+test("a producer creates a deleted queue again", async () => {
+  const task = node.client.queue("deleted").task("a");
+  await task.enqueue();
+  for (const enqueue of [
+    () => task.enqueue(),
+    () => task.enqueueMany([[]]),
+    () => node.client.transaction((tx) => task.using({ tx }).enqueue()),
+  ]) {
+    await node.client.call(Events.method.deleteTopic, { name: "deleted" });
+    await assert.rejects(enqueue(), { reason: "not_found" });
+    await enqueue();
+  }
+});
+
+test("a worker orders a queue that a producer has created", async () => {
+  const handle = await node.client.queue("ordered").task("a").enqueue();
+  serve([node.client.queue("ordered", { ordered: true }).task("a", () => 7).queue]);
+  assert.equal(await handle.result(), 7);
+  await node.client.queue("ordered").sync();
+  assert.equal((await policyOf("ordered")).mode, GroupMode.ORDERED);
 });
 
 test("an unknown task is reported, and waits for a worker that knows it", async () => {

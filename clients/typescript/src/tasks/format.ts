@@ -28,7 +28,9 @@ export function decodeArgs(payload: Uint8Array): unknown[] {
   if (payload.length === 0) return [];
   const call: unknown = JSON.parse(decodeText(payload));
   if (!isObject(call)) throw new TypeError('the payload must be an object such as {"args": [17]}');
-  const { args = [], kwargs = {} } = call;
+  const { args = [], kwargs = {}, ...others } = call;
+  const [other] = Object.keys(others);
+  if (other !== undefined) throw new TypeError(`the payload may have only "args" and "kwargs", but has "${other}"`);
   if (!Array.isArray(args)) throw new TypeError('"args" must be an array');
   if (!isObject(kwargs)) throw new TypeError('"kwargs" must be an object');
   return Object.keys(kwargs).length > 0 ? [...args, kwargs] : args;

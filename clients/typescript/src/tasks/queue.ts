@@ -1,5 +1,5 @@
 import type { Almanac } from "../almanac.js";
-import { invalid } from "../errors.js";
+import { hasReason, invalid } from "../errors.js";
 import { rejectUnknown } from "../options.js";
 import { checkName } from "../stored.js";
 import type { Optional } from "../values.js";
@@ -77,5 +77,21 @@ export class Queue {
       throw error;
     });
     return this.#created;
+  }
+
+  /** @internal Lets the next use create the queue again if it has been deleted. */
+  readonly noteFailure = (error: unknown): void => {
+    if (hasReason(error, "not_found")) this.#created = undefined;
+  };
+
+  /** @internal Runs an action that needs the queue to exist. */
+  async use<T>(action: () => Promise<T>): Promise<T> {
+    await this.create();
+    try {
+      return await action();
+    } catch (error) {
+      this.noteFailure(error);
+      throw error;
+    }
   }
 }

@@ -10,7 +10,7 @@ import type { Optional } from "../values.js";
 import { jobTimeout, type Source, type WorkerOptions } from "../worker.js";
 import { decodeArgs, group, taskHeader } from "./format.js";
 import type { Queue } from "./queue.js";
-import { backoffRange, defaults, type TaskOptions } from "./settings.js";
+import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncQueue } from "./sync.js";
 
 export interface TaskCall {
@@ -79,7 +79,7 @@ function taskName(job: Job): string {
   }
 }
 
-function runTask(queue: Queue, { task, job }: TaskCall): unknown {
+async function runTask(queue: Queue, { task, job }: TaskCall): Promise<unknown> {
   if (task === "") throw new GiveUp(`the job has no header "${taskHeader}" with the name of its task`);
   const { handler, options = {} } = queue.tasks.get(task) ?? {};
   if (!handler) {
@@ -87,27 +87,23 @@ function runTask(queue: Queue, { task, job }: TaskCall): unknown {
     const cause = new AlmanacError("unknown_task", `this worker has no handler for "${task}" in queue "${queue.name}"`);
     throw Object.assign(new Snooze(Math.min(1000 * 2 ** (job.attempt - 1), maxUnknownDelay)), { cause });
   }
-  // A crash or a missed deadline is a failure that no worker has answered.
-  if (job.failures >= attempts(queue, options)) {
-    throw new GiveUp(`the task "${task}" has no attempts left: ${job.failures} failed, ${job.unanswered} unanswered`);
-  }
   let args: unknown[];
   try {
     args = decodeArgs(job.payload);
-    if (options.parse) args = options.parse(args);
+    if (options.parse) args = await options.parse(args);
+    if (!Array.isArray(args)) throw new TypeError("parse must return the array of arguments");
   } catch (error) {
     throw new GiveUp(`cannot decode the arguments of "${task}": ${error}`);
   }
   return checkResult(handler(job, ...args));
 }
 
-function attempts(queue: Queue, task: TaskOptions): number {
-  return task.attempts ?? queue.options.attempts ?? defaults.attempts;
-}
-
 function retry(queue: Queue, task: TaskOptions, failures: number): Update {
-  if (failures >= attempts(queue, task)) return { action: DeliveryAction.GIVE_UP };
+  const attempts = task.attempts ?? queue.options.attempts ?? defaults.attempts;
+  if (failures >= attempts) return { action: DeliveryAction.GIVE_UP };
   if (task.backoff === undefined && task.maxBackoff === undefined) return { action: DeliveryAction.NACK };
   const { backoff, maxBackoff } = backoffRange(task, queue.options);
-  return { action: DeliveryAction.NACK, durationMs: BigInt(Math.min(backoff * 2 ** (failures - 1), maxBackoff)) };
+  const delay = Math.min(backoff * 2 ** (failures - 1), maxBackoff);
+  const jitter = 0.8 + 0.4 * Math.random(); // as in a group's own backoff
+  return { action: DeliveryAction.NACK, durationMs: BigInt(Math.min(Math.round(delay * jitter), maxRetryDelay)) };
 }

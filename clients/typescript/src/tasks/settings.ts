@@ -31,8 +31,9 @@ export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
     /** The time limit of each attempt. The default is the worker's. */
     timeout: Duration;
     /** Validates the arguments in the worker. If it throws, the job becomes a dead letter. */
-    parse: (args: unknown[]) => Args;
-  }>;
+    parse: (args: unknown[]) => Args | PromiseLike<Args>;
+  }> &
+  ([] extends Args ? unknown : { cron?: undefined; every?: undefined });
 
 export type TaskHandler<Args extends unknown[], Result> = (job: Job, ...args: Args) => Result | PromiseLike<Result>;
 
@@ -44,7 +45,7 @@ export interface Definition {
 
 export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d", deadRetention: "30d" };
 
-const maxRetryDelay = millis("365d");
+export const maxRetryDelay = millis("365d");
 
 export function checkQueueOptions(options: QueueOptions): void {
   rejectUnknown("queue", options);

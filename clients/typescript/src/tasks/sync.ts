@@ -2,7 +2,7 @@ import { create, equals } from "@bufbuild/protobuf";
 import { hasReason } from "../errors.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
-import type { GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
+import { GroupMode, type GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
 import { encodeDefinition, type ScheduleDefinition } from "../schedules.js";
 import { groupRequest, topicRequest, updateGroup, updateTopic } from "../topics.js";
@@ -28,9 +28,14 @@ export async function createQueue(queue: Queue): Promise<void> {
 
 export async function syncQueue(queue: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
   const { connection } = queue.client;
-  const stated = { ...queue.options, update: true, signal };
+  const { ordered, ...settings } = queue.options;
+  const stated = { ...settings, update: true, signal };
   await updateTopic(connection, await ensureTopic(queue, signal), stated);
   const policy = await ensureGroup(queue, signal);
+  if (ordered !== undefined && ordered !== (policy.mode === GroupMode.ORDERED)) {
+    const request = { topic: queue.name, group, policy: { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED } };
+    await queue.client.call(Groups.method.alter, request, { idempotent: true, signal });
+  }
   // The limits only rise, because other programs may have tasks with more attempts.
   const maxAttempts = Math.max(policy.maxAttempts ?? 0, mostAttempts(queue));
   const maxDeliveries = Math.max(policy.maxDeliveries ?? 0, mostAttempts(queue) + extraDeliveries);
@@ -52,12 +57,14 @@ async function ensureTopic({ client, name, options }: Queue, signal?: AbortSigna
 
 async function ensureGroup(queue: Queue, signal?: AbortSignal): Promise<GroupPolicy> {
   const { client, name, options } = queue;
+  // The group also counts deliveries that never started, so a low limit is left to the workers.
+  const maxAttempts = Math.max(mostAttempts(queue), defaults.attempts);
   const request = groupRequest(name, group, {
     ...options,
     ...backoffRange(options, defaults),
     deadRetention: options.deadRetention ?? defaults.deadRetention,
-    maxAttempts: mostAttempts(queue),
-    maxDeliveries: mostAttempts(queue) + extraDeliveries,
+    maxAttempts,
+    maxDeliveries: maxAttempts + extraDeliveries,
   });
   return (await client.call(Groups.method.create, request, { idempotent: true, signal })).group?.policy as GroupPolicy;
 }

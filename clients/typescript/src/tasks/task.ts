@@ -5,6 +5,7 @@ import { decodeHeaders, type EventHeaders, type EventOptions, encodeHeaders } fr
 import type { Job } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import type { Stored } from "../stored.js";
+import { TransactionRun } from "../transaction.js";
 import { checkText, type Optional } from "../values.js";
 import { encodeArgs, group, newId, taskHeader } from "./format.js";
 import { TaskHandle } from "./handle.js";
@@ -64,8 +65,7 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
     const payload = encodeArgs(args);
     const id = this.#nextId();
-    await this.queue.create();
-    await this.queue.client.publish(this.queue.name, payload, { ...this.#event, id });
+    await this.queue.use(() => this.queue.client.publish(this.queue.name, payload, { ...this.#event, id }));
     return this.#handle(id);
   }
 
@@ -80,10 +80,10 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
       await publishInDatabase(database, queue.name, events);
     } else if (tx) {
       for (const { payload, ...options } of events) tx.publish(queue.name, payload, options);
+      if (tx instanceof TransactionRun) tx.onFailedCommit.add(queue.noteFailure);
       await queue.create();
     } else {
-      await queue.create();
-      await queue.client.publishMany(queue.name, events);
+      await queue.use(() => queue.client.publishMany(queue.name, events));
     }
     return events.map(({ id }) => this.#handle(id));
   }
@@ -96,8 +96,7 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
   ): Promise<PromiseSettledResult<Stored<Result>>[]> {
     if (this.#transaction.tx || this.#transaction.database) throw invalid("runAll uses a transaction of its own");
     const children = this.#encode(calls);
-    await this.queue.create();
-    return parent.runAll(name, this.queue.name, group, children);
+    return this.queue.use(() => parent.runAll(name, this.queue.name, group, children));
   }
 
   #encode(calls: Iterable<unknown>): Child[] {
