@@ -99,6 +99,8 @@ func mergeErrorGroups(groups []*almanacv1.JobErrorGroup) (merged []*almanacv1.Jo
 type JobsChanged struct {
 	Changed uint64
 	Left    map[string]uint64 // the jobs that matched but were left alone; see [almanacv1.JobsLeft]
+	// StartToken is set by a dry run. As the Token of the same change, it excludes newer jobs.
+	StartToken []byte
 }
 
 // Change retries, cancels or purges all selected jobs, in batches. The callback `progress`, which
@@ -112,6 +114,9 @@ func (j *Jobs) Change(
 		batch := new(almanacv1.JobsChangeResponse)
 		if err := j.c.unary(ctx, rerunnable, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
 			return total, err
+		}
+		if total.StartToken == nil {
+			total.StartToken = batch.StartToken
 		}
 		total.Changed += batch.Changed
 		for _, left := range batch.Left {

@@ -1,7 +1,6 @@
 package events
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -93,14 +92,16 @@ func (f *bulkFlags) change(
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		if f.confirm != nil {
-			jobs, startToken, err := previewChange(cmd.Context(), c, request)
+			dryRun := proto.CloneOf(request)
+			dryRun.DryRun = true
+			preview, err := c.Jobs.Change(cmd.Context(), dryRun, nil)
 			if err != nil {
 				return err
 			}
-			if err := f.confirm(jobs); err != nil {
+			if err := f.confirm(preview.Changed); err != nil {
 				return err
 			}
-			request.Token = startToken
+			request.Token = preview.StartToken
 		}
 		meter := cli.NewMeter(a)
 		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
@@ -116,30 +117,6 @@ func (f *bulkFlags) change(
 			Flag("dry_run", f.dryRun).Objects("left", "", left)
 		return errors.Join(err, a.Emit(a.Out, r, fmt.Sprintf("%d %s%s", result.Changed, label, leftText)))
 	})
-}
-
-// previewChange makes a dry run. It returns the count, and a token that limits a change to those jobs.
-func previewChange(
-	ctx context.Context, c *client.Client, change *almanacv1.JobsChangeRequest,
-) (jobs uint64, startToken []byte, err error) {
-	request := proto.CloneOf(change)
-	request.DryRun = true
-	// Only the plain call returns the token. If it fails, the client's method either finds a working
-	// node, or returns the error with its reason and remedy.
-	plain := almanacv1.NewJobsClient(c.Conn())
-	first, err := plain.Change(ctx, request)
-	if err != nil {
-		if _, err := c.Jobs.Change(ctx, request, nil); err != nil {
-			return 0, nil, err
-		}
-		first, err = plain.Change(ctx, request)
-	}
-	if err != nil || len(first.Token) == 0 {
-		return first.GetChanged(), first.GetStartToken(), err
-	}
-	request.Token = first.Token
-	rest, err := c.Jobs.Change(ctx, request, nil)
-	return first.Changed + rest.Changed, first.StartToken, err
 }
 
 // describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.
