@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/almanactest"
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 func connect(t *testing.T, s *almanactest.Server, o client.Options) *client.Client {
@@ -157,16 +158,11 @@ func TestJobsBehindAWaitingKeyOutliveRetentionInOrder(t *testing.T) {
 	check(nil, sub.Nack(client.NackOptions{Delay: 100 * day}, e))
 	check(nil, sub.Flush(ctx))
 	s.Advance(10 * day)
-	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
+	poll.Until(t, time.Minute, "no job holds back the cursor", func(ctx context.Context) int {
 		g, err := c.Groups.Describe(ctx, "t", "g")
 		check(nil, err)
-		if int(g.Partitions[0].Retrying) == len(ids) {
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("the jobs still hold back the cursor: %v", g)
-		}
-	}
+		return len(ids) - int(g.Partitions[0].Retrying)
+	})
 	s.Advance(100 * day)
 	for _, id := range ids {
 		e, err := sub.Next(ctx)
