@@ -161,6 +161,7 @@ func anchors(page string) map[string]bool {
 func TestLinks(t *testing.T) {
 	root := os.DirFS("../../..")
 	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	goCode := regexp.MustCompile("(?s)```go\n.*?```") // a call of a generic function looks like a link
 	err := fs.WalkDir(root, ".", func(p string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -175,7 +176,7 @@ func TestLinks(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		for _, m := range link.FindAllStringSubmatch(string(text), -1) {
+		for _, m := range link.FindAllStringSubmatch(goCode.ReplaceAllString(string(text), ""), -1) {
 			to := p
 			if m[1] != "" {
 				to = path.Join(path.Dir(p), m[1])
