@@ -26,6 +26,7 @@ type demand struct {
 	// recent counts the acks in the current and the previous period of surplusTimeout.
 	recent      [2]int
 	periodBegan time.Time
+	withdrawnAt time.Time // see eventSource.withdrawDemand
 
 	wanted   uint64  // the next value of SubscribeCredit.wanted
 	reported *uint64 // its last value; nil if that message had none
@@ -113,10 +114,10 @@ func (s *Subscription) setLimited(limited bool) {
 // caller must hold s.mu.
 func (s *Subscription) surplusLimit() time.Duration {
 	switch {
-	case s.inbox.demand.limited:
-		return surplusTimeout
 	case s.pool != unpooled:
 		return pooledSurplusTimeout
+	case s.inbox.demand.limited:
+		return surplusTimeout
 	}
 	return 0
 }

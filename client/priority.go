@@ -9,12 +9,19 @@ import (
 // A worker with several queues prefetches from each, and a free slot takes from the first inbox
 // that has an event. Events must not wait there while other workers are idle. A subscription
 // therefore returns those that stay untaken, and rests until a slot looks at it again.
+//
+// In a limited group, a returned event has wasted a part of the rate. The worker therefore asks such
+// a group for an event only when a slot is free, and withdraws that demand once all slots are busy.
 
 const (
-	// pooledSurplusTimeout is surplusTimeout for such a worker, in a group without limits.
+	// pooledSurplusTimeout is surplusTimeout for such a worker.
 	pooledSurplusTimeout = time.Second
 	// refillDelay is how long later queues wait for the deliveries of one that has rested.
+	// Demand also lasts at least this long.
 	refillDelay = 100 * time.Millisecond
+	// longAbsence is the time without demand after which a limited queue counts as rested. If slots
+	// become free more often, they need not wait: the next one finds the event still in the inbox.
+	longAbsence = pooledSurplusTimeout - 2*refillDelay
 )
 
 // priorityPrefetch returns the prefetch of a queue that precedes others. Its inbox must not run
@@ -28,6 +35,7 @@ type eventSource struct {
 
 	mu       sync.Mutex  // held by the slot that takes the next event
 	refillBy []time.Time // by subscription
+	asking   bool        // a timer will call withdrawDemand
 }
 
 func newEventSource(subs []*Subscription) *eventSource {
@@ -47,10 +55,14 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if !p.asking {
+		p.asking = true
+		time.AfterFunc(refillDelay, p.withdrawDemand)
+	}
 	for ctx.Err() == nil {
 		var refilled <-chan time.Time
 		for i, s := range p.subs {
-			if s.endRest() {
+			if s.ask() {
 				p.refillBy[i] = time.Now().Add(refillDelay)
 			}
 			if e, err := s.tryNext(new(int), 0); e != nil || err != nil {
@@ -70,6 +82,16 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	return nil, nil, ctx.Err()
 }
 
+// withdrawDemand takes effect once no slot waits for an event, because such a slot holds p.mu.
+func (p *eventSource) withdrawDemand() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.asking = false
+	for _, s := range p.subs {
+		s.stopAsking()
+	}
+}
+
 // poolState is a subscription's part in an eventSource.
 type poolState uint8
 
@@ -86,17 +108,27 @@ func (s *Subscription) joinPool(arrived chan struct{}) {
 	s.pool = resting
 }
 
-// endRest reports whether the subscription was resting.
-func (s *Subscription) endRest() bool {
+// ask requests an event for a free slot, and reports whether the subscription has rested.
+func (s *Subscription) ask() (rested bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.pool != resting {
-		return false
-	}
+	d := &s.inbox.demand
+	absent := d.limited && d.waiting == 0 && time.Since(d.withdrawnAt) > longAbsence
+	rested = s.pool == resting || absent
 	s.pool = prefetching
-	// A limited group delivers only on demand, but no slot waits while a later queue has events.
-	s.inbox.demand.waiting, s.inbox.demand.batch = 1, 1
-	return true
+	d.waiting, d.batch = 1, 1
+	return rested
+}
+
+func (s *Subscription) stopAsking() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := &s.inbox.demand
+	if d.waiting > 0 {
+		d.withdrawnAt = time.Now()
+	}
+	d.waiting, d.wanted, d.handling = 0, 0, 0
+	s.wakeSender()
 }
 
 // restIfPooled stops the prefetching of a pooled subscription. The caller must hold s.mu.

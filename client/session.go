@@ -213,6 +213,10 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 	}
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
+	if s.started {
+		s.inbox.credit = min(uint32(credits), s.withheld)
+		credits -= int(s.inbox.credit)
+	}
 	s.heartbeat = heartbeat{via: node}
 	if node.proxied.Load() {
 		s.heartbeat.via = s.c.ownConnection(ctx, node)
@@ -333,7 +337,7 @@ func (s *Subscription) outgoingCredit(report bool) []*almanacv1.SubscribeRequest
 	if s.draining || s.closing {
 		b.credit = 0
 	}
-	credits := b.credit
+	credits := b.credit - min(b.credit, s.withheld)
 	if s.unconfirmedNacks >= maxUnconfirmedNacks || s.pool == resting {
 		credits = 0
 	}

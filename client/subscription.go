@@ -138,8 +138,9 @@ type Subscription struct {
 	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
 	draining           bool      // the application takes no further events
 	pool               poolState
-	reporting          bool // a timer will set reportDue
-	reportDue          bool // the server must be told how many events the application has taken
+	withheld           uint32 // number of free credits that the server must not get
+	reporting          bool   // a timer will set reportDue
+	reportDue          bool   // the server must be told how many events the application has taken
 
 	unconfirmedNacks int // see maxUnconfirmedNacks
 	updates          map[updateKey]*updateQueue

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -23,7 +22,9 @@ type worker struct {
 
 	source     *eventSource
 	stopTaking context.CancelCauseFunc
-	stuck      atomic.Int64 // number of slots that wait for an abandoned handler
+
+	mu    sync.Mutex
+	stuck int // number of slots that wait for an abandoned handler
 }
 
 // jobPlan says how to run an event.
@@ -124,16 +125,35 @@ func (w *worker) runSlot(taking, running context.Context) {
 		if abandoned == nil {
 			continue
 		}
-		stuck := w.stuck.Add(1)
-		if stuck == int64(w.concurrency) {
-			w.stopTaking(ErrWorkerStuck)
-		}
 		select {
 		case <-abandoned:
-			w.stuck.Add(-1)
+			w.addStuck(-1)
 		case <-taking.Done():
 		}
 	}
+}
+
+// addStuck changes the number of stuck slots. The worker prefetches no events for those.
+func (w *worker) addStuck(n int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.stuck += n
+	usable := w.concurrency - w.stuck
+	for _, s := range w.source.subs {
+		spare := max(s.options.Prefetch-usable, 0)
+		s.withhold(min(w.stuck, spare))
+	}
+	if usable == 0 {
+		w.stopTaking(ErrWorkerStuck)
+	}
+}
+
+// withhold keeps the subscription n events below its Prefetch.
+func (s *Subscription) withhold(n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.withheld = uint32(n)
+	s.wakeSender()
 }
 
 // handle runs or postpones one event. If it abandons the handler, it returns the channel that will
@@ -167,7 +187,7 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 	case j.plan.timeout == 0:
 		j.call(j.answer)
 	default:
-		return j.callWithTimeout()
+		return w.callWithTimeout(j)
 	}
 	return nil
 }
@@ -187,8 +207,8 @@ func (j *job) call(finish func([]byte, error)) {
 	result, err = j.plan.run(j)
 }
 
-// callWithTimeout is like call, but enforces the time limit. Its result is that of handle.
-func (j *job) callWithTimeout() (abandoned <-chan error) {
+// callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.
+func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	deadline := time.Now().Add(j.plan.timeout)
 	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
 	defer cancel()
@@ -207,6 +227,7 @@ func (j *job) callWithTimeout() (abandoned <-chan error) {
 		}
 	case <-time.After(time.Until(deadline.Add(abandonDelay))):
 		abandoned = returned
+		w.addStuck(1) // before the answer frees the event's credit
 	}
 	j.answer(nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
 	return abandoned

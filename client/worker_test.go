@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -92,6 +93,31 @@ func TestWorkReusesTheSlotOfAnAbandonedHandlerThatReturns(t *testing.T) {
 			t.Error(err)
 		}
 		wantTimedOut(t, c, 1)
+	})
+}
+
+func TestWorkPrefetchesNothingForAStuckSlot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, c := start(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		o := timeLimited(t, c, 30)
+		o.Concurrency = 2
+		var started atomic.Int32
+		err := c.Events.Work(ctx, o, func(_ context.Context, e *Event) error {
+			if waited := time.Since(e.ReceivedAt); waited > 0 {
+				t.Errorf("a job has waited %v for a slot", waited)
+			}
+			if started.Add(1) == 1 {
+				<-t.Context().Done()
+				return nil
+			}
+			<-time.After(o.Timeout / 2)
+			return nil
+		})
+		if err != nil || started.Load() != 30 {
+			t.Errorf("the worker ended with %v after %d jobs", err, started.Load())
+		}
 	})
 }
 
