@@ -26,16 +26,17 @@ func TestResultReportsWhyThereIsNone(t *testing.T) {
 	wantJobError(t, errorOf(j.result("dead")), dead)
 	wantError(t, errorOf(j.result("dead")), "broken")
 	wantJobError(t, errorOf(j.result("missing")), almanacv1.JobStatus_JOB_STATUS_UNKNOWN)
-	wantError(t, errors.New(j.awaitStatus("large", backoff).Error), "256 KiB")
+	wantError(t, errors.New(j.awaitStatus("large", dead).Error), "256 KiB")
 
+	must(j.c.Events.Publish(j.ctx, "jobs", client.NewEvent{MessageID: "later", Delay: time.Hour}))(t)
 	short, cancel := context.WithTimeout(j.ctx, 10*time.Millisecond)
 	defer cancel()
-	_, err := client.Result[string](short, j.c, "jobs", "run", byID("large"))
+	_, err := client.Result[string](short, j.c, "jobs", "run", byID("later"))
 	equal(t, errors.Is(err, context.DeadlineExceeded), true)
 
 	other := connect(t, j.Server, client.Options{})
 	time.AfterFunc(10*time.Millisecond, func() { _ = other.Close() })
-	_, err = client.Result[string](j.ctx, other, "jobs", "run", byID("large"))
+	_, err = client.Result[string](j.ctx, other, "jobs", "run", byID("later"))
 	equal(t, client.ReasonOf(err), client.ReasonClosed)
 }
 

@@ -98,7 +98,14 @@ func TestServeDecodesTheJobsOfOtherProducers(t *testing.T) {
 	must(task.Enqueue(k.ctx, k.c, point{}))(t)
 	k.serve(task.Handler(func(_ context.Context, p point) (int, error) { return p.X, nil }))
 	for _, c := range []struct{ header, payload, want string }{
-		{"task", ``, "0 <nil>"},
+		{"task", ``, "there are 0"},
+		{"task", `{"args": []}`, "there are 0"},
+		{"task", `{"args": [null]}`, "null is not a value"},
+		{"task", `null`, "not a JSON object"},
+		{"task", `{"x": 17}`, `the key "x"`},
+		{"task", `{"Args": [{}]}`, `the key "Args"`},
+		{"task", `{"args": null, "kwargs": {"x": 2}}`, "not an array"},
+		{"task", `{"args": [{}], "kwargs": null}`, "not an object"},
 		{"task", `{"args": [{"x": 1}], "kwargs": {}}`, "1 <nil>"},
 		{"task", `{"kwargs": {"x": 2}}`, "2 <nil>"},
 		{"task", `{"args": ["text"]}`, "dead: cannot decode"},
@@ -201,8 +208,8 @@ func TestServeAppliesOnlyStatedSettingsAndKeepsAPause(t *testing.T) {
 func TestServeRunsCronRulesAndOnlyPruneDeletesThem(t *testing.T) {
 	k := startTasks(t)
 	var runs atomic.Int32
-	nightly := client.NewTask[struct{}, int32](mail, "nightly", client.TaskOptions{Cron: "@daily"})
-	stop := k.serve(doubler, nightly.Handler(func(context.Context, struct{}) (int32, error) { return runs.Add(1), nil }))
+	nightly := client.NewTask[int, int32](mail, "nightly", client.TaskOptions{Cron: "@daily"})
+	stop := k.serve(doubler, nightly.Handler(func(context.Context, int) (int32, error) { return runs.Add(1), nil }))
 	k.wantResult(k.enqueue(double, 0), 0)
 	k.Advance(24 * time.Hour)
 	poll.True(t, "a run", func() bool { return runs.Load() > 0 })
@@ -286,4 +293,55 @@ func TestServeLeavesPrefetchedJobsToIdleWorkers(t *testing.T) {
 		close(free)
 		k.wantResult(k.enqueue(urgent, 0), 0) // The first worker prefetches again.
 	}
+}
+
+func TestServeSpendsNoRateWhileItsSlotsAreBusy(t *testing.T) {
+	k := startTasks(t)
+	hourly := client.NewQueue("urgent", client.QueueOptions{Rate: 1.0 / 3600})
+	urgent := client.NewTask[int, int](hourly, "t", client.TaskOptions{})
+	handles := make(chan client.Handle[int], 1)
+	k.serve(
+		urgent.Handler(func(ctx context.Context, _ int) (int, error) { return int(client.EventOf(ctx).Attempt), nil }),
+		double.Handler(func(ctx context.Context, _ int) (int, error) {
+			h, err := urgent.Using(client.EnqueueOptions{Delay: time.Second}).Enqueue(ctx, k.c, 0)
+			handles <- h
+			<-time.After(2500 * time.Millisecond) // The job outlasts the time for which others stay prefetched.
+			return 0, err
+		}))
+	k.enqueue(double, 0)
+	k.wantResult(<-handles, 1)
+}
+
+func TestServeRunsAJobWhoseDeliveryWasNotAnswered(t *testing.T) {
+	k := startTasks(t)
+	once := client.NewTask[int, int](mail, "once", client.TaskOptions{Attempts: 1})
+	h := k.enqueue(once, 0)
+	sub := must(k.c.Events.Subscribe(k.ctx, client.SubscribeOptions{Topic: "mail", Group: "workers", Prefetch: 1}))(t)
+	equal(t, sub.Extend(time.Millisecond, must(sub.Next(k.ctx))(t)), nil)
+	equal(t, must(sub.Next(k.ctx))(t).Failures, 1)
+	equal(t, sub.Close(k.ctx), nil)
+	k.serve(once.Handler(zero))
+	k.wantResult(h, 0)
+}
+
+func TestServeGivesUpOnAResultThatCannotBeStored(t *testing.T) {
+	k := startTasks(t)
+	task := client.NewTask[string, any](mail, "t", client.TaskOptions{})
+	results := map[string]any{"cannot encode": func() {}, "exceeds the limit": make([]byte, 1<<20)}
+	k.serve(task.Handler(func(_ context.Context, cause string) (any, error) { return results[cause], nil }))
+	for cause := range results {
+		wantError(t, errorOf(must(task.Enqueue(k.ctx, k.c, cause))(t).Result(k.ctx)), cause)
+	}
+}
+
+func TestMiddlewareWrapsUnknownTasks(t *testing.T) {
+	k := startTasks(t)
+	o := client.ServeOptions{Middleware: []client.Middleware{
+		func(ctx context.Context, _ *client.Event, next func(context.Context) error) error {
+			return client.GiveUp(next(ctx))
+		},
+	}}
+	background(t, func(ctx context.Context) error { return k.c.Serve(ctx, o, doubler) })
+	h := k.enqueue(client.NewTask[int, int](mail, "newer", client.TaskOptions{}), 0)
+	wantError(t, errorOf(h.Result(k.ctx)), "dead: snoozed")
 }

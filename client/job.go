@@ -87,6 +87,9 @@ func (j *job) answer(result []byte, err error) {
 		err = j.writeAnswer(s.write)
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
+		if ReasonOf(err) == ReasonTooLarge { // as in encodeResult
+			err = GiveUp(err)
+		}
 	}
 	interrupted := j.held.Err() != nil
 	if err != nil && !interrupted && j.plan.afterFailure != nil {

@@ -17,8 +17,8 @@ type ServeOptions struct {
 	Middleware  []Middleware  // the outermost first
 }
 
-// Middleware wraps each call of a task's handler, which `next` makes. It should return the error of
-// `next`, and should not report [ErrSuspended] as a failure.
+// Middleware wraps each attempt of a job, even if its task is unknown. It should return the error
+// of `next`, and should not report [ErrSuspended] as a failure.
 type Middleware func(ctx context.Context, e *Event, next func(context.Context) error) error
 
 // Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
@@ -103,17 +103,7 @@ func (q *servedQueue) setUp(ctx context.Context) (err error) {
 
 // plan decides what to do with an event of the queue.
 func (q *servedQueue) plan(e *Event, middleware []Middleware) jobPlan {
-	name := e.Task()
-	h, known := q.handlers[name]
-	switch {
-	case name == "":
-		return answerWith(GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask)))
-	case !known:
-		q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
-		return answerWith(Snooze(doubling(time.Second, time.Minute, e.Attempt)))
-	case e.Failures >= h.attempts(): // Its last attempt has missed the ack deadline, for example.
-		return answerWith(GiveUp(fmt.Errorf("the job has used all %d attempts of its task", h.attempts())))
-	}
+	h := q.handlerOf(e)
 	return jobPlan{
 		run:          func(j *job) ([]byte, error) { return h.runWith(middleware, j) },
 		timeout:      h.options.Timeout,
@@ -121,13 +111,26 @@ func (q *servedQueue) plan(e *Event, middleware []Middleware) jobPlan {
 	}
 }
 
-func answerWith(err error) jobPlan {
-	return jobPlan{run: func(*job) ([]byte, error) { return nil, err }}
+func (q *servedQueue) handlerOf(e *Event) TaskHandler {
+	if h, known := q.handlers[e.Task()]; known {
+		return h
+	}
+	return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
+}
+
+// runUnknown stands in for the handler of a job that has none.
+func (q *servedQueue) runUnknown(_ context.Context, e *Event) ([]byte, error) {
+	name := e.Task()
+	if name == "" {
+		return nil, GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask))
+	}
+	q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
+	return nil, Snooze(doubling(time.Second, time.Minute, e.Attempt))
 }
 
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {
 	call := func(ctx context.Context) (err error) {
-		result, err = h.run(ctx, j.event.Payload)
+		result, err = h.run(ctx, j.event)
 		return err
 	}
 	for _, m := range slices.Backward(middleware) {

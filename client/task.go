@@ -3,9 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"math"
 	"math/rand/v2"
 	"time"
@@ -50,14 +48,14 @@ func NewTask[A, R any](q *Queue, name string, o TaskOptions) Task[A, R] {
 // TaskHandler is a task together with its code, for [Client.Serve].
 type TaskHandler struct {
 	declaration
-	run func(ctx context.Context, payload []byte) (result []byte, err error)
+	run func(context.Context, *Event) (result []byte, err error)
 }
 
 // Handler binds the task to a function. Its context and its error mean the same as in
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
-	return TaskHandler{t.declaration, func(ctx context.Context, payload []byte) ([]byte, error) {
-		argument, err := decodeArgument[A](payload)
+	return TaskHandler{t.declaration, func(ctx context.Context, e *Event) ([]byte, error) {
+		argument, err := decodeArgument[A](e.Payload, headerValue(e.Headers, headerCron) == "1")
 		if err != nil {
 			return nil, GiveUp(err)
 		}
@@ -65,7 +63,7 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 		if err != nil {
 			return nil, err
 		}
-		return encodeValue("the job's result", &result, maxValueBytes)
+		return encodeResult(&result)
 	}}
 }
 
@@ -119,36 +117,4 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 // doubling returns the n-th delay of an exponential backoff, counted from 1.
 func doubling(first, limit time.Duration, n uint32) time.Duration {
 	return time.Duration(min(math.Ldexp(float64(first), int(n)-1), float64(limit)))
-}
-
-// encodeArgument returns the payload of a job, in the format of docs/developing/tasks.md.
-func encodeArgument[A any](argument A) ([]byte, error) {
-	if _, none := any(argument).(struct{}); none {
-		return []byte("{}"), nil
-	}
-	data, err := encodeValue("the task's argument", &argument, math.MaxInt)
-	return fmt.Appendf(nil, `{"args":[%s]}`, data), err
-}
-
-// decodeArgument reverses encodeArgument. Python's keyword arguments count as one more argument.
-func decodeArgument[A any](payload []byte) (zero A, _ error) {
-	const what = "the task's arguments"
-	call, err := decodeValue[struct {
-		Args   []json.RawMessage          `json:"args"`
-		Kwargs map[string]json.RawMessage `json:"kwargs"`
-	}](what, payload)
-	if err != nil {
-		return zero, err
-	}
-	if len(call.Kwargs) > 0 {
-		object, _ := json.Marshal(call.Kwargs) // Its values are valid JSON.
-		call.Args = append(call.Args, object)
-	}
-	switch len(call.Args) {
-	case 0:
-		return zero, nil
-	case 1:
-		return decodeValue[A](what, call.Args[0])
-	}
-	return zero, errInvalid("cannot decode %s: there are %d, but a task in Go takes one", what, len(call.Args))
 }

@@ -5,9 +5,9 @@ import "testing"
 func FuzzTaskArgument(f *testing.F) {
 	f.Add([]byte(`{"args": ["a\u0000"], "kwargs": {}}`))
 	f.Fuzz(func(t *testing.T, payload []byte) {
-		want, _ := decodeArgument[string](payload)
+		want, _ := decodeArgument[string](payload, false)
 		payload, _ = encodeArgument(want)
-		if got, err := decodeArgument[string](payload); got != want || err != nil {
+		if got, err := decodeArgument[string](payload, false); got != want || err != nil {
 			t.Errorf("%q became %q, %v", want, got, err)
 		}
 	})
@@ -23,4 +23,11 @@ func FuzzHandle(f *testing.F) {
 			t.Errorf("%#v became %#v", want, got)
 		}
 	})
+}
+
+func TestNullIsAnArgumentOfTypesThatCanBeNil(t *testing.T) {
+	payload := []byte(`{"args": [ null ]}`)
+	must[*int](t)(decodeArgument[*int](payload, false))
+	must[[]int](t)(decodeArgument[[]int](payload, false))
+	must[any](t)(decodeArgument[any](payload, false))
 }

@@ -29,6 +29,16 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 	return data, nil
 }
 
+// encodeResult gives up on a result that cannot be stored, because a retry would only repeat the
+// effects of a handler that has completed.
+func encodeResult(v any) ([]byte, error) {
+	data, err := encodeValue("the job's result", v, maxValueBytes)
+	if err != nil {
+		return nil, GiveUp(err)
+	}
+	return data, nil
+}
+
 // decodeValue decodes JSON. Empty data stands for no value, and yields the zero value.
 func decodeValue[T any](what string, data []byte) (v T, _ error) {
 	if len(data) == 0 {

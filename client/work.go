@@ -65,7 +65,7 @@ func WorkWithResults[R any](
 		if err != nil {
 			return nil, err
 		}
-		return encodeValue("the job's result", &result, maxValueBytes)
+		return encodeResult(&result)
 	})
 }
 
