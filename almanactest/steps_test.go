@@ -195,16 +195,24 @@ func TestStepRunsUntilItIsStoredAndKeepsItsKey(t *testing.T) {
 func TestStepRejectsMisuse(t *testing.T) {
 	j := startJobs(t)
 	wantError(t, client.Sleep(j.ctx, "outside", 0), "context that a worker passes")
+	step := func(ctx context.Context, name string, v any) error {
+		return errorOf(client.Step(ctx, name, constant(v)))
+	}
+	misuses := map[string]func(context.Context) error{
+		"as a sleep":     func(ctx context.Context) error { return step(ctx, "nap", 1) },
+		"used twice":     func(ctx context.Context) error { return errors.Join(step(ctx, "s", 1), step(ctx, "s", 1)) },
+		"1 to 256 bytes": func(ctx context.Context) error { return step(ctx, "", 1) },
+		"cannot encode":  func(ctx context.Context) error { return step(ctx, "s", make(chan int)) },
+		"256 KiB":        func(ctx context.Context) error { return step(ctx, "s", make([]byte, 200<<10)) },
+		"365 days":       func(ctx context.Context) error { return client.Sleep(ctx, "s", 400*24*time.Hour) },
+	}
 	j.work(1, func(ctx context.Context, e *client.Event) (string, error) {
 		if e.Attempt == 1 {
 			return "", client.Sleep(ctx, "nap", time.Hour)
 		}
-		wantError(t, errorOf(client.Step(ctx, "nap", constant(1))), "stored it as a sleep")
-		wantError(t, errorOf(client.Step(ctx, "nap", constant(1))), "used twice")
-		wantError(t, errorOf(client.Step(ctx, "", constant(1))), "1 to 256 bytes")
-		wantError(t, errorOf(client.Step(ctx, "channel", constant(make(chan int)))), "cannot encode")
-		wantError(t, errorOf(client.Step(ctx, "large", constant(make([]byte, 200<<10)))), "256 KiB")
-		wantError(t, client.Sleep(ctx, "long", 400*24*time.Hour), "365 days")
+		if misuse := misuses[e.MessageID]; misuse != nil {
+			return "", misuse(ctx)
+		}
 		wantError(t, client.SetProgress(ctx, make([]byte, 4<<10)), "4 KiB")
 		wantError(t, errorOf(client.RunAll[int](ctx, "all", "jobs", "run", make([]client.NewEvent, 1001))), "limit")
 		return client.Step(ctx, "outer", func(inner context.Context) (string, error) {
@@ -216,6 +224,10 @@ func TestStepRejectsMisuse(t *testing.T) {
 	j.publish("a")
 	equal(t, len(j.advance("a").Steps), 2)
 	j.wantResult("a", "done")
+	for want := range misuses {
+		j.publish(want)
+		wantError(t, errors.New(j.advance(want).Error), want)
+	}
 }
 
 func TestSleepSuspendsAHandlerThatIgnoresIt(t *testing.T) {
@@ -347,9 +359,10 @@ func TestTxStepCommitsOnceDespiteAStaleRecord(t *testing.T) {
 			})
 		}
 		equal(t, errorOf(transaction("free", "a")), nil)
-		equal(t, client.ReasonOf(errorOf(transaction("bad", "missing"))), client.ReasonItemRefused)
 		equal(t, errorOf(client.Step(ctx, "renamed", constant("first"))), nil)
-		return transaction("taken", "a")
+		value, err := transaction("taken", "a")
+		equal(t, client.ReasonOf(errorOf(transaction("bad", "missing"))), client.ReasonItemRefused)
+		return value, err
 	})
 	j.publish("a")
 	j.wantResult("a", "first")

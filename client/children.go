@@ -142,10 +142,20 @@ func (b *childBatch) outcomes(ctx context.Context, parent *step) (all []childOut
 func (b *childBatch) await(ctx context.Context, parent *step) ([]*almanacv1.JobRecord, error) {
 	j := parent.job
 	records := make([]*almanacv1.JobRecord, b.Count)
+	isOver := func() (bool, error) { return b.collect(j, records) }
+	over, err := isOver()
+	if err == nil && !over {
+		delay := min(max(parent.age()/2, minChildrenDelay), maxChildrenDelay)
+		err = j.calls.block(ctx, parent.name, delay, isOver)
+	}
+	return records, err
+}
+
+// collect fills in the records of the children that have ended, and reports whether all have.
+func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, error) {
 	for incomplete := true; slices.Contains(records, nil); {
 		if !incomplete {
-			delay := min(max(parent.age()/2, minChildrenDelay), maxChildrenDelay)
-			return nil, j.calls.suspend(ctx, parent.name, delay)
+			return false, nil
 		}
 		var indexes []int
 		var events []*almanacv1.EventRef
@@ -157,14 +167,14 @@ func (b *childBatch) await(ctx context.Context, parent *step) ([]*almanacv1.JobR
 		}
 		response, err := j.sub.c.await(j, groupName{b.Topic, b.Group}, events, 0)
 		if err != nil {
-			return nil, err
+			return false, err
 		}
 		for _, record := range response.Records {
 			records[indexes[record.Index]] = record
 		}
 		incomplete = response.Incomplete
 	}
-	return records, nil
+	return true, nil
 }
 
 // age returns how long before this attempt the step was stored.

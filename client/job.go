@@ -27,7 +27,6 @@ type job struct {
 	progress progressWriter
 	advanced atomic.Bool // the attempt has stored a new name, which resets the count of failures
 
-	callFailed  atomic.Bool // a step, sleep or wait has returned an error other than the suspension
 	skipWarning sync.Once
 }
 
@@ -76,14 +75,9 @@ func (j *job) lose() error {
 // answer ends the delivery with the handler's result, which may be nil, or with its error.
 func (j *job) answer(result []byte, err error) {
 	hasProgress := j.progress.flush()
-	hasSteps, halt := j.calls.summary()
-	if j.overridesHalt(err, halt) {
-		halt = nil
-	}
-	if halt != nil {
-		err = halt
-	}
-	if s, ok := errors.AsType[*suspension](halt); ok {
+	hasSteps := j.calls.used()
+	err = j.calls.outcome(err)
+	if s, ok := errors.AsType[*suspension](err); ok {
 		err = j.writeAnswer(s.write)
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
@@ -98,13 +92,6 @@ func (j *job) answer(result []byte, err error) {
 	j.release()
 	j.cancel(nil)
 	j.sub.reportResult(j.event, err, interrupted)
-}
-
-// overridesHalt reports whether the handler's error counts although the attempt has been halted. A
-// wait may have suspended the job while a step's error was still on its way out of the handler.
-func (j *job) overridesHalt(err, halt error) bool {
-	stepFailed := j.callFailed.Load() && err != nil && !onlySuspended(err)
-	return errors.Is(err, ErrJobTimeout) || (stepFailed && errors.Is(halt, ErrSuspended))
 }
 
 func (j *job) earlierFailures() uint32 {

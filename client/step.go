@@ -12,8 +12,11 @@ import (
 )
 
 // Step runs f, and stores its value as JSON in the job's record. A later attempt of the job gets
-// that value without running f. The value is always decoded from its JSON, also the first time. If
-// f fails, Step stores nothing and returns the error.
+// that value without running f. The value is always decoded from its JSON, also the first time.
+//
+// If f fails, Step stores nothing and returns the error. So do all blocked and later steps, sleeps
+// and waits of the attempt, which then cannot succeed. To continue after an error, handle it inside
+// f and return it as a value.
 //
 // ctx must derive from the context of a worker's handler. An attempt may use each name once. Steps
 // may run concurrently, but f must not contain steps, sleeps or waits.
@@ -73,22 +76,28 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	if outer, ok := ctx.Value(stepKey{}).(*step); ok && outer.job == j {
 		return v, errNestedStep()
 	}
-	if err := j.calls.enter(); err != nil {
+	if err := j.calls.enter(name); err != nil {
 		if kind == kindStep && errors.Is(err, ErrSuspended) {
 			j.warnIfSkipped(name)
 		}
 		return v, err
 	}
 	defer j.calls.leave()
+	returned := false
+	defer func() {
+		if !returned { // The handler may recover.
+			j.calls.fail(fmt.Errorf("the %s %q panicked", kind, name))
+		}
+	}()
 	s, err := j.openStep(ctx, kind, name)
 	if err == nil {
 		v, err = body(s)
 	}
-	if err != nil && !onlySuspended(err) {
-		j.callFailed.Store(true)
-	}
+	returned = true
 	if err != nil && j.held.Err() != nil {
 		j.calls.interrupt(context.Cause(j.held))
+	} else if err != nil {
+		j.calls.fail(err)
 	}
 	return v, err
 }

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -14,8 +15,7 @@ import (
 
 // ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
 // handler should return it. Even if it does not, all further steps fail with the same error, and
-// the worker suspends the job. The attempt fails instead only if a step has failed, and the handler
-// returns another error, alone or joined with this one.
+// the worker suspends the job.
 var ErrSuspended = errors.New("the job is suspended, and will run again later")
 
 // suspension is an ErrSuspended with the write that carries it out.
@@ -24,33 +24,29 @@ type suspension struct{ write *almanacv1.RecordWrite }
 func (s *suspension) Error() string { return ErrSuspended.Error() }
 func (s *suspension) Unwrap() error { return ErrSuspended }
 
-// onlySuspended reports whether err is ErrSuspended, or wraps nothing else.
-func onlySuspended(err error) bool {
-	for e := err; e != nil; e = errors.Unwrap(e) {
-		if joined, ok := e.(interface{ Unwrap() []error }); ok {
-			if slices.ContainsFunc(joined.Unwrap(), func(part error) bool { return !onlySuspended(part) }) {
-				return false
-			}
-		}
-	}
-	return errors.Is(err, ErrSuspended)
-}
+const (
+	// suspendDelay is the time that the goroutines of a handler have to reach their next step, while
+	// another one waits to suspend the job. It applies to all handlers, because a goroutine cannot be
+	// detected before its first call.
+	suspendDelay = 100 * time.Millisecond
+	// recheckInterval is how often a blocked call asks the cluster whether its wait is over.
+	recheckInterval = time.Second
+)
 
-// suspendDelay is the time that the goroutines of a handler have to get from one step to the next,
-// while another one waits to suspend the job.
-const suspendDelay = 100 * time.Millisecond
-
-// callGate admits the calls of one attempt: its steps, sleeps and waits. It suspends the job once
-// all of them wait.
+// callGate admits the calls of one attempt: its steps, sleeps and waits. It halts the attempt once:
+// when all calls wait, or when one fails or is interrupted.
 type callGate struct {
-	mu         sync.Mutex
-	names      map[string]bool
-	inFlight   int                      // number of calls, including those that wait
-	waiting    map[string]time.Duration // by name; the value is that of callGate.suspend
-	concurrent bool                     // two calls have overlapped
-	closed     bool                     // the handler has returned
-	halt       error                    // a suspension or an interruption, which fails all later calls
-	changed    chan struct{}            // closed by the next change; nil if no goroutine waits for one
+	mu       sync.Mutex
+	names    map[string]bool
+	inFlight int                      // number of calls, including those that wait
+	waiting  map[string]time.Duration // by name; the value is the delay of callGate.block
+	closed   bool                     // the handler has returned
+	changed  chan struct{}            // closed by the next change; nil if no goroutine waits for one
+
+	halt     error  // the error of all blocked and later calls
+	failed   bool   // halt is the failure of a call
+	cutShort bool   // a call was rejected or interrupted, so the job must not succeed
+	lateCall string // the name of the first call that started after the failure
 }
 
 // claim reserves a name for the rest of the attempt.
@@ -68,20 +64,20 @@ func (g *callGate) claim(name string) error {
 }
 
 // enter admits a call, which must then leave.
-func (g *callGate) enter() error {
+func (g *callGate) enter(name string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if err := g.rejection(); err != nil {
+	if g.failed && g.lateCall == "" {
+		g.lateCall = name
+	}
+	if err := g.reject(); err != nil {
 		return err
 	}
 	if g.names == nil {
 		g.names, g.waiting = map[string]bool{}, map[string]time.Duration{}
 	}
-	if g.inFlight > 0 {
-		if insideStepFunction() {
-			return errNestedStep()
-		}
-		g.concurrent = true
+	if g.inFlight > 0 && insideStepFunction() {
+		return errNestedStep()
 	}
 	g.inFlight++
 	g.notify()
@@ -95,6 +91,18 @@ func (g *callGate) leave() {
 	g.notify()
 }
 
+// fail halts the attempt with a call's error. Failures are not stored, so a handler that continued
+// could take one branch in this attempt, and another in the next.
+func (g *callGate) fail(err error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.halt == nil && !g.closed {
+		g.halt = err
+		g.failed = true
+		g.notify()
+	}
+}
+
 // interrupt records that the end of the job's context has cut a call short. The job is then not
 // acked, even if its handler ignores the error.
 func (g *callGate) interrupt(cause error) {
@@ -103,30 +111,44 @@ func (g *callGate) interrupt(cause error) {
 	if g.halt == nil {
 		g.halt = cause
 	}
+	g.cutShort = true
 	g.notify()
 }
 
-// suspend blocks a call until all calls wait, and returns its error. The job will wake after the
-// delay, or if that is 0, when the stored sleep or wait with this name is over.
-func (g *callGate) suspend(ctx context.Context, name string, delay time.Duration) error {
+// block holds a call until isOver reports the end of its wait, or the attempt halts. Once all calls
+// are blocked, it suspends the job. That will wake after the delay, or if the delay is 0, when the
+// stored sleep or wait with this name is over.
+func (g *callGate) block(ctx context.Context, name string, delay time.Duration, isOver func() (bool, error)) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.waiting[name] = delay
+	defer g.notify()
 	defer delete(g.waiting, name)
-	for quiet := false; ; {
-		if err := g.rejection(); err != nil {
+	nextCheck := time.Now().Add(recheckInterval)
+	var over, quiet bool
+	var checkErr error
+	for {
+		if err := g.reject(); err != nil {
 			return err
 		}
 		switch {
+		case over || checkErr != nil:
+			return checkErr
 		case ctx.Err() != nil:
 			return fromContext(ctx.Err())
-		case len(g.waiting) < g.inFlight:
-			quiet = g.awaitChange(ctx, nil)
-		case g.concurrent && !quiet:
-			quiet = g.awaitChange(ctx, time.After(suspendDelay))
-		default:
+		case quiet:
 			g.halt = suspensionFor(g.waiting)
 			g.notify()
+		case !time.Now().Before(nextCheck):
+			// The call still counts as waiting, so that another one can suspend the job meanwhile.
+			g.mu.Unlock()
+			over, checkErr = isOver()
+			g.mu.Lock()
+			nextCheck = time.Now().Add(recheckInterval)
+		case len(g.waiting) < g.inFlight:
+			g.awaitChange(ctx, time.After(time.Until(nextCheck)))
+		default:
+			quiet = g.awaitChange(ctx, time.After(suspendDelay))
 		}
 	}
 }
@@ -154,19 +176,44 @@ func (g *callGate) close(ctx context.Context) {
 	}
 }
 
-// summary reports whether the attempt has made any call, and what has halted it, if anything.
-func (g *callGate) summary() (used bool, halt error) {
+// used reports whether the attempt has made any call.
+func (g *callGate) used() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return len(g.names) > 0, g.halt
+	return len(g.names) > 0
 }
 
-// rejection returns why calls cannot continue, or nil. The caller must hold g.mu.
-func (g *callGate) rejection() error {
-	if g.halt == nil && g.closed {
+// outcome returns the error that ends the attempt, given that of its handler. Both may be nil.
+func (g *callGate) outcome(err error) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.halt == nil || errors.Is(err, ErrJobTimeout) {
+		return err
+	}
+	if !g.failed {
+		return g.halt
+	}
+	if err == nil && g.cutShort {
+		err = g.halt
+	}
+	if g.lateCall != "" {
+		return fmt.Errorf("%w (%q has not run, because an earlier step had failed; "+
+			"to continue after an error, handle it inside the step and return it as a value)", err, g.lateCall)
+	}
+	return err
+}
+
+// reject returns why a call cannot continue, or nil, and records a call that the halt has ended.
+// The caller must hold g.mu.
+func (g *callGate) reject() error {
+	if g.halt != nil {
+		g.cutShort = true
+		return g.halt
+	}
+	if g.closed {
 		return errHandlerReturned()
 	}
-	return g.halt
+	return nil
 }
 
 func errHandlerReturned() *Error {

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 )
@@ -15,10 +16,13 @@ const (
 
 // encodeValue encodes v as JSON. The argument `what` names the value in errors.
 func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
-	data, err := json.Marshal(v)
-	if err != nil {
+	var buffer bytes.Buffer
+	encoder := json.NewEncoder(&buffer)
+	encoder.SetEscapeHTML(false) // Escapes would count against the limit.
+	if err := encoder.Encode(v); err != nil {
 		return nil, errInvalid("cannot encode %s as JSON: %v", what, err)
 	}
+	data := bytes.TrimSuffix(buffer.Bytes(), []byte("\n"))
 	if len(data) > maxBytes {
 		return nil, &Error{
 			Reason:  ReasonTooLarge,

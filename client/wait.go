@@ -12,8 +12,8 @@ import (
 // returns [ErrSuspended], and the job occupies no worker. Afterwards, the handler runs again from
 // its start, and Sleep returns nil. The rules for ctx and the name are those of [Step].
 //
-// While other goroutines of the handler are in steps, Sleep blocks. It suspends the job once no
-// step has run for 100 ms, so those goroutines must do all slow work inside steps.
+// Sleep suspends the job once no step has run for 100 ms, so other goroutines of the handler must
+// do all slow work inside steps. Until then, it blocks, and checks every second whether it is over.
 func Sleep(ctx context.Context, name string, d time.Duration) error {
 	w := &almanacv1.RecordWrite{
 		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wholeMillis(max(d, 0))),
@@ -52,9 +52,14 @@ func (s *step) wait(ctx context.Context, w *almanacv1.RecordWrite) (signalled bo
 	case almanacv1.StepState_STEP_STATE_SLEPT, almanacv1.StepState_STEP_STATE_TIMED_OUT:
 		return false, nil
 	}
-	outcome, err := s.write(w)
-	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING {
-		return false, s.job.calls.suspend(ctx, s.name, 0)
+	var outcome almanacv1.RecordOutcome
+	isOver := func() (_ bool, err error) {
+		outcome, err = s.write(w)
+		return outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING, err
+	}
+	over, err := isOver()
+	if err == nil && !over {
+		err = s.job.calls.block(ctx, s.name, 0, isOver)
 	}
 	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_SIGNALLED, err
 }
