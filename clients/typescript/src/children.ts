@@ -30,6 +30,8 @@ interface Manifest {
 type Outcome =
   { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
 
+type Collected<T> = PromiseSettledResult<T>[] | Waiting<PromiseSettledResult<T>[]>;
+
 const maxChildren = 1000;
 const minDelay = 100;
 const maxDelay = 60_000;
@@ -39,19 +41,26 @@ export async function runAll<T>(
   record: HeldRecord,
   name: string,
   children: Children,
-): Promise<PromiseSettledResult<T>[] | Waiting> {
+): Promise<Collected<T>> {
   const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
   if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
   const events = [...children.events]; // The transaction may run again.
   const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children, events)));
-  // The outcomes are copied into steps, because the children may expire before the parent ends.
+  return collect(lease, record, name, manifest);
+}
+
+/** Copies the outcomes into steps, because the children may expire before the parent ends. */
+async function collect<T>(lease: Lease, record: HeldRecord, name: string, manifest: Manifest): Promise<Collected<T>> {
   const outcomes: Outcome[] = [];
   let current: Outcome[] | undefined;
   for (let n = 0; outcomes.length < manifest.keys.length; n++) {
     let chunk = record.stored(chunkName(name, n));
     if (!chunk) {
       current ??= await readOutcomes(lease, manifest);
-      if (!current) return new Waiting(Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay));
+      if (!current) {
+        const delay = Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay);
+        return new Waiting(delay, () => collect<T>(lease, record, name, manifest));
+      }
       const rest = current.slice(outcomes.length);
       chunk = await record.step(chunkName(name, n), () => firstChunk(rest));
     }
@@ -81,7 +90,14 @@ function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]
     if (options.id !== undefined) throw invalid("a child of runAll must have no id, because runAll generates one");
     tx.publish(topic, payload, { ...options, id: `${idPrefix}-${i}` });
   }
-  return { topic, group, idPrefix, keys: events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64")) };
+  const keys = events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64"));
+  const manifest = { topic, group, idPrefix, keys };
+  const bytes = Buffer.byteLength(JSON.stringify(manifest));
+  if (bytes <= maxValueBytes) return manifest;
+  const message = `runAll needs ${bytes} bytes to store its children's ordering keys, but the limit is ${maxValueBytes}`;
+  throw new AlmanacError("too_large", message, {
+    remedy: "shorten the keys, or split the children over several calls",
+  });
 }
 
 /** Returns undefined if a child has not ended. */

@@ -8,9 +8,14 @@ import { type Transaction, type TransactionRun, transact } from "./transaction.j
 import type { RecordChange } from "./updater.js";
 import { noBytes } from "./values.js";
 
-/** What a call waits for: the stored sleep or wait with a name, or a number of milliseconds. */
-export class Waiting {
-  constructor(readonly until: string | number) {}
+/** The result of a call that is not over. */
+export class Waiting<V> {
+  constructor(
+    /** The name of the stored sleep or wait, or a number of milliseconds. */
+    readonly until: string | number,
+    /** Asks the cluster again. */
+    readonly check: () => Promise<V | Waiting<V>>,
+  ) {}
 }
 
 type Kind = "step" | "sleep" | "wait";
@@ -74,20 +79,20 @@ export class HeldRecord {
     return value;
   }
 
-  async sleep(name: string, durationMs: bigint): Promise<Uint8Array | Waiting> {
+  async sleep(name: string, durationMs: bigint): Promise<Uint8Array | Waiting<Uint8Array>> {
     if (this.#find(name, "sleep")?.state === StepState.SLEPT) return noBytes;
     const outcome = await this.#write({ action: RecordAction.SLEEP, name, durationMs });
-    if (outcome === RecordOutcome.WAITING) return new Waiting(name);
+    if (outcome === RecordOutcome.WAITING) return new Waiting(name, () => this.sleep(name, durationMs));
     if (outcome === RecordOutcome.ELAPSED) return noBytes;
     throw otherKind(name, "sleep");
   }
 
-  async wait(name: string, durationMs: bigint | undefined): Promise<Uint8Array | Waiting> {
+  async wait(name: string, durationMs: bigint | undefined): Promise<Uint8Array | Waiting<Uint8Array>> {
     const state = this.#find(name, "wait")?.state;
     if (state === StepState.TIMED_OUT) return noBytes;
     if (state !== StepState.SIGNALLED) {
       const outcome = await this.#write({ action: RecordAction.WAIT, name, durationMs });
-      if (outcome === RecordOutcome.WAITING) return new Waiting(name);
+      if (outcome === RecordOutcome.WAITING) return new Waiting(name, () => this.wait(name, durationMs));
       if (outcome === RecordOutcome.ELAPSED) return noBytes;
       if (outcome !== RecordOutcome.SIGNALLED) throw otherKind(name, "wait");
     }

@@ -2,7 +2,7 @@ import type { Child } from "./children.js";
 import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
-import { rejectUnknown } from "./options.js";
+import { markHandled } from "./rejections.js";
 import type { Steps } from "./steps.js";
 import type { Stored } from "./stored.js";
 import { parseTraceparent, type SpanContext } from "./trace.js";
@@ -76,8 +76,7 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   waitFor<Value = unknown>(name: string): Promise<Value>;
   waitFor<Value = unknown>(name: string, options: Optional<{ timeout: Duration }>): Promise<Value | undefined>;
   waitFor(name: string, options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
-    rejectUnknown("waitFor", options);
-    return this.#requireSteps().waitFor(name, options.timeout);
+    return this.#requireSteps().waitFor(name, options);
   }
 
   /**
@@ -105,7 +104,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
 
   #requireSteps(): Steps {
     if (this.#steps) return this.#steps;
-    throw invalid("workInTransaction supports neither steps nor progress", "use work, and call job.transaction");
+    const remedy = "use work, and call job.transaction";
+    throw markHandled(invalid("workInTransaction supports neither steps nor progress", remedy));
   }
 }
 

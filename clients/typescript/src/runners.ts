@@ -36,9 +36,10 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
     } catch (error) {
       failure = { error };
     }
-    const suspend = await steps.end(failure);
+    const suspend = await steps.end();
     if (suspend) return { record: suspend };
     if (failure) throw failure.error;
+    steps.throwIfRefused();
     if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
     // The handler may have caught the error of a step that the signal has prevented.
     if (steps.interrupted) throw job.signal.reason;

@@ -2,23 +2,29 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { onAbort } from "./abort.js";
 import { checkResult } from "./callbacks.js";
 import { type Children, runAll } from "./children.js";
-import { nextTurn } from "./clock.js";
+import { nextTurn, settlesWithin } from "./clock.js";
 import { AlmanacError, invalid } from "./errors.js";
 import { RecordAction } from "./gen/almanac/v1/records_pb.js";
 import { HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
+import { rejectUnknown } from "./options.js";
 import { ProgressWriter } from "./progress.js";
+import { markHandled } from "./rejections.js";
 import { checkName, decodeStored } from "./stored.js";
-import { hideUnhandledSuspensions, isSuspension, Suspension } from "./suspension.js";
+import { Suspension } from "./suspension.js";
 import type { Transaction } from "./transaction.js";
 import type { RecordChange } from "./updater.js";
-import { type Duration, delayMillis, millis } from "./values.js";
+import { type Duration, delayMillis, millis, type Optional } from "./values.js";
 
 const maxSleep = millis("365d");
+const checkInterval = 1000;
+
+/** Why an attempt accepts no further calls. */
+type Halt = { kind: "suspension" } | { kind: "end" } | { kind: "failure"; name: string; error: object };
 
 const enclosingStep = new AsyncLocalStorage<{ steps: Steps; name: string; running: boolean }>();
 
-/** Tracks the step-like calls of one attempt, and decides when the job is suspended. */
+/** Tracks the step-like calls of one attempt, which halts once. */
 export class Steps {
   /** Whether a call has failed after the job's signal aborted. */
   interrupted = false;
@@ -27,12 +33,13 @@ export class Steps {
   readonly #onError: (error: unknown) => void;
   readonly #names = new Set<string>();
   readonly #inFlight = new Set<Promise<unknown>>();
-  readonly #waiting: Waiting[] = [];
+  readonly #blocked = new Set<{ until: string | number; wake: () => void }>();
   #record: Promise<HeldRecord> | undefined;
   #progress: ProgressWriter | undefined;
-  #callFailed = false;
+  #halt: Halt | undefined;
+  #refused = false;
   #reportedSkip = false;
-  #state: "running" | "suspended" | "ended" = "running";
+  #ended = false;
 
   constructor(lease: Lease, keyspace: string, onError: (error: unknown) => void) {
     this.#lease = lease;
@@ -45,12 +52,12 @@ export class Steps {
   }
 
   step<T>(name: string, run: (idempotencyKey: string) => unknown): Promise<T> {
-    this.#reportIfSkipped(name);
+    this.#reportIfSuspended(name);
     return this.#call(name, (record) => record.step(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
   transaction<T>(name: string, run: (tx: Transaction) => unknown): Promise<T> {
-    this.#reportIfSkipped(name);
+    this.#reportIfSuspended(name);
     return this.#call(name, (record) => record.transaction(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
@@ -58,100 +65,141 @@ export class Steps {
     return this.#call(name, (record) => record.sleep(name, sleepField(duration)), decodeStored<void>);
   }
 
-  waitFor<T>(name: string, timeout: Duration | undefined): Promise<T> {
-    const wait = (record: HeldRecord) => record.wait(name, timeout === undefined ? undefined : sleepField(timeout));
+  waitFor<T>(name: string, options: Optional<{ timeout: Duration }>): Promise<T> {
+    const wait = (record: HeldRecord) => {
+      rejectUnknown("waitFor", options);
+      return record.wait(name, options.timeout === undefined ? undefined : sleepField(options.timeout));
+    };
     return this.#call(name, wait, decodeStored<T>);
   }
 
   runAll<T>(name: string, children: Children): Promise<PromiseSettledResult<T>[]> {
-    this.#reportIfSkipped(name);
+    this.#reportIfSuspended(name);
     const run = (record: HeldRecord) => runAll<T>(this.#lease, record, name, children);
     return this.#call(name, run, (outcomes) => outcomes);
   }
 
   progress(value: unknown): void {
-    if (this.#state !== "running") return;
+    if (this.#ended || this.#halt?.kind === "suspension") return;
     this.#progress ??= new ProgressWriter(this.#lease, this.#onError);
     this.#progress.set(value);
   }
 
   /**
    * Rejects further calls, and waits until those in flight are stored or the job's signal aborts.
-   * If the job is suspended, it returns the write that must end the delivery. `failure` is what the
-   * handler has thrown.
+   * If the job is suspended, it returns the write that must end the delivery.
    */
-  async end(failure: { error: unknown } | undefined): Promise<RecordChange | undefined> {
-    if (this.#state === "running") this.#state = "ended";
+  async end(): Promise<RecordChange | undefined> {
+    this.#ended = true;
+    this.#haltFor({ kind: "end" });
     if (this.#inFlight.size > 0 || this.#progress) {
       await new Promise<unknown>((resolve) => {
         onAbort(this.#lease.abort.signal, () => resolve(undefined));
         void Promise.allSettled([...this.#inFlight, this.#progress?.flush()]).then(resolve);
       });
     }
-    if (this.#state !== "suspended") return undefined;
-    // A wait may have suspended the job while a step's error was still unwinding the handler.
-    if (this.#callFailed && failure && !isSuspension(failure.error)) return undefined;
-    const conditions = this.#waiting.map(({ until }) => until);
+    if (this.#halt?.kind !== "suspension") return undefined;
+    const conditions = [...this.#blocked].map(({ until }) => until);
     const awaited = conditions.filter((until) => typeof until === "string");
     const delays = conditions.filter((until) => typeof until === "number");
     const durationMs = delays.length > 0 ? BigInt(Math.min(...delays)) : undefined;
     return { action: RecordAction.SUSPEND, awaited, durationMs };
   }
 
-  #call<V, T>(name: string, run: (record: HeldRecord) => Promise<V | Waiting>, decode: (value: V) => T): Promise<T> {
-    const result: Promise<T> = this.#track(name, run).then(decode, (error) => {
-      this.#callFailed ||= !(error instanceof Suspension);
-      this.interrupted ||= this.#lease.abort.signal.aborted;
-      // The handler may not be awaiting this call yet, and Node ends at an unhandled rejection.
-      if (error instanceof Suspension || this.interrupted) result.catch(() => {});
-      throw error;
-    });
-    return result;
+  /** Throws a step's failure if it has kept another call from completing. */
+  throwIfRefused(): void {
+    if (this.#halt?.kind === "failure" && (this.#refused || this.#blocked.size > 0)) throw this.#halt.error;
   }
 
-  async #track<V>(name: string, run: (record: HeldRecord) => Promise<V | Waiting>): Promise<V> {
-    this.#claim(name);
-    this.#record ??= this.#lease.load().then((record) => new HeldRecord(this.#lease, this.#keyspace, record));
-    const call = this.#record.then(run);
-    this.#inFlight.add(call);
+  async #call<V, T>(
+    name: string,
+    run: (record: HeldRecord) => Promise<V | Waiting<V>>,
+    decode: (value: V) => T,
+  ): Promise<T> {
+    if (this.#halt) throw this.#refuse(name, this.#halt);
     try {
-      const value = await call;
-      if (!(value instanceof Waiting)) return value;
-      this.#waiting.push(value);
-    } finally {
-      this.#inFlight.delete(call);
+      this.#claim(name);
+      this.#record ??= this.#lease.load().then((record) => new HeldRecord(this.#lease, this.#keyspace, record));
+      const value = await this.#track(this.#record.then(run));
+      return decode(value instanceof Waiting ? await this.#block(name, value) : value);
+    } catch (thrown) {
+      const error = markHandled(thrown);
+      this.interrupted ||= this.#lease.abort.signal.aborted;
+      this.#haltFor({ kind: "failure", name, error });
+      throw error;
     }
+  }
+
+  #track<V>(call: Promise<V>): Promise<V> {
+    const remove = () => this.#inFlight.delete(call);
+    this.#inFlight.add(call);
+    call.then(remove, remove);
+    return call;
+  }
+
+  /** Returns the value of a wait that ends while other calls are in flight, or suspends the job. */
+  async #block<V>(name: string, { until, check }: Waiting<V>): Promise<V> {
+    const blocked = { until, wake: () => {} };
+    const halted = new Promise<void>((resolve) => {
+      blocked.wake = resolve;
+    });
+    this.#blocked.add(blocked);
+    void this.#whenIdle(() => this.#blocked.has(blocked) && this.#haltFor({ kind: "suspension" }));
+    while (!this.#halt) {
+      if (await settlesWithin(halted, checkInterval)) continue;
+      // A check does not count as in flight, or several waits could keep each other awake.
+      const value = await Promise.race([check(), halted]);
+      if (this.#halt || value instanceof Waiting) continue;
+      this.#blocked.delete(blocked);
+      return value as V;
+    }
+    throw haltError(name, this.#halt);
+  }
+
+  async #whenIdle(run: () => void): Promise<void> {
     // A concurrent branch of the handler gets a turn in which to start its next step.
     do {
       await Promise.allSettled(this.#inFlight);
       await nextTurn();
     } while (this.#inFlight.size > 0);
-    if (this.#state === "running") this.#state = "suspended";
-    hideUnhandledSuspensions();
-    throw new Suspension(`the job is suspended at "${name}"`);
+    run();
+  }
+
+  #haltFor(halt: Halt): void {
+    if (this.#halt) return;
+    this.#halt = halt;
+    for (const { wake } of this.#blocked) wake();
+  }
+
+  #refuse(name: string, halt: Halt): object {
+    this.#refused = true;
+    if (halt.kind === "failure" && !this.interrupted && !this.#ended) {
+      const remedy = "to continue after an error, catch it inside the step's function, and return it as a value";
+      this.#reportSkip(`"${name}" has not run, because "${halt.name}" had failed`, remedy);
+    }
+    return markHandled(haltError(name, halt));
   }
 
   /** The job may be waiting for the effect of a step that the suspension has kept from running. */
-  #reportIfSkipped(name: string): void {
-    if (this.#state !== "suspended") return;
+  #reportIfSuspended(name: string): void {
+    if (this.#halt?.kind !== "suspension") return;
     void this.#record?.then((record) => {
-      if (record.has(name) || this.#reportedSkip) return;
-      this.#reportedSkip = true;
-      const message = `the step "${name}" has not run, because the job was already suspended`;
-      const remedy = "run it before the sleep or wait, or move the slow work that precedes it into a step";
-      this.#onError(new AlmanacError("step_skipped", message, { remedy }));
+      if (record.has(name)) return;
+      const remedy =
+        "in a catch or finally block around a sleep or wait, skip the step if the error is a Suspension; " +
+        "in a concurrent branch, move the slow work that precedes it into a step";
+      this.#reportSkip(`the step "${name}" has not run, because the job was already suspended`, remedy);
     });
+  }
+
+  #reportSkip(message: string, remedy: string): void {
+    if (this.#reportedSkip) return;
+    this.#reportedSkip = true;
+    this.#onError(new AlmanacError("step_skipped", message, { remedy }));
   }
 
   #claim(name: string): void {
     checkName(name);
-    if (this.#state === "suspended") {
-      hideUnhandledSuspensions();
-      throw new Suspension(`the job is suspended before "${name}"`);
-    }
-    if (this.#state === "ended") {
-      throw new AlmanacError("closed", `the handler has ended before "${name}"`, { remedy: "await every step" });
-    }
     if (this.#lease.abort.signal.aborted) throw this.#lease.abort.signal.reason;
     const outer = enclosingStep.getStore();
     if (outer?.steps === this && outer.running) {
@@ -175,6 +223,12 @@ export class Steps {
       }
     };
   }
+}
+
+function haltError(name: string, halt: Halt): object {
+  if (halt.kind === "failure") return halt.error;
+  if (halt.kind === "suspension") return new Suspension(`the job is suspended at "${name}"`);
+  return new AlmanacError("closed", `the handler has ended before "${name}"`, { remedy: "await every step" });
 }
 
 function sleepField(duration: Duration): bigint {

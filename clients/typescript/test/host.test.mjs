@@ -58,3 +58,26 @@ test("an unhandled suspension does not end the process, but another rejection do
   assert.match(stderr, /Error: a real one/);
   assert.doesNotMatch(stderr, /Suspension|PromiseRejectionHandledWarning/);
 });
+
+for (const [topic, run, want] of [
+  ["lost", '() => client.cancel("lost", { id: "j" })', "job_lost"],
+  ["failed", '() => Promise.reject(new Error("smtp"))', "smtp"],
+  ["primitive", '() => Promise.reject("text")', "text"],
+]) {
+  test(`a branch that is awaited late does not end the process: ${topic}`, async () => {
+    await node.client.createTopic(topic);
+    await node.client.publish(topic, "", { id: "j" });
+    const script = `
+      const { Almanac } = await import("@almanacdb/client");
+      const client = new Almanac({ endpoints: ["${node.endpoint}"] });
+      client.work("${topic}", "g", async (job) => {
+        const step = job.step("a", ${run});
+        const branch = (async () => await step)();
+        await step.catch(() => client.get("cleanup"));
+        await branch.catch((error) => console.log(error.reason ?? error.message));
+        process.exit();
+      });`;
+    const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", script]);
+    assert.equal(stdout.trim(), want);
+  });
+}

@@ -119,27 +119,26 @@ for (const call of ["step", "transaction"]) {
 
 test("mistakes in steps get clear errors", async () => {
   const nothing = () => {};
-  await start("mistakes", async (job) => {
-    if (job.attempt === 1) await job.sleep("kind", "1d");
-    await assert.rejects(job.step("kind", nothing), /not as a step/);
-    await assert.rejects(job.step("kind", nothing), /used twice/);
-    await assert.rejects(job.step("", nothing), /1 to 256 bytes/);
-    await assert.rejects(job.sleep("long", "366d"), /365 days/);
-    await assert.rejects(job.runAll("many", "t", "g", Array(1001).fill({ payload: 1 })), /1000 children/);
-    assert.throws(() => job.waitFor("w", "1d"), /must be an object/);
-    for (const [run, message] of [
-      [() => 1n, /cannot be stored/],
-      [() => "x".repeat(300_000), /the limit is 262144/],
-      [() => job.sleep("inner", "1d"), /inside the step/],
-      [Promise.resolve(), /needs a function/],
-    ]) {
-      await assert.rejects(job.step(message.source, run), message);
-    }
-    const large = Array.from({ length: 18 }, (_, i) => job.step(`large ${i}`, () => "x".repeat(250_000)));
-    await assert.rejects(Promise.all(large), { reason: "too_large" });
-  });
-  await advance("mistakes");
-  await result("mistakes");
+  const fill = (job) => Array.from({ length: 18 }, (_, i) => job.step(`large ${i}`, () => "x".repeat(250_000)));
+  const mistakes = [
+    [/not as a step/, (job) => (job.attempt === 1 ? job.sleep("a", 0).then(fail) : job.step("a", nothing))],
+    [/used twice/, (job) => job.step("a", nothing).then(() => job.step("a", nothing))],
+    [/1 to 256 bytes/, (job) => job.step("", nothing)],
+    [/365 days/, (job) => job.sleep("a", "366d")],
+    [/1000 children/, (job) => job.runAll("a", "t", "g", Array(1001).fill({ payload: 1 }))],
+    [/ordering keys/, (job) => job.runAll("a", "t", "g", Array(1000).fill({ payload: 1, key: "k".repeat(200) }))],
+    [/name of runAll/, (job) => job.runAll("k".repeat(250), "absent", "g", [{ payload: 1 }])],
+    [/must be an object/, (job) => job.waitFor("a", "1d")],
+    [/cannot be stored/, (job) => job.step("a", () => 1n)],
+    [/the limit is 262144/, (job) => job.step("a", () => "x".repeat(300_000))],
+    [/inside the step/, (job) => job.step("a", () => job.sleep("inner", "1d"))],
+    [/needs a function/, (job) => job.step("a", Promise.resolve())],
+    [/too_large/, (job) => Promise.all(fill(job)).catch(({ reason }) => Promise.reject(reason))],
+  ];
+  for (const [i, [error, handler]] of mistakes.entries()) {
+    await start(`mistake${i}`, handler);
+    await assert.rejects(result(`mistake${i}`), { status: "dead", error });
+  }
 
   await prepare("tx");
   assert.throws(() => node.client.workInTransaction("tx", "g", nothing, { results: true }), /no results/);
@@ -245,12 +244,55 @@ test("a concurrent wait does not hide the failure of a step", async () => {
   await assert.rejects(result("hidden"), { status: "dead", error: /smtp/ });
 });
 
-test("a job sleeps after a caught failure, also if it wraps the suspension", async () => {
-  await start("caught", async (job) => {
-    await job.step("ask", fail).catch(() => {});
-    await Promise.any([job.sleep("nap", "1d")]).catch((cause) => Promise.reject(new Error("wrapped", { cause })));
-  });
-  await awaitStatus("caught", "snoozed");
+test("a failure refuses later calls, so that only one branch runs", async () => {
+  const log = [];
+  const errors = [];
+  const handler = async (job) => {
+    try {
+      await job.step("charge", () => job.attempt === 1 && fail());
+    } catch {
+      return Promise.allSettled([job.step("cancel", () => log.push("cancel")), job.sleep("nap", "1d")]);
+    }
+    await job.step("ship", () => log.push("ship"));
+  };
+  await start("saga", handler, { onError: (error) => errors.push(error) });
+  await result("saga");
+  assert.deepEqual(log, ["ship"]);
+  assert.match(errors[0].remedy, /inside the step/);
+  assert.equal(errors[1].message, "smtp");
+});
+
+test("a caught failure fails the attempt only if a call was refused", async () => {
+  await start("last", (job) => job.step("a", fail).catch(() => "caught"));
+  assert.equal(await result("last"), "caught");
+  await start("blocked", (job) => Promise.allSettled([job.waitFor("ok"), job.step("a", fail)]));
+  await assert.rejects(result("blocked"), { status: "dead", error: /smtp/ });
+});
+
+test("a suspended job sleeps whatever its handler throws", async () => {
+  await start("wrapped", (job) => job.sleep("nap", "1d").catch(fail));
+  await awaitStatus("wrapped", "snoozed");
+});
+
+test("waits end while a step runs, and the remaining ones suspend the job", async () => {
+  await start(
+    "beside",
+    async (job) => {
+      if (job.id !== ref.id) return;
+      const long = [job.sleep("x", "1d"), job.sleep("y", "1d")];
+      const short = [
+        job.sleep("a", 100),
+        job.waitFor("b", { timeout: 100 }),
+        job.runAll("c", "beside", "g", [{ payload: 1 }]),
+      ];
+      const attempt = await job.step("use", () => Promise.all(short).then(() => job.attempt));
+      await Promise.all(long);
+      return attempt;
+    },
+    { concurrency: 2 },
+  );
+  await advance("beside");
+  assert.equal(await result("beside"), 1);
 });
 
 test("the first new step that a suspension skips is reported", async () => {
@@ -274,10 +316,9 @@ test("a transaction that signals a missing event fails its job", async () => {
   await assert.rejects(result("missing"), { status: "dead" });
 });
 
-test("runAll checks its name first, and a result that is too large fails only its child", async () => {
+test("a result that is too large fails only its child", async () => {
   await start("limits", async (job) => {
     if (job.id !== ref.id) return "x".repeat(job.json());
-    await assert.rejects(job.runAll("k".repeat(250), "absent", "g", [{ payload: 1 }]), { reason: "invalid_argument" });
     const outcomes = await job.runAll("k", "limits", "g", [{ payload: 262_130 }, { payload: 1 }]);
     return outcomes.map(({ value, reason }) => value ?? reason.reason);
   });
