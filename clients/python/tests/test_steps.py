@@ -1,4 +1,5 @@
 import asyncio
+import gc
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, NewEvent, api
+from almanac import AlmanacError, AsyncAlmanac, EventRef, JobError, NewEvent, api
 
 TIMEOUT = 60
 
@@ -81,31 +82,30 @@ def test_step_keeps_its_key_and_its_decoded_value(run):
     assert values == [[1, None]] * 2
 
 
-def test_misuse_gets_clear_errors(run, almanac, topic):
-    def handle(job):
-        if job.attempt == 1:
-            job.sleep("slept", 0)
-            raise RuntimeError
-        job.step("once", int)
-        for message, call in {
-            "used twice": lambda: job.step("once", int),
-            "as a sleep": lambda: job.step("slept", int),
-            "as JSON": lambda: job.step("set", set),
-            "the limit is 262144": lambda: job.step("large", lambda: "x" * 300_000),
-            "the limit is 4096": lambda: job.progress("x" * 5000),
-            "must not use steps": lambda: job.step("outer", job.sleep, "inner", 1),
-            "1 to 256": lambda: job.wait_for(""),
-            "invalid_argument": lambda: job.sleep("long", timedelta(days=400)),
-            "chooses its ID": lambda: job.run_all("all", topic, "g", [NewEvent(id=1)]),
-            "transactional handler": lambda: almanac.transactional(print)(job),
-            "too_large": lambda: [job.step(f"fill {n}", lambda: "x" * 250_000) for n in range(20)],
-        }.items():
-            with pytest.raises(Exception, match=message):
-                call()
-        raise GiveUp("checked")
+MISUSES = {
+    "used twice": lambda job: [job.step("once", int) for _ in "12"],
+    "as a sleep": lambda job: job.step("a", int) if job.attempt > 1 else (job.sleep("a", 0), fail()),
+    "as JSON": lambda job: job.step("set", set),
+    "the limit is 262144": lambda job: job.step("large", lambda: "x" * 300_000),
+    "the limit is 4096": lambda job: job.progress("x" * 5000),
+    "must not use steps": lambda job: job.step("outer", job.sleep, "inner", 1),
+    "1 to 256": lambda job: job.wait_for(""),
+    "invalid_argument": lambda job: job.sleep("long", timedelta(days=400)),
+    "chooses its ID": lambda job: job.run_all("all", job.topic, "g", [NewEvent(id=1)]),
+    "ordering keys": lambda job: job.run_all("all", job.topic, "g", [NewEvent(key="k" * 300)] * 1000),
+    "too_large": lambda job: [job.step(f"fill {n}", lambda: "x" * 250_000) for n in range(20)],
+}
 
-    with pytest.raises(JobError, match="checked"):
-        run(handle, attempts=2)
+
+@pytest.mark.parametrize("message", MISUSES, ids=range(len(MISUSES)))
+def test_misuse_gets_a_clear_error(run, message):
+    with pytest.raises(JobError, match=message):
+        run(MISUSES[message], attempts=2)
+
+
+def test_transactional_handler_has_no_results(run, almanac, topic):
+    with pytest.raises(JobError, match="transactional handler"):
+        run(lambda job: almanac.transactional(print)(job))
     with pytest.raises(TypeError, match="transactional"):
         almanac.start_worker(topic, "g", almanac.transactional(print), results=True)
 
@@ -307,33 +307,67 @@ def test_concurrent_wait_does_not_hide_the_failure_of_a_step(run):
         run(handle)
 
 
-def test_step_that_fails_after_the_suspension_fails_the_attempt(run):
-    started, suspended = threading.Event(), threading.Event()
+def test_failure_refuses_later_calls_so_that_one_branch_runs(run, caplog, until):
+    log = []
 
     def handle(job):
-        pool.submit(job.step, "ask", lambda: (started.set(), suspended.wait(), fail()))
-        started.wait()
         try:
-            job.wait_for("ok")
-        finally:
-            suspended.set()
+            job.step("charge", lambda: job.attempt > 1 or fail())
+        except OSError:
+            with suppress(OSError):
+                job.step("cancel", log.append, "cancel")
+        else:
+            job.step("ship", log.append, "ship")
 
-    with ThreadPoolExecutor() as pool, pytest.raises(JobError, match="smtp"):
-        run(handle)
+    run(handle, attempts=2)
+    assert log == ["ship"]
+    until(lambda: "catch it inside the step" in caplog.text)
 
 
-def test_job_waits_after_a_caught_failure_and_reports_a_skipped_step(run, almanac, topic, caplog, until):
+def test_caught_failure_of_the_last_call_does_not_fail_the_job(run):
     def handle(job):
         with suppress(OSError):
             job.step("optional", fail)
+        return "caught"
+
+    assert run(handle) == "caught"
+
+
+def test_cancelled_step_fails_a_blocked_wait_and_the_attempt(run):
+    async def handle(job, _):
+        step = asyncio.wait_for(job.step("slow", asyncio.Event().wait), 0.1)
+        await asyncio.gather(step, job.wait_for("ok"), return_exceptions=True)
+
+    with pytest.raises(JobError, match="'slow' was cancelled"):
+        run(handle)
+
+
+def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, caplog):
+    async def handle(job, client):
+        long = [asyncio.create_task(job.wait_for(name)) for name in "xy"]
+        short = asyncio.gather(job.sleep("a", 0.1), job.wait_for("b", timeout=0.1))
+        await job.step("use", lambda: short)
+        try:
+            return [await wait for wait in long], job.attempt
+        finally:
+            for name in "xy":
+                await client.send_signal(topic, name, name, id="j")
+
+    assert run(handle) == [["x", "y"], 2]
+    gc.collect()
+    assert "Suspended" not in caplog.text
+
+
+def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, almanac, topic, caplog, until):
+    def handle(job):
         try:
             return job.wait_for("ok")
-        except BaseException as error:
+        except BaseException:
             for name in "ask", "other":
                 with suppress(BaseException):
                     job.step(name, fail)
             almanac.send_signal(topic, "ok", 7, id="j")
-            raise RuntimeError("wrapped") from error
+            raise RuntimeError("wrapped") from None
 
     assert run(handle) == 7
     until(lambda: "'ask' has not run" in caplog.text)

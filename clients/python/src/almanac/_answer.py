@@ -8,14 +8,13 @@ from contextlib import contextmanager
 from functools import partial
 
 from almanac import _records, api
-from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
+from almanac._job import GiveUp, Job, JobLost, Snooze
 from almanac._lease import Update
 from almanac._steps import AsyncJob
 
 logger = logging.getLogger("almanac")
 
 MAX_ERROR_BYTES = 1024
-_MAX_CAUSES = 16  # Causes can form a cycle.
 
 
 def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
@@ -25,11 +24,9 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     attempt = job._attempt
     if attempt and attempt.suspension:
-        if error is None or _is_suspension(error):
-            error = attempt.late_failure
-        # A wait may have suspended the job while a step's error was still unwinding the handler.
-        if error is None or not attempt.call_failed or _is_suspension(error):
-            return attempt.suspension
+        return attempt.suspension
+    if attempt and error is None:
+        error = attempt.refusal
     if error is not None:
         return answer_error(job, error)
     if job._acked_by == "record":
@@ -65,19 +62,6 @@ def storing_result() -> Iterator[None]:
         raise GiveUp(f"the handler has finished, but its result is unusable: {error}") from error
 
 
-def _is_suspension(error: object, depth: int = 0) -> bool:
-    """Report whether an error is `Suspended`, or wraps nothing else."""
-    if isinstance(error, Suspended):
-        return True
-    if isinstance(error, HandlerFailure):
-        return error.wraps_suspension
-    if not isinstance(error, BaseException) or depth == _MAX_CAUSES:
-        return False
-    members = getattr(error, "exceptions", None)  # Python 3.10 has exception groups only as a backport.
-    causes = members if isinstance(members, tuple) and members else [error.__cause__]
-    return all(_is_suspension(cause, depth + 1) for cause in causes)
-
-
 def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:
     failures = job._failures + 1
     if action == api.DELIVERY_ACTION_GIVE_UP or job._limits.exhausted(failures):
@@ -92,7 +76,6 @@ class HandlerFailure(Exception):
 
     def __init__(self, job: Job, error: BaseException) -> None:
         logger.error("%r failed", job, exc_info=error)
-        self.wraps_suspension = _is_suspension(error)
         self.action, summary = api.DELIVERY_ACTION_NACK, "".join(traceback.format_exception_only(error)).strip()
         if isinstance(error, GiveUp):
             self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary

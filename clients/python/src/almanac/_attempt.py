@@ -27,9 +27,13 @@ _KINDS = {
     api.STEP_STATE_TIMED_OUT: "wait",
 }
 _PROGRESS_INTERVAL = 0.25
+_CHECK_INTERVAL = 1
 # A step's value needs two turns of the event loop for each `gather` or task on its way to the code
 # that makes the next call.
 _IDLE_TURNS = 16
+
+WAITING = object()
+"""What the check of a wait returns until the wait is over."""
 
 
 class Attempt:
@@ -40,10 +44,11 @@ class Attempt:
         self.signals: dict[str, bytes] = {}
         self.loaded_ms = 0
         self.suspension: api.RecordWrite | None = None
-        """Once it is set, it is the worker's answer, unless that would hide a call's failure."""
-        self.call_failed = False
-        self.late_failure: Exception | None = None
-        """The error of a call that another thread had in flight at the suspension."""
+        """Once it is set, it is the worker's answer."""
+        self.refusal: Exception | None = None
+        """The failure of a call, once it has kept another call from completing."""
+        self._failure: Exception | None = None
+        self._halted = asyncio.get_running_loop().create_future()
         self._reported_skip = False
         self._session = session
         self._job = job
@@ -63,8 +68,9 @@ class Attempt:
     @asynccontextmanager
     async def call(self, name: str, kind: str) -> AsyncIterator[api.JobStep | None]:
         """Claim a name, and yield what is stored under it. The block counts as in flight."""
-        if self.suspension:
-            raise Suspended
+        if self._halted.done():
+            self._report_skip(name, kind)
+            self._refuse()
         self._job.raise_if_lost()
         self._in_flight += 1
         self._idle.clear()
@@ -78,21 +84,16 @@ class Attempt:
             if not stored:
                 self._job._failures = 0
         except Exception as error:
-            self.call_failed = True
-            if self.suspension:
-                self.late_failure = error
+            self._halt(error)
+            raise
+        except asyncio.CancelledError:
+            if kind == "step":  # Like an error, a timeout around a step is not stored.
+                self._halt(RuntimeError(f"the step {name!r} was cancelled"))
             raise
         finally:
             self._in_flight -= 1
             if not self._in_flight:
                 self._idle.set()
-
-    def report_if_skipped(self, name: str) -> None:
-        """Warn of a step that comes after the suspension. The job may be waiting for its effect."""
-        if self.suspension and name not in self.steps and not self._reported_skip:
-            self._reported_skip = True
-            remedy = "run it before the sleep or wait, or with asyncio, move the slow work that precedes it into a step"
-            logger.warning("The step %r has not run, because %r was already suspended; %s", name, self._job, remedy)
 
     def stored(self, name: str, kind: str) -> api.JobStep | None:
         step = self.steps.get(name)
@@ -147,24 +148,23 @@ class Attempt:
         self._lose()
         raise JobLost(f"{self._job!r} is lost")
 
-    async def suspend(self, name: str, duration_ms: int | None, *, at_once: bool) -> Suspended:
-        """Suspend the job once its other calls have ended, or are waiting too."""
+    async def block(self, name: str, check: Callable[[], Awaitable[object]], duration_ms: int | None = None) -> Any:
+        """Return the value of a wait that ends while calls are in flight, or suspend the job."""
+        if self._halted.done():
+            self._refuse()
         self._waiting[name] = duration_ms
-        if not at_once:
-            try:
-                await self._wait_until_idle()
-            except asyncio.CancelledError:  # For example, the sleep has lost a race with a signal.
-                del self._waiting[name]
-                raise
-        if self._closed.done() and not self.suspension:
-            raise asyncio.CancelledError  # The handler has ended without waiting for this call.
-        self.suspension = api.RecordWrite(
-            delivery_id=self._job._delivery.id,
-            action=api.RECORD_ACTION_SUSPEND,
-            awaited=[name for name, duration in self._waiting.items() if duration is None],
-            duration_ms=min(filter(None, self._waiting.values()), default=None),
-        )
-        return Suspended()
+        suspending = asyncio.create_task(self._suspend_when_idle())
+        # A check does not count as in flight, or several waits could keep each other awake.
+        checking = asyncio.create_task(self._check_until_over(check))
+        try:
+            await asyncio.wait([checking, self._halted], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            del self._waiting[name]
+            suspending.cancel()
+            checking.cancel()
+        if self._halted.done():
+            self._refuse()
+        return checking.result()
 
     def set_progress(self, value: bytes) -> None:
         self._progress = value
@@ -177,6 +177,7 @@ class Attempt:
     async def close(self) -> None:
         """Wait until the steps in flight and the last progress are stored."""
         self._closed.set_result(None)
+        self._halt()
         if self._job.lost:
             return
         await self._idle.wait()
@@ -185,15 +186,75 @@ class Attempt:
 
     def _claim(self, name: str) -> None:
         _records.check_name(name)
+        if self._job._current_step_key():
+            raise RuntimeError("a step's function must not use steps, sleeps or waits, because later attempts skip it")
         if name in self._names:
             raise ValueError(f"the name {name!r} is used twice in one attempt; in a loop, add the index to it")
         self._names.add(name)
 
+    def _halt(self, failure: Exception | None = None) -> None:
+        """Refuse further calls, after a failure, a suspension or the handler's end."""
+        if self._halted.done():
+            return
+        self._halted.set_result(None)
+        self._failure = failure
+        if self._waiting:
+            self.refusal = failure
+
+    def _refuse(self) -> NoReturn:
+        if self.suspension:
+            raise Suspended
+        self._job.raise_if_lost()
+        if self._failure is None:
+            raise asyncio.CancelledError  # The handler has ended without waiting for this call.
+        self.refusal = self._failure
+        raise self._failure
+
+    def _report_skip(self, name: str, kind: str) -> None:
+        if self._reported_skip or self._job.lost:
+            return
+        if self._failure is not None:
+            cause = "had a failed step"
+            remedy = "to continue after an error, catch it inside the step's function, and return it as a value"
+        elif kind == "step" and name not in self.steps:  # The job may be waiting for its effect.
+            cause = "was already suspended"
+            remedy = (
+                "in an `except` or `finally` block around a sleep or wait, skip the step if the error is Suspended; "
+                "in a concurrent branch, move the slow work that precedes it into a step"
+            )
+        else:
+            return
+        self._reported_skip = True
+        logger.warning("The %s %r has not run, because %r %s; %s", kind, name, self._job, cause, remedy)
+
+    async def _check_until_over(self, check: Callable[[], Awaitable[object]]) -> object:
+        value = WAITING
+        try:
+            while value is WAITING:
+                await asyncio.sleep(_CHECK_INTERVAL)
+                value = await check()
+        except Exception as error:
+            self._halt(error)
+        return value
+
+    async def _suspend_when_idle(self) -> None:
+        await self._wait_until_idle()
+        if self._halted.done():
+            return
+        logging.getLogger("asyncio").addFilter(_omit_suspensions)
+        self.suspension = api.RecordWrite(
+            delivery_id=self._job._delivery.id,
+            action=api.RECORD_ACTION_SUSPEND,
+            awaited=[name for name, duration in self._waiting.items() if duration is None],
+            duration_ms=min(filter(None, self._waiting.values()), default=None),
+        )
+        self._halt()
+
     async def _wait_until_idle(self) -> None:
-        calls = 0
-        while self._in_flight or calls != len(self._names):
+        before = None
+        while self._in_flight or before != (len(self._names), len(self._waiting)):
             await self._idle.wait()
-            calls = len(self._names)
+            before = len(self._names), len(self._waiting)
             for _ in range(_IDLE_TURNS):
                 await asyncio.sleep(0)
 
@@ -206,3 +267,8 @@ class Attempt:
             except JobLost:
                 return
             await asyncio.wait([self._closed], timeout=_PROGRESS_INTERVAL)
+
+
+def _omit_suspensions(record: logging.LogRecord) -> bool:
+    """Drop asyncio's report of a task that a suspension has ended before the handler awaited it."""
+    return not (record.exc_info and isinstance(record.exc_info[1], Suspended))

@@ -40,7 +40,6 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
     def __init__(self, job: AsyncJob) -> None:
         self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
         self._async = job
-        job._on_threads = True
 
     sleep = blocking(AsyncJob.sleep)
     wait_for = blocking(AsyncJob.wait_for)

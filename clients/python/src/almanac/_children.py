@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, TypedDict
 
 from almanac import _records, api
-from almanac._attempt import Attempt
+from almanac._attempt import WAITING, Attempt
 from almanac._encoding import encode_json, encode_key
 from almanac._events import NewEvent
 from almanac._records import JobError
@@ -44,11 +44,12 @@ async def publish(topic: str, group: str, events: Sequence[NewEvent], tx: AsyncT
     for index, event in enumerate(events):
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
-    return _records.encode("the list of children", Children(topic=topic, group=group, prefix=prefix, keys=keys))
+    children = Children(topic=topic, group=group, prefix=prefix, keys=keys)
+    return _records.encode("the list of the children's ordering keys, which run_all stores,", children)
 
 
-async def collect(session: Session, attempt: Attempt, name: str, children: Children) -> list[Any] | None:
-    """Return a result or an error for each child, or None if some have not ended.
+async def collect(session: Session, attempt: Attempt, name: str, children: Children) -> object:
+    """Return a result or an error for each child, or `WAITING` if some have not ended.
 
     Children expire, so their outcomes are copied into steps. Each continues the previous one.
     """
@@ -64,7 +65,7 @@ async def collect(session: Session, attempt: Attempt, name: str, children: Child
             remaining = range(len(outcomes), count)
             ended = ended or await attempt.persist(partial(_read_ended, session, children, remaining))
             if len(ended) < len(remaining):
-                return None
+                return WAITING
             chunk = await attempt.store(chunk_name, _first_chunk([ended[index] for index in remaining]))
         outcomes += _records.decode(chunk)
         chunks += 1

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, TypeVar, cast, overload
 
 from almanac import _children, _records, _transaction, api
-from almanac._attempt import Attempt
+from almanac._attempt import WAITING, Attempt
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, delay_ms
 from almanac._errors import AlmanacError
@@ -38,9 +38,6 @@ class AsyncJob(Job):
         self._lose = lose
         self._attempt: Attempt | None = None
         self._closed = False
-        # A thread that a step has started is not known to be inside it, so its sleep would wait for
-        # that step forever. Jobs on threads therefore suspend without waiting for other calls.
-        self._on_threads = False
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -58,33 +55,41 @@ class AsyncJob(Job):
 
     async def sleep(self, name: str, duration: Duration) -> None:
         """Suspend the job until `duration` after its first call with this name."""
-        duration_ms = delay_ms(duration)
-        attempt = self._outside_steps()
+        attempt = self._open()
+
+        async def check() -> object:
+            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=delay_ms(duration))
+            return None if outcome == api.RECORD_OUTCOME_ELAPSED else WAITING
+
         async with attempt.call(name, "sleep") as stored:
             if stored and stored.state == api.STEP_STATE_SLEPT:
                 return
-            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=duration_ms)
-            if outcome == api.RECORD_OUTCOME_ELAPSED:
-                return
-        raise await attempt.suspend(name, None, at_once=self._on_threads)
+            value = await check()
+        if value is WAITING:
+            await attempt.block(name, check)
 
     async def wait_for(self, name: str, *, timeout: Duration | None = None, default: object = None) -> Any:
         """Suspend the job until it has a signal. Return its value, or `default` after `timeout`."""
-        timeout_ms = None if timeout is None else delay_ms(timeout)
-        attempt = self._outside_steps()
+        attempt = self._open()
+
+        async def check() -> object:
+            timeout_ms = None if timeout is None else delay_ms(timeout)
+            outcome = await attempt.write(api.RECORD_ACTION_WAIT, name=name, duration_ms=timeout_ms)
+            if outcome == api.RECORD_OUTCOME_ELAPSED:
+                return default
+            if outcome != api.RECORD_OUTCOME_SIGNALLED:
+                return WAITING
+            if name not in attempt.signals:
+                await attempt.load()
+            return _records.decode(attempt.signals[name])
+
         async with attempt.call(name, "wait") as stored:
             if stored and stored.state == api.STEP_STATE_TIMED_OUT:
                 return default
             if stored and stored.state == api.STEP_STATE_SIGNALLED:
                 return _records.decode(attempt.signals[name])
-            outcome = await attempt.write(api.RECORD_ACTION_WAIT, name=name, duration_ms=timeout_ms)
-            if outcome == api.RECORD_OUTCOME_ELAPSED:
-                return default
-            if outcome == api.RECORD_OUTCOME_SIGNALLED:
-                if name not in attempt.signals:
-                    await attempt.load()
-                return _records.decode(attempt.signals[name])
-        raise await attempt.suspend(name, None, at_once=self._on_threads)
+            value = await check()
+        return await attempt.block(name, check) if value is WAITING else value
 
     async def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
         """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
@@ -99,30 +104,31 @@ class AsyncJob(Job):
         await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
-        attempt = self._before_step(name)
+        attempt = self._open()
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await attempt.store(name, await body(None)))
 
     async def _transaction(self, name: str, body: _TransactionBody) -> Any:
-        attempt = self._before_step(name)
+        attempt = self._open()
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await self._commit(attempt, name, body))
 
     async def _run_all(
         self, name: str, topic: str, group: str, events: list[NewEvent], create: Callable[[], Awaitable[None]] | None
     ) -> list[Any]:
-        _children.check(name, events)
-        attempt = self._before_step(name)
+        attempt = self._open()
         async with attempt.call(name, "step") as stored:
+            _children.check(name, events)
             if create and not stored:
                 await attempt.persist(create)
             publish = partial(_children.publish, topic, group, events)
             published = stored.value if stored else await self._commit(attempt, name, publish)
-            outcomes = await _children.collect(self._session, attempt, name, _records.decode(published))
-            if outcomes is not None:
-                return outcomes
-        elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
-        raise await attempt.suspend(name, _children.pause_ms(elapsed_ms), at_once=self._on_threads)
+            check = partial(_children.collect, self._session, attempt, name, _records.decode(published))
+            outcomes = await check()
+        if outcomes is WAITING:
+            elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
+            outcomes = await attempt.block(name, check, _children.pause_ms(elapsed_ms))
+        return cast(list[Any], outcomes)
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
         step_index = None  # among the items of the commit
@@ -162,16 +168,6 @@ class AsyncJob(Job):
     def _key_of(self, name: str) -> str:
         assert self._attempt
         return self._attempt.idempotency_key(name)
-
-    def _before_step(self, name: str) -> Attempt:
-        if self._attempt:
-            self._attempt.report_if_skipped(name)
-        return self._outside_steps()
-
-    def _outside_steps(self) -> Attempt:
-        if self._current_step_key():
-            raise RuntimeError("a step's function must not use steps, sleeps or waits, because later attempts skip it")
-        return self._open()
 
     def _open(self) -> Attempt:
         if self._closed:
