@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, _bridge, _processes
+from almanac._exit import bounded_exit
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -48,7 +49,12 @@ def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], concurrency: in
     if isinstance(client, Almanac):
         client.serve([client.queue(name) for name in names], concurrency=concurrency)
     else:
-        asyncio.run(client.serve([client.queue(name) for name in names], concurrency=concurrency))
+        asyncio.run(_serve_async(client, names, concurrency))
+
+
+async def _serve_async(client: AsyncAlmanac, names: Sequence[str], concurrency: int) -> None:
+    with bounded_exit():  # `asyncio.run` itself waits for abandoned tasks and their threads.
+        await client.serve([client.queue(name) for name in names], concurrency=concurrency)
 
 
 def _main() -> None:
@@ -75,6 +81,7 @@ def _main() -> None:
 
 if __name__ == "__main__":
     try:
-        _main()
+        with bounded_exit():
+            _main()
     except AlmanacError as error:
         sys.exit(f"almanac: {error}")

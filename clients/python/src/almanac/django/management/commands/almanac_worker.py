@@ -5,6 +5,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, CommandError
 
 from almanac import AlmanacError, _processes
+from almanac._exit import bounded_exit
 from almanac.django import _runner
 
 
@@ -14,6 +15,10 @@ class Command(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="an alias in the setting TASKS")
         _processes.add_arguments(parser)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        with bounded_exit():  # A program that uses `call_command` must keep running.
+            super().run_from_argv(argv)
 
     def handle(self, **options: Any) -> None:
         try:
