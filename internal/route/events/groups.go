@@ -391,7 +391,7 @@ func checkResetScan(effects []timeline.ResetEffect) error {
 		if e.Dropped > 0 && e.Skipped > e.Dropped+timeline.MaxResetScan {
 			return fault.New(fault.Invalid, "a reset that keeps the waiting jobs of an ordered group can skip "+
 				"%d events of a partition, but partition %d has %d", timeline.MaxResetScan, e.Partition, e.Skipped).
-				WithRemedy("reset the group in several steps, starting with an earlier time")
+				WithRemedy("reset the group in several steps, starting with an earlier time or position")
 		}
 	}
 	return nil

@@ -58,7 +58,9 @@ func (s *readySearch) longList(after RetryTurn) (err error) {
 }
 
 func (s *readySearch) afterCursor(clockMS int64) error {
-	return s.scanUnsettled(endOf(clockMS), maxBlockedJobs+int(s.g.Acked), func(e *Event, blocked bool) bool {
+	// A dispatcher moves blocked jobs to the retry list only once they fill the window.
+	limit := maxBlockedJobs + int(s.g.Acked) + int(s.g.Policy.Window)
+	return s.scanUnsettled(endOf(clockMS), limit, func(e *Event, blocked bool) bool {
 		if !blocked {
 			s.ms = earliest(s.ms, e.Position.DueMS)
 		}

@@ -259,7 +259,7 @@ func TestReadyTimeIgnoresJobsThatCannotRun(t *testing.T) {
 		for range behind {
 			w.answer(w.publish(keyed)[0].Position, FailureAside)
 		}
-		w.publish(keyed)
+		w.publish(slices.Repeat([]NewEvent{keyed}, 2*maxBlockedJobs)...)
 		wantReady(1000 + 100*oneDayMS)
 		w.pass(500)
 		w.publish(NewEvent{})
