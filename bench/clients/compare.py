@@ -16,6 +16,9 @@ as the runs of Almanac and DBOS do. A call of a Restate service does neither.
 
 enqueue and process-tasks are like publish and process, but use tasks. process-with-results runs
 jobs with IDs through `work`, and stores their results.
+
+sleep puts a million jobs to sleep on a node with 512 MiB, and then watches the node. It takes
+minutes, so only `--table sleep` runs it.
 """
 
 import argparse
@@ -77,7 +80,7 @@ def free_ports(count: int) -> list[int]:
 
 
 @contextmanager
-def server(system: str) -> Iterator[str]:
+def server(system: str, phase: str) -> Iterator[str]:
     """Run the system's server, which fsyncs every write, and yield its address."""
     port, grpc, peer = free_ports(3)
     address, is_almanac = f"127.0.0.1:{port}", system.startswith("almanac")
@@ -86,6 +89,8 @@ def server(system: str) -> Iterator[str]:
         if is_almanac:
             command = ["almanac", "start", f"--data-dir={data}", f"--http={address}"]
             command += [f"--listen=127.0.0.1:{grpc}", f"--peer=127.0.0.1:{peer}"]
+            if phase == "sleep":
+                command.append("--memory=512MiB")
         elif system in ON_POSTGRESQL:
             user, stop = "nobody" if os.getuid() == 0 else None, signal.SIGQUIT
             if user:
@@ -122,8 +127,9 @@ def ready(system: str, port: int) -> bool:
 
 
 def measure(driver: list[str], system: str, phase: str, seconds: int) -> Any:
-    with server(system) as address:
-        output = subprocess.check_output([*driver, system, address, phase, str(seconds)], timeout=120 + 10 * seconds)
+    timeout = 1800 if phase == "sleep" else 120 + 10 * seconds
+    with server(system, phase) as address:
+        output = subprocess.check_output([*driver, system, address, phase, str(seconds)], timeout=timeout)
     return json.loads(output.splitlines()[-1])
 
 
@@ -165,7 +171,16 @@ def print_tasks(rows: list[Row]) -> None:
             print(f"| {title} | {' | '.join(rate(run(phase)) for phase in phases)} |", flush=True)
 
 
-TABLES = {"jobs": print_jobs, "transactions": print_transactions, "steps": print_steps, "tasks": print_tasks}
+def print_sleep(rows: list[Row]) -> None:
+    print("\n| sleeping jobs | resident memory | share of a core |\n|--:|--:|--:|")
+    for name, _, run in rows:
+        if name == "typescript":
+            for use in run("sleep"):
+                print(f"| {use['jobs']:,} | {use['bytes'] / 2**20:.0f} MiB | {use['cores']:.1%} |")
+
+
+DEFAULT_TABLES = {"jobs": print_jobs, "transactions": print_transactions, "steps": print_steps, "tasks": print_tasks}
+TABLES = {**DEFAULT_TABLES, "sleep": print_sleep}
 
 
 def main() -> None:
@@ -187,9 +202,8 @@ def main() -> None:
         for name, title, language, system in ROWS
         if name in options.only
     ]
-    for table, print_table in TABLES.items():
-        if options.table in (None, table):
-            print_table(rows)
+    for table in [options.table] if options.table else DEFAULT_TABLES:
+        TABLES[table](rows)
 
 
 if __name__ == "__main__":

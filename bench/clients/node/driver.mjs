@@ -78,6 +78,11 @@ const systems = {
         almanac.work("bench", "workers", handler, { concurrency, results: true });
         return async (n) => almanac.result("bench", "workers", await almanac.publish("bench", n, { id: `run-${n}` }));
       },
+      serveSleepers(count) {
+        const handler = (job) => job.sleep("rest", "30d").finally(count);
+        const worker = almanac.work("bench", "workers", handler, { concurrency: 1000 });
+        return () => worker.stop();
+      },
       close: () => almanac.close(),
     };
   },
@@ -201,6 +206,21 @@ async function startRuns(queue) {
   };
 }
 
+async function metric(name) {
+  const response = await fetch(`http://${address}/metrics`);
+  const lines = await response.text();
+  return Number(lines.match(new RegExp(`^${name} (.*)`, "m"))[1]);
+}
+
+/** Measures the memory and CPU use of an idle Almanac node. */
+async function idleUse(jobs) {
+  await sleep(30_000); // Compactions finish in the meantime.
+  const before = await metric("process_cpu_seconds_total");
+  await sleep(1000 * seconds);
+  const after = await metric("process_cpu_seconds_total");
+  return { jobs, cores: (after - before) / seconds, bytes: await metric("process_resident_memory_bytes") };
+}
+
 const phases = {
   schedule: (queue) => callConcurrently((n) => queue.add({ n }, 3_600_000)),
   publish: (queue) => callConcurrently(queue.publish),
@@ -237,6 +257,20 @@ const phases = {
     await until(() => jobs >= total || since(start) >= seconds);
     await stop();
     return { jobs, seconds: since(start) };
+  },
+
+  async sleep(queue) {
+    const total = 1_000_000;
+    let jobs = 0;
+    const stop = queue.serveSleepers(() => jobs++);
+    const empty = await idleUse(jobs);
+    for (let n = 0; n < total; n += 1000) {
+      await queue.withResults.addBulk(Array.from({ length: 1000 }, (_, i) => ({ n: n + i })));
+    }
+    await until(() => jobs >= total);
+    const full = await idleUse(jobs);
+    await stop();
+    return [empty, full];
   },
 
   async lateness(queue) {
