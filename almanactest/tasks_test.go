@@ -345,3 +345,23 @@ func TestMiddlewareWrapsUnknownTasks(t *testing.T) {
 	h := k.enqueue(client.NewTask[int, int](mail, "newer", client.TaskOptions{}), 0)
 	wantError(t, errorOf(h.Result(k.ctx)), "dead: snoozed")
 }
+
+func TestTransactionsAndRunAllCreateADeletedQueueAgain(t *testing.T) {
+	k := startTasks(t)
+	inTransaction := func(tx *client.Tx) error {
+		return errorOf(double.Using(client.EnqueueOptions{Tx: tx}).Enqueue(k.ctx, k.c, 1))
+	}
+	k.enqueue(double, 1)
+	equal(t, k.c.Events.DeleteTopic(k.ctx, "mail"), nil)
+	equal(t, client.ReasonOf(errorOf(k.c.Update(k.ctx, inTransaction))), client.ReasonNotFound)
+	must(k.c.Update(k.ctx, inTransaction))(t)
+
+	equal(t, k.c.Events.DeleteTopic(k.ctx, "mail"), nil)
+	parents := client.NewQueue("parents", client.QueueOptions{Backoff: time.Millisecond})
+	parent := client.NewTask[int, int](parents, "parent", client.TaskOptions{})
+	k.serve(parent.Handler(func(ctx context.Context, n int) (int, error) {
+		return 0, errorOf(double.RunAll(ctx, "all", []int{n}))
+	}))
+	k.advance(k.enqueue(parent, 1)) // The first attempt notices the deletion.
+	must(k.c.Events.DescribeTopic(k.ctx, "mail"))(t)
+}

@@ -120,8 +120,6 @@ func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, event
 		return o.Tx.Publish(q.name, events...)
 	}
 	_, err := c.Events.Publish(ctx, q.name, events...)
-	if ReasonOf(err) == ReasonNotFound { // The queue was deleted, so the next call must create it.
-		c.queues.Delete(q.name)
-	}
+	c.forgetDeletedQueue(q.name, err)
 	return err
 }

@@ -134,6 +134,13 @@ func (q *Queue) ensure(ctx context.Context, c *Client) error {
 	return nil
 }
 
+// forgetDeletedQueue lets ensure create a queue again if err, of a publish, suggests its deletion.
+func (c *Client) forgetDeletedQueue(name string, err error) {
+	if ReasonOf(err) == ReasonNotFound {
+		c.queues.Delete(name)
+	}
+}
+
 // apply creates the queue or gives it the stated settings, and makes it allow so many attempts. It
 // writes only what differs, and returns the resulting policy.
 func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanacv1.GroupPolicy, error) {

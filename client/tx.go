@@ -380,6 +380,9 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}}
 	reply, err := t.kv(first.keyspace).roundTrip(ctx, r.RequestId, Leader, []byte(first.key), call)
 	if err != nil {
+		for _, op := range t.eventOps {
+			t.c.forgetDeletedQueue(op.item.GetPublish().GetTopic(), err)
+		}
 		return 0, err
 	}
 	for i := range t.eventOps {
