@@ -14,6 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.tasks import default_task_backend
+from django.tasks import task as declare
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
 from django.utils import timezone
@@ -77,6 +78,7 @@ def test_handle_signals_and_cancels(tasks):
     default_task_backend.handle(approved.id).send_signal("approved", 7)
     default_task_backend.handle(cancelled.id).cancel()
     assert finished(approved).return_value == 7
+    assert finished(tasks.signals_of.enqueue(approved.id)).return_value[1] == ["READY", False]
     assert finished(cancelled).errors[0].exception_class is JobError
 
 
@@ -151,6 +153,31 @@ def test_only_tasks_of_the_project_are_found():
     for path in "os.getpid", "this.s", "shop.tasks.record", "shop.missing.task", "shop..task", "task":
         assert find_task(path) is None
     assert "this" not in sys.modules
+
+
+def test_assigned_task_and_static_method_run(tasks):
+    assert finished(tasks.negate_task.enqueue(2)).return_value == -2
+    assert finished(tasks.Numbers.double.enqueue(2)).return_value == 4
+
+
+def outside_the_project():
+    pass
+
+
+def test_task_that_a_worker_cannot_find_is_rejected(tasks):
+    with pytest.raises(InvalidTask, match="INSTALLED_APPS"):
+        declare(outside_the_project).enqueue()
+    with pytest.raises(InvalidTask, match="module-level function"):
+        declare(tasks.record).enqueue(1)
+    with pytest.raises(InvalidTask, match="module-level function"):
+        default_task_backend.run_all("all", declare(tasks.record), [[1]])
+
+
+def test_job_whose_arguments_do_not_decode_has_failed(node, tasks):
+    call_command("almanac_sync")
+    node.client.publish("default", "{", headers={"task": "shop.tasks.add"}, id="garbled")
+    result = finished(tasks.add.get_result("default:garbled"))
+    assert (result.status, result.args) == ("FAILED", [])
 
 
 def test_threads_share_one_client():

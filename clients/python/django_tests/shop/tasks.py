@@ -61,3 +61,17 @@ def fan_out():
 @task(takes_context=True)
 def tick(context):
     default_task_backend.client.put("ticked", context.task_result.id)
+
+
+def negate(n):
+    return -n
+
+
+negate_task = task(negate)
+
+
+class Numbers:
+    @staticmethod
+    @task
+    def double(n):
+        return 2 * n

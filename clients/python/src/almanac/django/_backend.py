@@ -16,6 +16,7 @@ from almanac import Almanac, AlmanacError, Handle, JobError
 from almanac import Task as AlmanacTask
 from almanac._task_format import GROUP, Address
 from almanac.django import _results
+from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task
 
 T = TypeVar("T")
@@ -87,6 +88,7 @@ class AlmanacBackend(BaseTaskBackend):
 
     def _reference(self, task: Task) -> AlmanacTask[..., Any]:
         self.validate_task(task)
+        check_findable(task)  # Django also validates a task while its module is still being imported.
         at = task.run_after
         if at and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())

@@ -71,7 +71,11 @@ def rebuild(backend: str, job: Address, name: str, payload: bytes) -> TaskResult
     task = find_task(name)
     if not task:
         raise TaskResultDoesNotExist(f"this project has no task {name!r}")
-    return new(task.using(queue_name=job.queue, backend=backend), job.id, *decode_arguments(payload))
+    try:
+        args, kwargs = decode_arguments(payload)
+    except (ValueError, RecursionError):  # The worker fails such a job, and stores the cause.
+        args, kwargs = [], {}
+    return new(task.using(queue_name=job.queue, backend=backend), job.id, args, kwargs)
 
 
 def update(result: TaskResult, **fields: object) -> None:

@@ -86,6 +86,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     workers = [_results.UNKNOWN_WORKER] * job.failures + [default_name()]
     _results.update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers)
     task_started.send(type(backend), task_result=result)
+    interruption = None
     try:
         value = _call(result, args, kwargs)
         job._raise_if_timed_out()
@@ -93,10 +94,16 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
             value = normalize_json(value)
             outcome = _results.encode_outcome(result, value)
     except BaseException as error:
-        _record_error(job, result, error)
-        # Its receivers read the exception from `sys.exc_info`.
+        _results.update(result, status=TaskResultStatus.READY)
+        if job._timeout_error or not isinstance(error, Snooze | Suspended | JobLost):
+            _record_error(job, result, error)
+            # Its receivers read the exception from `sys.exc_info`.
+            task_finished.send_robust(type(backend), task_result=result)
+            raise
+        interruption = error
+    if interruption:  # It is no failure, so the receivers must see no exception.
         task_finished.send_robust(type(backend), task_result=result)
-        raise
+        raise interruption
     _results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
     # The error of a receiver must not repeat a task that has succeeded.
     task_finished.send_robust(type(backend), task_result=result)
@@ -115,9 +122,6 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
 
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
-    _results.update(result, status=TaskResultStatus.READY)
-    if isinstance(error, Snooze | Suspended | JobLost) and not job._timeout_error:
-        return
     result.errors.append(_results.describe(error))
     if isinstance(error, GiveUp) or job._limits.exhausted(job._failures + 1):
         _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())

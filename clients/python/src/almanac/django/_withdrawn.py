@@ -1,4 +1,4 @@
-"""Stands in for the task of a job that was cancelled before it was due, which deletes its event."""
+"""A placeholder for the task of a job that was cancelled before it was due, which deletes its event."""
 
 from functools import update_wrapper
 from typing import NoReturn
