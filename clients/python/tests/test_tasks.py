@@ -266,6 +266,32 @@ def test_backlog_of_the_first_queue_goes_before_that_of_the_second(almanac, name
     assert sum(order[:100]) < 30  # A slow node can answer a poll before it has found all jobs.
 
 
+def test_large_jobs_keep_their_priority(almanac, name, until, monkeypatch):
+    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(2)], []
+    for queue, size in zip(queues, (200_000, 0), strict=True):
+        task = queue.task(name="t")(lambda text: order.append(len(text)))
+        for _ in range(40):
+            task.enqueue("x" * size)
+    almanac.start_serving(queues, concurrency=40)
+    until(lambda: len(order) == 80)
+    assert order[:30].count(0) < 5  # Threads can start out of order.
+
+
+def test_command_prunes_a_queue_without_tasks_only_if_it_is_named(node, almanac, name, tmp_path):
+    queue = almanac.queue(name)
+    queue.task(name="old", cron="@daily")(lambda: None)
+    queue.sync()
+    (tmp_path / "app.py").write_text(
+        f"import almanac\nclient = almanac.Almanac({node.endpoint!r})\nclient.queue({name!r})"
+    )
+    command = [sys.executable, "-m", "almanac", "sync", "app", "--prune"]
+    assert b"is skipped" in subprocess.run(command, cwd=tmp_path, capture_output=True, check=False).stderr
+    assert list(almanac.list_schedules(name))
+    subprocess.run([*command, "--queues", name], cwd=tmp_path, check=True)
+    assert not list(almanac.list_schedules(name))
+
+
 def test_busy_worker_returns_the_job_that_finds_no_slot(almanac, name, until):
     first, second = almanac.queue(name), almanac.queue(f"{name}-second")
     started, finish = threading.Event(), threading.Event()

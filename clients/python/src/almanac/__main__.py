@@ -16,7 +16,8 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     worker = commands.add_parser("worker", help="run jobs until SIGINT or SIGTERM")
     _processes.add_arguments(worker)
-    sync = commands.add_parser("sync", help="apply the settings and cron rules of the queues that have tasks")
+    sync = commands.add_parser("sync", help="apply the settings and cron rules of queues")
+    sync.add_argument("--queues", type=lambda text: text.split(","), metavar="A,B", help="default: all that have tasks")
     sync.add_argument("--prune", action="store_true", help="delete the cron rules that the modules lack")
     for command in worker, sync:
         command.add_argument("modules", nargs="+", metavar="MODULE", help="a module with tasks, such as app.tasks")
@@ -37,6 +38,28 @@ def _find_client(modules: Sequence[str]) -> Almanac | AsyncAlmanac:
 
 def _core(client: Almanac | AsyncAlmanac) -> AsyncAlmanac:
     return client._async if isinstance(client, Almanac) else client
+
+
+def _queues_to_sync(client: Almanac | AsyncAlmanac, named: Sequence[str] | None) -> Sequence[str]:
+    """A queue without tasks must be named, because its cron rules may belong to another program."""
+    queues = _core(client)._queues
+    if named:
+        if not queues.keys() >= set(named):
+            sys.exit(f"almanac: --queues must name declared queues: {', '.join(queues)}")
+        return named
+    for name, queue in queues.items():
+        if not queue.tasks:
+            logging.getLogger("almanac").warning(
+                "The queue %r has no tasks, and is skipped unless --queues names it", name
+            )
+    return _queues_with_tasks(client)
+
+
+def _queues_with_tasks(client: Almanac | AsyncAlmanac) -> list[str]:
+    names = [name for name, queue in _core(client)._queues.items() if queue.tasks]
+    if not names:
+        sys.exit("almanac: the modules declare no tasks")
+    return names
 
 
 def _sync(client: Almanac | AsyncAlmanac, names: Sequence[str], *, prune: bool) -> None:
@@ -63,12 +86,10 @@ def _main() -> None:
     if not logging.getLogger().handlers:
         logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
         logging.getLogger("httpx").setLevel(logging.WARNING)
-    declared = [name for name, queue in _core(client)._queues.items() if queue.tasks]
-    if not declared:
-        sys.exit("almanac: the modules declare no tasks")
     if options.command == "sync":
-        _sync(client, declared, prune=options.prune)
+        _sync(client, _queues_to_sync(client, options.queues), prune=options.prune)
         return
+    declared = _queues_with_tasks(client)
     names = options.queues or declared
     if len(set(names).intersection(declared)) < len(names):
         sys.exit(f"almanac: --queues must name distinct queues with tasks: {', '.join(declared)}")

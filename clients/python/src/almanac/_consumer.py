@@ -181,7 +181,7 @@ class Consumer:
                 else:
                     self._start(job, _suspects.snooze, slot=None, may_start=None)
                     snoozes.append(self._held[job])
-            self._pool.end_poll(self._rank, full=len(deliveries) == count)
+            self._pool.end_poll(self._rank, empty=not deliveries)
         finally:
             asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: poll.set_result(None))
 
