@@ -22,6 +22,8 @@ function keepContents(this: Record<string, unknown>, name: string, value: unknow
     warnLost("a Map whose keys are not distinct texts or numbers", "{}");
   } else if (typeof value === "number") {
     warnLost(`${value}`, "null");
+  } else if (value === undefined && Array.isArray(this)) {
+    warnLost("undefined in an array", "null");
   } else if (value === null && types.isDate(this[name])) {
     warnLost("an invalid Date", "null");
   } else if ((typeof value === "function" || typeof value === "symbol") && name !== "") {

@@ -40,14 +40,15 @@ export class Pool {
     return rank < this.#queues.length - 1 && !isEmpty(this.#queue(rank));
   }
 
-  /** Learns from a poll for `max` jobs, which resolves to their number once they have asked for slots. */
-  async observe(rank: number, max: number, poll: Promise<number>): Promise<void> {
+  /** Learns from a poll, which resolves to the number of its jobs once they have asked for slots. */
+  async observe(rank: number, poll: Promise<number>): Promise<void> {
     let timer: NodeJS.Timeout | undefined;
     if (this.mustProbe(rank)) timer = startTimer(probeTimeout, () => this.passOver(rank));
     else this.passOver(rank); // The poll returns as soon as the queue has a job.
     try {
       const received = await poll;
-      this.#queue(rank).emptyUntil = received < max ? now() + emptyFor : 0;
+      // A short poll proves nothing, because it may have ended at the limit of bytes.
+      this.#queue(rank).emptyUntil = received === 0 ? now() + emptyFor : 0;
       this.#assign();
     } finally {
       stopTimer(timer);

@@ -236,6 +236,25 @@ test("a free slot takes a job of the first queue that has one", async () => {
   assert.deepEqual(order, ["a", "b", "c", "y", "z"]);
 });
 
+test("large jobs keep their priority", async () => {
+  const order = [];
+  const queues = ["large", "small"].map((name) => node.client.queue(name, { partitions: 1 }));
+  const [large, small] = queues.map((queue) => queue.task("a", () => order.push(queue.name)));
+  for (let i = 0; i < 30; i++) await large.enqueue("x".repeat(200_000));
+  await small.enqueue();
+  serve(queues, { concurrency: 40 });
+  await until(() => order.length === 31);
+  assert.equal(order.indexOf("small"), 30);
+});
+
+test("undefined does not silently become null", async () => {
+  const task = node.client.queue("gaps").task("a");
+  await assert.rejects(task.enqueue(undefined, "x"), /only the last arguments/);
+  await assert.rejects(task.enqueueMany([[undefined, "x"]]), /only the last arguments/);
+  const [[warning]] = await Promise.all([once(process, "warning"), task.enqueue([undefined])]);
+  assert.match(warning.message, /undefined in an array/);
+});
+
 test("queues share one pool, and a job without a slot goes to another worker", async () => {
   const finish = deferred();
   let running = 0;

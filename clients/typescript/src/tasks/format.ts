@@ -1,5 +1,6 @@
 import { randomUUID } from "node:crypto";
 import { wallTime } from "../clock.js";
+import { invalid } from "../errors.js";
 import { encodeStored } from "../stored.js";
 import { decodeText } from "../values.js";
 
@@ -20,6 +21,9 @@ export function newId(): string {
 export function encodeArgs(args: readonly unknown[]): Uint8Array {
   // JSON would turn an omitted argument into null, which defeats a parameter's default.
   const stated = args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1);
+  if (stated.includes(undefined)) {
+    throw invalid("only the last arguments may be undefined, because JSON would make it null; pass a value instead");
+  }
   return encodeStored("the arguments", { args: stated }, Infinity);
 }
 
