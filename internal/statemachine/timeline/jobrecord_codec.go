@@ -40,14 +40,15 @@ func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 func readTime(d *codec.Reader) int64 { return int64(d.Uvarint()) }
 
 // appendEntry omits the name, which is part of the key.
-func appendEntry(b []byte, e *Entry) []byte {
-	b = append(b, entryFormat, byte(e.State))
+func appendEntry(b []byte, e *Entry) []byte { return appendEntryFields(append(b, entryFormat), e) }
+
+func appendEntryFields(b []byte, e *Entry) []byte {
+	b = append(b, byte(e.State))
 	b = codec.AppendNumbers(b, uint64(e.Number), uint64(e.AtMS), uint64(e.UntilMS))
 	return appendSender(codec.AppendBytes(b, e.Value), e.Sender)
 }
 
 func readEntryFields(d *codec.Reader, name string) Entry {
-	d.Format(entryFormat, "a job's step")
 	return Entry{
 		Name: name, State: EntryState(d.Byte()), Number: d.Uint32(), AtMS: readTime(d), UntilMS: readTime(d),
 		Value: d.Bytes(), Sender: readSender(d),
@@ -56,6 +57,7 @@ func readEntryFields(d *codec.Reader, name string) Entry {
 
 func decodeEntry(name string, value []byte) (*Entry, error) {
 	d := codec.NewReader(value)
+	d.Format(entryFormat, "a job's step")
 	e := readEntryFields(&d, name)
 	if e.State < EntryValue || e.State > EntryTimedOut {
 		d.Fail("a step has the unknown state %d", e.State)
@@ -150,7 +152,7 @@ func AppendJobView(b []byte, j *JobView) []byte {
 	b = codec.AppendNumbers(b, uint64(j.Revision), uint64(j.Failures), uint64(j.NextMS), uint64(j.EndedMS))
 	b = codec.AppendBytes(codec.AppendBytes(b, j.Error), j.Progress)
 	b = codec.AppendBytes(codec.AppendBool(b, j.HasResult), j.Result)
-	entry := func(b []byte, e *Entry) []byte { return appendEntry(codec.AppendBytes(b, e.Name), e) }
+	entry := func(b []byte, e *Entry) []byte { return appendEntryFields(codec.AppendBytes(b, e.Name), e) }
 	return codec.AppendList(codec.AppendList(b, j.Steps, entry), j.Signals, entry)
 }
 
@@ -161,6 +163,6 @@ func ReadJobView(d *codec.Reader, j *JobView) {
 		Status: JobStatus(d.Byte()), Position: d.Position(),
 		Revision: base.Timestamp(d.Uvarint()), Failures: d.Uint32(), NextMS: readTime(d), EndedMS: readTime(d),
 		Error: d.Text(), Progress: d.Bytes(), HasResult: d.Bool(), Result: d.Bytes(),
-		Steps: codec.List(d, 9, entry), Signals: codec.List(d, 9, entry),
+		Steps: codec.List(d, 8, entry), Signals: codec.List(d, 8, entry),
 	}
 }
