@@ -127,7 +127,9 @@ func (s *Subscription) stopAsking() {
 	if d.waiting > 0 {
 		d.withdrawnAt = time.Now()
 	}
-	d.waiting, d.wanted, d.handling = 0, 0, 0
+	d.waiting = 0
+	d.wanted = 0
+	d.handling = 0
 	s.wakeSender()
 }
 

@@ -118,7 +118,7 @@ func (q *servedQueue) handlerOf(e *Event) TaskHandler {
 	return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
 }
 
-// runUnknown stands in for the handler of a job that has none.
+// runUnknown handles a job whose task has no handler.
 func (q *servedQueue) runUnknown(_ context.Context, e *Event) ([]byte, error) {
 	name := e.Task()
 	if name == "" {

@@ -160,7 +160,8 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 	if f.key != "" {
 		e.OrderingKey = []byte(f.key)
 	}
-	if e.Headers, err = parseHeaders(f.headers); err != nil {
+	e.Headers, err = parseHeaders(f.headers)
+	if err != nil {
 		return e, nil, err
 	}
 	if cmd.Flags().Changed("only-if") {
