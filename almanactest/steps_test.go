@@ -233,7 +233,7 @@ func TestStepRejectsMisuse(t *testing.T) {
 func TestSleepSuspendsAHandlerThatIgnoresIt(t *testing.T) {
 	j := startJobs(t)
 	handler := func(ctx context.Context, e *client.Event) (string, error) {
-		_ = client.Sleep(ctx, "nap", time.Hour)
+		_ = client.Sleep(ctx, "nap", time.Minute)
 		attempt, err := client.Step(ctx, "after", constant(e.Attempt))
 		equal(t, errors.Is(err, client.ErrSuspended), e.Attempt == 1)
 		return fmt.Sprint(attempt), nil

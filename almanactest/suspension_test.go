@@ -138,7 +138,7 @@ func TestStepStoresHTMLUnescaped(t *testing.T) {
 	equal(t, must(j.result("j"))(t) == html, true)
 }
 
-func TestSkippedStepIsReportedOnce(t *testing.T) {
+func TestSkippedStepIsReportedOnceAndLimitsTheSuspension(t *testing.T) {
 	j := startJobs(t)
 	warnings := make(chan string, 10)
 	j.c = connect(t, j.Server, client.Options{Warn: func(message string) { warnings <- message }})
@@ -151,6 +151,23 @@ func TestSkippedStepIsReportedOnce(t *testing.T) {
 	j.awaitStatus("j", snoozed)
 	if len(warnings) != 1 || !strings.Contains(<-warnings, `"ask" has not run`) {
 		t.Error("want one warning, about the first step")
+	}
+	record := j.awaitStatus("j", snoozed)
+	equal(t, record.NextMs-record.NowMs <= 61_000, true)
+}
+
+func TestErrorAfterSuspensionIsReported(t *testing.T) {
+	j := startJobs(t)
+	warnings := make(chan string, 10)
+	j.c = connect(t, j.Server, client.Options{Warn: func(message string) { warnings <- message }})
+	j.work(1, func(ctx context.Context, _ *client.Event) (string, error) {
+		_ = client.Sleep(ctx, "nap", time.Hour)
+		return "", errors.New("unrelated")
+	})
+	j.publish("j")
+	j.awaitStatus("j", snoozed)
+	if len(warnings) != 1 || !strings.Contains(<-warnings, "unrelated") {
+		t.Error("want one warning, with the handler's error")
 	}
 }
 

@@ -3,7 +3,7 @@ package client
 import (
 	"context"
 	"errors"
-	"sync"
+	"fmt"
 	"sync/atomic"
 	"time"
 
@@ -26,8 +26,7 @@ type job struct {
 	record   recordCache
 	progress progressWriter
 	advanced atomic.Bool // the attempt has stored a new name, which resets the count of failures
-
-	skipWarning sync.Once
+	skipped  atomic.Bool // the suspension has kept a new step from running
 }
 
 // startJob holds an event until job.answer is called.
@@ -73,12 +72,12 @@ func (j *job) lose() error {
 }
 
 // answer ends the delivery with the handler's result, which may be nil, or with its error.
-func (j *job) answer(result []byte, err error) {
+func (j *job) answer(result []byte, handlerErr error) {
 	hasProgress := j.progress.flush()
 	hasSteps := j.calls.used()
-	err = j.calls.outcome(err)
+	err := j.calls.outcome(handlerErr)
 	if s, ok := errors.AsType[*suspension](err); ok {
-		err = j.writeAnswer(s.write)
+		err = j.suspend(s.write, handlerErr)
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
 		if ReasonOf(err) == ReasonTooLarge { // as in encodeResult
@@ -92,6 +91,18 @@ func (j *job) answer(result []byte, err error) {
 	j.release()
 	j.cancel(nil)
 	j.sub.reportResult(j.event, err, interrupted)
+}
+
+// suspend is writeAnswer for a suspension, which overrides the handler's error.
+func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
+	if handlerErr != nil && !errors.Is(handlerErr, ErrSuspended) {
+		j.sub.c.warn(fmt.Sprintf("job %q of topic %q failed after its suspension, and still sleeps: %v",
+			j.event.MessageID, j.event.Topic, handlerErr))
+	}
+	if limit := wholeMillis(skipRetryDelay); j.skipped.Load() && (w.DurationMs == nil || *w.DurationMs > limit) {
+		w.DurationMs = &limit
+	}
+	return j.writeAnswer(w)
 }
 
 func (j *job) earlierFailures() uint32 {

@@ -15,8 +15,8 @@ import (
 // that value without running f. The value is always decoded from its JSON, also the first time.
 //
 // If f fails, Step stores nothing and returns the error. So do all blocked and later steps, sleeps
-// and waits of the attempt, which then cannot succeed. To continue after an error, handle it inside
-// f and return it as a value.
+// and waits of the attempt, which can succeed only if there are none. To continue after an error,
+// handle it inside f and return it as a value.
 //
 // ctx must derive from the context of a worker's handler. An attempt may use each name once. Steps
 // may run concurrently, but f must not contain steps, sleeps or waits.
@@ -78,7 +78,7 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	}
 	if err := j.calls.enter(name); err != nil {
 		if kind == kindStep && errors.Is(err, ErrSuspended) {
-			j.warnIfSkipped(name)
+			j.noteIfSkipped(name)
 		}
 		return v, err
 	}
@@ -102,18 +102,18 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	return v, err
 }
 
-// warnIfSkipped reports a step that the suspension has kept from running, because the job may be
+// noteIfSkipped records a step that the suspension has kept from running, because the job may be
 // waiting for its effect.
-func (j *job) warnIfSkipped(name string) {
+func (j *job) noteIfSkipped(name string) {
 	record, _ := j.load() // Without the record, the step counts as new.
 	if stored, _ := findStep(record.GetSteps(), kindStep, name); stored != nil {
 		return
 	}
-	j.skipWarning.Do(func() {
+	if !j.skipped.Swap(true) {
 		j.sub.c.warn(fmt.Sprintf("the step %q has not run, because job %q of topic %q was already suspended; "+
 			"run it before the sleep or wait, or move the slow work that precedes it into a step",
 			name, j.event.MessageID, j.event.Topic))
-	})
+	}
 }
 
 func (j *job) openStep(ctx context.Context, kind stepKind, name string) (*step, error) {

@@ -31,6 +31,8 @@ const (
 	suspendDelay = 100 * time.Millisecond
 	// recheckInterval is how often a blocked call asks the cluster whether its wait is over.
 	recheckInterval = time.Second
+	// skipRetryDelay limits a suspension that has kept a new step from running.
+	skipRetryDelay = time.Minute
 )
 
 // callGate admits the calls of one attempt: its steps, sleeps and waits. It halts the attempt once:

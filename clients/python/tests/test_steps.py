@@ -2,6 +2,7 @@ import asyncio
 import gc
 import json
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -358,7 +359,7 @@ def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, capl
     assert "Suspended" not in caplog.text
 
 
-def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, almanac, topic, caplog, until):
+def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, proxy, almanac, topic, caplog, until):
     def handle(job):
         try:
             return job.wait_for("ok")
@@ -372,6 +373,43 @@ def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, al
     assert run(handle) == 7
     until(lambda: "'ask' has not run" in caplog.text)
     assert "'other' has not run" not in caplog.text
+    assert "RuntimeError: wrapped" in caplog.text
+    assert writes(proxy, api.RECORD_ACTION_SUSPEND)[0].duration_ms == 60_000
+
+
+def test_blocking_handler_leaves_its_threads_time_before_it_suspends(run, almanac, topic):
+    durations = []
+
+    def handle(job):
+        start = time.monotonic()
+        try:
+            job.wait_for("ok")
+        finally:
+            durations.append(time.monotonic() - start)
+            almanac.send_signal(topic, "ok", id="j")
+
+    run(handle)
+    assert durations[0] >= 0.1
+
+
+def test_error_that_a_suspension_overrides_is_logged(run, topic, caplog):
+    async def handle(job, client):
+        try:
+            await job.wait_for("ok")
+        except BaseException:
+            await client.send_signal(topic, "ok", id="j")
+            raise RuntimeError("unrelated") from None
+
+    run(handle)
+    assert "RuntimeError: unrelated" in caplog.text
+
+
+def test_transient_error_of_a_transactions_function_fails_the_step(run):
+    def function(_):
+        raise AlmanacError("rate_limited", "another call")
+
+    with pytest.raises(JobError, match="another call"):
+        run(lambda job: job.transaction("t", function))
 
 
 def test_transaction_that_signals_a_missing_event_fails_its_job(run, topic):

@@ -3,6 +3,7 @@ import type { Connection } from "./connection.js";
 import { AlmanacError, invalid } from "./errors.js";
 import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } from "./gen/almanac/v1/records_pb.js";
 import type { Lease } from "./lease.js";
+import { isOutage } from "./retry.js";
 import { encodeStored } from "./stored.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
 import type { RecordChange } from "./updater.js";
@@ -74,9 +75,10 @@ export class HeldRecord {
   async transaction(name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
     const stored = this.stored(name);
     if (stored) return stored;
-    const value = await this.#lease.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    const outcome = await this.#lease.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    if ("error" in outcome) throw outcome.error;
     this.#lease.failures = 0;
-    return value;
+    return outcome;
   }
 
   async sleep(name: string, durationMs: bigint): Promise<Uint8Array | Waiting<Uint8Array>> {
@@ -108,8 +110,15 @@ export class HeldRecord {
     return outcome;
   }
 
-  async #commit(connection: Connection, name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
+  /** Throws an outage, so that it is retried, but returns an error that fails the step. */
+  async #commit(
+    connection: Connection,
+    name: string,
+    run: (tx: Transaction) => unknown,
+  ): Promise<Uint8Array | { error: unknown }> {
+    let latest: TransactionRun | undefined;
     const body = async (tx: TransactionRun): Promise<Uint8Array> => {
+      latest = tx;
       const value = encodeStored(`the value of step "${name}"`, await run(tx));
       tx.step({ ...this.#lease.receipt, name, value });
       return value;
@@ -125,7 +134,9 @@ export class HeldRecord {
       await this.#reload();
       const stored = this.stored(name);
       if (stored) return stored;
-      throw error;
+      const cause = latest?.lastError;
+      if (isOutage(cause) && !isFullQuota(cause)) throw cause;
+      return { error };
     }
   }
 
@@ -144,6 +155,10 @@ export class HeldRecord {
     for (const step of steps) this.#steps.set(step.name, step);
     for (const { name, value } of signals) this.#signals.set(name, value);
   }
+}
+
+function isFullQuota(error: unknown): boolean {
+  return error instanceof AlmanacError && (error.refused?.reason || error.reason) === "quota_exceeded";
 }
 
 function otherKind(name: string, kind: Kind): AlmanacError {

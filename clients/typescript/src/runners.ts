@@ -8,6 +8,7 @@ import type { Lease } from "./lease.js";
 import { isOutage } from "./retry.js";
 import { Steps } from "./steps.js";
 import { encodeStored } from "./stored.js";
+import { isSuspension } from "./suspension.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
 import type { Answer } from "./updater.js";
 
@@ -37,7 +38,10 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
       failure = { error };
     }
     const suspend = await steps.end();
-    if (suspend) return { record: suspend };
+    if (suspend) {
+      if (failure && !isSuspension(failure.error)) onError(failure.error);
+      return { record: suspend };
+    }
     if (failure) throw failure.error;
     steps.throwIfRefused();
     if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };

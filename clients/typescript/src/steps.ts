@@ -18,6 +18,8 @@ import { type Duration, delayMillis, millis, type Optional } from "./values.js";
 
 const maxSleep = millis("365d");
 const checkInterval = 1000;
+/** Limits a suspension that has skipped a step, because the job may be waiting for its effect. */
+const skipRetryDelay = 60_000;
 
 /** Why an attempt accepts no further calls. */
 type Halt = { kind: "suspension" } | { kind: "end" } | { kind: "failure"; name: string; error: object };
@@ -38,7 +40,7 @@ export class Steps {
   #progress: ProgressWriter | undefined;
   #halt: Halt | undefined;
   #refused = false;
-  #reportedSkip = false;
+  #skipped = false;
   #ended = false;
 
   constructor(lease: Lease, keyspace: string, onError: (error: unknown) => void) {
@@ -102,6 +104,7 @@ export class Steps {
     const conditions = [...this.#blocked].map(({ until }) => until);
     const awaited = conditions.filter((until) => typeof until === "string");
     const delays = conditions.filter((until) => typeof until === "number");
+    if (this.#skipped) delays.push(skipRetryDelay);
     const durationMs = delays.length > 0 ? BigInt(Math.min(...delays)) : undefined;
     return { action: RecordAction.SUSPEND, awaited, durationMs };
   }
@@ -193,8 +196,8 @@ export class Steps {
   }
 
   #reportSkip(message: string, remedy: string): void {
-    if (this.#reportedSkip) return;
-    this.#reportedSkip = true;
+    if (this.#skipped) return;
+    this.#skipped = true;
     this.#onError(new AlmanacError("step_skipped", message, { remedy }));
   }
 

@@ -5,3 +5,9 @@
 export class Suspension extends Error {
   override name = "Suspension";
 }
+
+/** Reports whether an error is a suspension, or directly wraps nothing else. */
+export function isSuspension(error: unknown): boolean {
+  if (error instanceof AggregateError) return error.errors.every((inner) => inner instanceof Suspension);
+  return error instanceof Suspension || (error instanceof Error && error.cause instanceof Suspension);
+}

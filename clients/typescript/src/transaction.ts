@@ -85,6 +85,8 @@ export async function transact<T>(
 export class TransactionRun implements Transaction {
   /** Set once a read or the commit has failed because the snapshot is outdated. */
   conflict: AlmanacError | undefined;
+  /** The latest error of a read or of the commit. */
+  lastError: unknown;
   readonly onFailedCommit = new Set<(error: unknown) => void>();
   readonly #connection: Connection;
   readonly #keyspace: string;
@@ -128,7 +130,7 @@ export class TransactionRun implements Transaction {
       const kv = result?.case === "range" ? result.value.kvs[0] : undefined;
       return kv && new Entry(kv);
     } catch (error) {
-      throw this.#noteConflict(error);
+      throw this.#noteError(error);
     }
   }
 
@@ -152,7 +154,7 @@ export class TransactionRun implements Transaction {
       }
       this.#reads.set(read, read);
     } catch (error) {
-      throw this.#noteConflict(error);
+      throw this.#noteError(error);
     } finally {
       // If the caller has left its loop early, changes to the rest of the span are no conflict.
       if (stoppedAt) {
@@ -233,6 +235,7 @@ export class TransactionRun implements Transaction {
     const { publishOutcomes } = await this.#connection
       .call(Transactions.method.commit, request, { ...this.#policy, kind: "write" })
       .catch((error) => {
+        this.lastError = error;
         if (isConflict(error)) this.conflict = error;
         for (const notify of this.onFailedCommit) notify(error);
         throw error;
@@ -286,7 +289,8 @@ export class TransactionRun implements Transaction {
   }
 
   /** A read that is still in flight during the commit must not cause a second run. */
-  #noteConflict(error: unknown): unknown {
+  #noteError(error: unknown): unknown {
+    this.lastError = error;
     if (isConflict(error) && !this.#ended) this.conflict = error;
     return error;
   }

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Almanac, GiveUp, Suspension } from "@almanacdb/client";
+import { Almanac, AlmanacError, GiveUp, Suspension } from "@almanacdb/client";
 import { Events } from "@almanacdb/client/api/events";
 import { clientThrough, collect, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
 
@@ -40,12 +40,13 @@ test("a retry skips stored steps, and repeats a failed one with the same key", a
 test("a swallowed sleep neither runs further steps nor ends the job", async () => {
   const log = [];
   await start("swallow", async (job) => {
-    await job.sleep("nap", "1d").catch((error) => log.push(error instanceof Suspension));
+    await job.sleep("nap", "2m").catch((error) => log.push(error instanceof Suspension));
     await job.step("after", () => log.push("ran")).catch((error) => log.push(error instanceof Suspension));
     return job.attempt;
   });
-  assert.equal((await advance("swallow")).result, 2);
-  assert.deepEqual(log, [true, true, "ran"]);
+  assert.equal((await advance("swallow")).status, "snoozed"); // The skipped step wakes it after a minute.
+  assert.equal((await advance("swallow")).result, 3);
+  assert.deepEqual(log, [true, true, true, true, "ran"]);
 });
 
 test("concurrent steps are stored before a suspension or a failure", async () => {
@@ -344,4 +345,26 @@ test("below feature level 6, a worker with results takes no job, and a step fail
   const plain = client.work("level", "g", (job) => job.step("a", fail), { onError() {} });
   await assert.rejects(result("level"), /feature level 6/);
   await plain.stop();
+});
+
+test("an error that a suspension overrides is reported", async () => {
+  const errors = [];
+  const error = new GiveUp("unrelated");
+  const handler = (job) => job.waitFor("ok").catch(() => Promise.reject(error));
+  await start("overridden", handler, { onError: (reported) => errors.push(reported) });
+  await awaitStatus("overridden", "snoozed");
+  assert.deepEqual(errors, [error]);
+});
+
+test("a transient error of a transaction's function fails the step", async () => {
+  await start("own", (job) => job.transaction("t", () => Promise.reject(new AlmanacError("deadline_exceeded", "own"))));
+  await assert.rejects(result("own"), { status: "dead" });
+});
+
+test("a full quota fails a transaction's step", async (t) => {
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "Commit" ? rejection("quota_exceeded") : forward(),
+  );
+  await start("quota", (job) => job.transaction("t", () => {}), { client });
+  await assert.rejects(result("quota"), { status: "dead" });
 });

@@ -2,13 +2,14 @@
 
 import asyncio
 import logging
+import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
 from almanac import _records, api
-from almanac._job import GiveUp, Job, JobLost, Snooze
+from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
 from almanac._lease import Update
 from almanac._steps import AsyncJob
 
@@ -24,9 +25,14 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     attempt = job._attempt
     if attempt and attempt.suspension:
+        for discarded in _leaves(error):
+            if not isinstance(discarded, Suspended | asyncio.CancelledError | HandlerFailure):
+                logger.error("%r failed after its suspension, and still sleeps", job, exc_info=discarded)
         return attempt.suspension
     if attempt and error is None:
         error = attempt.refusal
+    elif attempt:
+        error = _unwrap(error, attempt.failure)
     if error is not None:
         return answer_error(job, error)
     if job._acked_by == "record":
@@ -60,6 +66,20 @@ def storing_result() -> Iterator[None]:
         yield
     except Exception as error:
         raise GiveUp(f"the handler has finished, but its result is unusable: {error}") from error
+
+
+def _unwrap(error: BaseException | None, step_failure: Exception | None) -> BaseException | None:
+    """Take a step's failure, or the only error, out of the exception of a `TaskGroup`."""
+    leaves = _leaves(error)
+    if step_failure in leaves:
+        return step_failure
+    return leaves[0] if len(leaves) == 1 else error
+
+
+def _leaves(error: BaseException | None) -> list[BaseException]:
+    if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
+        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+    return [] if error is None else [error]
 
 
 def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:

@@ -28,6 +28,7 @@ _KINDS = {
 }
 _PROGRESS_INTERVAL = 0.25
 _CHECK_INTERVAL = 1
+_SKIP_RETRY_MS = 60_000
 # A step's value needs two turns of the event loop for each `gather` or task on its way to the code
 # that makes the next call.
 _IDLE_TURNS = 16
@@ -36,10 +37,16 @@ WAITING = object()
 """What the check of a wait returns until the wait is over."""
 
 
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, AlmanacError) and is_outage(error)
+
+
 class Attempt:
     """It exists only for jobs that use their record, and only the worker's event loop uses it."""
 
-    def __init__(self, session: Session, job: Job, lease: Lease, lose: Callable[[], object]) -> None:
+    def __init__(
+        self, session: Session, job: Job, lease: Lease, lose: Callable[[], object], suspend_delay: float
+    ) -> None:
         self.steps: dict[str, api.JobStep] = {}
         self.signals: dict[str, bytes] = {}
         self.loaded_ms = 0
@@ -47,13 +54,14 @@ class Attempt:
         """Once it is set, it is the worker's answer."""
         self.refusal: Exception | None = None
         """The failure of a call, once it has kept another call from completing."""
-        self._failure: Exception | None = None
+        self.failure: Exception | None = None
         self._halted = asyncio.get_running_loop().create_future()
         self._reported_skip = False
         self._session = session
         self._job = job
         self._lease = lease
         self._lose = lose
+        self._suspend_delay = suspend_delay
         self._key = ""
         self._loading = asyncio.Lock()
         self._names: set[str] = set()
@@ -69,7 +77,7 @@ class Attempt:
     async def call(self, name: str, kind: str) -> AsyncIterator[api.JobStep | None]:
         """Claim a name, and yield what is stored under it. The block counts as in flight."""
         if self._halted.done():
-            self._report_skip(name, kind)
+            self._note_skip(name, kind)
             self._refuse()
         self._job.raise_if_lost()
         self._in_flight += 1
@@ -130,7 +138,7 @@ class Attempt:
             self.lose()
         return step.value
 
-    async def persist(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def persist(self, call: Callable[[], Awaitable[T]], retries: Callable[[Exception], bool] = _is_outage) -> T:
         """Repeat an idempotent call through outages, for as long as the worker holds the job."""
         failures = 0
         while True:
@@ -138,8 +146,8 @@ class Attempt:
             try:
                 await self._session.require_records()
                 return await call()
-            except AlmanacError as error:
-                if not is_outage(error):
+            except Exception as error:
+                if not retries(error):
                     raise
             await asyncio.sleep(backoff(failures))
             failures += 1
@@ -197,7 +205,7 @@ class Attempt:
         if self._halted.done():
             return
         self._halted.set_result(None)
-        self._failure = failure
+        self.failure = failure
         if self._waiting:
             self.refusal = failure
 
@@ -205,18 +213,20 @@ class Attempt:
         if self.suspension:
             raise Suspended
         self._job.raise_if_lost()
-        if self._failure is None:
+        if self.failure is None:
             raise asyncio.CancelledError  # The handler has ended without waiting for this call.
-        self.refusal = self._failure
-        raise self._failure
+        self.refusal = self.failure
+        raise self.failure
 
-    def _report_skip(self, name: str, kind: str) -> None:
+    def _note_skip(self, name: str, kind: str) -> None:
         if self._reported_skip or self._job.lost:
             return
-        if self._failure is not None:
+        if self.failure is not None:
             cause = "had a failed step"
             remedy = "to continue after an error, catch it inside the step's function, and return it as a value"
-        elif kind == "step" and name not in self.steps:  # The job may be waiting for its effect.
+        elif self.suspension and kind == "step" and name not in self.steps:
+            # The job may be waiting for the step's effect, so it must run again by itself.
+            self.suspension.duration_ms = min(self.suspension.duration_ms or _SKIP_RETRY_MS, _SKIP_RETRY_MS)
             cause = "was already suspended"
             remedy = (
                 "in an `except` or `finally` block around a sleep or wait, skip the step if the error is Suspended; "
@@ -255,6 +265,7 @@ class Attempt:
         while self._in_flight or before != (len(self._names), len(self._waiting)):
             await self._idle.wait()
             before = len(self._names), len(self._waiting)
+            await asyncio.sleep(self._suspend_delay)
             for _ in range(_IDLE_TURNS):
                 await asyncio.sleep(0)
 

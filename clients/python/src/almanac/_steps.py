@@ -13,6 +13,7 @@ from almanac._errors import AlmanacError
 from almanac._events import NewEvent
 from almanac._job import Job, JobLost
 from almanac._lease import Lease
+from almanac._retry import is_outage
 from almanac._session import Session
 from almanac._transaction import AsyncTransaction
 
@@ -37,6 +38,7 @@ class AsyncJob(Job):
         self._lease = lease
         self._lose = lose
         self._attempt: Attempt | None = None
+        self._suspend_delay = 0.0
         self._closed = False
 
     @overload
@@ -132,9 +134,11 @@ class AsyncJob(Job):
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
         step_index = None  # among the items of the commit
+        latest: AsyncTransaction | None = None
 
         async def with_step(tx: AsyncTransaction) -> bytes:
-            nonlocal step_index
+            nonlocal step_index, latest
+            latest = tx
             step_index = None
             value = await body(tx)
             self.raise_if_lost()
@@ -159,7 +163,11 @@ class AsyncJob(Job):
                     return stored.value
                 raise
 
-        return await attempt.persist(commit)
+        def met_outage(_: Exception) -> bool:
+            error = latest._last_error if latest else None
+            return error is not None and is_outage(error) and (error.refused or error).reason != "quota_exceeded"
+
+        return await attempt.persist(commit, met_outage)
 
     async def _call_in_step(self, name: str, function: Callable[[T], Awaitable[object]], argument: T) -> bytes:
         with self._inside_step(self._key_of(name)):
@@ -174,7 +182,7 @@ class AsyncJob(Job):
             raise JobLost(f"the handler of {self!r} has ended")
         self._choose_ack("record")
         if not self._attempt:
-            self._attempt = Attempt(self._session, self, self._lease, partial(self._lose, self))
+            self._attempt = Attempt(self._session, self, self._lease, partial(self._lose, self), self._suspend_delay)
         return self._attempt
 
     async def _close(self) -> None:

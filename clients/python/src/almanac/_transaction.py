@@ -66,6 +66,7 @@ class AsyncTransaction:
         self._on_failed_commit: set[Callable[[AlmanacError], None]] = set()
         self._request_id = api.RequestId()
         self._outdated: AlmanacError | None = None
+        self._last_error: AlmanacError | None = None  # of a read or of the commit
         self._ended = False
 
     async def get(self, key: Key, *, keyspace: str | None = None) -> Entry | None:
@@ -195,6 +196,7 @@ class AsyncTransaction:
         try:
             yield
         except AlmanacError as error:
+            self._last_error = error
             if error.reason in _OUTDATED:
                 self._outdated = error
             raise
