@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, _pool, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, _consumer, _pool, api
 
 TIMEOUT = 60
 DAY_MS = 86_400_000
@@ -238,8 +238,15 @@ def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
         assert producer.queue("q").reference("t").enqueue().result(TIMEOUT) == 7
 
 
-def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, monkeypatch):
+@pytest.fixture
+def strict_priority(monkeypatch):
+    """Keep a slow node from answering a poll before it has found any job."""
+    poll = _consumer.Consumer._poll
+    monkeypatch.setattr(_consumer.Consumer, "_poll", lambda self, count, wait: poll(self, count, max(wait, 1)))
     monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+
+
+def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, strict_priority):
     # At this rate, a job that the busy worker fetched and returned would not come again.
     queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
     order = []
@@ -266,8 +273,7 @@ def test_backlog_of_the_first_queue_goes_before_that_of_the_second(almanac, name
     assert sum(order[:100]) < 30  # A slow node can answer a poll before it has found all jobs.
 
 
-def test_large_jobs_keep_their_priority(almanac, name, until, monkeypatch):
-    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+def test_large_jobs_keep_their_priority(almanac, name, until, strict_priority):
     queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(2)], []
     for queue, size in zip(queues, (200_000, 0), strict=True):
         task = queue.task(name="t")(lambda text: order.append(len(text)))

@@ -1,4 +1,5 @@
 import { now, startTimer, stopTimer } from "./clock.js";
+import type { Delivery } from "./gen/almanac/v1/events_pb.js";
 
 /** How long a job waits for a slot before it is released, so that another worker can run it. */
 const maxSlotWait = 1000;
@@ -6,6 +7,8 @@ const maxSlotWait = 1000;
 const emptyFor = 50;
 /** Keeps a queue whose poll hangs from blocking the later queues. */
 const probeTimeout = 5000;
+/** A node may have cut a response with this many bytes short, although more jobs were ready. */
+const largeResponse = 64 * 1024;
 
 interface QueueState {
   /** Until this time, the queue is taken to have no ready job in the cluster. */
@@ -40,15 +43,16 @@ export class Pool {
     return rank < this.#queues.length - 1 && !isEmpty(this.#queue(rank));
   }
 
-  /** Learns from a poll, which resolves to the number of its jobs once they have asked for slots. */
-  async observe(rank: number, poll: Promise<number>): Promise<void> {
+  /** Learns from a poll for `max` jobs, which resolves once they have asked for slots. */
+  async observe(rank: number, max: number, poll: Promise<Delivery[]>): Promise<void> {
     let timer: NodeJS.Timeout | undefined;
     if (this.mustProbe(rank)) timer = startTimer(probeTimeout, () => this.passOver(rank));
     else this.passOver(rank); // The poll returns as soon as the queue has a job.
     try {
       const received = await poll;
-      // A short poll proves nothing, because it may have ended at the limit of bytes.
-      this.#queue(rank).emptyUntil = received === 0 ? now() + emptyFor : 0;
+      const bytes = received.reduce((sum, { payload }) => sum + payload.length, 0);
+      const drained = received.length < max && bytes < largeResponse;
+      this.#queue(rank).emptyUntil = drained ? now() + emptyFor : 0;
       this.#assign();
     } finally {
       stopTimer(timer);

@@ -44,16 +44,16 @@ export function expectsSuspects(): boolean {
 
 /**
  * Runs the jobs of a poll that has just started, except for the suspects that must wait. It returns
- * the number of deliveries.
+ * all deliveries.
  */
-export async function admit(poll: Promise<Delivery[]>, actions: Actions): Promise<number> {
+export async function admit(poll: Promise<Delivery[]>, actions: Actions): Promise<Delivery[]> {
   const dispatched = poll.then((deliveries) => dispatch(deliveries, actions));
   const confirmed = dispatched.then((snoozes) => Promise.all(snoozes));
   const close = (): boolean => openPolls.delete(confirmed);
   openPolls.add(confirmed);
   confirmed.then(close, close);
   await dispatched;
-  return (await poll).length;
+  return poll;
 }
 
 /** Returns the snoozes that it has started. */

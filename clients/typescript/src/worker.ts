@@ -212,7 +212,7 @@ export class PollingWorker<T> implements Worker {
         this.#process(source, delivery, deliveredAt, (job, lease) => this.#handle(source, job, lease, mayStart)),
       skip: (delivery, update) => this.#process(source, delivery, deliveredAt, async () => update),
     });
-    await this.#pool.observe(source.rank, received);
+    await this.#pool.observe(source.rank, max, received);
   }
 
   /** Holds a job until it has reported the result of `decide`. */

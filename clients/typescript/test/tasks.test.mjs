@@ -224,26 +224,40 @@ test("an unchanged rule is not written again, however it is spelled", async (t) 
   }
 });
 
-test("a free slot takes a job of the first queue that has one", async () => {
+/** A slow node can answer a poll before it has found any job. This client's node never does. */
+const withPromptNode = (t, hasJobs) =>
+  clientThrough(t, node, async ({ method, forward }) => {
+    for (;;) {
+      const response = await forward();
+      if (method !== "Receive" || !response || !hasJobs()) return response;
+      if ((await response.clone().arrayBuffer()).byteLength > 0) return response;
+    }
+  });
+
+test("a free slot takes a job of the first queue that has one", async (t) => {
   const order = [];
-  const [high, low] = ["high", "low"].map((name) => node.client.queue(name, { partitions: 1 }));
+  const client = await withPromptNode(t, () => order.length < 3);
+  const [high, low] = ["high", "low"].map((name) => client.queue(name, { partitions: 1 }));
   const urgent = high.task("a", (_job, name) => order.push(name));
   const bulk = low.task("a", (_job, name) => order.push(name));
   await urgent.enqueueMany([["a"], ["b"], ["c"]]);
   const handles = await bulk.enqueueMany([["y"], ["z"]]);
-  serve([high, low]);
+  const worker = client.serve([high, low]);
   await Promise.all(handles.map((handle) => handle.result()));
+  await worker.stop();
   assert.deepEqual(order, ["a", "b", "c", "y", "z"]);
 });
 
-test("large jobs keep their priority", async () => {
+test("large jobs keep their priority", async (t) => {
   const order = [];
-  const queues = ["large", "small"].map((name) => node.client.queue(name, { partitions: 1 }));
+  const client = await withPromptNode(t, () => order.length < 30);
+  const queues = ["large", "small"].map((name) => client.queue(name, { partitions: 1 }));
   const [large, small] = queues.map((queue) => queue.task("a", () => order.push(queue.name)));
   for (let i = 0; i < 30; i++) await large.enqueue("x".repeat(200_000));
   await small.enqueue();
-  serve(queues, { concurrency: 40 });
+  const worker = client.serve(queues, { concurrency: 40 });
   await until(() => order.length === 31);
+  await worker.stop();
   assert.equal(order.indexOf("small"), 30);
 });
 

@@ -27,6 +27,7 @@ _MAX_RECEIVE = 1000
 # Abandoning a poll would strand the events of a response that is in transit, until their deadline.
 # Polls are therefore short enough for a stop to wait for them.
 _POLL_WAIT = 1
+_LARGE_RESPONSE = 64 * 1024  # A node may have cut such a response short, although more jobs were ready.
 _POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
@@ -181,7 +182,8 @@ class Consumer:
                 else:
                     self._start(job, _suspects.snooze, slot=None, may_start=None)
                     snoozes.append(self._held[job])
-            self._pool.end_poll(self._rank, empty=not deliveries)
+            size = sum(delivery.ByteSize() for delivery in deliveries)
+            self._pool.end_poll(self._rank, full=len(deliveries) == count or size >= _LARGE_RESPONSE)
         finally:
             asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: poll.set_result(None))
 

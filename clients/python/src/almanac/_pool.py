@@ -48,9 +48,9 @@ class Pool:
     def has_backlog(self, rank: int) -> bool:
         return rank != self._last and self._demands[rank].backlog
 
-    def end_poll(self, rank: int, *, empty: bool) -> None:
+    def end_poll(self, rank: int, *, full: bool) -> None:
         """Learn from a poll whose jobs have claimed their slots."""
-        self._set_backlog(rank, not empty)  # A short poll may have ended at the limit of bytes.
+        self._set_backlog(rank, full)
         if not self.room(rank):  # No poll follows, so a new job would go unnoticed.
             self._set_backlog(rank, True)
 

@@ -1,4 +1,4 @@
-"""A placeholder for the task of a job that was cancelled before it was due, which deletes its event."""
+"""A placeholder for the task of a cancelled pending job, whose event is deleted."""
 
 from functools import update_wrapper
 from typing import NoReturn
