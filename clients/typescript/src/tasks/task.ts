@@ -32,7 +32,8 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     this.name = name;
     this.#definition = definition;
     this.#transaction = { tx, database };
-    this.#event = { ...event, headers: { ...event.headers, [taskHeader]: name } };
+    // V8 copies an object much faster if the copy gains no property, so `id` is always present.
+    this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: name } };
   }
 
   /** Sets the handler of a task that was declared without one. */
