@@ -60,7 +60,11 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 		// The result also reports the jobs that will still run because their state is not selected.
 		query.States = slices.Concat(c.States, unfinishedStates)
 	}
-	b.jobListing = jobListing{Groups: g, query: &query, at: c.From, take: b.add}
+	sources := query.sources(g.store.Level())
+	if c.freesKeys() {
+		sources = slices.Insert(sources, 0, sourceFollowers)
+	}
+	b.jobListing = jobListing{Groups: g, query: &query, sources: sources, at: c.From, take: b.add}
 	if err := b.setCutoff(ctx); err != nil {
 		return JobsChanged{}, err
 	}
@@ -83,6 +87,13 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 	return b.result, err
 }
 
+// freesKeys reports whether a change may cancel both a job that holds an ordering key, and the
+// ready jobs behind it. A first pass then cancels those, because they would start once the key is
+// free.
+func (c *JobChange) freesKeys() bool {
+	return c.Action == ActionCancel && c.has(JobReady) && (c.has(JobRunning) || c.has(JobBackoff) || c.has(JobSnoozed))
+}
+
 // jobBatch collects jobs of one partition from a listing, and then changes them.
 type jobBatch struct {
 	jobListing
@@ -92,6 +103,8 @@ type jobBatch struct {
 	cancels   []timeline.Ref
 	letters   []uint64        // the numbers of the dead letters to redrive or purge
 	waiting   []base.Position // the jobs whose backoff or snooze ends
+
+	hasFollowers bool // the jobs are from sourceFollowers
 
 	mu     sync.Mutex // guards result while commands are in flight
 	result JobsChanged
@@ -130,7 +143,7 @@ func (b *jobBatch) afterCutoff(j *Job) bool {
 // startMark returns the beginning of this listing, with the same cutoff.
 func (b *jobBatch) startMark() *JobMark {
 	m := &JobMark{
-		Topic: b.at.Topic, Group: b.at.Group, Source: b.query.sources(b.store.Level())[0],
+		Topic: b.at.Topic, Group: b.at.Group, Source: b.sources[0],
 		EndMS: b.at.EndMS, Previewed: true,
 	}
 	if b.query.Partition != nil {
@@ -180,6 +193,9 @@ func (c *JobChange) reasonToLeave(j *Job) string {
 
 // add considers a matching job. It returns false if the job belongs to the next batch.
 func (b *jobBatch) add(j *Job) bool {
+	if b.hasFollowers && b.at.Source != sourceFollowers {
+		return false // Until this batch is applied, the second pass would find its jobs again.
+	}
 	if b.afterCutoff(j) {
 		return true
 	}
@@ -187,13 +203,18 @@ func (b *jobBatch) add(j *Job) bool {
 	if reason == "" && b.at.Previewed && b.change.mayHaveEntered(j, b.at.EndMS) {
 		reason = leftChanged
 	}
-	if reason != "" || b.change.DryRun {
+	onlyCounted := reason != "" || b.change.DryRun
+	if b.at.Source == sourceFollowers && (onlyCounted || j.State != JobReady) {
+		return true // The second pass sees the job again.
+	}
+	if onlyCounted {
 		b.count(reason)
 		return true
 	}
 	if b.size() == b.maxSize() || (b.size() > 0 && j.Partition != b.partition.Partition) {
 		return false
 	}
+	b.hasFollowers = b.at.Source == sourceFollowers
 	b.partition = base.PartitionID{Topic: b.at.Topic, Partition: j.Partition}
 	switch {
 	case b.change.Action == ActionCancel && j.State == JobPending: // the handle survives a reschedule

@@ -32,6 +32,7 @@ const (
 	sourceDead                            // the dead-letter queues, one after the other
 	sourceUnfinished                      // the retry lists, merged with the events after the cursors
 	sourceNewestDead                      // the dead-letter queues, merged by time
+	sourceFollowers                       // like sourceUnfinished, for the first pass of a cancel
 )
 
 // JobMark is the continuation token of a listing of jobs. The zero JobMark starts at the beginning.
@@ -79,27 +80,27 @@ func (q *JobQuery) sources(level uint32) []JobSource {
 // The callback must not retain the pointer. Jobs returns the token of the next page, which starts
 // with the declined job, or nil after the last page.
 func (g Groups) Jobs(ctx context.Context, q *JobQuery, take func(*Job) bool) (*JobMark, error) {
-	l := jobListing{Groups: g, query: q, at: q.From, take: take}
+	l := jobListing{Groups: g, query: q, sources: q.sources(g.store.Level()), at: q.From, take: take}
 	return l.page(ctx)
 }
 
 // jobListing is a listing of jobs in progress.
 type jobListing struct {
 	Groups
-	query *JobQuery
-	take  func(*Job) bool
-	at    JobMark
-	began clock.Mono
-	reads int
+	query   *JobQuery
+	sources []JobSource
+	take    func(*Job) bool
+	at      JobMark
+	began   clock.Mono
+	reads   int
 }
 
 // page implements Groups.Jobs.
 func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
-	sources := l.query.sources(l.store.Level())
-	switch sources[0] {
+	switch l.sources[0] {
 	case sourceRunning, sourceRetrying:
 		err = l.router.AwaitLevel(ctx, command.JobsLevel, "lists of running and retrying jobs")
-	case sourceUnfinished:
+	case sourceUnfinished, sourceFollowers:
 		err = l.router.AwaitLevel(ctx, timeline.WaitingLevel, "the job states pending, ready, backoff and snoozed")
 	}
 	if err != nil {
@@ -107,7 +108,7 @@ func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
 	}
 	l.began = l.store.Clock().Mono()
 	err = l.onTopic(ctx, l.query.Topic, func(t *catalogue.Topic) error {
-		err := l.readSources(ctx, t, sources)
+		err := l.readSources(ctx, t, l.sources)
 		if errors.Is(err, errListed) {
 			next = &l.at
 			return nil
@@ -171,7 +172,7 @@ func (l *jobListing) read(ctx context.Context, t *catalogue.Topic, end base.Part
 	switch l.at.Source {
 	case sourceDead:
 		return l.readDead(ctx, limit)
-	case sourceUnfinished:
+	case sourceUnfinished, sourceFollowers:
 		return l.readUnfinished(ctx)
 	}
 	return l.readLeader(ctx, t, end, limit)

@@ -312,8 +312,8 @@ func TestJobsChangeKeepsToItsDryRun(t *testing.T) {
 		fail   = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
 		snooze = almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE
 	)
-	// Each case has one job in its state, and one that is running. After the dry run, the running job
-	// gets the same answer, and so does a new one.
+	// Each case has one job in its state, and one that is running. After the dry run, the running
+	// job gets the same answer, and so does a new one.
 	for name, x := range map[string]struct {
 		selector *almanacv1.JobSelector
 		action   almanacv1.JobAction
@@ -369,6 +369,28 @@ func TestJobsChangeLeavesJobThatBecameReadyAfterDryRun(t *testing.T) {
 	got, err := p.Jobs.Change(p.ctx, r, nil)
 	if err != nil || got.Changed > counted || got.Changed+got.Left["changed"] != 2 {
 		t.Errorf("%+v, %v; the dry run counted %d", got, err, counted)
+	}
+}
+
+func TestJobsCancelFreesAKeyAfterTheJobsBehindIt(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})
+	p.check(p.Events.Publish(p.ctx, "t", slices.Repeat([]client.NewEvent{{OrderingKey: []byte("k")}}, 3)...))
+	p.answer(1, func(_ string, u *almanacv1.DeliveryUpdate) {
+		u.Action, u.DurationMs = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, time.Hour.Milliseconds()
+	})
+	selector := inStates(jobReady, jobBackoff)
+	selector.OrderingKey = []byte("k")
+	request, counted := p.preview(selector, almanacv1.JobAction_JOB_ACTION_CANCEL)
+	request.Rate = 10 // one job per batch
+	result, err := p.Jobs.Change(p.ctx, request, func(changed uint64) {
+		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", WaitMs: new(int64)})
+		if err != nil || len(r.Events) > 0 {
+			t.Errorf("after %d cancels, a poll returns %v, %v", changed, r, err)
+		}
+	})
+	if err != nil || counted != 3 || result.Changed != 3 || len(result.Left) > 0 {
+		t.Errorf("the dry run counts %d jobs, and the cancel returns %+v, %v", counted, result, err)
 	}
 }
 
