@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac, EventRef, JobError, NewEvent, api
+from almanac import AlmanacError, AsyncAlmanac, EventRef, JobError, JobLost, NewEvent, api
 
 TIMEOUT = 60
 
@@ -144,10 +144,10 @@ def test_job_suspends_once_all_branches_wait(run, proxy, topic):
     assert [sorted(write.awaited) for write in writes(proxy, api.RECORD_ACTION_SUSPEND)] == [["a", "b"]]
 
 
-def test_signal_after_the_load_wins_a_race_with_a_sleep(run, topic):
+def test_signal_after_the_load_ends_its_wait(run, topic):
     async def handle(job, client):
         await job.step("send", client.send_signal, topic, "go", 7, id="j")
-        return await next(asyncio.as_completed([job.sleep("long", 3600), job.wait_for("go")]))
+        return await job.wait_for("go")
 
     assert run(handle) == 7
 
@@ -289,7 +289,8 @@ def test_wait_without_a_timeout_goes_on_after_a_wake_up(almanac_node):
     almanac.start_worker("t", "g", lambda job: job.wait_for("go"))
     assert almanac_node.advance_job("t", "g", id="j").status == "snoozed"
     almanac.send_signal("t", "go", "not stored without results", id="j")
-    assert almanac.result("t", "g", id="j", timeout=TIMEOUT) is None
+    with pytest.raises(JobError, match="no stored outcome"):
+        almanac.result("t", "g", id="j", timeout=TIMEOUT)
 
 
 def fail():
@@ -325,13 +326,14 @@ def test_failure_refuses_later_calls_so_that_one_branch_runs(run, caplog, until)
     until(lambda: "catch it inside the step" in caplog.text)
 
 
-def test_caught_failure_of_the_last_call_does_not_fail_the_job(run):
+def test_caught_failure_of_the_last_call_is_only_logged(run, caplog, until):
     def handle(job):
         with suppress(OSError):
             job.step("optional", fail)
         return "caught"
 
     assert run(handle) == "caught"
+    until(lambda: "OSError: smtp" in caplog.text)
 
 
 def test_cancelled_step_fails_a_blocked_wait_and_the_attempt(run):
@@ -372,7 +374,7 @@ def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, pr
 
     assert run(handle) == 7
     until(lambda: "'ask' has not run" in caplog.text)
-    assert "'other' has not run" not in caplog.text
+    assert "'other' has not run" in caplog.text
     assert "RuntimeError: wrapped" in caplog.text
     assert writes(proxy, api.RECORD_ACTION_SUSPEND)[0].duration_ms == 60_000
 
@@ -444,3 +446,43 @@ def test_below_level_6_worker_with_results_takes_no_job_and_step_fails(proxy, pr
     proxied.start_worker(topic, "g", lambda job: job.step("a", fail))
     with pytest.raises(JobError, match="feature level 6"):
         almanac.result(topic, "g", id="j", timeout=TIMEOUT)
+
+
+def test_handler_that_returns_before_its_step_fails_and_the_step_is_stored(run):
+    runs, tasks = [], []
+
+    async def handle(job, _):
+        tasks.append(asyncio.create_task(job.step("a", runs.append, job.attempt)))
+        await asyncio.sleep(0)
+
+    with pytest.raises(JobError, match="await every step"):
+        run(handle, attempts=2)
+    assert runs == [1]
+
+
+@pytest.mark.parametrize(("status", "remedy"), [("succeeded", "await every step"), ("snoozed", "concurrent branch")])
+def test_every_call_after_the_handlers_end_is_logged(almanac, topic, caplog, until, status, remedy):
+    jobs = []
+
+    def handle(job):
+        jobs.append(job)
+        if status == "snoozed":
+            job.wait_for("ok")
+
+    almanac.publish(topic, id="j")
+    almanac.start_worker(topic, "g", handle, results=True)
+    until(lambda: jobs and almanac.get_job(topic, "g", id="j").status == status)
+    with pytest.raises(JobLost):
+        jobs[0].step("a", fail)
+    with pytest.raises(JobLost):
+        jobs[0].sleep("b", 1)
+    until(lambda: caplog.text.count(remedy) == 2)
+
+
+def test_run_all_uses_a_corrected_group_name(run, topic):
+    def handle(job):
+        if job.id != "j":
+            return 7
+        return job.run_all("all", topic, "wrong" if job.attempt == 1 else "g", [NewEvent(1)])
+
+    assert run(handle, attempts=2) == [7]

@@ -4,7 +4,7 @@ import type { NewEvent } from "./events.js";
 import { Records } from "./gen/almanac/v1/records_pb.js";
 import { type HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
-import { decodeState, type FailedStatus, JobError } from "./records.js";
+import { endStatus, type FailedStatus, JobError } from "./records.js";
 import { decodeStored, maxNameBytes, maxValueBytes } from "./stored.js";
 import type { Transaction } from "./transaction.js";
 import { encodeKey } from "./values.js";
@@ -18,14 +18,14 @@ export interface Children {
   readonly events: Iterable<Child>;
 }
 
-/** What a later attempt needs to find the children, even if a deploy has changed the call. */
+/** Identifies the children. It omits the topic and group, which a deploy or restore may rename. */
 interface Manifest {
-  readonly topic: string;
-  readonly group: string;
   readonly idPrefix: string;
   /** The ordering key of each child, in base64. */
   readonly keys: string[];
 }
+
+type Batch = Manifest & Pick<Children, "topic" | "group">;
 
 type Outcome =
   { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
@@ -45,21 +45,21 @@ export async function runAll<T>(
   const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
   if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
   const events = [...children.events]; // The transaction may run again.
-  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children, events)));
-  return collect(lease, record, name, manifest);
+  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children.topic, events)));
+  return collect(lease, record, name, { ...manifest, topic: children.topic, group: children.group });
 }
 
 /** Copies the outcomes into steps, because the children may expire before the parent ends. */
-async function collect<T>(lease: Lease, record: HeldRecord, name: string, manifest: Manifest): Promise<Collected<T>> {
+async function collect<T>(lease: Lease, record: HeldRecord, name: string, batch: Batch): Promise<Collected<T>> {
   const outcomes: Outcome[] = [];
   let current: Outcome[] | undefined;
-  for (let n = 0; outcomes.length < manifest.keys.length; n++) {
+  for (let n = 0; outcomes.length < batch.keys.length; n++) {
     let chunk = record.stored(chunkName(name, n));
     if (!chunk) {
-      current ??= await readOutcomes(lease, manifest);
+      current ??= await readOutcomes(lease, batch);
       if (!current) {
         const delay = Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay);
-        return new Waiting(delay, () => collect<T>(lease, record, name, manifest));
+        return new Waiting(delay, () => collect<T>(lease, record, name, batch));
       }
       const rest = current.slice(outcomes.length);
       chunk = await record.step(chunkName(name, n), () => firstChunk(rest));
@@ -82,7 +82,7 @@ function settle<T>(outcome: Outcome): PromiseSettledResult<T> {
   return { status: "rejected", reason };
 }
 
-function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]): Manifest {
+function publish(tx: Transaction, topic: string, events: NewEvent[]): Manifest {
   if (events.length > maxChildren) throw invalid(`runAll takes ${maxChildren} children, but got ${events.length}`);
   const idPrefix = randomBytes(16).toString("hex");
   for (const [i, { payload, ...options }] of events.entries()) {
@@ -91,7 +91,7 @@ function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]
     tx.publish(topic, payload, { ...options, id: `${idPrefix}-${i}` });
   }
   const keys = events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64"));
-  const manifest = { topic, group, idPrefix, keys };
+  const manifest = { idPrefix, keys };
   const bytes = Buffer.byteLength(JSON.stringify(manifest));
   if (bytes <= maxValueBytes) return manifest;
   const message = `runAll needs ${bytes} bytes to store its children's ordering keys, but the limit is ${maxValueBytes}`;
@@ -101,7 +101,7 @@ function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]
 }
 
 /** Returns undefined if a child has not ended. */
-async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Manifest): Promise<Outcome[] | undefined> {
+async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Batch): Promise<Outcome[] | undefined> {
   const outcomes: Outcome[] = [];
   const policy = { kind: "read", patient: true, signal: lease.abort.signal } as const;
   let unread = [...keys.entries()];
@@ -115,8 +115,8 @@ async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Mani
     );
     for (const record of records) {
       const [i] = unread[record.index] as [number, string];
-      const { status, result, error } = decodeState(record);
-      outcomes[i] = status === "succeeded" ? success(result) : { status: status as FailedStatus, error };
+      const status = endStatus(record);
+      outcomes[i] = status === "succeeded" ? success(decodeStored(record.result)) : { status, error: record.error };
     }
     unread = unread.filter(([i]) => !outcomes[i]);
     if (unread.length === 0) return outcomes;

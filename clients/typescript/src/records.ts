@@ -66,10 +66,16 @@ export function decodeState<Result>(record: api.JobRecord | undefined): JobState
   };
 }
 
+/** Tells how a job has ended. A result is empty if undefined, and absent if its worker stores none. */
+export function endStatus({ status, result }: api.JobRecord): "succeeded" | FailedStatus {
+  return status === api.JobStatus.SUCCEEDED && result === undefined ? "finished" : enumName(api.JobStatus, status);
+}
+
 /** Returns the result of a job that has ended, or throws its JobError. */
 export function decodeResult<Result>(record: api.JobRecord): Result {
-  if (record.status === api.JobStatus.SUCCEEDED) return decodeStored(record.result);
-  throw new JobError(enumName(api.JobStatus, record.status), record.error);
+  const status = endStatus(record);
+  if (status === "succeeded") return decodeStored(record.result);
+  throw new JobError(status, record.error);
 }
 
 export function encodeSignal(

@@ -43,12 +43,13 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
       return { record: suspend };
     }
     if (failure) throw failure.error;
-    steps.throwIfRefused();
+    steps.throwIfIncomplete();
+    if (!steps.interrupted) steps.reportFailure();
     if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
     // The handler may have caught the error of a step that the signal has prevented.
     if (steps.interrupted) throw job.signal.reason;
     await lease.requireRecords();
-    const value = results && result !== undefined ? encodeResult(result) : undefined;
+    const value = results ? encodeResult(result) : undefined;
     return { record: { action: RecordAction.FINISH, value } };
   };
 }

@@ -18,11 +18,25 @@ import { type Duration, delayMillis, millis, type Optional } from "./values.js";
 
 const maxSleep = millis("365d");
 const checkInterval = 1000;
-/** Limits a suspension that has skipped a step, because the job may be waiting for its effect. */
+/** Limits a suspension that has skipped a call, because the job may be waiting for its effect. */
 const skipRetryDelay = 60_000;
 
 /** Why an attempt accepts no further calls. */
-type Halt = { kind: "suspension" } | { kind: "end" } | { kind: "failure"; name: string; error: object };
+type Halt = { kind: "suspension" } | { kind: "end" } | { kind: "failure"; error: object };
+
+const skips = {
+  end: { cause: "the handler had ended", remedy: "await every step" },
+  failure: {
+    cause: "an earlier step had failed",
+    remedy: "to continue after an error, catch it inside the step's function, and return it as a value",
+  },
+  suspension: {
+    cause: "the job was already suspended",
+    remedy:
+      "in a catch or finally block around a sleep or wait, skip the step if the error is a Suspension; " +
+      "in a concurrent branch, move the slow work that precedes it into a step",
+  },
+};
 
 const enclosingStep = new AsyncLocalStorage<{ steps: Steps; name: string; running: boolean }>();
 
@@ -39,6 +53,8 @@ export class Steps {
   #record: Promise<HeldRecord> | undefined;
   #progress: ProgressWriter | undefined;
   #halt: Halt | undefined;
+  #unsettled = 0;
+  #unawaited = false;
   #refused = false;
   #skipped = false;
   #ended = false;
@@ -54,12 +70,10 @@ export class Steps {
   }
 
   step<T>(name: string, run: (idempotencyKey: string) => unknown): Promise<T> {
-    this.#reportIfSuspended(name);
     return this.#call(name, (record) => record.step(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
   transaction<T>(name: string, run: (tx: Transaction) => unknown): Promise<T> {
-    this.#reportIfSuspended(name);
     return this.#call(name, (record) => record.transaction(name, this.#enclose(name, run)), decodeStored<T>);
   }
 
@@ -76,7 +90,6 @@ export class Steps {
   }
 
   runAll<T>(name: string, children: Children): Promise<PromiseSettledResult<T>[]> {
-    this.#reportIfSuspended(name);
     const run = (record: HeldRecord) => runAll<T>(this.#lease, record, name, children);
     return this.#call(name, run, (outcomes) => outcomes);
   }
@@ -93,6 +106,7 @@ export class Steps {
    */
   async end(): Promise<RecordChange | undefined> {
     this.#ended = true;
+    this.#unawaited = this.#unsettled > 0;
     this.#haltFor({ kind: "end" });
     if (this.#inFlight.size > 0 || this.#progress) {
       await new Promise<unknown>((resolve) => {
@@ -109,9 +123,16 @@ export class Steps {
     return { action: RecordAction.SUSPEND, awaited, durationMs };
   }
 
-  /** Throws a step's failure if it has kept another call from completing. */
-  throwIfRefused(): void {
+  /** Throws if a failure has kept a call from completing, or the handler has not waited for one. */
+  throwIfIncomplete(): void {
     if (this.#halt?.kind === "failure" && (this.#refused || this.#blocked.size > 0)) throw this.#halt.error;
+    if (this.#unawaited)
+      throw invalid("the handler has returned while a step, sleep or wait was in flight", skips.end.remedy);
+  }
+
+  /** Reports the failure of a call in a job that succeeds, whose handler may never have seen it. */
+  reportFailure(): void {
+    if (this.#halt?.kind === "failure") this.#onError(this.#halt.error);
   }
 
   async #call<V, T>(
@@ -120,6 +141,7 @@ export class Steps {
     decode: (value: V) => T,
   ): Promise<T> {
     if (this.#halt) throw this.#refuse(name, this.#halt);
+    this.#unsettled++;
     try {
       this.#claim(name);
       this.#record ??= this.#lease.load().then((record) => new HeldRecord(this.#lease, this.#keyspace, record));
@@ -128,8 +150,10 @@ export class Steps {
     } catch (thrown) {
       const error = markHandled(thrown);
       this.interrupted ||= this.#lease.abort.signal.aborted;
-      this.#haltFor({ kind: "failure", name, error });
+      this.#haltFor({ kind: "failure", error });
       throw error;
+    } finally {
+      this.#unsettled--;
     }
   }
 
@@ -176,29 +200,18 @@ export class Steps {
 
   #refuse(name: string, halt: Halt): object {
     this.#refused = true;
-    if (halt.kind === "failure" && !this.interrupted && !this.#ended) {
-      const remedy = "to continue after an error, catch it inside the step's function, and return it as a value";
-      this.#reportSkip(`"${name}" has not run, because "${halt.name}" had failed`, remedy);
-    }
+    void this.#reportSkip(name, halt);
     return markHandled(haltError(name, halt));
   }
 
-  /** The job may be waiting for the effect of a step that the suspension has kept from running. */
-  #reportIfSuspended(name: string): void {
-    if (this.#halt?.kind !== "suspension") return;
-    void this.#record?.then((record) => {
-      if (record.has(name)) return;
-      const remedy =
-        "in a catch or finally block around a sleep or wait, skip the step if the error is a Suspension; " +
-        "in a concurrent branch, move the slow work that precedes it into a step";
-      this.#reportSkip(`the step "${name}" has not run, because the job was already suspended`, remedy);
-    });
-  }
-
-  #reportSkip(message: string, remedy: string): void {
-    if (this.#skipped) return;
-    this.#skipped = true;
-    this.#onError(new AlmanacError("step_skipped", message, { remedy }));
+  async #reportSkip(name: string, { kind }: Halt): Promise<void> {
+    if (!this.#ended) {
+      if (kind === "failure" && this.interrupted) return;
+      if (kind === "suspension" && (await this.#record)?.has(name)) return;
+      this.#skipped = true;
+    }
+    const { cause, remedy } = skips[kind];
+    this.#onError(new AlmanacError("step_skipped", `"${name}" has not run, because ${cause}`, { remedy }));
   }
 
   #claim(name: string): void {
@@ -231,7 +244,7 @@ export class Steps {
 function haltError(name: string, halt: Halt): object {
   if (halt.kind === "failure") return halt.error;
   if (halt.kind === "suspension") return new Suspension(`the job is suspended at "${name}"`);
-  return new AlmanacError("closed", `the handler has ended before "${name}"`, { remedy: "await every step" });
+  return new AlmanacError("closed", `the handler has ended before "${name}"`, { remedy: skips.end.remedy });
 }
 
 function sleepField(duration: Duration): bigint {

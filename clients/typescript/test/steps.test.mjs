@@ -158,7 +158,7 @@ test("progress is throttled, and its last value is stored", async (t) => {
     return "not stored";
   };
   await start("progress", handler, { client, results: false });
-  assert.equal(await result("progress"), undefined);
+  await assert.rejects(result("progress"), { status: "finished" });
   assert.deepEqual((await client.getJob("progress", "g", ref)).progress, { done: 100 });
   assert.equal(writes, 3);
   await client.close();
@@ -260,12 +260,15 @@ test("a failure refuses later calls, so that only one branch runs", async () => 
   await result("saga");
   assert.deepEqual(log, ["ship"]);
   assert.match(errors[0].remedy, /inside the step/);
-  assert.equal(errors[1].message, "smtp");
+  assert.equal(errors.at(-1).message, "smtp");
 });
 
 test("a caught failure fails the attempt only if a call was refused", async () => {
-  await start("last", (job) => job.step("a", fail).catch(() => "caught"));
+  const errors = [];
+  const onError = ({ message }) => errors.push(message);
+  await start("last", (job) => job.step("a", fail).catch(() => "caught"), { onError });
   assert.equal(await result("last"), "caught");
+  assert.deepEqual(errors, ["smtp"]);
   await start("blocked", (job) => Promise.allSettled([job.waitFor("ok"), job.step("a", fail)]));
   await assert.rejects(result("blocked"), { status: "dead", error: /smtp/ });
 });
@@ -296,7 +299,7 @@ test("waits end while a step runs, and the remaining ones suspend the job", asyn
   assert.equal(await result("beside"), 1);
 });
 
-test("the first new step that a suspension skips is reported", async () => {
+test("each new step that a suspension skips is reported", async () => {
   const errors = [];
   const handler = async (job) => {
     if (job.attempt === 1) await job.step("stored", () => {}).then(fail);
@@ -307,7 +310,7 @@ test("the first new step that a suspension skips is reported", async () => {
   await awaitStatus("skipped", "snoozed");
   assert.deepEqual(
     errors.map(({ reason }) => reason),
-    [undefined, "step_skipped"],
+    [undefined, "step_skipped", "step_skipped"],
   );
   assert.match(errors[1].message, /"ask"/);
 });
@@ -367,4 +370,37 @@ test("a full quota fails a transaction's step", async (t) => {
   );
   await start("quota", (job) => job.transaction("t", () => {}), { client });
   await assert.rejects(result("quota"), { status: "dead" });
+});
+
+test("a handler that returns before its step fails, and the step is stored", async () => {
+  let runs = 0;
+  await start("unawaited", (job) => void job.step("a", () => ++runs));
+  await assert.rejects(result("unawaited"), { status: "dead", error: /await every step/ });
+  assert.equal(runs, 1);
+});
+
+for (const [status, handler, remedy] of [
+  ["succeeded", () => {}, /await every step/],
+  ["snoozed", (job) => job.waitFor("ok"), /concurrent branch/],
+]) {
+  test(`every call is reported after the job has ${status}`, async () => {
+    const errors = [];
+    let job;
+    const keep = (running) => {
+      job = running;
+      return handler(job);
+    };
+    await start(status, keep, { onError: (error) => errors.push(error) });
+    await awaitStatus(status, status);
+    await Promise.allSettled([job.step("a", fail), job.sleep("b", 1), job.waitFor("c")]);
+    await until(() => errors.length === 3);
+    for (const error of errors) assert.match(error.remedy, remedy);
+  });
+}
+
+test("runAll uses a corrected group name", async () => {
+  await start("typo", (job) =>
+    job.id === ref.id ? job.runAll("all", "typo", job.attempt === 1 ? "wrong" : "g", [{ payload: 1 }]) : 7,
+  );
+  assert.deepEqual(await result("typo"), [{ status: "fulfilled", value: 7 }]);
 });

@@ -35,6 +35,8 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
         error = _unwrap(error, attempt.failure)
     if error is not None:
         return answer_error(job, error)
+    if attempt and attempt.failure is not None:
+        logger.warning("%r succeeds although a step has failed", job, exc_info=attempt.failure)
     if job._acked_by == "record":
         return api.RecordWrite(delivery_id=job._delivery.id, action=api.RECORD_ACTION_FINISH, value=handler.result())
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_ACK)

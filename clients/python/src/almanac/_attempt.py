@@ -53,10 +53,9 @@ class Attempt:
         self.suspension: api.RecordWrite | None = None
         """Once it is set, it is the worker's answer."""
         self.refusal: Exception | None = None
-        """The failure of a call, once it has kept another call from completing."""
+        """Why the job must not succeed: a failure has refused a call, or one was not awaited."""
         self.failure: Exception | None = None
         self._halted = asyncio.get_running_loop().create_future()
-        self._reported_skip = False
         self._session = session
         self._job = job
         self._lease = lease
@@ -77,7 +76,7 @@ class Attempt:
     async def call(self, name: str, kind: str) -> AsyncIterator[api.JobStep | None]:
         """Claim a name, and yield what is stored under it. The block counts as in flight."""
         if self._halted.done():
-            self._note_skip(name, kind)
+            self._note_skip(name)
             self._refuse()
         self._job.raise_if_lost()
         self._in_flight += 1
@@ -186,6 +185,10 @@ class Attempt:
         """Wait until the steps in flight and the last progress are stored."""
         self._closed.set_result(None)
         self._halt()
+        if self.refusal is None and (self._in_flight or self._waiting):
+            self.refusal = RuntimeError(
+                "the handler has returned while a step, sleep or wait was in flight; await every step"
+            )
         if self._job.lost:
             return
         await self._idle.wait()
@@ -218,24 +221,13 @@ class Attempt:
         self.refusal = self.failure
         raise self.failure
 
-    def _note_skip(self, name: str, kind: str) -> None:
-        if self._reported_skip or self._job.lost:
+    def _note_skip(self, name: str) -> None:
+        if self._job.lost or (self.suspension and name in self.steps):
             return
-        if self.failure is not None:
-            cause = "had a failed step"
-            remedy = "to continue after an error, catch it inside the step's function, and return it as a value"
-        elif self.suspension and kind == "step" and name not in self.steps:
-            # The job may be waiting for the step's effect, so it must run again by itself.
+        if self.suspension:
+            # The job may be waiting for the call's effect, so it must run again by itself.
             self.suspension.duration_ms = min(self.suspension.duration_ms or _SKIP_RETRY_MS, _SKIP_RETRY_MS)
-            cause = "was already suspended"
-            remedy = (
-                "in an `except` or `finally` block around a sleep or wait, skip the step if the error is Suspended; "
-                "in a concurrent branch, move the slow work that precedes it into a step"
-            )
-        else:
-            return
-        self._reported_skip = True
-        logger.warning("The %s %r has not run, because %r %s; %s", kind, name, self._job, cause, remedy)
+        report_skip(self._job, name, self)
 
     async def _check_until_over(self, check: Callable[[], Awaitable[object]]) -> object:
         value = WAITING
@@ -278,6 +270,23 @@ class Attempt:
             except JobLost:
                 return
             await asyncio.wait([self._closed], timeout=_PROGRESS_INTERVAL)
+
+
+def report_skip(job: Job, name: str, attempt: Attempt | None) -> None:
+    """Log a refused call, because nothing may await the branch that receives its error."""
+    if attempt and attempt.failure is not None:
+        cause = "had a failed step"
+        remedy = "to continue after an error, catch it inside the step's function, and return it as a value"
+    elif attempt and attempt.suspension:
+        cause = "was already suspended"
+        remedy = (
+            "in an `except` or `finally` block around a sleep or wait, skip the step if the error is Suspended; "
+            "in a concurrent branch, move the slow work that precedes it into a step"
+        )
+    else:
+        cause = "had left its handler"
+        remedy = "await every step"
+    logger.warning("%r has not run, because %r %s; %s", name, job, cause, remedy)
 
 
 def _omit_suspensions(record: logging.LogRecord) -> bool:

@@ -20,10 +20,8 @@ _MAX_PAUSE_MS = 60_000
 
 
 class Children(TypedDict):
-    """The value of the step that publishes them. A later deploy may pass other arguments."""
+    """The value of the publishing step. It omits the topic and group, whose names may change."""
 
-    topic: str
-    group: str
     prefix: str
     keys: list[str]  # as Latin-1, which can represent all bytes
 
@@ -39,16 +37,16 @@ def check(name: str, events: Sequence[NewEvent]) -> None:
             raise ValueError("a child must not have `id` or `replace`, because run_all chooses its ID")
 
 
-async def publish(topic: str, group: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
+async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
     prefix = secrets.token_hex(16)
     for index, event in enumerate(events):
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
-    children = Children(topic=topic, group=group, prefix=prefix, keys=keys)
+    children = Children(prefix=prefix, keys=keys)
     return _records.encode("the list of the children's ordering keys, which run_all stores,", children)
 
 
-async def collect(session: Session, attempt: Attempt, name: str, children: Children) -> object:
+async def collect(session: Session, attempt: Attempt, name: str, topic: str, group: str, children: Children) -> object:
     """Return a result or an error for each child, or `WAITING` if some have not ended.
 
     Children expire, so their outcomes are copied into steps. Each continues the previous one.
@@ -63,7 +61,7 @@ async def collect(session: Session, attempt: Attempt, name: str, children: Child
             chunk = stored.value
         else:
             remaining = range(len(outcomes), count)
-            ended = ended or await attempt.persist(partial(_read_ended, session, children, remaining))
+            ended = ended or await attempt.persist(partial(_read_ended, session, topic, group, children, remaining))
             if len(ended) < len(remaining):
                 return WAITING
             chunk = await attempt.store(chunk_name, _first_chunk([ended[index] for index in remaining]))
@@ -81,14 +79,16 @@ def _chunk_name(name: str, number: int) -> str:
     return f"{name}/outcomes/{number}"
 
 
-async def _read_ended(session: Session, children: Children, indexes: Sequence[int]) -> dict[int, bytes]:
+async def _read_ended(
+    session: Session, topic: str, group: str, children: Children, indexes: Sequence[int]
+) -> dict[int, bytes]:
     ended: dict[int, bytes] = {}
     while indexes:
         events = [
             api.EventRef(message_id=f"{children['prefix']}-{i}", ordering_key=children["keys"][i].encode("latin-1"))
             for i in indexes
         ]
-        request = api.RecordsAwaitRequest(topic=children["topic"], group=children["group"], events=events, wait_ms=0)
+        request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0)
         response = await session.call(api.Records.Await, request, patient=True)
         ended.update((indexes[record.index], _encode_outcome(record)) for record in response.records)
         if not (response.incomplete and response.records):  # A slow range can wait for the next check.

@@ -86,6 +86,8 @@ def decode_result(record: api.JobRecord) -> Any:
     """Return the result of a job that has ended, or raise `JobError`."""
     if record.status != api.JOB_STATUS_SUCCEEDED:
         raise JobError(STATUSES[record.status], record.error)
+    if not record.HasField("result"):  # Its worker stores no results.
+        raise JobError("finished")
     return decode(record.result)
 
 

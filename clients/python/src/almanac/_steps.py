@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast, overload
 
 from almanac import _children, _records, _transaction, api
-from almanac._attempt import WAITING, Attempt
+from almanac._attempt import WAITING, Attempt, report_skip
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, delay_ms
 from almanac._errors import AlmanacError
@@ -57,7 +57,7 @@ class AsyncJob(Job):
 
     async def sleep(self, name: str, duration: Duration) -> None:
         """Suspend the job until `duration` after its first call with this name."""
-        attempt = self._open()
+        attempt = self._open_for(name)
 
         async def check() -> object:
             outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=delay_ms(duration))
@@ -72,7 +72,7 @@ class AsyncJob(Job):
 
     async def wait_for(self, name: str, *, timeout: Duration | None = None, default: object = None) -> Any:
         """Suspend the job until it has a signal. Return its value, or `default` after `timeout`."""
-        attempt = self._open()
+        attempt = self._open_for(name)
 
         async def check() -> object:
             timeout_ms = None if timeout is None else delay_ms(timeout)
@@ -106,26 +106,26 @@ class AsyncJob(Job):
         await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
-        attempt = self._open()
+        attempt = self._open_for(name)
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await attempt.store(name, await body(None)))
 
     async def _transaction(self, name: str, body: _TransactionBody) -> Any:
-        attempt = self._open()
+        attempt = self._open_for(name)
         async with attempt.call(name, "step") as stored:
             return _records.decode(stored.value if stored else await self._commit(attempt, name, body))
 
     async def _run_all(
         self, name: str, topic: str, group: str, events: list[NewEvent], create: Callable[[], Awaitable[None]] | None
     ) -> list[Any]:
-        attempt = self._open()
+        attempt = self._open_for(name)
         async with attempt.call(name, "step") as stored:
             _children.check(name, events)
             if create and not stored:
                 await attempt.persist(create)
-            publish = partial(_children.publish, topic, group, events)
+            publish = partial(_children.publish, topic, events)
             published = stored.value if stored else await self._commit(attempt, name, publish)
-            check = partial(_children.collect, self._session, attempt, name, _records.decode(published))
+            check = partial(_children.collect, self._session, attempt, name, topic, group, _records.decode(published))
             outcomes = await check()
         if outcomes is WAITING:
             elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
@@ -176,6 +176,11 @@ class AsyncJob(Job):
     def _key_of(self, name: str) -> str:
         assert self._attempt
         return self._attempt.idempotency_key(name)
+
+    def _open_for(self, name: str) -> Attempt:
+        if self._closed:
+            report_skip(self, name, self._attempt)
+        return self._open()
 
     def _open(self) -> Attempt:
         if self._closed:
