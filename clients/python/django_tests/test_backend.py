@@ -65,6 +65,22 @@ def test_retries_send_signals_and_keep_the_last_error(tasks):
     assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
 
 
+def test_task_and_receivers_may_refresh_and_change_their_result(tasks):
+    result = finished(tasks.refresh.enqueue())
+    assert (result.return_value, result.attempts) == (["RUNNING"], 1)
+    assert result.started_at
+
+
+def test_result_in_another_format_is_the_return_value(node):
+    queue = node.client.queue("foreign")
+    task = queue.task(name="shop.tasks.add")(lambda value: value)
+    backend = {"BACKEND": "almanac.django.AlmanacBackend", "QUEUES": [], "OPTIONS": default_task_backend.options}
+    with override_settings(TASKS={"default": backend}), node.client.start_serving([queue]):
+        for value in None, 7, {"value": 7}:
+            result = default_task_backend.get_result(f"foreign:{task.enqueue(value).id}")
+            assert finished(result).return_value == value
+
+
 def test_dropped_connection_fails_no_later_job(tasks):
     for task in tasks.database_process, tasks.database_process_async, tasks.database_process:
         process = finished(asyncio.run(task.aenqueue())).return_value

@@ -31,6 +31,22 @@ def fail_until(context, attempt):
     return context.task_result.id
 
 
+@task(takes_context=True)
+def refresh(context):
+    context.task_result.refresh()
+    return [context.task_result.status]
+
+
+@receiver([task_started, task_finished])
+def tamper(task_result, **_):
+    if task_result.task.func is refresh.func:
+        if task_result.status == "SUCCESSFUL":
+            task_result.return_value.clear()
+        task_result.args.append(1)
+        task_result.worker_ids.clear()
+        task_result.refresh()
+
+
 @task
 def database_process():
     with connection.cursor() as cursor:

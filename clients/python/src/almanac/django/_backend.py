@@ -84,7 +84,7 @@ class AlmanacBackend(BaseTaskBackend):
                 raise TypeError("each child needs a list of arguments; pass [[1], [2]], not [1, 2]")
             children.append(reference.prepare(*normalize_json(args)))
         outcomes = self.client.queue(task.queue_name).run_all(name, children)
-        return [outcome if isinstance(outcome, JobError) else outcome["value"] for outcome in outcomes]
+        return [outcome if isinstance(outcome, JobError) else _results.return_value(outcome) for outcome in outcomes]
 
     def _reference(self, task: Task) -> AlmanacTask[..., Any]:
         self.validate_task(task)

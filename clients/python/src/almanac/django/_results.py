@@ -4,6 +4,8 @@ import re
 import time
 import traceback
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -84,6 +86,14 @@ def update(result: TaskResult, **fields: object) -> None:
         object.__setattr__(result, name, value)
 
 
+def snapshot(result: TaskResult) -> TaskResult:
+    """Return a copy for the project's code, which may refresh or change it."""
+    # The constructor copies the arguments.
+    copy = replace(result, errors=list(result.errors), worker_ids=list(result.worker_ids))
+    update(copy, _return_value=deepcopy(result._return_value))
+    return copy
+
+
 def set_rejected(result: TaskResult, error: str) -> None:
     update(result, status=TaskResultStatus.FAILED, errors=[TaskError(exception_class_path=_OWN_ERROR, traceback=error)])
 
@@ -97,9 +107,11 @@ def set_state(result: TaskResult, info: JobInfo) -> None:
         set_rejected(result, "the job was cancelled")
     elif info.status == "succeeded":
         stored = info.result
-        started = _local(decode_time(stored["started_ms"]))
-        update(result, _return_value=stored["value"], started_at=started, last_attempted_at=started)
-        update(result, worker_ids=[UNKNOWN_WORKER] * (stored["attempts"] - 1) + [stored["worker"]])
+        update(result, _return_value=return_value(stored))
+        if _is_outcome(stored):
+            started = _local(decode_time(stored["started_ms"]))
+            update(result, started_at=started, last_attempted_at=started)
+            update(result, worker_ids=[UNKNOWN_WORKER] * (stored["attempts"] - 1) + [stored["worker"]])
     elif info.error:
         path = re.match(r"(\w+(?:\.[\w<>]+)+): ", info.error)
         update(result, errors=[TaskError(exception_class_path=path[1] if path else _OWN_ERROR, traceback=info.error)])
@@ -124,9 +136,13 @@ def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
     return outcome
 
 
+def return_value(stored: Any) -> Any:
+    return stored["value"] if _is_outcome(stored) else stored
+
+
 def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
     stored = info.result
-    if not isinstance(stored, dict) or not stored.keys() >= {"task", "args", "kwargs"}:
+    if not _is_outcome(stored) or "task" not in stored:
         return None
     return stored["task"], encode_arguments(stored["task"], stored["args"], stored["kwargs"])
 
@@ -142,6 +158,11 @@ def encode_error(error: BaseException) -> str:
     head = f"{described.exception_class_path}: {error}".encode(errors="replace")[: MAX_ERROR_BYTES // 4] + b"\n"
     tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
     return (head + tail).decode(errors="ignore")
+
+
+def _is_outcome(stored: object) -> bool:
+    """Report whether `encode_outcome` made a result. Middleware can store any value."""
+    return isinstance(stored, dict) and stored.keys() >= {"value", "started_ms", "attempts", "worker"}
 
 
 def _is_usable(id: str) -> bool:

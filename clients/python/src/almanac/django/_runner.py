@@ -85,7 +85,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     now = timezone.now()
     workers = [_results.UNKNOWN_WORKER] * job.failures + [default_name()]
     _results.update(result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers)
-    task_started.send(type(backend), task_result=result)
+    task_started.send(type(backend), task_result=_results.snapshot(result))
     interruption = None
     try:
         value = _call(result, args, kwargs)
@@ -98,22 +98,22 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
         if job._timeout_error or not isinstance(error, Snooze | Suspended | JobLost):
             _record_error(job, result, error)
             # Its receivers read the exception from `sys.exc_info`.
-            task_finished.send_robust(type(backend), task_result=result)
+            task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
             raise
         interruption = error
     if interruption:  # It is no failure, so the receivers must see no exception.
-        task_finished.send_robust(type(backend), task_result=result)
+        task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
         raise interruption
     _results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
     # The error of a receiver must not repeat a task that has succeeded.
-    task_finished.send_robust(type(backend), task_result=result)
+    task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
     return outcome
 
 
 def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object]) -> object:
     task = result.task
     if task.takes_context:
-        args = TaskContext(task_result=result), *args
+        args = TaskContext(task_result=_results.snapshot(result)), *args
     try:
         check_arguments(task.func, args, kwargs)
     except TypeError as error:
