@@ -188,6 +188,21 @@ def test_long_backoff_raises_the_default_maximum(node, name):
             assert policy(almanac, name).backoff_max_ms == hours * 3_600_000
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "field", "expected"),
+    [
+        ({"key_in_flight": 2}, {"ordered": True}, "key_in_flight", 0),
+        ({"backoff": 60}, {"max_backoff": 30}, "backoff_ms", 30_000),
+        ({}, {"attempts": 1_000_000}, "max_deliveries", 1_000_000),
+    ],
+)
+def test_deploy_adjusts_the_settings_that_it_does_not_state(node, almanac, name, old, new, field, expected):
+    almanac.queue(name, **old).sync()
+    with Almanac(node.endpoint) as deployed:
+        deployed.queue(name, **new).sync()
+    assert getattr(policy(almanac, name), field) == expected
+
+
 def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, until, caplog):
     almanac, runs = almanac_node.client, []
     old = almanac.queue("q", rate="500/s", max_in_flight=3)

@@ -108,7 +108,7 @@ export function groupRequest(
 }
 
 /** Applies the stated settings that differ, or warns about them unless `update` is set. */
-export async function updateGroup(
+async function updateGroup(
   connection: Connection,
   topic: string,
   group: string,
@@ -122,7 +122,7 @@ export async function updateGroup(
   }
 }
 
-function groupSettings(options: GroupOptions) {
+export function groupSettings(options: GroupOptions) {
   return {
     ackDeadlineMs: durationField(options.ackDeadline),
     maxAttempts: options.maxAttempts,
@@ -144,7 +144,7 @@ function encodeStart(start: "earliest" | "latest" | Date): MessageInitShape<type
 }
 
 /** Describes each stated field that the existing object has with another value. */
-function differences(stated: Record<string, unknown>, existing: Record<string, unknown>): string[] {
+export function differences(stated: Record<string, unknown>, existing: Record<string, unknown>): string[] {
   return Object.entries(stated).flatMap(([field, wanted]) => {
     const actual = existing[field] ?? 0;
     if (Number(wanted ?? actual) === Number(actual)) return [];

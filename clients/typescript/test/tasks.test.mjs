@@ -172,6 +172,24 @@ test("a worker orders a queue that a producer has created", async () => {
   assert.equal((await policyOf("ordered")).mode, GroupMode.ORDERED);
 });
 
+test("a deploy switches between an order and a limit per key", async () => {
+  for (const options of [
+    { keyInFlight: 2 },
+    { ordered: true },
+    { ordered: false, keyInFlight: 2 },
+    { ordered: true, keyInFlight: 1 },
+  ]) {
+    await node.client.queue("switched", options).sync();
+    const { mode, keyInFlight } = await policyOf("switched");
+    assert.deepEqual([mode === GroupMode.ORDERED, keyInFlight], [options.ordered ?? false, options.keyInFlight]);
+  }
+});
+
+test("a queue can have the most attempts that a group allows", async () => {
+  await node.client.queue("persistent", { attempts: 1_000_000 }).sync();
+  assert.equal((await policyOf("persistent")).maxDeliveries, 1_000_000);
+});
+
 test("an unknown task is reported, and waits for a worker that knows it", async () => {
   const queue = node.client.queue("deploy");
   const task = queue.task("later");

@@ -24,6 +24,7 @@ _DAY_MS = 86_400_000
 _RETENTION_MS = 7 * _DAY_MS
 _ATTEMPTS = 36  # With the default backoff, they last about a day.
 _SPARE_DELIVERIES = 15
+_MAX_DELIVERIES = 1_000_000  # the most that a group allows
 _DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000, "dead_retention_ms": 30 * _DAY_MS}
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
@@ -134,13 +135,13 @@ class QueueSpec:
 
     def _limits(self, own: TaskOptions) -> Limits:
         attempts = own.get("attempts", self.options.get("attempts", _ATTEMPTS))
-        if not isinstance(attempts, int) or not 1 <= attempts <= 1_000_000:
-            raise ValueError(f"attempts must be a whole number from 1 to 1,000,000, but is {attempts!r}")
+        if not isinstance(attempts, int) or not 1 <= attempts <= _MAX_DELIVERIES:
+            raise ValueError(f"attempts must be a whole number from 1 to {_MAX_DELIVERIES:,}, but is {attempts!r}")
         timeout = time_limit(own.get("timeout", self.options.get("timeout")))
         backoff = _stated_backoff(own)
         policy = _override(_override(_DEFAULT_POLICY, self._policy), backoff)
         if policy["backoff_ms"] > policy["backoff_max_ms"]:
-            raise ValueError("backoff (1 s by default) must not exceed max_backoff")
+            raise ValueError("backoff must not exceed max_backoff")
         if not backoff:
             return Limits(timeout, attempts)
         return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"])
@@ -149,7 +150,7 @@ class QueueSpec:
         """Return the group's limits under which each task can use all its attempts."""
         all_limits = [self._default_limits, *(task.limits for task in self.tasks.values())]
         attempts = max(at_least, *(limits.attempts or 0 for limits in all_limits))
-        return {"max_attempts": attempts, "max_deliveries": attempts + _SPARE_DELIVERIES}
+        return {"max_attempts": attempts, "max_deliveries": min(attempts + _SPARE_DELIVERIES, _MAX_DELIVERIES)}
 
     async def _open_topic(self) -> api.Topic:
         try:  # Unlike creating, this needs no permission to manage.
@@ -169,7 +170,7 @@ class QueueSpec:
 
     async def _sync_group(self) -> None:
         existing = await self._open_group()
-        wanted = _override({"backoff_max_ms": existing.backoff_max_ms}, self._policy)
+        wanted = _override({"backoff_ms": existing.backoff_ms, "backoff_max_ms": existing.backoff_max_ms}, self._policy)
         changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
         # They are only raised, because another worker may have a task with more attempts.
         changes |= {field: count for field, count in self._counts(1).items() if count > getattr(existing, field)}
@@ -214,9 +215,10 @@ def check_options(options: Mapping[str, object], kind: type) -> None:
 
 
 def _override(policy: dict[str, Any], stated: dict[str, Any]) -> dict[str, Any]:
-    """Apply stated settings. A backoff that is stated alone raises a lower maximum."""
+    """Apply stated settings. An unstated backoff or maximum yields to the stated one."""
+    backoff = min(policy["backoff_ms"], stated.get("backoff_max_ms", MAX_DELAY_MS))
     maximum = max(policy["backoff_max_ms"], stated.get("backoff_ms", 0))
-    return policy | {"backoff_max_ms": maximum} | stated
+    return policy | {"backoff_ms": backoff, "backoff_max_ms": maximum} | stated
 
 
 def _stated_policy(options: QueueOptions) -> dict[str, Any]:
@@ -232,6 +234,8 @@ def _stated_policy(options: QueueOptions) -> dict[str, Any]:
         policy["dead_retention_ms"] = duration_ms(options["dead_retention"])
     if "ordered" in options:
         policy["mode"] = api.GROUP_MODE_ORDERED if options["ordered"] else api.GROUP_MODE_SHARED
+    if options.get("ordered"):
+        policy.setdefault("key_in_flight", 0)  # An earlier limit could contradict the order.
     if "rate" in options:
         if not (rate := re.fullmatch(r"(\d+(?:\.\d+)?)/([smhd])", str(options["rate"]))):
             raise ValueError(f"a rate must look like '100/s', '5/m', '10/h' or '1/d', but is {options['rate']!r}")

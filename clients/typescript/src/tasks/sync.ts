@@ -1,11 +1,11 @@
-import { create, equals } from "@bufbuild/protobuf";
+import { create, equals, type MessageInitShape } from "@bufbuild/protobuf";
 import { hasReason } from "../errors.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
-import { GroupMode, type GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
+import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
 import { encodeDefinition, type ScheduleDefinition } from "../schedules.js";
-import { groupRequest, topicRequest, updateGroup, updateTopic } from "../topics.js";
+import { differences, groupRequest, groupSettings, topicRequest, updateTopic } from "../topics.js";
 import { warnOnce } from "../warnings.js";
 import { cronHeader, group, schedulePrefix, taskHeader } from "./format.js";
 import type { Queue } from "./queue.js";
@@ -15,6 +15,9 @@ import { backoffRange, defaults, isScheduled } from "./settings.js";
 
 /** Leaves room for deliveries that end without counting as a failure. */
 const extraDeliveries = 15;
+
+/** The most that a group allows. */
+const deliveryLimit = 1_000_000;
 
 /** Creates what is missing, and alters nothing. */
 export async function createQueue(queue: Queue): Promise<void> {
@@ -27,21 +30,28 @@ export async function createQueue(queue: Queue): Promise<void> {
 }
 
 export async function syncQueue(queue: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
-  const { connection } = queue.client;
-  const { ordered, ...settings } = queue.options;
-  const stated = { ...settings, update: true, signal };
-  await updateTopic(connection, await ensureTopic(queue, signal), stated);
-  const policy = await ensureGroup(queue, signal);
-  if (ordered !== undefined && ordered !== (policy.mode === GroupMode.ORDERED)) {
-    const request = { topic: queue.name, group, policy: { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED } };
-    await queue.client.call(Groups.method.alter, request, { idempotent: true, signal });
-  }
-  // The limits only rise, because other programs may have tasks with more attempts.
-  const maxAttempts = Math.max(policy.maxAttempts ?? 0, mostAttempts(queue));
-  const maxDeliveries = Math.max(policy.maxDeliveries ?? 0, mostAttempts(queue) + extraDeliveries);
-  const backoff = backoffRange(stated, { backoff: Number(policy.backoffMs), maxBackoff: Number(policy.backoffMaxMs) });
-  await updateGroup(connection, queue.name, group, policy, { ...stated, ...backoff, maxAttempts, maxDeliveries });
+  const topic = await ensureTopic(queue, signal);
+  await updateTopic(queue.client.connection, topic, { ...queue.options, update: true, signal });
+  await syncGroup(queue, signal);
   await syncRules(queue, prune, signal);
+}
+
+/** Sends all changes in one request, because some settings are only valid together. */
+async function syncGroup(queue: Queue, signal?: AbortSignal): Promise<void> {
+  const { client, name: topic, options } = queue;
+  const existing = await ensureGroup(queue, signal);
+  const attempts = mostAttempts(queue);
+  const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings({
+    ...options,
+    ...backoffRange(options, { backoff: Number(existing.backoffMs), maxBackoff: Number(existing.backoffMaxMs) }),
+    // The limits only rise, because other programs may have tasks with more attempts.
+    maxAttempts: Math.max(existing.maxAttempts ?? 0, attempts),
+    maxDeliveries: Math.max(existing.maxDeliveries ?? 0, deliveriesFor(attempts)),
+  });
+  if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
+  if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
+  if (differences(policy, existing).length === 0) return;
+  await client.call(Groups.method.alter, { topic, group, policy }, { idempotent: true, signal });
 }
 
 async function ensureTopic({ client, name, options }: Queue, signal?: AbortSignal): Promise<Topic> {
@@ -64,9 +74,13 @@ async function ensureGroup(queue: Queue, signal?: AbortSignal): Promise<GroupPol
     ...backoffRange(options, defaults),
     deadRetention: options.deadRetention ?? defaults.deadRetention,
     maxAttempts,
-    maxDeliveries: maxAttempts + extraDeliveries,
+    maxDeliveries: deliveriesFor(maxAttempts),
   });
   return (await client.call(Groups.method.create, request, { idempotent: true, signal })).group?.policy as GroupPolicy;
+}
+
+function deliveriesFor(attempts: number): number {
+  return Math.min(attempts + extraDeliveries, deliveryLimit);
 }
 
 function mostAttempts({ options, tasks }: Queue): number {
