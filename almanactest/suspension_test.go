@@ -59,6 +59,21 @@ func TestStepPanicHaltsTheAttempt(t *testing.T) {
 	wantError(t, errors.New(j.awaitStatus("j", backoff).Error), "panicked")
 }
 
+func TestHandlerThatLeavesAStepRunningFails(t *testing.T) {
+	j := startJobs(t)
+	j.work(1, func(ctx context.Context, _ *client.Event) (string, error) {
+		started := make(chan struct{})
+		go besideStep(ctx, func() error {
+			close(started)
+			return client.Sleep(ctx, "nap", time.Hour) // The handler's end rejects it.
+		})
+		<-started
+		return "done", nil
+	})
+	j.publish("j")
+	wantError(t, errors.New(j.awaitStatus("j", backoff).Error), "await each one")
+}
+
 // besideStep runs each call in a goroutine, during a step that lasts until all have returned.
 func besideStep(ctx context.Context, calls ...func() error) (string, error) {
 	return client.Step(ctx, "slow", func(context.Context) (string, error) {

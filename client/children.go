@@ -35,11 +35,12 @@ func RunAll[R any](ctx context.Context, name, topic, group string, children []Ne
 	}
 	outcomes, err := withStep(ctx, kindStep, name, func(s *step) ([]childOutcome, error) {
 		batch, err := transact(ctx, s, func(_ context.Context, tx *Tx) (childBatch, error) {
-			return publishChildren(tx, topic, group, children)
+			return publishChildren(tx, topic, children)
 		})
 		if err != nil {
 			return nil, err
 		}
+		batch.group = groupName{topic, group}
 		return batch.outcomes(ctx, s)
 	})
 	if err != nil {
@@ -72,14 +73,13 @@ func checkChildren(name string, children []NewEvent) error {
 	return nil
 }
 
-// childBatch is the value of the step that publishes children. Later attempts find them by it,
-// whatever arguments they pass.
+// childBatch is the value of the step that publishes children. Later attempts find them by it.
 type childBatch struct {
-	Topic  string         `json:"topic"`
-	Group  string         `json:"group"`
 	Prefix string         `json:"prefix"`
 	Count  int            `json:"count"`
 	Keys   map[int][]byte `json:"keys,omitempty"`
+
+	group groupName // not stored, because a fix or a restore can change the names
 }
 
 // childOutcome is an element of a chunk: a step that stores the outcomes of consecutive children.
@@ -93,8 +93,8 @@ func (b *childBatch) id(i int) string { return fmt.Sprintf("%s-%d", b.Prefix, i)
 
 func chunkName(name string, n int) string { return fmt.Sprintf("%s/outcomes/%d", name, n) }
 
-func publishChildren(tx *Tx, topic, group string, children []NewEvent) (childBatch, error) {
-	b := childBatch{Topic: topic, Group: group, Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
+func publishChildren(tx *Tx, topic string, children []NewEvent) (childBatch, error) {
+	b := childBatch{Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
 	children = slices.Clone(children)
 	for i := range children {
 		children[i].MessageID = b.id(i)
@@ -165,7 +165,7 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 				events = append(events, &almanacv1.EventRef{MessageId: b.id(i), OrderingKey: b.Keys[i]})
 			}
 		}
-		response, err := j.sub.c.await(j, groupName{b.Topic, b.Group}, events, 0)
+		response, err := j.sub.c.await(j, b.group, events, 0)
 		if err != nil {
 			return false, err
 		}
@@ -190,7 +190,7 @@ func encodeChunk(records []*almanacv1.JobRecord) []byte {
 	var elements [][]byte
 	size := len("[")
 	for _, r := range records {
-		outcome := childOutcome{Status: r.Status, Result: r.Result, Error: r.Error}
+		outcome := childOutcome{Status: resultStatus(r), Result: r.Result, Error: r.Error}
 		element, err := encodeValue("the child's outcome", outcome, maxValueBytes-len("[]"))
 		if err != nil {
 			element, _ = json.Marshal(childOutcome{Status: r.Status, Error: err.Error()}) // This cannot fail.

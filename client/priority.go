@@ -10,8 +10,9 @@ import (
 // that has an event. Events must not wait there while other workers are idle. A subscription
 // therefore returns those that stay untaken, and rests until a slot looks at it again.
 //
-// In a limited group, a returned event has wasted a part of the rate. The worker therefore asks such
-// a group for an event only when a slot is free, and withdraws that demand once all slots are busy.
+// In a limited group, a returned event has wasted a part of the rate. The worker therefore asks
+// such a group for an event only when a slot is free, and withdraws that demand once all slots are
+// busy.
 
 const (
 	// pooledSurplusTimeout is surplusTimeout for such a worker.

@@ -161,6 +161,9 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 		wanted.BackoffMs, wanted.BackoffMaxMs = new(wholeMillis(first)), new(wholeMillis(limit))
 	}
 	// Other workers may have tasks with more attempts, so these limits only rise.
+	if q.options.Ordered && wanted.KeyInFlight == nil && current.GetKeyInFlight() > 1 {
+		wanted.KeyInFlight = new(uint32) // An ordered group cannot keep that limit.
+	}
 	if current.GetMaxAttempts() < attempts {
 		wanted.MaxAttempts = &attempts
 	}

@@ -40,10 +40,18 @@ func Result[R any](ctx context.Context, c *Client, topic, group string, event Ev
 	if err != nil {
 		return zero, err
 	}
-	if record.Status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
-		return zero, &JobError{Status: record.Status, Message: record.Error}
+	if status := resultStatus(record); status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
+		return zero, &JobError{Status: status, Message: record.Error}
 	}
 	return decodeValue[R]("the job's result", record.Result)
+}
+
+// resultStatus treats a job whose worker stores no results alike, whether or not it has a record.
+func resultStatus(r *almanacv1.JobRecord) almanacv1.JobStatus {
+	if r.Status == almanacv1.JobStatus_JOB_STATUS_SUCCEEDED && r.Result == nil {
+		return almanacv1.JobStatus_JOB_STATUS_FINISHED
+	}
+	return r.Status
 }
 
 type groupName struct{ topic, group string }

@@ -25,9 +25,9 @@ func (s *suspension) Error() string { return ErrSuspended.Error() }
 func (s *suspension) Unwrap() error { return ErrSuspended }
 
 const (
-	// suspendDelay is the time that the goroutines of a handler have to reach their next step, while
-	// another one waits to suspend the job. It applies to all handlers, because a goroutine cannot be
-	// detected before its first call.
+	// suspendDelay is the time that the goroutines of a handler have to reach their next step,
+	// while another one waits to suspend the job. It applies to all handlers, because a goroutine
+	// cannot be detected before its first call.
 	suspendDelay = 100 * time.Millisecond
 	// recheckInterval is how often a blocked call asks the cluster whether its wait is over.
 	recheckInterval = time.Second
@@ -168,10 +168,18 @@ func suspensionFor(waiting map[string]time.Duration) *suspension {
 }
 
 // close rejects further calls, and waits until those in flight have returned or ctx has ended.
+// The handler has not seen their results, so the job must not succeed.
 func (g *callGate) close(ctx context.Context) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.closed = true
+	if g.inFlight > 0 {
+		g.cutShort = true
+		if g.halt == nil {
+			g.halt = errInvalid("the handler has returned before all its steps, sleeps and waits; await each one")
+			g.failed = true
+		}
+	}
 	g.notify()
 	for g.inFlight > 0 && ctx.Err() == nil {
 		g.awaitChange(ctx, nil)
