@@ -392,7 +392,6 @@ func TestWorkUsesTheRecordOnlyIfItsHandlerDoes(t *testing.T) {
 	equal(t, string(j.awaitStatus("progress", succeeded).Progress), "1000")
 	equal(t, calls.Load() < 200, true)
 	wantError(t, errorOf(j.result("progress")), "no stored outcome")
-	j.awaitStatus("progress", almanacv1.JobStatus_JOB_STATUS_SUCCEEDED)
 	wantJobError(t, errorOf(j.result("plain")), almanacv1.JobStatus_JOB_STATUS_FINISHED)
 }
 
