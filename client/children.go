@@ -75,11 +75,12 @@ func checkChildren(name string, children []NewEvent) error {
 
 // childBatch is the value of the step that publishes children. Later attempts find them by it.
 type childBatch struct {
+	Topic  string         `json:"topic"` // where the children were published
 	Prefix string         `json:"prefix"`
 	Count  int            `json:"count"`
 	Keys   map[int][]byte `json:"keys,omitempty"`
 
-	group groupName // not stored, because a fix or a restore can change the names
+	group groupName // that of this attempt, because a fix or a restore can change the names
 }
 
 // childOutcome is an element of a chunk: a step that stores the outcomes of consecutive children.
@@ -94,7 +95,7 @@ func (b *childBatch) id(i int) string { return fmt.Sprintf("%s-%d", b.Prefix, i)
 func chunkName(name string, n int) string { return fmt.Sprintf("%s/outcomes/%d", name, n) }
 
 func publishChildren(tx *Tx, topic string, children []NewEvent) (childBatch, error) {
-	b := childBatch{Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
+	b := childBatch{Topic: topic, Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
 	children = slices.Clone(children)
 	for i := range children {
 		children[i].MessageID = b.id(i)
@@ -170,6 +171,10 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 			return false, err
 		}
 		for _, record := range response.Records {
+			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && b.group.topic != b.Topic {
+				return false, errInvalid("the children were published to topic %q, and one is unknown in %q",
+					b.Topic, b.group.topic)
+			}
 			records[indexes[record.Index]] = record
 		}
 		incomplete = response.Incomplete

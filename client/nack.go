@@ -7,6 +7,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
+// maxNackDelay is the cluster's limit. A nack with a longer delay ends its subscription.
+const maxNackDelay = 365 * 24 * time.Hour
+
 // NackOptions control how nacked events are retried.
 type NackOptions struct {
 	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy

@@ -85,6 +85,8 @@ func (d *declaration) check() error {
 		return errInvalid("a task needs a queue and a name")
 	case o.Backoff < 0 || o.MaxBackoff < 0 || o.Timeout < 0:
 		return errInvalid("task %q: the backoff and the timeout must not be negative", d.name)
+	case max(o.Backoff, o.MaxBackoff) > maxNackDelay:
+		return errInvalid("task %q: the backoff must not exceed 365 days", d.name)
 	case o.MaxBackoff != 0 && o.MaxBackoff < o.Backoff:
 		return errInvalid("task %q: Backoff must not exceed MaxBackoff", d.name)
 	case o.TimeZone != "" && o.Cron == "":
@@ -111,7 +113,8 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,
 		duration(group.GetBackoffMs()), duration(group.GetBackoffMaxMs()))
 	jitter := 0.8 + 0.4*rand.Float64() // as in a group's own backoff
-	return &verdict{err, NackOptions{Delay: time.Duration(jitter * float64(doubling(first, limit, n)))}}
+	delay := time.Duration(jitter * float64(doubling(first, limit, n)))
+	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
 }
 
 // doubling returns the n-th delay of an exponential backoff, counted from 1.

@@ -1,6 +1,9 @@
 package client
 
-import "testing"
+import (
+	"errors"
+	"testing"
+)
 
 func FuzzTaskArgument(f *testing.F) {
 	f.Add([]byte(`{"args": ["a\u0000"], "kwargs": {}}`))
@@ -30,4 +33,18 @@ func TestNullIsAnArgumentOfTypesThatCanBeNil(t *testing.T) {
 	must[*int](t)(decodeArgument[*int](payload, false))
 	must[[]int](t)(decodeArgument[[]int](payload, false))
 	must[any](t)(decodeArgument[any](payload, false))
+}
+
+func TestDelaysStayWithinTheClustersLimit(t *testing.T) {
+	if o := nackFor(Snooze(maxNackDelay + 1)); o.Snooze || o.Delay != 0 {
+		t.Errorf("an excessive snooze became %+v; want a plain failure", o)
+	}
+	task := NewTask[int, int](&Queue{}, "a", TaskOptions{Backoff: maxNackDelay})
+	for range 100 {
+		if o := nackFor(task.afterFailure(1, errors.New("failed"), nil)); o.Delay > maxNackDelay {
+			t.Fatalf("the backoff is %v", o.Delay)
+		}
+	}
+	task.options.Backoff++
+	wantReason(t, task.check(), ReasonInvalid)
 }

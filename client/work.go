@@ -96,7 +96,11 @@ func (v *verdict) Unwrap() error { return v.error }
 
 // Snooze returns an error that makes [Events.Work] run the event again after the delay. That counts
 // neither as a failure nor as a delivery, unless the cluster has an upgrade to finalize.
+// A delay of more than 365 days fails the attempt instead.
 func Snooze(delay time.Duration) error {
+	if delay > maxNackDelay {
+		return errInvalid("a snooze must not exceed 365 days, but is %v", delay)
+	}
 	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
 }
 
