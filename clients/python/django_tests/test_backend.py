@@ -242,3 +242,12 @@ def test_run_after_and_cron_rules_follow_the_time(node, tasks):
     node.advance(timedelta(days=6))  # The event's ID has now expired.
     assert tasks.add.get_result(result.id).args == [1, 2]
     assert tasks.add.get_result(failing.id).status == "FAILED"
+
+
+def test_large_result_outlives_its_event(tasks, monkeypatch):
+    half = "x" * 100_000
+    result = tasks.add.enqueue(half, half)
+    until(lambda: tasks.add.get_result(result.id).is_finished)
+    monkeypatch.setattr(default_task_backend.client, "get_event", lambda *_, **__: None)
+    found = tasks.add.get_result(result.id)
+    assert (found.args, found.return_value) == ([], half + half)

@@ -486,3 +486,11 @@ def test_run_all_uses_a_corrected_group_name(run, topic):
         return job.run_all("all", topic, "wrong" if job.attempt == 1 else "g", [NewEvent(1)])
 
     assert run(handle, attempts=2) == [7]
+
+
+def test_run_all_stores_no_outcomes_from_the_wrong_topic(run, almanac, topic):
+    original = f"{topic}-children"
+    almanac.create_topic(original)
+    almanac.create_group(original, "g")
+    with pytest.raises(JobError, match="were published to topic"):
+        run(lambda job: job.run_all("all", original if job.attempt == 1 else topic, "g", [NewEvent()]))

@@ -18,8 +18,9 @@ export interface Children {
   readonly events: Iterable<Child>;
 }
 
-/** Identifies the children. It omits the topic and group, which a deploy or restore may rename. */
+/** Identifies the children. Each attempt names the topic and group, which a restore may rename. */
 interface Manifest {
+  readonly originalTopic: string;
   readonly idPrefix: string;
   /** The ordering key of each child, in base64. */
   readonly keys: string[];
@@ -91,7 +92,7 @@ function publish(tx: Transaction, topic: string, events: NewEvent[]): Manifest {
     tx.publish(topic, payload, { ...options, id: `${idPrefix}-${i}` });
   }
   const keys = events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64"));
-  const manifest = { idPrefix, keys };
+  const manifest = { originalTopic: topic, idPrefix, keys };
   const bytes = Buffer.byteLength(JSON.stringify(manifest));
   if (bytes <= maxValueBytes) return manifest;
   const message = `runAll needs ${bytes} bytes to store its children's ordering keys, but the limit is ${maxValueBytes}`;
@@ -101,7 +102,8 @@ function publish(tx: Transaction, topic: string, events: NewEvent[]): Manifest {
 }
 
 /** Returns undefined if a child has not ended. */
-async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Batch): Promise<Outcome[] | undefined> {
+async function readOutcomes(lease: Lease, batch: Batch): Promise<Outcome[] | undefined> {
+  const { topic, originalTopic, group, idPrefix, keys } = batch;
   const outcomes: Outcome[] = [];
   const policy = { kind: "read", patient: true, signal: lease.abort.signal } as const;
   let unread = [...keys.entries()];
@@ -116,6 +118,9 @@ async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Batc
     for (const record of records) {
       const [i] = unread[record.index] as [number, string];
       const status = endStatus(record);
+      if (status === "unknown" && topic !== originalTopic) {
+        throw invalid(`the children were published to topic "${originalTopic}", and one is unknown in "${topic}"`);
+      }
       outcomes[i] = status === "succeeded" ? success(decodeStored(record.result)) : { status, error: record.error };
     }
     unread = unread.filter(([i]) => !outcomes[i]);

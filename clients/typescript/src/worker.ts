@@ -261,8 +261,9 @@ export class PollingWorker<T> implements Worker {
         if (job.signal.aborted || this.#stopping.signal.aborted) return release;
       }
       const timeout = source.timeout?.(job) ?? this.#timeout;
+      const started = now();
       const result = currentHandler.run(run, source.runner, job, run);
-      if (timeout === undefined || (await settlesWithin(result, timeout))) return await result;
+      if (timeout === undefined || (await settlesWithin(result, started + timeout - now()))) return await result;
       run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${timeout} ms`);
       lease.abort.abort(run.timeoutError);
       this.#reportError(run.timeoutError, job);

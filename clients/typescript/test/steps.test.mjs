@@ -404,3 +404,9 @@ test("runAll uses a corrected group name", async () => {
   );
   assert.deepEqual(await result("typo"), [{ status: "fulfilled", value: 7 }]);
 });
+
+test("runAll stores no outcomes from the wrong topic", async () => {
+  await prepare("original");
+  await start("moved", (job) => job.runAll("all", job.attempt === 1 ? "original" : "moved", "g", [{ payload: 1 }]));
+  await assert.rejects(result("moved"), { status: "dead", error: /published to topic "original"/ });
+});

@@ -350,3 +350,11 @@ test("mistakes in tasks are rejected at once", async () => {
     await assert.rejects(async () => mistake(), { reason: "invalid_argument" }, `${mistake}`);
   }
 });
+
+test("an integer that may have been rounded gets a warning", async () => {
+  const queue = node.client.queue("rounded");
+  await queue.task("a", () => {}).enqueue({ id: 2 ** 53 });
+  const warning = once(process, "warning");
+  serve([queue]);
+  assert.match((await warning)[0].message, /send it as a string/);
+});

@@ -20,8 +20,9 @@ _MAX_PAUSE_MS = 60_000
 
 
 class Children(TypedDict):
-    """The value of the publishing step. It omits the topic and group, whose names may change."""
+    """The value of the publishing step. Later attempts may name another topic or group."""
 
+    original_topic: str
     prefix: str
     keys: list[str]  # as Latin-1, which can represent all bytes
 
@@ -42,7 +43,7 @@ async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) 
     for index, event in enumerate(events):
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
-    children = Children(prefix=prefix, keys=keys)
+    children = Children(original_topic=topic, prefix=prefix, keys=keys)
     return _records.encode("the list of the children's ordering keys, which run_all stores,", children)
 
 
@@ -83,6 +84,7 @@ async def _read_ended(
     session: Session, topic: str, group: str, children: Children, indexes: Sequence[int]
 ) -> dict[int, bytes]:
     ended: dict[int, bytes] = {}
+    original = children["original_topic"]
     while indexes:
         events = [
             api.EventRef(message_id=f"{children['prefix']}-{i}", ordering_key=children["keys"][i].encode("latin-1"))
@@ -90,6 +92,8 @@ async def _read_ended(
         ]
         request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0)
         response = await session.call(api.Records.Await, request, patient=True)
+        if topic != original and any(record.status == api.JOB_STATUS_UNKNOWN for record in response.records):
+            raise ValueError(f"the children were published to topic {original!r}, and one is unknown in {topic!r}")
         ended.update((indexes[record.index], _encode_outcome(record)) for record in response.records)
         if not (response.incomplete and response.records):  # A slow range can wait for the next check.
             break

@@ -120,16 +120,17 @@ def set_state(result: TaskResult, info: JobInfo) -> None:
 def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
     """Return the job's stored result.
 
-    It repeats the call if there is room, because the event and its ID can expire earlier.
+    It repeats the task's name, and the arguments if they fit, because the event can expire earlier.
     """
     assert result.started_at
     outcome = {
+        "task": result.task.module_path,
         "value": value,
         "started_ms": int(result.started_at.timestamp() * 1000),
         "attempts": result.attempts,
         "worker": result.worker_ids[-1],
     }
-    with_call = outcome | {"task": result.task.module_path, "args": result.args, "kwargs": result.kwargs}
+    with_call = outcome | {"args": result.args, "kwargs": result.kwargs}
     if len(encode_json("the task's result", with_call)) <= _records.MAX_VALUE_BYTES:
         return with_call
     _records.encode("the task's result", outcome)  # It must fail before success is signalled.
@@ -144,7 +145,7 @@ def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
     stored = info.result
     if not _is_outcome(stored) or "task" not in stored:
         return None
-    return stored["task"], encode_arguments(stored["task"], stored["args"], stored["kwargs"])
+    return stored["task"], encode_arguments(stored["task"], stored.get("args", ()), stored.get("kwargs", {}))
 
 
 def describe(error: BaseException) -> TaskError:
