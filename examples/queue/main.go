@@ -25,7 +25,8 @@ func main() {
 
 var (
 	mail = client.NewQueue("mail", client.QueueOptions{})
-	// A job that fails returns after about 10 minutes, then after 20, and then becomes a dead letter.
+	// A job that fails returns after about 10 minutes, then after 20, and then becomes a dead
+	// letter.
 	invoice = client.NewTask[int, string](mail, "invoice", client.TaskOptions{Attempts: 3, Backoff: 10 * time.Minute})
 )
 

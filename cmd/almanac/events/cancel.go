@@ -161,7 +161,8 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 }
 
 // noteDueMatches warns of the matching events that a cancel of pending events leaves to run. If it
-// cannot count them, which needs a finalized upgrade and another permission, it warns without a count.
+// cannot count them, which needs a finalized upgrade and another permission, it warns without a
+// count.
 //
 // It counts jobs and not events, because retention may have left a waiting job with only a copy.
 func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic string, s *almanacv1.JobSelector) {

@@ -78,7 +78,8 @@ func (f *selectorFlags) readsJobs(cmd *cobra.Command) bool {
 	return (isJobState && f.state != "pending") || anyGiven(cmd, "group") || anyGiven(cmd, failureFilters...)
 }
 
-// isPlainList reports whether the command is an `event list --group` that release 0.1.0 accepts too.
+// isPlainList reports whether the command is an `event list --group` that release 0.1.0 accepts
+// too.
 func (f *selectorFlags) isPlainList(cmd *cobra.Command) bool {
 	return cmd.Name() == "list" && slices.Contains([]string{"running", "retrying", "dead"}, f.state) &&
 		!anyGiven(cmd, jobFilters...)
@@ -194,8 +195,8 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 	return states, nil
 }
 
-// parseJobDueTime rejects a recurring day such as "monday". Jobs are due both in the past and in the
-// future, and a time must not change its meaning with --state.
+// parseJobDueTime rejects a recurring day such as "monday". Jobs are due both in the past and in
+// the future, and a time must not change its meaning with --state.
 func parseJobDueTime(text string, now time.Time, zone *time.Location) (time.Time, error) {
 	next, err := cli.ParseWhen(text, now, zone)
 	if err != nil {
