@@ -19,7 +19,7 @@ func encodeArgument[A any](argument A) ([]byte, error) {
 // decodeArgument reverses encodeArgument. Only a cron run may omit an argument that the task takes.
 func decodeArgument[A any](payload []byte, cron bool) (zero A, _ error) {
 	const what = "the task's arguments"
-	args, err := splitArguments(payload)
+	args, err := decodeArguments(payload)
 	_, takesNone := any(zero).(struct{})
 	switch {
 	case err != nil:
@@ -40,8 +40,8 @@ func nullable[A any]() bool {
 	return err == nil && string(data) == "null"
 }
 
-// splitArguments returns the arguments in a payload. Python's keyword arguments count as one more.
-func splitArguments(payload []byte) (args []json.RawMessage, _ error) {
+// decodeArguments returns the arguments in a payload. Python's keyword arguments count as one more.
+func decodeArguments(payload []byte) (args []json.RawMessage, _ error) {
 	if len(payload) == 0 {
 		return nil, nil
 	}

@@ -8,7 +8,10 @@ import (
 func FuzzTaskArgument(f *testing.F) {
 	f.Add([]byte(`{"args": ["a\u0000"], "kwargs": {}}`))
 	f.Fuzz(func(t *testing.T, payload []byte) {
-		want, _ := decodeArgument[string](payload, false)
+		want, err := decodeArgument[string](payload, false)
+		if _, malformed := decodeArguments(payload); malformed != nil && err == nil {
+			t.Errorf("the malformed payload %q has the argument %q", payload, want)
+		}
 		payload, _ = encodeArgument(want)
 		if got, err := decodeArgument[string](payload, false); got != want || err != nil {
 			t.Errorf("%q became %q, %v", want, got, err)

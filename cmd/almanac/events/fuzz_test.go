@@ -47,6 +47,19 @@ func FuzzParseStart(f *testing.F) {
 	})
 }
 
+func FuzzParseJobDueTime(f *testing.F) {
+	f.Add("monday 9:00")
+	f.Add("2026-11-29 09:00")
+	now := time.Date(2026, 11, 25, 12, 0, 0, 0, time.UTC)
+	f.Fuzz(func(t *testing.T, s string) {
+		due, err := parseJobDueTime(s, now, time.UTC)
+		past, pastErr := cli.ParsePast(s, now, time.UTC)
+		if err == nil && pastErr == nil && !due.Equal(past) {
+			t.Errorf("%q is accepted as %v, but also means %v", s, due, past)
+		}
+	})
+}
+
 // An event that parses from a line of JSON has only values that such a line can express.
 func FuzzParseEvent(f *testing.F) {
 	for s := range strings.Lines(eventSeeds) {
