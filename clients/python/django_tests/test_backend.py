@@ -142,8 +142,8 @@ def test_task_commits_or_rolls_back_with_atomic(tasks):
 
 def test_row_that_the_relay_rejects_is_a_failed_result(node, tasks):
     call_command("almanac_sync")
-    node.client.call(api.Events.AlterTopic, api.AlterTopicRequest(name="default", max_event_bytes=10_000))
-    assert finished(tasks.add.using(backend="outbox").enqueue("x" * 20_000, "")).status == "FAILED"
+    node.client.call(api.Events.AlterTopic, api.AlterTopicRequest(name="default", max_event_bytes=300_000))
+    assert finished(tasks.add.using(backend="outbox").enqueue("x" * 400_000, "")).status == "FAILED"
 
 
 def test_both_clients_enqueue_and_cancel_through_psycopg(node, dsn):
