@@ -39,6 +39,7 @@ func TestSleepingJobSurvivesBackupAndRestore(t *testing.T) {
 	run("t", "DONE WAITING DONE", step, wait, suspend)
 	c.mustRun("backup", "create", dir)
 	c.mustRun("restore", dir, "--topic", "t=copy")
+	c.mustRun("group", "resume", "copy", "--group", "g")
 	signal := &almanacv1.RecordsSignalRequest{Topic: "copy", Event: &almanacv1.EventRef{MessageId: "17"}, Name: "paid"}
 	if _, err := records.Signal(ctx, signal); err != nil {
 		t.Fatal(err)
