@@ -76,6 +76,16 @@ func TestRecordsAwaitReturnsEveryEndAcrossSplit(t *testing.T) {
 		writes = append(writes, &almanacv1.RecordWrite{DeliveryId: d.Id, Action: finishAction, Value: value})
 	}
 	written := p.write(writes...)
+	// A node may reject single writes, which every client then repeats.
+	for i := range written {
+		poll.Until(t, 10*time.Second, "the write", func(context.Context) string {
+			if written[i].Error != nil {
+				t.Log(written[i].Error)
+				written[i] = p.write(writes[i])[0]
+			}
+			return written[i].GetError().GetMessage()
+		})
+	}
 	p.check(nil, <-done)
 	for i, d := range p.deliveries {
 		want := "RECORD_OUTCOME_DONE JOB_STATUS_SUCCEEDED " + d.MessageId
