@@ -1,3 +1,4 @@
+import asyncio
 import itertools
 import threading
 import time
@@ -6,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from almanac import Almanac
+from almanac import Almanac, _bridge
 from almanac.testing import DevNode
 
 names = (f"name-{n}" for n in itertools.count())
@@ -46,6 +47,20 @@ def until():
         return result
 
     return wait
+
+
+@pytest.fixture
+def logged(caplog):
+    """Returns the log's text. `caplog.text` can lag, because another thread emits the records."""
+
+    async def flush():
+        await asyncio.wrap_future(threading.current_thread().log_thread.submit(lambda: None))
+
+    def read():
+        _bridge.run(flush())
+        return caplog.text
+
+    return read
 
 
 class Proxy(ThreadingHTTPServer):

@@ -32,7 +32,7 @@ def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
     assert not (proxy.bodies("Receive") and second_proxy.bodies("Receive"))
 
 
-def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, caplog):
+def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, logged):
     almanac.create_group(topic, "g", ack_deadline=timedelta(seconds=1))
     almanac.publish(topic, "the payload")
     started, taken = [], threading.Event()
@@ -47,7 +47,7 @@ def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, pro
 
     proxy.faults["Receive"] = delay
     with proxied.start_worker(topic, "g", started.append):
-        until(lambda: started or "before it could start" in caplog.text or len(proxy.bodies("Receive")) > 5)
+        until(lambda: started or "before it could start" in logged() or len(proxy.bodies("Receive")) > 5)
     assert not started
 
 

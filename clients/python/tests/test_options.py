@@ -7,14 +7,14 @@ import pytest
 from almanac import AlmanacError, Snooze, api
 
 
-def test_other_settings_cause_a_warning_or_an_update(almanac, topic, caplog, until):
+def test_other_settings_cause_a_warning_or_an_update(almanac, topic, logged, until):
     create_topic, create_group = partial(almanac.create_topic, topic), partial(almanac.create_group, topic, "g")
     create_group(max_attempts=3)
     for _ in range(2):
         create_topic(retention=60)
     create_group(max_in_flight=1)
-    until(lambda: "max_in_flight 0 instead of 1" in caplog.text)
-    assert caplog.text.count("retention 0 ms instead of 60000 ms") == 1
+    until(lambda: "max_in_flight 0 instead of 1" in logged())
+    assert logged().count("retention 0 ms instead of 60000 ms") == 1
 
     create_topic(retention=60, update=True)
     create_group(max_in_flight=1, update=True)
@@ -46,8 +46,8 @@ def test_transaction_cancels_a_due_event(almanac, topic):
     assert almanac.cancel(topic, id="due") == "already_cancelled"
 
 
-def test_other_start_of_an_existing_group_is_reported(almanac, topic, caplog):
+def test_other_start_of_an_existing_group_is_reported(almanac, topic, logged):
     for group, first in ("same", "latest"), ("other", "earliest"):
         almanac.create_group(topic, group, start=first)
         almanac.create_group(topic, group, start="latest")
-        assert ("another start" in caplog.text) == (group == "other")
+        assert ("another start" in logged()) == (group == "other")

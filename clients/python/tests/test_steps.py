@@ -309,7 +309,7 @@ def test_concurrent_wait_does_not_hide_the_failure_of_a_step(run):
         run(handle)
 
 
-def test_failure_refuses_later_calls_so_that_one_branch_runs(run, caplog, until):
+def test_failure_refuses_later_calls_so_that_one_branch_runs(run, logged, until):
     log = []
 
     def handle(job):
@@ -323,17 +323,17 @@ def test_failure_refuses_later_calls_so_that_one_branch_runs(run, caplog, until)
 
     run(handle, attempts=2)
     assert log == ["ship"]
-    until(lambda: "catch it inside the step" in caplog.text)
+    until(lambda: "catch it inside the step" in logged())
 
 
-def test_caught_failure_of_the_last_call_is_only_logged(run, caplog, until):
+def test_caught_failure_of_the_last_call_is_only_logged(run, logged, until):
     def handle(job):
         with suppress(OSError):
             job.step("optional", fail)
         return "caught"
 
     assert run(handle) == "caught"
-    until(lambda: "OSError: smtp" in caplog.text)
+    until(lambda: "OSError: smtp" in logged())
 
 
 def test_cancelled_step_fails_a_blocked_wait_and_the_attempt(run):
@@ -345,7 +345,7 @@ def test_cancelled_step_fails_a_blocked_wait_and_the_attempt(run):
         run(handle)
 
 
-def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, caplog):
+def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, logged):
     async def handle(job, client):
         long = [asyncio.create_task(job.wait_for(name)) for name in "xy"]
         short = asyncio.gather(job.sleep("a", 0.1), job.wait_for("b", timeout=0.1))
@@ -358,10 +358,10 @@ def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, capl
 
     assert run(handle) == [["x", "y"], 2]
     gc.collect()
-    assert "Suspended" not in caplog.text
+    assert "Suspended" not in logged()
 
 
-def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, proxy, almanac, topic, caplog, until):
+def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, proxy, almanac, topic, logged, until):
     def handle(job):
         try:
             return job.wait_for("ok")
@@ -373,9 +373,9 @@ def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, pr
             raise RuntimeError("wrapped") from None
 
     assert run(handle) == 7
-    until(lambda: "'ask' has not run" in caplog.text)
-    assert "'other' has not run" in caplog.text
-    assert "RuntimeError: wrapped" in caplog.text
+    until(lambda: "'ask' has not run" in logged())
+    assert "'other' has not run" in logged()
+    assert "RuntimeError: wrapped" in logged()
     assert writes(proxy, api.RECORD_ACTION_SUSPEND)[0].duration_ms == 60_000
 
 
@@ -394,7 +394,7 @@ def test_blocking_handler_leaves_its_threads_time_before_it_suspends(run, almana
     assert durations[0] >= 0.1
 
 
-def test_error_that_a_suspension_overrides_is_logged(run, topic, caplog):
+def test_error_that_a_suspension_overrides_is_logged(run, topic, logged):
     async def handle(job, client):
         try:
             await job.wait_for("ok")
@@ -403,7 +403,7 @@ def test_error_that_a_suspension_overrides_is_logged(run, topic, caplog):
             raise RuntimeError("unrelated") from None
 
     run(handle)
-    assert "RuntimeError: unrelated" in caplog.text
+    assert "RuntimeError: unrelated" in logged()
 
 
 def test_transient_error_of_a_transactions_function_fails_the_step(run):
@@ -461,7 +461,7 @@ def test_handler_that_returns_before_its_step_fails_and_the_step_is_stored(run):
 
 
 @pytest.mark.parametrize(("status", "remedy"), [("succeeded", "await every step"), ("snoozed", "concurrent branch")])
-def test_every_call_after_the_handlers_end_is_logged(almanac, topic, caplog, until, status, remedy):
+def test_every_call_after_the_handlers_end_is_logged(almanac, topic, logged, until, status, remedy):
     jobs = []
 
     def handle(job):
@@ -476,7 +476,7 @@ def test_every_call_after_the_handlers_end_is_logged(almanac, topic, caplog, unt
         jobs[0].step("a", fail)
     with pytest.raises(JobLost):
         jobs[0].sleep("b", 1)
-    until(lambda: caplog.text.count(remedy) == 2)
+    until(lambda: logged().count(remedy) == 2)
 
 
 def test_run_all_uses_a_corrected_group_name(run, topic):

@@ -125,7 +125,7 @@ def test_each_task_has_its_own_attempts_backoff_and_time_limit(almanac_node, unt
     assert error_of(handle) == "ValueError: 4"
 
 
-def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
+def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, logged):
     queue = almanac.queue(name, backoff=0.001)
     seen = set()
     almanac.middleware(lambda job, call_next: seen.add(job.task) or call_next())
@@ -149,7 +149,7 @@ def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, caplog):
             almanac.result(name, "workers", ref, timeout=TIMEOUT)
 
     handle = queue.reference("new").enqueue()
-    until(lambda: "has no task 'new'" in caplog.text)
+    until(lambda: "has no task 'new'" in logged())
     assert seen == {"", "add", "new"}
     queue.task(name="new")(lambda: almanac.current_job().failures)
     assert handle.result(TIMEOUT) == 0
@@ -203,7 +203,7 @@ def test_deploy_adjusts_the_settings_that_it_does_not_state(node, almanac, name,
     assert getattr(policy(almanac, name), field) == expected
 
 
-def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, until, caplog):
+def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, until, logged):
     almanac, runs = almanac_node.client, []
     old = almanac.queue("q", rate="500/s", max_in_flight=3)
     for task in "kept", "removed":
@@ -220,7 +220,7 @@ def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, unti
         new = deployed.queue("q", rate="7/s", ordered=True)
         new.task(name="kept", cron="0 9 * * *")(lambda: None)
         new.sync()
-        until(lambda: "task.removed" in caplog.text)
+        until(lambda: "task.removed" in logged())
         assert len(list(almanac.list_schedules("q"))) == 3
         new.sync(prune=True)
     group = policy(almanac, "q")
