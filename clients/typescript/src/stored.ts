@@ -46,5 +46,21 @@ export function encodeStored(what: string, value: unknown, maxBytes = maxValueBy
 }
 
 export function decodeStored<T>(bytes: Uint8Array | undefined): T {
-  return bytes?.length ? JSON.parse(decodeText(bytes)) : (undefined as T);
+  if (!bytes?.length) return undefined as T;
+  const json = decodeText(bytes);
+  const value: T = JSON.parse(json);
+  checkIntegers(json);
+  return value;
+}
+
+const stringOrNumber = /"[^"\\]*(?:\\.[^"\\]*)*"|\d[\d.eE+-]*/g;
+
+/** Other languages send 64-bit IDs as numbers, and a rounded ID would name another object. */
+function checkIntegers(json: string): void {
+  if (!/\d{16}/.test(json)) return;
+  for (const [token] of json.matchAll(stringOrNumber)) {
+    if (/^\d+$/.test(token) && String(Number(token)) !== token) {
+      throw invalid(`JavaScript would round the integer ${token.slice(0, 40)}`, "send it as a string");
+    }
+  }
 }

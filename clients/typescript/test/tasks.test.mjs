@@ -351,10 +351,12 @@ test("mistakes in tasks are rejected at once", async () => {
   }
 });
 
-test("an integer that may have been rounded gets a warning", async () => {
+test("an integer that JavaScript would round makes a dead letter", async () => {
   const queue = node.client.queue("rounded");
-  await queue.task("a", () => {}).enqueue({ id: 2 ** 53 });
-  const warning = once(process, "warning");
+  const exact = [2 ** 53, 2 ** 60, 1e21, 0.1 + 0.2, '" 9007199254740993'];
+  const handle = await queue.task("echo", (_job, value) => value).enqueue(exact);
+  await node.client.publish("rounded", '{"args": [-9007199254740993]}', { id: "j", headers: { task: "echo" } });
   serve([queue]);
-  assert.match((await warning)[0].message, /send it as a string/);
+  assert.deepEqual(await handle.result(), exact);
+  await assert.rejects(node.client.taskHandle("rounded/j").result(), { status: "dead", message: /9007199254740993/ });
 });

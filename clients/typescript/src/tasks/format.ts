@@ -1,9 +1,7 @@
 import { randomUUID } from "node:crypto";
 import { wallTime } from "../clock.js";
 import { invalid } from "../errors.js";
-import { encodeStored } from "../stored.js";
-import { decodeText } from "../values.js";
-import { warnOnce } from "../warnings.js";
+import { decodeStored, encodeStored } from "../stored.js";
 
 // The format of tasks, which all clients share. docs/developing/tasks.md specifies it.
 
@@ -31,7 +29,7 @@ export function encodeArgs(args: readonly unknown[]): Uint8Array {
 /** Keyword arguments become one more argument. */
 export function decodeArgs(payload: Uint8Array): unknown[] {
   if (payload.length === 0) return [];
-  const call: unknown = JSON.parse(decodeText(payload), warnIfRounded);
+  const call: unknown = decodeStored(payload);
   if (!isObject(call)) throw new TypeError('the payload must be an object such as {"args": [17]}');
   const { args = [], kwargs = {}, ...others } = call;
   const [other] = Object.keys(others);
@@ -39,13 +37,6 @@ export function decodeArgs(payload: Uint8Array): unknown[] {
   if (!Array.isArray(args)) throw new TypeError('"args" must be an array');
   if (!isObject(kwargs)) throw new TypeError('"kwargs" must be an object');
   return Object.keys(kwargs).length > 0 ? [...args, kwargs] : args;
-}
-
-function warnIfRounded(_key: string, value: unknown): unknown {
-  if (Number.isInteger(value) && !Number.isSafeInteger(value)) {
-    warnOnce("a task's argument has an integer of 2^53 or more, which may have been rounded; send it as a string");
-  }
-  return value;
 }
 
 function isObject(value: unknown): value is Record<string, unknown> {
