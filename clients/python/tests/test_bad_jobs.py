@@ -20,7 +20,8 @@ def update_all(almanac, topic, count, **update):
     """Receive `count` jobs, and apply the same update to each."""
     updates = []
     while len(updates) < count:
-        request = api.ReceiveRequest(topic=topic, group="g", max=count, wait_ms=1000)
+        # With spare credit, the node would later prefetch one job without the others.
+        request = api.ReceiveRequest(topic=topic, group="g", max=count - len(updates), wait_ms=1000)
         events = almanac.call(api.Events.Receive, request).events
         updates += [api.DeliveryUpdate(id=event.id, **update) for event in events]
     almanac.call(api.Events.UpdateDeliveries, api.UpdateDeliveriesRequest(topic=topic, group="g", updates=updates))
@@ -72,7 +73,7 @@ def test_process_runs_one_suspect_at_a_time_beside_other_jobs(almanac, proxy, pr
     assert [job.failures for job in started] == [2, 1, 1, 2, 2]
 
 
-def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, topic, monkeypatch):
+def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, topic, monkeypatch, until):
     monkeypatch.setattr(_suspects, "_CONFIRMATION_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(_suspects, "_MAX_PAUSE", TIMEOUT)
     suspects = prepare(almanac, f"{topic}-suspects", 1, unanswered=2)
@@ -87,15 +88,16 @@ def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, top
         await asyncio.sleep(0.1)
         open_polls.append(len(proxy.bodies("Receive")) - len(returned))
         almanac.publish(topic, id="healthy")
-        return almanac.get_job(topic, "g", id="healthy").status
+        # The job is briefly "running" if the node prefetches it with the credit of an ended poll.
+        until(lambda: almanac.get_job(topic, "g", id="healthy").status == "ready")
 
     async def main():
         async with AsyncAlmanac(proxy.endpoint) as client:
-            client.start_worker(topic, "g", lambda _: None, results=True)
+            client.start_worker(topic, "g", lambda job: job.attempt, results=True)
             client.start_worker(suspects, "g", block, concurrency=2, results=True)
             ref = next(almanac.list_events(suspects, state="due")).ref
-            assert await client.result(suspects, "g", ref, timeout=TIMEOUT) == "ready"
-            await client.result(topic, "g", id="healthy", timeout=TIMEOUT)
+            await client.result(suspects, "g", ref, timeout=TIMEOUT)
+            assert await client.result(topic, "g", id="healthy", timeout=TIMEOUT) == 1
 
     proxy.faults["Receive"] = record
     asyncio.run(main())

@@ -12,6 +12,7 @@ from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, _consumer, _p
 
 TIMEOUT = 60
 DAY_MS = 86_400_000
+LARGE_JOB = 200_000
 
 
 def add(a, b=0):
@@ -210,7 +211,7 @@ def test_worker_applies_what_its_code_states_and_nothing_else(almanac_node, unti
         old.task(name=task, cron="@hourly", attempts=50)(lambda: runs.append(almanac.current_job().task))
     with almanac.start_serving([old]):
         old.reference("kept").enqueue().result(TIMEOUT)
-        almanac_node.advance_to(almanac.get_schedule("q", "task.removed").next_run)
+        almanac_node.advance(timedelta(hours=1))
         until(lambda: "removed" in runs)
     almanac.put_schedule("q", "task.manual", cron="@daily")
     almanac.pause_schedule("q", "task.kept")
@@ -254,14 +255,31 @@ def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
 
 
 @pytest.fixture
-def strict_priority(monkeypatch):
-    """Keep a slow node from answering a poll before it has found any job."""
-    poll = _consumer.Consumer._poll
-    monkeypatch.setattr(_consumer.Consumer, "_poll", lambda self, count, wait: poll(self, count, max(wait, 1)))
+def ready(monkeypatch):
+    """The number of ready jobs in each queue, which a test states, and for which polls then wait.
+
+    A slow node can otherwise answer a poll before it has found all jobs.
+    """
+    counts, poll = {}, _consumer.Consumer._poll
+
+    async def complete_poll(self, count, wait):
+        queue = self._source.topic
+        expected = min(count, counts.get(queue, 0))
+        jobs = list(await poll(self, count, wait))
+        while len(jobs) < expected and not self._stopping.done():
+            if sum(job.ByteSize() for job in jobs) >= LARGE_JOB:  # The response may have been full.
+                break
+            jobs += await poll(self, count - len(jobs), wait)
+        if expected:
+            counts[queue] -= len(jobs)
+        return jobs
+
+    monkeypatch.setattr(_consumer.Consumer, "_poll", complete_poll)
     monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
+    return counts
 
 
-def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, strict_priority):
+def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, ready):
     # At this rate, a job that the busy worker fetched and returned would not come again.
     queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
     order = []
@@ -273,30 +291,32 @@ def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, strict_p
     until(lambda: pool.has_backlog(0) and pool.has_backlog(1))  # Their polls have ended.
     for task in reversed(tasks):
         task.enqueue()
+    ready.update({queue.name: 1 for queue in queues})
     finish.set()
     until(lambda: len(order) == 3)
     assert order == [0, 1, 2]
 
 
-def test_backlog_of_the_first_queue_goes_before_that_of_the_second(almanac, name, until, monkeypatch):
-    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
-    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(2)], []
-    for rank, queue in enumerate(queues):
-        queue.enqueue_many([queue.task(name="t")(lambda rank=rank: order.append(rank)).prepare()] * 100)
-    almanac.start_serving(queues, concurrency=3)
-    until(lambda: len(order) == 200)
-    assert sum(order[:100]) < 30  # A slow node can answer a poll before it has found all jobs.
+@pytest.mark.parametrize(("count", "size", "concurrency"), [(100, 0, 3), (40, LARGE_JOB, 40)], ids=["small", "large"])
+def test_backlog_of_the_first_queue_goes_before_that_of_the_second(node, name, until, ready, count, size, concurrency):
+    order = []
 
+    async def record(rank, _):  # Unlike threads, coroutines start in the order of their jobs.
+        order.append(rank)
 
-def test_large_jobs_keep_their_priority(almanac, name, until, strict_priority):
-    queues, order = [almanac.queue(f"{name}-{rank}") for rank in range(2)], []
-    for queue, size in zip(queues, (200_000, 0), strict=True):
-        task = queue.task(name="t")(lambda text: order.append(len(text)))
-        for _ in range(40):
-            task.enqueue("x" * size)
-    almanac.start_serving(queues, concurrency=40)
-    until(lambda: len(order) == 80)
-    assert order[:30].count(0) < 5  # Threads can start out of order.
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            queues = [almanac.queue(f"{name}-{rank}") for rank in range(2)]
+            first, second = (queue.task()(record) for queue in queues)
+            for _ in range(count):
+                await first.enqueue(0, "x" * size)
+                await second.enqueue(1, "")
+            ready[queues[0].name] = count
+            almanac.start_serving(queues, concurrency=concurrency)
+            await asyncio.to_thread(until, lambda: len(order) == 2 * count)
+
+    asyncio.run(main())
+    assert order == [0] * count + [1] * count
 
 
 def test_command_prunes_a_queue_without_tasks_only_if_it_is_named(node, almanac, name, tmp_path):
