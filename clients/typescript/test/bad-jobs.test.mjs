@@ -22,7 +22,9 @@ async function prepare(topic, ids, maxAttempts) {
 async function updateAll(topic, count, update) {
   const updates = [];
   while (updates.length < count) {
-    const { events } = await node.client.call(Events.method.receive, { topic, group: "g", max: count, waitMs: 1000n });
+    // With spare credit, the node would later prefetch one job without the others.
+    const max = count - updates.length;
+    const { events } = await node.client.call(Events.method.receive, { topic, group: "g", max, waitMs: 1000n });
     updates.push(...events.map(({ id }) => ({ id, ...update })));
   }
   await node.client.call(Events.method.updateDeliveries, { topic, group: "g", updates });

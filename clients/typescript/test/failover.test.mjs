@@ -26,14 +26,13 @@ test("a job whose deadline passes in transit does not start", async (t) => {
   const taken = deferred();
   const { client: rival } = node;
   await rival.createTopic("late");
-  await rival.createGroup("late", "g", { ackDeadline: "1s" });
+  await rival.createGroup("late", "g", { ackDeadline: "1s", backoff: 1 });
   await rival.publish("late", "the payload");
   const client = await clientThrough(t, node, async ({ forward }) => {
     const response = await forward();
     if (!(await response.clone().text()).includes("the payload")) return response;
     const worker = rival.work("late", "g", taken.resolve);
-    await Promise.all([taken.promise, sleep(2000)]);
-    await worker.stop();
+    await Promise.all([taken.promise.then(() => worker.stop()), sleep(2000)]);
     return response;
   });
   const outcome = deferred();

@@ -330,8 +330,8 @@ test("a result that is too large fails only its child", async () => {
 });
 
 test("the error for a missing outcome names both causes", async () => {
-  await start("plain", () => {}, { results: false });
-  await assert.rejects(result("plain"), { message: /no results.*expired/, remedy: /results.*retention/ });
+  await start("causes", () => {}, { results: false });
+  await assert.rejects(result("causes"), { message: /no results.*expired/, remedy: /results.*retention/ });
 });
 
 test("below feature level 6, a worker with results takes no job, and a step fails", async (t) => {
@@ -370,6 +370,7 @@ test("a full quota fails a transaction's step", async (t) => {
   );
   await start("quota", (job) => job.transaction("t", () => {}), { client });
   await assert.rejects(result("quota"), { status: "dead" });
+  await client.close(); // The worker may still need the proxy for its answer.
 });
 
 test("a handler that returns before its step fails, and the step is stored", async () => {

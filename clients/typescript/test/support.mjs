@@ -43,7 +43,8 @@ export const aborted = (signal) => (signal.aborted ? Promise.resolve() : once(si
 export async function proxy(t, node, intercept) {
   const server = createServer(async (request, response) => {
     const { url, headers } = request;
-    const body = await buffer(request);
+    const body = await buffer(request).catch(() => {});
+    if (!body) return; // The client has hung up.
     const forward = () => fetch(`http://${node.endpoint}${url}`, { method: "POST", headers, body }).catch(() => {});
     const reply = await intercept({ method: url.split("/").at(-1), headers, body, forward });
     if (!reply) return response.destroy();
