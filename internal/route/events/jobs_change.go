@@ -64,6 +64,9 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 	if c.freesKeys() {
 		sources = slices.Insert(sources, 0, sourceFollowers)
 	}
+	if c.redrivesFirst() {
+		sources = []JobSource{sourceDead, sourceUnfinished}
+	}
 	b.jobListing = jobListing{Groups: g, query: &query, sources: sources, at: c.From, take: b.add}
 	if err := b.setCutoff(ctx); err != nil {
 		return JobsChanged{}, err
@@ -94,17 +97,22 @@ func (c *JobChange) freesKeys() bool {
 	return c.Action == ActionCancel && c.has(JobReady) && (c.has(JobRunning) || c.has(JobBackoff) || c.has(JobSnoozed))
 }
 
-// jobBatch collects jobs of one partition from a listing, and then changes them.
+// redrivesFirst reports whether a retry takes the dead jobs before those in backoff, which would
+// overtake them in an ordered group. With further states, it would meet the redriven jobs again.
+func (c *JobChange) redrivesFirst() bool {
+	return c.Action == ActionRetry && len(c.States) == 2 && c.has(JobDead) && c.has(JobBackoff)
+}
+
+// jobBatch collects jobs of one partition and source from a listing, and then changes them.
 type jobBatch struct {
 	jobListing
 	change *JobChange
 
+	source    JobSource
 	partition base.PartitionID
 	cancels   []timeline.Ref
 	letters   []uint64        // the numbers of the dead letters to redrive or purge
 	waiting   []base.Position // the jobs whose backoff or snooze ends
-
-	hasFollowers bool // the jobs are from sourceFollowers
 
 	mu     sync.Mutex // guards result while commands are in flight
 	result JobsChanged
@@ -135,6 +143,9 @@ func (b *jobBatch) setCutoff(ctx context.Context) error {
 func (b *jobBatch) afterCutoff(j *Job) bool {
 	if j.State == JobDead && b.change.Action != ActionCancel {
 		return j.FailedMS >= b.at.EndMS
+	}
+	if b.change.redrivesFirst() && j.FailedMS >= b.at.EndMS { // It may have been redriven already.
+		return true
 	}
 	// The revision of a rescheduled event does not show when it was published.
 	return j.Event.Revision.Millis() >= b.at.EndMS && j.Event.Handle == j.Event.Position
@@ -193,8 +204,8 @@ func (c *JobChange) reasonToLeave(j *Job) string {
 
 // add considers a matching job. It returns false if the job belongs to the next batch.
 func (b *jobBatch) add(j *Job) bool {
-	if b.hasFollowers && b.at.Source != sourceFollowers {
-		return false // Until this batch is applied, the second pass would find its jobs again.
+	if b.size() > 0 && b.at.Source != b.source {
+		return false // The next pass depends on the effect of this batch.
 	}
 	if b.afterCutoff(j) {
 		return true
@@ -214,7 +225,7 @@ func (b *jobBatch) add(j *Job) bool {
 	if b.size() == b.maxSize() || (b.size() > 0 && j.Partition != b.partition.Partition) {
 		return false
 	}
-	b.hasFollowers = b.at.Source == sourceFollowers
+	b.source = b.at.Source
 	b.partition = base.PartitionID{Topic: b.at.Topic, Partition: j.Partition}
 	switch {
 	case b.change.Action == ActionCancel && j.State == JobPending: // the handle survives a reschedule

@@ -108,7 +108,7 @@ func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
 	}
 	l.began = l.store.Clock().Mono()
 	err = l.onTopic(ctx, l.query.Topic, func(t *catalogue.Topic) error {
-		err := l.readSources(ctx, t, l.sources)
+		err := l.readSources(ctx, t)
 		if errors.Is(err, errListed) {
 			next = &l.at
 			return nil
@@ -119,7 +119,7 @@ func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
 }
 
 // readSources continues the listing at l.at. It returns errListed if the page ends early.
-func (l *jobListing) readSources(ctx context.Context, t *catalogue.Topic, sources []JobSource) error {
+func (l *jobListing) readSources(ctx context.Context, t *catalogue.Topic) error {
 	group, err := l.group(ctx, t, l.query.Group)
 	if err != nil {
 		return err
@@ -135,16 +135,16 @@ func (l *jobListing) readSources(ctx context.Context, t *catalogue.Topic, source
 		}
 	}
 	if l.at.Topic == 0 {
-		start(sources[0])
+		start(l.sources[0])
 	}
-	current := slices.Index(sources, l.at.Source)
+	current := slices.Index(l.sources, l.at.Source)
 	if l.at.Topic != t.ID || l.at.Group != group.ID || current < 0 || l.at.Partition < partitions.from {
 		return errForeignToken()
 	}
 	if l.at.Source == sourceNewestDead {
 		return l.readNewestDead(ctx, partitions)
 	}
-	for _, source := range sources[current:] {
+	for _, source := range l.sources[current:] {
 		if source != l.at.Source {
 			start(source)
 		}

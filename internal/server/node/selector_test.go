@@ -394,6 +394,35 @@ func TestJobsCancelFreesAKeyAfterTheJobsBehindIt(t *testing.T) {
 	}
 }
 
+func TestJobsRetryKeepsTheOrderOfAKey(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})
+	for _, id := range []string{"first", "second"} {
+		p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: id, OrderingKey: []byte("k")}))
+	}
+	var failed []string
+	fail := func(id string, u *almanacv1.DeliveryUpdate) {
+		failed = append(failed, id)
+		u.Action, u.DurationMs = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, time.Hour.Milliseconds()
+	}
+	p.answer(1, func(_ string, u *almanacv1.DeliveryUpdate) {
+		u.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP
+	})
+	p.answer(1, fail)
+	request := &almanacv1.JobsChangeRequest{
+		Topic: "t", Group: "g", Selector: inStates(jobDead, jobBackoff), Action: almanacv1.JobAction_JOB_ACTION_RETRY,
+		Rate: 10, // one job per batch
+	}
+	result, err := p.Jobs.Change(p.ctx, request, func(changed uint64) {
+		if changed > 0 && len(failed) == 1 {
+			p.answer(1, fail)
+		}
+	})
+	if err != nil || result.Changed != 2 || !slices.Equal(failed, []string{"second", "first"}) {
+		t.Errorf("the retry returns %+v, %v, and the jobs fail in the order %v", result, err, failed)
+	}
+}
+
 // preview makes a dry run, and returns the request for its change, and its count.
 func (p *polled) preview(s *almanacv1.JobSelector, action almanacv1.JobAction) (*almanacv1.JobsChangeRequest, uint64) {
 	r := &almanacv1.JobsChangeRequest{Topic: "t", Group: "g", Selector: s, Action: action, DryRun: true}
