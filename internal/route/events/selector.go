@@ -82,11 +82,16 @@ func errorPattern(text string) string {
 	text = strings.TrimRight(text, "\r")
 	pattern := make([]byte, 0, 128)
 	for text != "" {
-		end := 0
+		end, onlyLetters := 0, true
 		for end < len(text) && isWordByte(text[end]) {
+			onlyLetters = onlyLetters && isLetter(text[end])
 			end++
 		}
-		pattern = appendMasked(pattern, text[:end])
+		if onlyLetters {
+			pattern = append(pattern, text[:end]...)
+		} else {
+			pattern = appendMasked(pattern, text[:end])
+		}
 		if end < len(text) {
 			pattern = append(pattern, text[end])
 			end++
@@ -98,9 +103,14 @@ func errorPattern(text string) string {
 
 func isDigit(r rune) bool { return '0' <= r && r <= '9' }
 
+func isLetter(c byte) bool { return ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') }
+
 func isWordByte(c byte) bool {
-	isLetter := ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z')
-	return isLetter || isDigit(rune(c)) || strings.IndexByte("-_+.@", c) >= 0
+	switch c {
+	case '-', '_', '+', '.', '@':
+		return true
+	}
+	return isLetter(c) || isDigit(rune(c))
 }
 
 // appendMasked masks the parts of a word between its dots separately, so that "psycopg2.DataError"

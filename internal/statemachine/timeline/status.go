@@ -62,6 +62,9 @@ func ReadDeadLetters(
 			page.Next = d.Number
 			return false
 		}
+		if n == 0 && limit > 0 { // Growing the slice would take a tenth of a scan's time.
+			page.DeadLetters = make([]DeadLetter, 0, min(limit, MaxPageEvents))
+		}
 		bytes += size
 		page.DeadLetters = append(page.DeadLetters, d)
 		return true
