@@ -171,6 +171,12 @@ def test_only_tasks_of_the_project_are_found():
     assert "this" not in sys.modules
 
 
+def test_threads_find_the_tasks_of_one_package_at_once():
+    paths = [f"shop.reports.{name}.{name}_report" for name in ("daily", "weekly")] * 4
+    with ThreadPoolExecutor(len(paths)) as pool:
+        assert [task.module_path for task in pool.map(find_task, paths)] == paths
+
+
 def test_assigned_task_and_static_method_run(tasks):
     assert finished(tasks.negate_task.enqueue(2)).return_value == -2
     assert finished(tasks.Numbers.double.enqueue(2)).return_value == 4

@@ -38,13 +38,15 @@ def _members(path: str) -> Mapping[str, Any]:
     """Return the contents of a module or a class of the project."""
     if not _may_import(path):
         return {}
+    owner, _, name = path.rpartition(".")
+    # The package comes first. Otherwise, this thread would lock the module and wait for the
+    # package, which another thread may be importing together with that module.
+    member = _members(owner).get(name)
     try:
         return vars(importlib.import_module(path))
     except ModuleNotFoundError as error:
         if not f"{path}.".startswith(f"{error.name}."):
             raise  # The module exists, but one of its own imports fails.
-    owner, _, name = path.rpartition(".")
-    member = _members(owner).get(name)
     return vars(member) if issubclass(type(member), type) else {}
 
 

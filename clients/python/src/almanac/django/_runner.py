@@ -1,7 +1,8 @@
 """Runs Django's tasks in a worker."""
 
+import threading
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 
 from django import db
 from django.core.exceptions import ImproperlyConfigured
@@ -16,6 +17,9 @@ from almanac._serving import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
 from almanac.django._discovery import find_task
+
+# Threads that import modules with circular imports at the same time can see incomplete ones.
+_discovery_lock = threading.Lock()
 
 
 def load(alias: str, names: Sequence[str] | None) -> tuple[AlmanacBackend, list[Queue]]:
@@ -37,13 +41,17 @@ def load(alias: str, names: Sequence[str] | None) -> tuple[AlmanacBackend, list[
 
 
 def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
-    @cache
+    found: dict[str, Callable[..., object]] = {}
+
     def runner(task: Task) -> Callable[..., object]:
         return partial(_run, backend, task.using(queue_name=queue.name, backend=backend.alias))
 
     def discover(path: str) -> Callable[..., object] | None:
-        task = find_task(path)
-        return runner(task) if task else None
+        if path not in found:
+            with _discovery_lock:
+                if task := find_task(path):
+                    found[path] = runner(task)
+        return found.get(path)
 
     for path, options in backend.options.get("TASKS", {}).items():
         try:
