@@ -88,6 +88,10 @@ def test_dropped_connection_fails_no_later_job(tasks):
             assert cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [process]).fetchone()[0]
 
 
+def test_snooze_works_inside_a_task_group(tasks):
+    assert finished(tasks.snooze_in_task_group.enqueue()).status == "SUCCESSFUL"
+
+
 def test_handle_signals_and_cancels(tasks):
     approved, cancelled = tasks.approve.enqueue(), tasks.approve.enqueue()
     until(lambda: default_task_backend.handle(approved.id).info().status == "snoozed")

@@ -1,3 +1,4 @@
+import asyncio
 import sys
 
 from asgiref.sync import sync_to_async
@@ -5,6 +6,8 @@ from django.db import connection
 from django.dispatch import receiver
 from django.tasks import default_task_backend, task
 from django.tasks.signals import task_enqueued, task_finished, task_started
+
+from almanac import Snooze
 
 signals = {}
 
@@ -56,6 +59,16 @@ def database_process():
 @task
 async def database_process_async():
     return await sync_to_async(database_process.func)()
+
+
+@task
+async def snooze_in_task_group():
+    async def snooze_once():
+        if default_task_backend.client.current_job().attempt == 1:
+            raise Snooze(0)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(snooze_once())
 
 
 @task

@@ -31,8 +31,8 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
         return attempt.suspension
     if attempt and error is None:
         error = attempt.refusal
-    elif attempt:
-        error = _unwrap(error, attempt.failure)
+    elif error is not None:
+        error = unwrap(error, attempt.failure if attempt else None)
     if error is not None:
         return answer_error(job, error)
     if attempt and attempt.failure is not None:
@@ -70,10 +70,10 @@ def storing_result() -> Iterator[None]:
         raise GiveUp(f"the handler has finished, but its result is unusable: {error}") from error
 
 
-def _unwrap(error: BaseException | None, step_failure: Exception | None) -> BaseException | None:
+def unwrap(error: BaseException, step_failure: Exception | None = None) -> BaseException:
     """Take a step's failure, or the only error, out of the exception of a `TaskGroup`."""
     leaves = _leaves(error)
-    if step_failure in leaves:
+    if step_failure is not None and step_failure in leaves:
         return step_failure
     return leaves[0] if len(leaves) == 1 else error
 

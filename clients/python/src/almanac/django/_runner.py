@@ -12,7 +12,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from almanac import GiveUp, Job, JobLost, Queue, Snooze, Suspended
-from almanac._answer import HandlerFailure, storing_result
+from almanac._answer import HandlerFailure, storing_result, unwrap
 from almanac._serving import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
@@ -126,7 +126,11 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
         check_arguments(task.func, args, kwargs)
     except TypeError as error:
         raise GiveUp(f"the arguments of {task.module_path} are invalid: {error}") from None
-    return task.call(*args, **kwargs)
+    try:
+        return task.call(*args, **kwargs)
+    except Exception as error:
+        cause = unwrap(error)
+    raise cause
 
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
