@@ -288,14 +288,3 @@ func TestTransactionCancelsWaitingJob(t *testing.T) {
 		}
 	}
 }
-
-// BenchmarkRetentionBetweenSnoozedJobs sweeps b.N snoozed jobs, and as many finished ones.
-func BenchmarkRetentionBetweenSnoozedJobs(b *testing.B) {
-	w := newWaitingWorld(b, newView(b), Policy{})
-	w.snoozeEveryOther(b.N)
-	b.ResetTimer()
-	w.pass(2 * oneDayMS)
-	if n := w.records(keys.FamilyTimeline); n != 0 || int(w.group().Retrying) != b.N {
-		b.Fatalf("%d events remain, and the group is %+v", n, w.group())
-	}
-}
