@@ -31,7 +31,7 @@ type heartbeat struct {
 	responded bool    // it has done that, or has sent a pong, since the last ping
 	token     uint64  // of the latest pong
 	pingDue   bool
-	extended  bool // see almanacv1.SubscribePing
+	extended  bool // the application has extended a deadline since the last ping
 	// proxiedBytes is the size of the messages that the stream has sent through a proxy.
 	proxiedBytes int
 }
@@ -108,7 +108,7 @@ func (s *Subscription) outgoingPing() []*almanacv1.SubscribeRequest {
 	if !h.pingDue {
 		return nil
 	}
-	ping := &almanacv1.SubscribePing{Token: h.token, Extended: h.extended}
+	ping := &almanacv1.SubscribePing{Token: h.token, Active: h.extended || len(s.inbox.queue) == 0}
 	h.pingDue, h.extended = false, false
 	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: ping}}}
 }

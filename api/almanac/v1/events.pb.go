@@ -2295,9 +2295,9 @@ type SubscribePing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In a pong, an opaque number. In a ping, the number from the stream's latest pong, or 0.
 	Token uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
-	// Since the last ping, the application has extended a deadline with UpdateDeliveries. It therefore
-	// does not hang, and keeps its prefetched events.
-	Extended      bool `protobuf:"varint,2,opt,name=extended,proto3" json:"extended,omitempty"`
+	// The application does not neglect its prefetched events: it has taken all that have arrived, or
+	// has extended a deadline since the last ping. The member keeps them, and those still in transit.
+	Active        bool `protobuf:"varint,2,opt,name=active,proto3" json:"active,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2339,9 +2339,9 @@ func (x *SubscribePing) GetToken() uint64 {
 	return 0
 }
 
-func (x *SubscribePing) GetExtended() bool {
+func (x *SubscribePing) GetActive() bool {
 	if x != nil {
-		return x.Extended
+		return x.Active
 	}
 	return false
 }
@@ -5924,10 +5924,10 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
 	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extend\x127\n" +
 	"\x04ping\x18\x06 \x01(\v2\x19.almanac.v1.SubscribePingB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x04pingB\t\n" +
-	"\arequest\"Q\n" +
+	"\arequest\"M\n" +
 	"\rSubscribePing\x12\x1c\n" +
-	"\x05token\x18\x01 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05token\x12\"\n" +
-	"\bextended\x18\x02 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\bextended\"\x9f\x03\n" +
+	"\x05token\x18\x01 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05token\x12\x1e\n" +
+	"\x06active\x18\x02 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06active\"\x9f\x03\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +

@@ -51,7 +51,7 @@ func (l *lease) expired() bool {
 // delivery may occupy, because the client's acks would then wait too.
 func (c *subscriber) handlePing(ping *almanacv1.SubscribePing) error {
 	pong := c.lease.renew(ping)
-	respond, err := c.sub.Ping(ping.GetExtended())
+	respond, err := c.sub.Ping(ping.GetActive())
 	if respond {
 		select {
 		case c.pongs <- pong:

@@ -103,7 +103,7 @@ type Subscription interface {
 	IdentifiesDeliveries() bool
 	// Ping handles a ping. It reports whether to respond, or returns an Unavailable error if the
 	// member must continue on another stream.
-	Ping(extended bool) (pong bool, err error)
+	Ping(active bool) (pong bool, err error)
 	// Poll is used instead of Grant, Next and Taken if the member polls.
 	Poll(ctx context.Context, p events.Poll) ([]wire.Delivery, error)
 	// Detach is like Close, but leaves the deliveries to a member that can continue without this

@@ -10,15 +10,15 @@ import (
 // a quorum looks the same from every node. It leaves earlier if the node has also lost the system
 // range.
 
-// Ping notes that the client is alive, and whether its application has extended a deadline through
-// another connection. It reports whether to respond with a pong, or returns an Unavailable error if
+// Ping notes that the client is alive, and whether its application keeps up with the events that
+// have arrived. It reports whether to respond with a pong, or returns an Unavailable error if
 // the member must continue on another stream.
-func (s *Subscription) Ping(extended bool) (pong bool, err error) {
+func (s *Subscription) Ping(active bool) (pong bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := s.gateway.store.Clock().Mono()
 	s.pingedAt = now
-	if extended {
+	if active {
 		s.heartbeat++
 	}
 	inContact := 0

@@ -43,6 +43,7 @@ type outage struct {
 	dead         [outagePartitions]bool // the partition has no quorum on the side of node 5
 	victimIsGone bool                   // its jobs must go to the rival
 	noRival      bool                   // the victim must also run the later jobs
+	transit      time.Duration          // how long the later jobs may need to reach the victim
 
 	mu       sync.Mutex
 	running  map[string]context.Context // by ordering key
@@ -56,6 +57,15 @@ var outageFaults = map[string]func(o *outage){
 		rate := 100_000 + o.plan.IntN(50_000)
 		o.victim.bytesPerSecond.Store(int64(rate))
 		o.payloadBytes, o.noRival = 4*rate, true
+	},
+	"transit longer than the deadline": func(o *outage) {
+		rate := 30_000 + o.plan.IntN(5000)
+		o.victim.bytesPerSecond.Store(int64(rate))
+		o.payloadBytes = rate * int(outageDeadline.Seconds()+5)
+		o.transit = outagePartitions * longJob
+		<-time.After(longJob) // Extensions would show that the victim does not hang.
+		o.publish("large", "large")
+		o.payloadBytes = 0
 	},
 	"slow commits": func(o *outage) {
 		o.syncDelay.Store(int64(time.Duration(300+o.plan.IntN(400)) * time.Millisecond))
@@ -145,7 +155,7 @@ func (o *outage) handle(ctx context.Context, e *client.Event) error {
 
 // await waits until a condition holds for the jobs of the partitions that have a quorum.
 func (o *outage) await(ids [outagePartitions]string, what string, holds func(id string) bool) {
-	end := time.Now().Add(2 * longJob)
+	end := time.Now().Add(2*longJob + o.transit)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for p, id := range ids {
@@ -219,6 +229,7 @@ func runOutage(t *testing.T, name string, seed uint64) []string {
 		finished := func(id string) bool { return o.finished[id] }
 		o.await(o.publish("short", "short"), "finished", finished)
 		o.await(last, "finished", finished)
+		<-time.After(o.transit)
 		if err := stopVictim(); err != nil && !o.victimIsGone && !slices.Contains(o.dead[:], true) {
 			t.Errorf("the worker has not stopped cleanly: %v", err)
 		}

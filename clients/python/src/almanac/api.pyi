@@ -604,8 +604,8 @@ class SubscribeRequest(Message):
 
 class SubscribePing(Message):
     token: b.int
-    extended: b.bool
-    def __init__(self, *, token: b.int | None = ..., extended: b.bool | None = ...) -> None: ...
+    active: b.bool
+    def __init__(self, *, token: b.int | None = ..., active: b.bool | None = ...) -> None: ...
 
 class SubscribeOpen(Message):
     topic: b.str
