@@ -77,7 +77,7 @@ func (s *countedStream) SendMsg(m any) error {
 	if err := s.ServerStream.SendMsg(m); err != nil {
 		return err
 	}
-	switch m := m.(type) {
+	switch m := admission.Message(m).(type) {
 	case *almanacv1.StreamResponse:
 		for _, r := range m.GetReplies() {
 			if c := s.end(r.GetId(), r.GetError()); c.method == methodPublish {

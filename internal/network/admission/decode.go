@@ -50,10 +50,13 @@ type incoming struct {
 }
 
 // Message returns the protobuf message, given the argument with which a stream interceptor's
-// RecvMsg was called.
+// RecvMsg or SendMsg was called.
 func Message(m any) any {
-	if in, ok := m.(*incoming); ok {
-		return in.message
+	switch m := m.(type) {
+	case *incoming:
+		return m.message
+	case *outgoing:
+		return m.message
 	}
 	return m
 }

@@ -51,7 +51,7 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	}
 	for _, s := range d.Streams {
 		kind := r.kind("/" + d.ServiceName + "/" + s.StreamName)
-		s.Handler = r.limitDecoding(r.stream(s.Handler, kind, kind == WatchStream))
+		s.Handler = r.limitDecoding(r.stream(s.Handler, kind, true))
 		wrapped.Streams = append(wrapped.Streams, s)
 	}
 	r.Server.RegisterService(&wrapped, impl)

@@ -43,7 +43,7 @@ func (r *Registrar) Stream(method string, handle grpc.StreamHandler) grpc.Stream
 	return r.stream(handle, r.kind(method), false)
 }
 
-func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, flushed bool) grpc.StreamHandler {
+func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, queues bool) grpc.StreamHandler {
 	status := r.Status
 	if r.StreamStatus != nil {
 		status = r.StreamStatus
@@ -56,7 +56,7 @@ func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, flushed b
 		defer leave()
 		if r.Waits != nil {
 			s = &watchedStream{
-				ServerStream: s, waits: r.Waits, flushed: flushed, sends: wait{paced: kind == PacedStream},
+				ServerStream: s, waits: r.Waits, kind: kind, queues: queues, sends: wait{paced: kind == PacedStream},
 			}
 		}
 		return handle(impl, s)

@@ -196,9 +196,14 @@ const (
 type outgoing struct {
 	message any
 	now     func() time.Time
-	wait    wait
+	wait    *wait
 	pieces  atomic.Int64 // number of unsent pieces, plus 1 until Marshal has created all pieces
 	written chan struct{}
+}
+
+// track prepares a message whose pieces count as progress of x.
+func (w *Waits) track(message any, x *wait) *outgoing {
+	return &outgoing{message: message, now: w.Now, wait: x, written: make(chan struct{})}
 }
 
 // Get implements mem.BufferPool. It is never called.
@@ -252,9 +257,9 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 	if w == nil || messageBytes(reply) < 2*largeReply {
 		return s.SendMsg(reply)
 	}
-	o := &outgoing{message: reply, now: w.Now, written: make(chan struct{})}
-	w.begin(s.Context(), &o.wait, "the client stopped reading a response")
-	defer w.end(&o.wait)
+	o := w.track(reply, new(wait))
+	w.begin(s.Context(), o.wait, "the client stopped reading a response")
+	defer w.end(o.wait)
 	if err := s.SendMsg(o); err != nil {
 		return err
 	}
@@ -269,9 +274,10 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 // watchedStream is a stream whose sends are tracked by Waits, in case the client stops reading.
 type watchedStream struct {
 	grpc.ServerStream
-	waits   *Waits
-	flushed bool // see WatchStream
-	sends   wait // a stream has at most one send in progress
+	waits  *Waits
+	kind   StreamKind
+	queues bool // SendMsg returns before the message is written, as in gRPC
+	sends  wait // a stream has at most one send in progress
 }
 
 // limitedStream is a gRPC stream that ends at a message that is too large to decode.
@@ -293,8 +299,14 @@ func (s *limitedStream) RecvMsg(m any) error {
 
 // SendMsg implements grpc.ServerStream. It blocks until the client reads.
 func (s *watchedStream) SendMsg(m any) error {
-	if s.flushed && messageBytes(m) >= 2*largeReply {
-		return s.waits.sendReply(s.ServerStream, m)
+	if s.queues {
+		size := messageBytes(m)
+		if s.kind == WatchStream && size >= 2*largeReply {
+			return s.waits.sendReply(s.ServerStream, m)
+		}
+		if size >= 2*replyPiece { // The next send waits for this message, however slow the link is.
+			m = s.waits.track(m, &s.sends)
+		}
 	}
 	s.waits.begin(s.Context(), &s.sends, "the client stopped reading a stream")
 	defer s.waits.end(&s.sends)

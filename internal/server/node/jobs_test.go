@@ -287,3 +287,16 @@ func TestMemberReconnectsAfterThePolicyWasAltered(t *testing.T) {
 		}
 	}
 }
+
+func TestMetricsCountALargeStreamedDelivery(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{Payload: make([]byte, 1<<20)}))
+	member, err := p.Events.Subscribe(p.ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	p.check(member, err)
+	p.check(member.Next(p.ctx))
+	p.check(nil, member.Close(p.ctx))
+	poll.True(t, "the delivery is counted", func() bool {
+		return shown(t, []*Node{p.node}, "almanac_events_delivered_total") > 0
+	})
+}
