@@ -68,7 +68,9 @@ func (s *session) credit() int {
 	return int(s.granted - s.sent)
 }
 
-func (s *session) responsive() bool { return s.window.probe == notProbed && s.state != sessionStalled }
+func (s *session) responsive() bool {
+	return s.window.probe == notProbed && s.state != sessionStalled && !s.clientSilent
+}
 
 func (s *session) idle() bool { return s.responsive() && s.credit() > 0 }
 
