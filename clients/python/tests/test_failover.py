@@ -32,6 +32,26 @@ def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
     assert not (proxy.bodies("Receive") and second_proxy.bodies("Receive"))
 
 
+def test_update_passes_each_frozen_node_once(almanac, node, proxy, second_proxy, topic, until, monkeypatch):
+    almanac.create_group(topic, "g", ack_deadline=15)
+    almanac.publish(topic, id="j")
+    thawed = threading.Event()
+
+    def freeze(*_):
+        thawed.wait(60)
+
+    proxy.faults["UpdateDeliveries"] = second_proxy.faults["UpdateDeliveries"] = freeze
+    monkeypatch.setattr("random.choice", lambda nodes: nodes[0])
+    ran = []
+    with Almanac([proxy.endpoint, second_proxy.endpoint, node.endpoint]) as client:
+        worker = client.start_worker(topic, "g", ran.append)
+        with worker:  # Its exit waits for the ack.
+            until(lambda: ran)
+    thawed.set()
+    requests = map(api.UpdateDeliveriesRequest.FromString, second_proxy.bodies("UpdateDeliveries"))
+    assert sum(request.updates[0].action == api.DELIVERY_ACTION_ACK for request in requests) <= 1
+
+
 def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, logged):
     almanac.create_group(topic, "g", ack_deadline=timedelta(seconds=1))
     almanac.publish(topic, "the payload")

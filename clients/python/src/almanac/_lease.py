@@ -74,6 +74,7 @@ class Updater:
                 nodes=nodes,
             )
         except AlmanacError:
+            self._elsewhere.current = nodes.current  # The call may have passed several nodes.
             self._elsewhere.fail_over(node)
             raise
         if any(result.HasField("error") for result in response.results):
