@@ -172,7 +172,7 @@ func TestBackupKeepsALongRetryList(t *testing.T) {
 	c.ok("event", "subscribe", "t", "--group", "g", "--count", "100", "--nack", "--nack-delay", "2s")
 	dir = t.TempDir()
 	c.ok("backup", "create", dir)
-	wantFormat(3)
+	wantFormat(4) // The entries have the times of their failures.
 	c.ok("restore", dir, "--topic", "t=copy")
 	c.ok("group", "resume", "copy", "--group", "g")
 	c.ok("event", "subscribe", "copy", "--group", "g", "--count", "100", "--timeout", "30s")
