@@ -92,6 +92,11 @@ def test_snooze_works_inside_a_task_group(tasks):
     assert finished(tasks.snooze_in_task_group.enqueue()).status == "SUCCESSFUL"
 
 
+def test_step_is_refused_inside_atomic(tasks):
+    (error,) = finished(tasks.step_in_atomic.enqueue()).errors
+    assert "'inside' would count as done" in error.traceback
+
+
 def test_handle_signals_and_cancels(tasks):
     approved, cancelled = tasks.approve.enqueue(), tasks.approve.enqueue()
     until(lambda: default_task_backend.handle(approved.id).info().status == "snoozed")

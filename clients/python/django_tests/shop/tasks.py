@@ -2,7 +2,7 @@ import asyncio
 import sys
 
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 from django.dispatch import receiver
 from django.tasks import default_task_backend, task
 from django.tasks.signals import task_enqueued, task_finished, task_started
@@ -74,6 +74,14 @@ async def snooze_in_task_group():
 @task
 def approve():
     return default_task_backend.client.current_job().wait_for("approved")
+
+
+@task
+def step_in_atomic():
+    job = default_task_backend.client.current_job()
+    job.step("outside", transaction.atomic(database_process.func))
+    with transaction.atomic():
+        job.step("inside", database_process.func)
 
 
 @task

@@ -35,11 +35,12 @@ class Transaction(Wrapper[AsyncTransaction]):
 class BlockingJob(Job, Wrapper[AsyncJob]):
     """The job that a blocking handler receives, with the methods of `AsyncJob`."""
 
-    __slots__ = ("_async",)
+    __slots__ = ("_async", "_before_step")
 
     def __init__(self, job: AsyncJob) -> None:
         self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
         self._async = job
+        self._before_step: Callable[[str], None] = lambda name: None  # A framework may refuse a step.
 
     sleep = blocking(AsyncJob.sleep)
     wait_for = blocking(AsyncJob.wait_for)
@@ -47,6 +48,7 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function at least once, and store its value. Later attempts get that value."""
+        self._before_step(name)
         bound = partial(function, *args, **kwargs)
         body = partial(self._call_in_step, name, lambda _: bound())
         value: T = run_with_callback(partial(self._async._step, name), body)

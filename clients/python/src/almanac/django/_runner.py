@@ -11,7 +11,7 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import GiveUp, Job, JobLost, Queue, Snooze, Suspended
+from almanac import BlockingJob, GiveUp, Job, JobLost, Queue, Snooze, Suspended
 from almanac._answer import HandlerFailure, storing_result, unwrap
 from almanac._serving import check_arguments
 from almanac._worker import default_name
@@ -68,11 +68,12 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
     queue._spec.discover = discover
 
 
-def _like_a_request(job: Job, call_next: Callable[[], object]) -> object:
+def _like_a_request(job: BlockingJob, call_next: Callable[[], object]) -> object:
     """Manage the thread's connections, and store an error in the form that `get_result` reads.
 
     An asynchronous task uses the same connections, because its queries return to this thread.
     """
+    job._before_step = _refuse_in_transaction
     db.reset_queries()
     db.close_old_connections()
     try:
@@ -85,6 +86,13 @@ def _like_a_request(job: Job, call_next: Callable[[], object]) -> object:
         raise failure from None
     finally:
         db.close_old_connections()
+
+
+def _refuse_in_transaction(step: str) -> None:
+    if any(connection.in_atomic_block for connection in db.connections.all(initialized_only=True)):
+        raise RuntimeError(
+            f"the step {step!r} would count as done even after a rollback; put atomic() inside the step, not around it"
+        )
 
 
 def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object) -> object:
