@@ -97,6 +97,11 @@ def test_step_is_refused_inside_atomic(tasks):
     assert "'inside' would count as done" in error.traceback
 
 
+def test_signal_reports_a_failure_that_the_task_has_swallowed(tasks):
+    result = finished(tasks.swallow_failed_steps.enqueue())
+    assert finished(tasks.signals_of.enqueue(result.id)).return_value[-1] == ["FAILED", True]
+
+
 def test_handle_signals_and_cancels(tasks):
     approved, cancelled = tasks.approve.enqueue(), tasks.approve.enqueue()
     until(lambda: default_task_backend.handle(approved.id).info().status == "snoozed")

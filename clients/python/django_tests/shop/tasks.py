@@ -1,5 +1,6 @@
 import asyncio
 import sys
+from contextlib import suppress
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
@@ -82,6 +83,13 @@ def step_in_atomic():
     job.step("outside", transaction.atomic(database_process.func))
     with transaction.atomic():
         job.step("inside", database_process.func)
+
+
+@task
+def swallow_failed_steps():
+    for name in "ab":
+        with suppress(Exception):
+            default_task_backend.client.current_job().step(name, int, "x")
 
 
 @task

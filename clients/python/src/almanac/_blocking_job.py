@@ -8,7 +8,7 @@ from almanac import _records
 from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
 from almanac._callbacks import call_blocking
 from almanac._events import NewEvent
-from almanac._job import Job
+from almanac._job import Job, Suspended
 from almanac._steps import AsyncJob
 from almanac._transaction import AsyncTransaction
 
@@ -66,6 +66,15 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
         Return the result of each child in `group`, or a `JobError` in its place.
         """
         return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
+
+    def _raise_if_halted(self) -> None:
+        """Raise what has ended the attempt, although the handler has caught it and returned."""
+        self._raise_if_timed_out()
+        attempt = self._async._attempt
+        if attempt and attempt.suspension:
+            raise Suspended
+        if attempt and attempt.refusal is not None:
+            raise attempt.refusal
 
     def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
         with self._inside_step(self._async._key_of(name)):

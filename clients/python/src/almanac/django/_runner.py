@@ -105,7 +105,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     interruption = None
     try:
         value = _call(result, args, kwargs)
-        job._raise_if_timed_out()
+        job._raise_if_halted()
         with storing_result():
             value = normalize_json(value)
             outcome = _results.encode_outcome(result, value)
@@ -120,7 +120,10 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     if interruption:  # It is no failure, so the receivers must see no exception.
         task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
         raise interruption
-    _results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+    if job.lost:  # The cluster will probably reject the outcome.
+        _results.update(result, status=TaskResultStatus.READY)
+    else:
+        _results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
     # The error of a receiver must not repeat a task that has succeeded.
     task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
     return outcome
