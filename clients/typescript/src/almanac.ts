@@ -126,7 +126,10 @@ export class Almanac implements AsyncDisposable {
 
   // Tasks
 
-  /** Declares a queue. This makes no call: the queue's first use creates it. */
+  /**
+   * Declares a queue. This makes no call: the queue's first use creates it. A worker knows only the
+   * tasks of the object that it serves, so declare each queue once.
+   */
   queue(name: string, options: QueueOptions = {}): Queue {
     return new Queue(this, name, options);
   }
