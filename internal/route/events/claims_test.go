@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
@@ -47,6 +48,7 @@ type holding struct {
 	gateway base.NodeID // the holders' node, which has no replica of the range
 	other   base.NodeID // the rivals' node, which has none either
 	holders []*holder
+	opened  time.Time // when the first holder subscribed
 }
 
 // holdingChanges are the changes through which live members must keep their events (E13).
@@ -112,6 +114,8 @@ var holdingChanges = map[string]func(h *holding){
 	},
 	"leader and gateway crash within a second": func(h *holding) {
 		h.compete()
+		// A periodic refresh soon afterwards would also report the taken events.
+		<-time.After(membertime.Refresh - time.Since(h.opened)%membertime.Refresh + 200*time.Millisecond)
 		h.take()
 		<-time.After(850 * time.Millisecond)
 		h.restart(h.head, h.gateway)
@@ -139,7 +143,7 @@ func TestSubscriptionKeepsItsEvents(t *testing.T) {
 	for name := range holdingChanges {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			for _, problem := range holdThrough(t, name) {
+			for _, problem := range holdThrough(t, name, 1) {
 				t.Error(problem)
 			}
 		})
@@ -165,16 +169,19 @@ func TestClaimMutationsAreDetected(t *testing.T) {
 	} {
 		t.Run(p.change, func(t *testing.T) {
 			mutation.Set(p.bug)
-			if problems := strings.Join(holdThrough(t, p.change), "\n"); !strings.Contains(problems, "the rival") {
-				t.Errorf("the bug is not detected: %q", problems)
+			for seed := uint64(1); seed <= 10; seed++ { // Some of the bugs are races.
+				if strings.Contains(strings.Join(holdThrough(t, p.change, seed), "\n"), "the rival") {
+					return
+				}
 			}
+			t.Error("not found with 10 seeds")
 		})
 	}
 }
 
 // holdThrough makes a change while members hold events, and returns the broken guarantees.
-func holdThrough(t *testing.T, change string) (problems []string) {
-	inWorld(t, 7, 1, func(t *testing.T, w *world) {
+func holdThrough(t *testing.T, change string, seed uint64) (problems []string) {
+	inWorld(t, 7, seed, func(t *testing.T, w *world) {
 		h := newHolding(t, w)
 		defer func() {
 			for _, m := range h.holders {
@@ -239,6 +246,9 @@ func newHolding(t *testing.T, w *world) *holding {
 		}
 		m.sub = h.subscribe(h.gateway, m, m.who)
 		h.holders = append(h.holders, m)
+		if i == 0 {
+			h.opened = time.Now()
+		}
 	}
 	for _, m := range h.holders {
 		h.receive(m)
