@@ -3,7 +3,10 @@ import threading
 import time
 from datetime import timedelta
 
-from almanac import Almanac, AsyncAlmanac, api
+import pytest
+
+from almanac import Almanac, AlmanacError, AsyncAlmanac, api
+from almanac._lease import Lease, Updater
 
 
 def test_rotation_passes_a_repeated_endpoint(proxy, node):
@@ -30,6 +33,25 @@ def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
         with almanac.start_worker(topic, "g", lambda _: None):
             assert acked.wait(60)
     assert not (proxy.bodies("Receive") and second_proxy.bodies("Receive"))
+
+
+def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, second_proxy):
+    failed = api.UpdateDeliveriesResponse(results=[{"error": {"message": "no quorum"}}]).SerializeToString()
+    for each in proxy, second_proxy:
+        each.faults["UpdateDeliveries"] = lambda *_: (200, failed)
+
+    async def main():
+        async with AsyncAlmanac([proxy.endpoint, second_proxy.endpoint]) as almanac:
+            updater = Updater(almanac._session, "t", "g")
+            healthy, dead = (Lease(updater, api.Delivery(partition=p, deadline_ms=60_000), 0) for p in (0, 1))
+            positions = set()
+            for lease in healthy, dead, dead, dead:
+                with pytest.raises(AlmanacError):
+                    await lease.send(api.DeliveryUpdate())
+                positions.add(healthy.updater.nodes.current)
+            assert len(positions) == 1
+
+    asyncio.run(main())
 
 
 def test_update_passes_each_frozen_node_once(almanac, node, proxy, second_proxy, topic, until, monkeypatch):

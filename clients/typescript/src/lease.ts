@@ -137,10 +137,12 @@ export class Lease {
    */
   async #deliver<T>(send: (updater: Updater) => Promise<T>, retryUntil: () => number): Promise<T> {
     for (let retries = 0; ; retries++) {
+      const endpoint = this.#updater.nodes.current;
       try {
         return await send(this.#updater);
       } catch (error) {
-        this.#updater = this.#updater.elsewhere;
+        this.#updater = this.#updater.fallback(this.#delivery.partition);
+        this.#updater.nodes.failOver(endpoint);
         if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
       }
       await sleep(backoff(retries));

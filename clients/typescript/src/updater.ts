@@ -2,7 +2,6 @@ import { Batcher } from "./batch.js";
 import type { Policy } from "./call.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
-import type { Error as ItemError } from "./gen/almanac/v1/error_pb.js";
 import { AckOutcome, type Delivery, type DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, type RecordAction, RecordOutcome, Records } from "./gen/almanac/v1/records_pb.js";
 import type { Rotation } from "./rotation.js";
@@ -34,47 +33,50 @@ export const maxCallTimeout = 30_000;
 export class Updater {
   /** A worker fails over on its own, because a node may have lost only its topic's leaders. */
   readonly nodes: Rotation;
-  /**
-   * Repeats the updates that have failed on their own. Their range may be unavailable, so they must
-   * neither delay other jobs' updates, nor move the worker's polls.
-   */
-  readonly elsewhere: Updater;
+  readonly #fallbacks: Map<number, Updater>;
+  /** The part of the ack deadline for which a first attempt waits. */
+  readonly #share: number;
   /** The group's ack deadline, as of the latest call. */
   #ackDeadline = 0;
 
-  readonly #updates = new Batcher((updates: (Update & { id: string })[]) =>
-    this.#call(async (policy) => {
-      const request = { topic: this.topic, group: this.group, updates };
-      return (await this.connection.call(Events.method.updateDeliveries, request, policy)).results;
-    }),
-  );
+  readonly #updates = new Batcher(async (updates: (Update & { id: string })[]) => {
+    const request = { topic: this.topic, group: this.group, updates };
+    return (await this.connection.call(Events.method.updateDeliveries, request, this.#policy())).results;
+  });
 
-  readonly #writes = new Batcher((writes: (RecordChange & { deliveryId: string })[]) =>
-    this.#call(async (policy) => {
-      const request = { topic: this.topic, group: this.group, writes };
-      return (await this.connection.call(Records.method.write, request, policy)).results;
-    }),
-  );
+  readonly #writes = new Batcher(async (writes: (RecordChange & { deliveryId: string })[]) => {
+    const request = { topic: this.topic, group: this.group, writes };
+    return (await this.connection.call(Records.method.write, request, this.#policy())).results;
+  });
 
-  readonly #loads = new Batcher((deliveries: Delivery[]) =>
-    this.#call(async (policy) => {
-      const events = deliveries.map(({ partition, position }) => ({ partition, handle: position }));
-      const request = { topic: this.topic, group: this.group, events };
-      const { records } = await this.connection.call(Records.method.load, request, { ...policy, kind: "read" });
-      const results: { record: JobRecord; error?: undefined }[] = [];
-      for (const record of records) results[record.index] = { record };
-      return results;
-    }),
-  );
+  readonly #loads = new Batcher(async (deliveries: Delivery[]) => {
+    const events = deliveries.map(({ partition, position }) => ({ partition, handle: position }));
+    const request = { topic: this.topic, group: this.group, events };
+    const { records } = await this.connection.call(Records.method.load, request, { ...this.#policy(), kind: "read" });
+    const results: JobRecord[] = [];
+    for (const record of records) results[record.index] = record;
+    return results;
+  });
 
   constructor(
     readonly connection: Connection,
     readonly topic: string,
     readonly group: string,
-    retriesOnly = false,
+    parent?: Updater,
   ) {
-    this.nodes = connection.nodes.fork();
-    this.elsewhere = retriesOnly ? this : new Updater(connection, topic, group, true);
+    this.nodes = (parent ?? connection).nodes.fork();
+    this.#fallbacks = parent ? parent.#fallbacks : new Map();
+    this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
+  }
+
+  /**
+   * Returns the updater for the jobs of a partition after one of their calls has failed. Their range
+   * may be unavailable, so they must neither delay nor move any other calls.
+   */
+  fallback(partition: number): Updater {
+    const updater = this.#fallbacks.get(partition) ?? new Updater(this.connection, this.topic, this.group, this);
+    this.#fallbacks.set(partition, updater);
+    return updater;
   }
 
   async send({ id, deadlineMs }: Delivery, update: Update): Promise<AckOutcome> {
@@ -100,23 +102,13 @@ export class Updater {
   /** Returns undefined if the node has omitted the record. */
   async load(delivery: Delivery): Promise<JobRecord | undefined> {
     this.#ackDeadline = Number(delivery.deadlineMs);
-    return (await this.#loads.add(delivery, itemOverhead))?.record;
+    return this.#loads.add(delivery, itemOverhead);
   }
 
-  async #call<T extends { error?: ItemError | undefined }>(send: (policy: Policy) => Promise<T[]>): Promise<T[]> {
+  #policy(): Policy {
     // If a node hangs, an update must reach another one well before the job's deadline.
     const timeout = Math.min(Math.max(this.#ackDeadline, 1000), maxCallTimeout);
-    const share = this.elsewhere === this ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
-    const firstAttemptTimeout = Math.max(timeout * share, minAttemptTimeout);
-    const policy = { kind: "idempotent", patient: true, timeout, firstAttemptTimeout, nodes: this.nodes } as const;
-    const endpoint = this.nodes.current;
-    try {
-      const results = await send(policy);
-      if (results.some(({ error }) => error)) this.elsewhere.nodes.failOver(endpoint);
-      return results;
-    } catch (error) {
-      this.elsewhere.nodes.failOver(endpoint);
-      throw error;
-    }
+    const firstAttemptTimeout = Math.max(timeout * this.#share, minAttemptTimeout);
+    return { kind: "idempotent", patient: true, timeout, firstAttemptTimeout, nodes: this.nodes };
   }
 }

@@ -5,14 +5,14 @@ import copy
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from almanac import _errors, api
 from almanac._batch import Batcher
 from almanac._errors import AlmanacError
 from almanac._method import Method
 from almanac._retry import Effect, backoff
+from almanac._rotation import Rotation
 from almanac._session import Session
 
 _MAX_EXTENSION_INTERVAL = 10
@@ -21,64 +21,58 @@ _MAX_STOP_MARGIN = 1
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 
+T = TypeVar("T")
 Update = api.DeliveryUpdate | api.RecordWrite
 
 
 class Updater:
     """Sends the updates of one worker in batches."""
 
-    def __init__(self, session: Session, topic: str, group: str) -> None:
+    def __init__(self, session: Session, topic: str, group: str, parent: "Updater | None" = None) -> None:
         self.ack_deadline = 0.0
         # A worker fails over on its own, because a node may have lost only its topic's leaders.
-        self.nodes = copy.copy(session.nodes)
-        self._elsewhere = copy.copy(session.nodes)
-        self._load_nodes = copy.copy(session.nodes)
+        self.nodes: Rotation = copy.copy(parent.nodes if parent else session.nodes)
+        self._load_nodes = copy.copy(self.nodes)
         self._session = session
         self.topic = topic
         self.group = group
-        self._batchers: dict[tuple[bool, type[Update], bool], Batcher[Update, int]] = {}
+        self._patience = 2 if parent else 1  # A repeat allows for a slow commit.
+        self._fallbacks: dict[int, Updater] = parent._fallbacks if parent else {}
+        self._batchers: dict[tuple[type[Update], bool], Batcher[Update, int]] = {}
         self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
 
-    def submit(self, update: Update, *, elsewhere: bool) -> asyncio.Future[int]:
-        """Send an update. Set `elsewhere` once an update of the same job has failed.
+    def fallback(self, partition: int) -> "Updater":
+        """Return the updater for the jobs of a partition after one of their calls has failed.
 
-        That job's range may be unavailable, so its updates must neither delay those of other jobs,
-        nor move the worker's polls. Extensions never wait behind results either.
+        Their range may be unavailable, so they must neither delay nor move any other calls.
         """
+        if partition not in self._fallbacks:
+            self._fallbacks[partition] = Updater(self._session, self.topic, self.group, self)
+        return self._fallbacks[partition]
+
+    def submit(self, update: Update) -> asyncio.Future[int]:
+        """Send an update. Extensions never wait behind results."""
         extends = isinstance(update, api.DeliveryUpdate) and update.action == api.DELIVERY_ACTION_EXTEND
-        key = elsewhere, type(update), extends
+        key = type(update), extends
         if key not in self._batchers:
-            patience = 2 if elsewhere else 1  # A repeat allows for a slow commit.
-            send = partial(self._send, elsewhere=elsewhere, patience=patience)
-            self._batchers[key] = Batcher(send, patience * _UPDATE_TIMEOUT)
+            self._batchers[key] = Batcher(self._send, self._patience * _UPDATE_TIMEOUT)
         return self._batchers[key].submit(update)
 
     async def send_last(self, update: Update) -> None:
         """Try briefly to send an update, after the tasks of the batches have been cancelled."""
         with suppress(AlmanacError):
-            await self._send([update], _UPDATE_TIMEOUT, elsewhere=False, patience=1)
+            await self._send([update], _UPDATE_TIMEOUT)
 
-    async def _send(
-        self, updates: Sequence[Update], timeout: float, *, elsewhere: bool, patience: int
-    ) -> list[int | AlmanacError]:
-        nodes = self._elsewhere if elsewhere else self.nodes
-        node = nodes.current
-        try:
-            response = await self._session.call(
-                *self._request(updates),
-                Effect.IDEMPOTENT_WRITE,
-                timeout=timeout,
-                # If a node hangs, the update must reach another one well before the job's deadline.
-                first_attempt_timeout=max(patience * self.ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
-                patient=True,
-                nodes=nodes,
-            )
-        except AlmanacError:
-            self._elsewhere.current = nodes.current  # The call may have passed several nodes.
-            self._elsewhere.fail_over(node)
-            raise
-        if any(result.HasField("error") for result in response.results):
-            self._elsewhere.fail_over(node)
+    async def _send(self, updates: Sequence[Update], timeout: float) -> list[int | AlmanacError]:
+        response = await self._session.call(
+            *self._request(updates),
+            Effect.IDEMPOTENT_WRITE,
+            timeout=timeout,
+            # If a node hangs, the update must reach another one well before the job's deadline.
+            first_attempt_timeout=max(self._patience * self.ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
+            patient=True,
+            nodes=self.nodes,
+        )
         return [_outcome(result) for result in response.results]
 
     def _request(self, updates: Sequence[Any]) -> tuple[Method[Any, Any], Any]:
@@ -113,7 +107,6 @@ class Lease:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
-        self._elsewhere = False
 
     @property
     def stale(self) -> bool:
@@ -126,13 +119,19 @@ class Lease:
 
     async def load(self) -> api.JobRecord:
         event = api.EventRef(partition=self.delivery.partition, handle=self.delivery.position)
-        return await self.updater.loader.submit(event)
+        return await self._await_call(self.updater.loader.submit(event))
 
     async def send(self, update: Update) -> int:
+        self.updater.ack_deadline = self._duration
+        return await self._await_call(self.updater.submit(update))
+
+    async def _await_call(self, call: asyncio.Future[T]) -> T:
+        node = self.updater.nodes.current
         try:
-            return await self.updater.submit(update, elsewhere=self._elsewhere)
+            return await call
         except AlmanacError:
-            self._elsewhere = True
+            self.updater = self.updater.fallback(self.delivery.partition)
+            self.updater.nodes.fail_over(node)
             raise
 
     async def keep(self, lose: Callable[[], object]) -> None:
