@@ -97,6 +97,32 @@ func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, s
 	}
 }
 
+// confirmStart extends the deadline of a held event, and waits for the outcome, if the event must
+// not start without that. The context `job` ends if the event is lost.
+func (s *Subscription) confirmStart(job context.Context, e *Event) {
+	s.mu.Lock()
+	s.inbox.pruneSuspects()
+	// The report of a start normally lags. A crash before it counts against the oldest event of the
+	// stream, so an event that crashes at once would never become a suspect itself.
+	besideSuspect := len(s.inbox.suspects) > 0 && s.keepsEvents
+	mayBeLost := s.lagging()
+	d := s.inbox.held[e.id()]
+	if d == nil || (!besideSuspect && !mayBeLost) {
+		s.mu.Unlock()
+		return
+	}
+	waiting, confirm := context.WithCancel(job)
+	defer confirm()
+	if !mayBeLost {
+		timeout := time.AfterFunc(confirmationTimeout, confirm)
+		defer timeout.Stop()
+	}
+	d.onExtension = confirm
+	s.extend(d, time.Now(), s.inbox.timeout)
+	s.mu.Unlock()
+	<-waiting.Done()
+}
+
 // holder is one reason to keep extending the deadlines of events.
 type holder struct {
 	lost func() // called for each event that is lost, with Subscription.mu held; may be nil

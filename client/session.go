@@ -173,6 +173,7 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 		}
 	}
 	s.streamErr = nil
+	s.heartbeat.sentAt = time.Now()
 	s.countSent(open)
 	s.adopt(opened)
 	s.mu.Unlock()
@@ -385,8 +386,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 	case *almanacv1.SubscribeResponse_Opened:
 		s.adopt(r.Opened)
 	case *almanacv1.SubscribeResponse_Pong:
-		s.heartbeat.token = r.Pong.GetToken()
-		s.heartbeat.responded = true
+		s.heartbeat.notePong(r.Pong.GetToken(), time.Now())
 	case *almanacv1.SubscribeResponse_Notice:
 		s.notice = fromProto(r.Notice)
 	case *almanacv1.SubscribeResponse_Deliveries:

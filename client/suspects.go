@@ -61,22 +61,3 @@ func (s *Subscription) awaitAnswer(e *Event) {
 	s.mu.Unlock()
 	<-waiting.Done()
 }
-
-// announceStart waits until the cluster knows that the application has an event, if the
-// subscription holds any suspect. That report normally lags. A crash before it counts against the
-// oldest event of the stream, so an event that crashes at once would never become a suspect itself.
-func (s *Subscription) announceStart(e *Event) {
-	s.mu.Lock()
-	s.inbox.pruneSuspects()
-	if len(s.inbox.suspects) == 0 || !s.keepsEvents || s.inbox.held[e.id()] == nil {
-		s.mu.Unlock()
-		return
-	}
-	waiting, confirm := context.WithTimeout(s.life, confirmationTimeout)
-	defer confirm()
-	d := s.inbox.held[e.id()]
-	d.onExtension = confirm
-	s.extend(d, time.Now(), s.inbox.timeout)
-	s.mu.Unlock()
-	<-waiting.Done()
-}

@@ -26,14 +26,33 @@ func silentNode() *Error {
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
-	via       *server // the stream's connection; behind a known proxy, the stream has its own
-	opened    bool    // the node has confirmed the stream
-	responded bool    // it has done that, or has sent a pong, since the last ping
-	token     uint64  // of the latest pong
+	via       *server   // the stream's connection; behind a known proxy, the stream has its own
+	opened    bool      // the node has confirmed the stream
+	responded bool      // it has done that, or has sent a pong, since the last ping
+	token     uint64    // of the latest pong
+	sentAt    time.Time // when the node sent that pong or its first response, by this machine's clock
 	pingDue   bool
 	extended  bool // the application has extended a deadline since the last ping
 	// proxiedBytes is the size of the messages that the stream has sent through a proxy.
 	proxiedBytes int
+}
+
+// notePong estimates when a pong was sent, from the stream's age that it carries. The pong may have
+// waited in buffers for a long time.
+func (h *heartbeat) notePong(token uint64, now time.Time) {
+	elapsed := time.Duration(token-h.token) * time.Millisecond
+	h.sentAt = h.sentAt.Add(elapsed + elapsed/1000) // The node's clock may be slower.
+	if h.sentAt.After(now) {
+		h.sentAt = now
+	}
+	h.token = token
+	h.responded = true
+}
+
+// lagging reports whether the stream is so far behind that its prefetched events may have gone to
+// other members. The caller must hold s.mu.
+func (s *Subscription) lagging() bool {
+	return s.keepsUntilDeadline && time.Since(s.heartbeat.sentAt) > membertime.NodeSilence
 }
 
 // mayBeCut reports whether a proxy may have stopped forwarding the client's messages. Only a pong

@@ -103,3 +103,20 @@ func TestIdleMemberEchoesPongs(t *testing.T) {
 		t.Error("the client has echoed no pong")
 	}
 }
+
+func TestHeartbeatSeesHowLongAPongHasWaited(t *testing.T) {
+	opened := time.Unix(1000, 0)
+	h := heartbeat{sentAt: opened}
+	for _, x := range []struct{ sent, received, waited time.Duration }{
+		{time.Second, time.Second, 0},
+		{2 * time.Second, 12 * time.Second, 10 * time.Second},
+		{20 * time.Second, 20 * time.Second, 0},
+		{24 * time.Hour, 24*time.Hour + 10*time.Second, 0}, // The clocks have drifted apart.
+	} {
+		now := opened.Add(x.received)
+		h.notePong(uint64(x.sent.Milliseconds()), now)
+		if waited := now.Sub(h.sentAt).Round(time.Second); waited != x.waited {
+			t.Errorf("the pong of %v seems to have waited for %v", x.sent, waited)
+		}
+	}
+}

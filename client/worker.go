@@ -177,7 +177,7 @@ func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandon
 // run calls the handler, and acks or nacks the event. Its result is that of handle.
 func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
 	j := startJob(ctx, s, e, w.plan(e))
-	s.announceStart(e)
+	s.confirmStart(j, e)
 	if e.suspect() {
 		awaitSuspectSnoozes()
 	}

@@ -2293,7 +2293,7 @@ func (*SubscribeRequest_Ping) isSubscribeRequest_Request() {}
 // and returns its events to the group at once.
 type SubscribePing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In a pong, an opaque number. In a ping, the number from the stream's latest pong, or 0.
+	// In a pong, the stream's age in milliseconds. In a ping, the number from the latest pong, or 0.
 	Token uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
 	// The application does not neglect its prefetched events: it has taken all that have arrived, or
 	// has extended a deadline since the last ping. The member keeps them, and those still in transit.

@@ -58,14 +58,11 @@ var outageFaults = map[string]func(o *outage){
 		o.victim.bytesPerSecond.Store(int64(rate))
 		o.payloadBytes, o.noRival = 4*rate, true
 	},
-	"transit longer than the deadline": func(o *outage) {
-		rate := 30_000 + o.plan.IntN(5000)
-		o.victim.bytesPerSecond.Store(int64(rate))
-		o.payloadBytes = rate * int(outageDeadline.Seconds()+5)
-		o.transit = outagePartitions * longJob
-		<-time.After(longJob) // Extensions would show that the victim does not hang.
-		o.publish("large", "large")
-		o.payloadBytes = 0
+	"transit longer than the deadline": (*outage).startLongTransit,
+	"node isolated during a transit": func(o *outage) {
+		o.startLongTransit()
+		<-time.After(time.Second)
+		o.partition(1)
 	},
 	"slow commits": func(o *outage) {
 		o.syncDelay.Store(int64(time.Duration(300+o.plan.IntN(400)) * time.Millisecond))
@@ -88,6 +85,17 @@ var outageFaults = map[string]func(o *outage){
 		o.victim.cutUpTo.Store(5)
 		o.victimIsGone = true
 	},
+}
+
+// startLongTransit sends the victim jobs that each need longer than the deadline to arrive.
+func (o *outage) startLongTransit() {
+	rate := 30_000 + o.plan.IntN(5000)
+	o.victim.bytesPerSecond.Store(int64(rate))
+	o.payloadBytes = rate * int(outageDeadline.Seconds()+5)
+	o.transit = outagePartitions * longJob
+	<-time.After(longJob) // Extensions would show that the victim does not hang.
+	o.publish("large", "large")
+	o.payloadBytes = 0
 }
 
 // partition cuts the nodes up to the given one off from the others.
@@ -245,6 +253,9 @@ func TestFlowUnderLastingFaults(t *testing.T) {
 	}
 	for name := range outageFaults {
 		t.Run(name, func(t *testing.T) {
+			if strings.Contains(name, "transit") { // Each of these runs simulates five minutes.
+				tier.Long(t)
+			}
 			t.Parallel()
 			for seed := from; seed < from+n; seed++ {
 				if problems := runOutage(t, name, seed); len(problems) > 0 {

@@ -1052,7 +1052,7 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
  */
 export type SubscribePing = Message<"almanac.v1.SubscribePing"> & {
   /**
-   * In a pong, an opaque number. In a ping, the number from the stream's latest pong, or 0.
+   * In a pong, the stream's age in milliseconds. In a ping, the number from the latest pong, or 0.
    *
    * @generated from field: uint64 token = 1;
    */
