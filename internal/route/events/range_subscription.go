@@ -146,6 +146,13 @@ func (l *rangeSubscription) allowed() uint64 {
 	return max(l.sentCredit, min(l.granted, may))
 }
 
+// hasFullBuffer reports whether the subscription uses about a quarter of the memory that all share.
+// That happens if events are much larger than `allowed` has assumed. The caller holds sub.mu.
+func (s *Subscription) hasFullBuffer() bool {
+	share := s.gateway.opts.Deliveries
+	return share != nil && len(s.queue) > 0 && int64(s.sending+len(s.queue)*s.average) > share.Limit()/4
+}
+
 // weigh returns the estimated memory size of each delivery, and the sum of those sizes. It also
 // updates the moving average s.average. The caller holds sub.mu.
 func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
@@ -176,7 +183,9 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.missed(first)
 	each, sum := s.weigh(deliveries)
 	n := len(deliveries)
-	if !s.gateway.opts.Deliveries.Take(sum) {
+	if s.hasFullBuffer() {
+		n = 0
+	} else if !s.gateway.opts.Deliveries.Take(sum) {
 		n = 0
 		for n < len(deliveries) && s.gateway.opts.Deliveries.Take(each[n]) {
 			n++

@@ -317,6 +317,21 @@ func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 	}
 }
 
+func TestSlowSubscriptionLeavesMemoryToOthers(t *testing.T) {
+	g, _, _ := newGateway(t)
+	g.opts.Deliveries = admission.NewPool(100 << 20)
+	s, sinks := subscription(g, 1)
+	s.Grant(100)
+	large := deliveries(1)
+	large[0].Event.Payload = make([]byte, 1<<20)
+	for number := range uint64(100) {
+		sinks[0].Deliver(number, large)
+	}
+	if used := g.opts.Deliveries.Used() >> 20; used != 25 {
+		t.Errorf("the subscription holds %d MiB", used)
+	}
+}
+
 func TestSubscriptionEndsWithItsReason(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, _ := subscription(g, 1)
