@@ -23,7 +23,11 @@ const (
 	defaultDeadRetention  = 30 * 24 * time.Hour
 	// spareDeliveries is how many deliveries beyond a job's attempts may end in a crash.
 	spareDeliveries = 15
+	// maxDeliveries is the highest limit that a group can have.
+	maxDeliveries = 1_000_000
 )
+
+func deliveriesFor(attempts uint32) uint32 { return min(attempts+spareDeliveries, maxDeliveries) }
 
 // QueueOptions are the settings of a queue. A worker applies those that are not zero when it
 // starts, and leaves the others as they are.
@@ -83,7 +87,7 @@ func (q *Queue) initialPolicy() *almanacv1.GroupPolicy {
 	first, limit := backoffRange(q.options.Backoff, q.options.MaxBackoff, defaultTaskBackoff, defaultTaskMaxBackoff)
 	p := &almanacv1.GroupPolicy{
 		MaxAttempts:     &attempts,
-		MaxDeliveries:   new(attempts + spareDeliveries),
+		MaxDeliveries:   new(deliveriesFor(attempts)),
 		BackoffMs:       new(wholeMillis(first)),
 		BackoffMaxMs:    new(wholeMillis(limit)),
 		DeadRetentionMs: new(wholeMillis(defaultDeadRetention)),
@@ -167,8 +171,8 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	if current.GetMaxAttempts() < attempts {
 		wanted.MaxAttempts = &attempts
 	}
-	if current.GetMaxDeliveries() < attempts+spareDeliveries {
-		wanted.MaxDeliveries = new(attempts + spareDeliveries)
+	if current.GetMaxDeliveries() < deliveriesFor(attempts) {
+		wanted.MaxDeliveries = new(deliveriesFor(attempts))
 	}
 	if len(differences(wanted.ProtoReflect(), current.ProtoReflect())) == 0 {
 		return current, nil
