@@ -30,17 +30,27 @@ type ChildResult[R any] struct {
 //
 // The outcomes are stored in further steps, and count against the parent's limit of 4 MiB.
 func RunAll[R any](ctx context.Context, name, topic, group string, children []NewEvent) ([]ChildResult[R], error) {
+	return runAll[R](ctx, name, groupName{topic, group}, children, func() error { return nil })
+}
+
+// runAll calls `prepare` as part of the step, so that no wait suspends the job meanwhile.
+func runAll[R any](
+	ctx context.Context, name string, group groupName, children []NewEvent, prepare func() error,
+) ([]ChildResult[R], error) {
 	if err := checkChildren(name, children); err != nil {
 		return nil, err
 	}
 	outcomes, err := withStep(ctx, kindStep, name, func(s *step) ([]childOutcome, error) {
+		if err := prepare(); err != nil {
+			return nil, err
+		}
 		batch, err := transact(ctx, s, func(_ context.Context, tx *Tx) (childBatch, error) {
-			return publishChildren(tx, topic, children)
+			return publishChildren(tx, group.topic, children)
 		})
 		if err != nil {
 			return nil, err
 		}
-		batch.group = groupName{topic, group}
+		batch.group = group
 		return batch.outcomes(ctx, s)
 	})
 	if err != nil {

@@ -65,10 +65,8 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 	if err != nil {
 		return nil, err
 	}
-	if err := t.queue.ensure(ctx, j.sub.c); err != nil {
-		return nil, err
-	}
-	return RunAll[R](ctx, name, t.queue.name, QueueGroup, events)
+	createQueue := func() error { return t.queue.ensure(ctx, j.sub.c) }
+	return runAll[R](ctx, name, groupName{t.queue.name, QueueGroup}, events, createQueue)
 }
 
 // events returns one event for each argument. They differ only in their payloads.

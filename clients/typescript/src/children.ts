@@ -16,6 +16,8 @@ export interface Children {
   readonly topic: string;
   readonly group: string;
   readonly events: Iterable<Child>;
+  /** Creates the topic. It is part of the step, so that no wait suspends the job meanwhile. */
+  readonly prepare?: () => Promise<void>;
 }
 
 /** Identifies the children. Each attempt names the topic and group, which a restore may rename. */
@@ -46,6 +48,7 @@ export async function runAll<T>(
   const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
   if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
   const events = [...children.events]; // The transaction may run again.
+  if (children.prepare) await lease.whileHeld(children.prepare);
   const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children.topic, events)));
   return collect(lease, record, name, { ...manifest, topic: children.topic, group: children.group });
 }

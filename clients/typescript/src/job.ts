@@ -1,4 +1,4 @@
-import type { Child } from "./children.js";
+import type { Child, Children } from "./children.js";
 import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
@@ -89,7 +89,12 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     group: string,
     children: Iterable<Child>,
   ): Promise<PromiseSettledResult<Result>[]> {
-    return this.#requireSteps().runAll(name, { topic, group, events: children });
+    return this.runChildren(name, { topic, group, events: children });
+  }
+
+  /** @internal */
+  runChildren<Result>(name: string, children: Children): Promise<PromiseSettledResult<Result>[]> {
+    return this.#requireSteps().runAll(name, children);
   }
 
   /** Sets a value of up to 4 KiB for `getJob`. The worker writes the latest four times a second. */

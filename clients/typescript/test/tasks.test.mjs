@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { Groups } from "@almanacdb/client/api/groups";
@@ -359,4 +360,20 @@ test("an integer that JavaScript would round makes a dead letter", async () => {
   serve([queue]);
   assert.deepEqual(await handle.result(), exact);
   await assert.rejects(node.client.taskHandle("rounded/j").result(), { status: "dead", message: /9007199254740993/ });
+});
+
+test("a wait does not suspend a job while runAll creates its queue", async (t) => {
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    if (method === "CreateTopic") await setTimeout(300);
+    return forward();
+  });
+  const child = client.queue("asked").task("a");
+  const parent = node.client
+    .queue("asking")
+    .task("a", (job) => Promise.all([child.runAll(job, "ask", [[]]), job.waitFor("approved")]));
+  const handle = await parent.enqueue();
+  const worker = serve([parent.queue]);
+  await awaitStatus(handle, "snoozed");
+  await worker.stop();
+  assert.equal((await collect(node.client.listEvents("asked", { state: "all" }))).length, 1);
 });

@@ -96,8 +96,11 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     calls: Iterable<Sendable<Args>>,
   ): Promise<PromiseSettledResult<Stored<Result>>[]> {
     if (this.#transaction.tx || this.#transaction.database) throw invalid("runAll uses a transaction of its own");
-    const children = this.#encode(calls);
-    return this.queue.use(() => parent.runAll(name, this.queue.name, group, children));
+    const { queue } = this;
+    const children = { topic: queue.name, group, events: this.#encode(calls), prepare: () => queue.create() };
+    const outcomes = parent.runChildren<Stored<Result>>(name, children);
+    outcomes.catch(queue.noteFailure);
+    return outcomes;
   }
 
   #encode(calls: Iterable<unknown>): Child[] {
