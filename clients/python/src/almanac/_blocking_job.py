@@ -56,6 +56,7 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
 
     def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        self._before_step(name)
         body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
         value: T = run_with_callback(partial(self._async._transaction, name), body)
         return value
@@ -65,6 +66,7 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
 
         Return the result of each child in `group`, or a `JobError` in its place.
         """
+        self._before_step(name)
         return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
 
     def _raise_if_halted(self) -> None:

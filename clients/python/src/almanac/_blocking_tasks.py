@@ -103,4 +103,6 @@ class Queue(Wrapper[AsyncQueue]):
 
     def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
         """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does."""
-        return run(self._async._run_all(_serving.current_job(BlockingJob)._async, name, list(calls)))
+        job = _serving.current_job(BlockingJob)
+        job._before_step(name)
+        return run(self._async._run_all(job._async, name, list(calls)))
