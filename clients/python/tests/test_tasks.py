@@ -401,3 +401,12 @@ def test_command_restarts_its_processes_and_leaves_none_behind(node, almanac, na
             supervisor.send_signal(ending)
         supervisor.communicate(timeout=TIMEOUT)  # The output ends only with the last child.
     assert supervisor.returncode == status
+
+
+def test_options_are_never_dropped(almanac, name):
+    queue = almanac.queue(name)
+    task = queue.task(name="a")(lambda: None)
+    task.using(headers={"x": "1"}).using(headers={"y": "2"}, id="j").enqueue()
+    assert {"x", "y"} <= almanac.get_event(name, id="j").headers.keys()
+    with almanac.start_serving([queue]), pytest.raises(ValueError, match="before serving"):
+        queue.task(name="late", cron="@daily")(lambda: None)

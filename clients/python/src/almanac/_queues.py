@@ -72,6 +72,7 @@ class QueueSpec:
         self.client = client
         self.name = name
         self.options = options
+        self.served = False
         self.tasks: dict[str, _Task] = {}
         self.discover: Callable[[str], Callable[..., Any] | None] | None = None
         """Finds the tasks of a framework that has no list of them."""
@@ -84,6 +85,8 @@ class QueueSpec:
         check_options(options, TaskOptions)
         if name in self.tasks:
             raise ValueError(f"the queue {self.name!r} already has a task {name!r}; give one of them another name=")
+        if self.served and "cron" in options:
+            raise ValueError(f"a worker applies cron rules at its start, so declare the task {name!r} before serving")
         self.tasks[name] = _Task(function, self._limits(options), _schedule(name, options))
 
     def find(self, name: str) -> Callable[..., Any] | None:

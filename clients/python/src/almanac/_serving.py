@@ -41,6 +41,7 @@ def check_queues(client: object, queues: Sequence[QueueSpec]) -> None:
 
 
 def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -> Source:
+    queue.served = True
     return Source(queue.name, GROUP, handler, queue.limits_of, results=True, prepare=queue.sync)
 
 

@@ -64,6 +64,8 @@ class BaseTask(Generic[P, R, Tx]):
             raise ValueError("the header `task` is reserved for the task's name")
         task = copy.copy(self)
         task._options = self._options | options
+        if earlier_headers := self._options.get("headers"):
+            task._options["headers"] = {**earlier_headers, **(options.get("headers") or {})}
         task._transaction = transaction or self._transaction
         task._database = database or self._database
         check_destination(task._transaction, task._database)
