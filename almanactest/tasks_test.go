@@ -119,6 +119,22 @@ func TestServeDecodesTheJobsOfOtherProducers(t *testing.T) {
 	}
 }
 
+func TestStepStoresAHandle(t *testing.T) {
+	k := startTasks(t)
+	parent := client.NewTask[int, client.Handle[int]](mail, "parent", client.TaskOptions{Attempts: 1_000_000})
+	k.serve(parent.Handler(func(ctx context.Context, _ int) (client.Handle[int], error) {
+		later := k.enqueue(double.Using(client.EnqueueOptions{Delay: time.Hour}), 0)
+		stored, err := client.Step(ctx, "enqueue", constant(later))
+		if err == nil {
+			_, err = stored.Cancel(ctx)
+		}
+		return stored, err
+	}))
+	child := must(must(parent.Enqueue(k.ctx, k.c, 0))(t).Result(k.ctx))(t)
+	wantError(t, errorOf(child.Result(k.ctx)), "ParseHandle")
+	wantJobError(t, errorOf(must(client.ParseHandle[int](k.c, child.String()))(t).Result(k.ctx)), cancelled)
+}
+
 func TestServeSnoozesAnUnknownTask(t *testing.T) {
 	k := startTasks(t)
 	newer := client.NewTask[int, int](mail, "newer", client.TaskOptions{Attempts: 1})

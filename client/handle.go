@@ -40,6 +40,34 @@ func (h Handle[R]) String() string {
 	return strings.ReplaceAll(s, "+", "%20")
 }
 
+// MarshalText implements [encoding.TextMarshaler], so that a step can store a handle.
+func (h Handle[R]) MarshalText() ([]byte, error) {
+	if h.queue == "" {
+		return nil, nil
+	}
+	return []byte(h.String()), nil
+}
+
+// UnmarshalText implements [encoding.TextUnmarshaler]. The handle then uses the client of the job
+// that calls it. Outside a job, use [ParseHandle].
+func (h *Handle[R]) UnmarshalText(text []byte) (err error) {
+	*h = Handle[R]{}
+	if len(text) > 0 {
+		*h, err = ParseHandle[R](nil, string(text))
+	}
+	return err
+}
+
+func (h Handle[R]) client(ctx context.Context) (*Client, error) {
+	if h.c != nil {
+		return h.c, nil
+	}
+	if j, ok := ctx.Value(jobKey{}).(*job); ok && h.queue != "" {
+		return j.sub.c, nil
+	}
+	return nil, errInvalid("the handle %q has no client; rebuild it with ParseHandle", h)
+}
+
 // Queue returns the name of the job's queue, which is its topic.
 func (h Handle[R]) Queue() string { return h.queue }
 
@@ -49,14 +77,19 @@ func (h Handle[R]) Event() EventRef { return EventRef{MessageID: h.id, OrderingK
 // Result is like the function [Result], but also waits while the job is unknown, because it may
 // still be in a transaction. Only ctx ends the wait for a job that was rolled back or has expired.
 func (h Handle[R]) Result(ctx context.Context) (R, error) {
+	c, err := h.client(ctx)
+	if err != nil {
+		var zero R
+		return zero, err
+	}
 	for n := 0; ; n++ {
-		result, err := Result[R](ctx, h.c, h.queue, QueueGroup, h.Event())
+		result, err := Result[R](ctx, c, h.queue, QueueGroup, h.Event())
 		e, ok := errors.AsType[*JobError](err)
 		unknownJob := ok && e.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN
 		if !unknownJob && ReasonOf(err) != ReasonNotFound {
 			return result, err
 		}
-		if ended := sleep(ctx, h.c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
+		if ended := sleep(ctx, c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
 			return result, ended
 		}
 	}
@@ -65,9 +98,13 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 // Describe returns the job's status, progress and last error. The status is unknown while the job
 // or its queue does not exist.
 func (h Handle[R]) Describe(ctx context.Context) (*almanacv1.JobRecord, error) {
+	c, err := h.client(ctx)
+	if err != nil {
+		return nil, err
+	}
 	event := h.Event()
 	request := &almanacv1.RecordsDescribeRequest{Topic: h.queue, Group: QueueGroup, Event: event.proto()}
-	record, err := h.c.Records.Describe(ctx, request)
+	record, err := c.Records.Describe(ctx, request)
 	if ReasonOf(err) == ReasonNotFound {
 		return &almanacv1.JobRecord{Status: almanacv1.JobStatus_JOB_STATUS_UNKNOWN}, nil
 	}
@@ -76,12 +113,20 @@ func (h Handle[R]) Describe(ctx context.Context) (*almanacv1.JobRecord, error) {
 
 // SendSignal is [Events.SendSignal] for the job.
 func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (SignalOutcome, error) {
-	return h.c.Events.SendSignal(ctx, h.queue, h.Event(), name, value)
+	c, err := h.client(ctx)
+	if err != nil {
+		return "", err
+	}
+	return c.Events.SendSignal(ctx, h.queue, h.Event(), name, value)
 }
 
 // Cancel is [Events.Cancel] for the job.
 func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) {
-	changes, err := h.c.Events.Cancel(ctx, h.queue, h.Event())
+	c, err := h.client(ctx)
+	if err != nil {
+		return "", err
+	}
+	changes, err := c.Events.Cancel(ctx, h.queue, h.Event())
 	if err != nil {
 		return "", err
 	}
