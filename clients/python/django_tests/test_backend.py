@@ -185,6 +185,11 @@ def test_only_tasks_of_the_project_are_found():
     assert "this" not in sys.modules
 
 
+def test_tasks_beside_the_settings_are_found_under_an_override(tasks):
+    with override_settings(INSTALLED_APPS=["almanac.django"]):
+        assert find_task("shop.tasks.add") is tasks.add
+
+
 def test_threads_find_the_tasks_of_one_package_at_once():
     paths = [f"shop.reports.{name}.{name}_report" for name in ("daily", "weekly")] * 4
     with ThreadPoolExecutor(len(paths)) as pool:

@@ -1,11 +1,12 @@
 """Finds a task by its path. Django keeps no list of tasks."""
 
 import importlib
+import os
 from collections.abc import Mapping
 from typing import Any
 
 from django.apps import apps
-from django.conf import settings
+from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.tasks import Task
 from django.tasks.exceptions import InvalidTask
 
@@ -61,6 +62,8 @@ def _may_import(module: str) -> bool:
     parts = module.split(".")
     if "__main__" in parts or not all(map(str.isidentifier, parts)):
         return False
-    project = (settings.SETTINGS_MODULE or "").partition(".")[0]
+    # `override_settings` hides the name of the module.
+    settings_module = settings.SETTINGS_MODULE or os.environ.get(ENVIRONMENT_VARIABLE, "")
+    project = settings_module.partition(".")[0]
     packages = [project, *(config.name for config in apps.get_app_configs())]
     return any(f"{module}.".startswith(f"{package}.") for package in packages)
