@@ -178,11 +178,13 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 	}
 	value, err = encodeValue(s.valueName(), &v, maxValueBytes)
 	if err != nil {
-		return nil, err
+		return nil, GiveUp(err) // as in encodeResult
 	}
 	// Once stored, a value that cannot be decoded would fail all later attempts too.
-	_, err = decodeValue[T](s.valueName(), value)
-	return value, err
+	if _, err := decodeValue[T](s.valueName(), value); err != nil {
+		return nil, GiveUp(err)
+	}
+	return value, nil
 }
 
 // transact is the body of TxStep.

@@ -410,3 +410,11 @@ def test_options_are_never_dropped(almanac, name):
     assert {"x", "y"} <= almanac.get_event(name, id="j").headers.keys()
     with almanac.start_serving([queue]), pytest.raises(ValueError, match="before serving"):
         queue.task(name="late", cron="@daily")(lambda: None)
+
+
+def test_step_whose_value_cannot_be_stored_runs_once(almanac, name):
+    queue, calls = almanac.queue(name), []
+    task = queue.task(name="a")(lambda: almanac.current_job().step("s", lambda: calls.append(1) or object()))
+    with almanac.start_serving([queue]), pytest.raises(JobError, match="the step 's'"):
+        task.enqueue().result(60)
+    assert calls == [1]

@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import type { Connection } from "./connection.js";
 import { AlmanacError, invalid } from "./errors.js";
 import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } from "./gen/almanac/v1/records_pb.js";
+import { GiveUp } from "./job.js";
 import type { Lease } from "./lease.js";
 import { isOutage } from "./retry.js";
 import { encodeStored } from "./stored.js";
@@ -65,7 +66,7 @@ export class HeldRecord {
     const stored = this.stored(name);
     if (stored) return stored;
     const key = `${this.#key}-${createHash("sha256").update(name).digest("hex").slice(0, 16)}`;
-    const value = encodeStored(`the value of step "${name}"`, await run(key));
+    const value = encodeStep(name, await run(key));
     const outcome = await this.#write({ action: RecordAction.STEP, name, value });
     if (outcome === RecordOutcome.DONE) return value;
     await this.#reload();
@@ -119,7 +120,7 @@ export class HeldRecord {
     let latest: TransactionRun | undefined;
     const body = async (tx: TransactionRun): Promise<Uint8Array> => {
       latest = tx;
-      const value = encodeStored(`the value of step "${name}"`, await run(tx));
+      const value = encodeStep(name, await run(tx));
       tx.step({ ...this.#lease.receipt, name, value });
       return value;
     };
@@ -167,4 +168,13 @@ function otherKind(name: string, kind: Kind): AlmanacError {
 
 function missing(name: string): never {
   throw new AlmanacError("internal", `the job's record lacks the value of "${name}"`);
+}
+
+/** Gives up on an error, because a retry would repeat the step's effects only to fail again. */
+function encodeStep(name: string, value: unknown): Uint8Array {
+  try {
+    return encodeStored(`the value of step "${name}"`, value);
+  } catch (cause) {
+    throw Object.assign(new GiveUp(`${cause}`), { cause });
+  }
 }

@@ -9,6 +9,7 @@ from almanac import api
 from almanac._encoding import decode_time, encode_json
 from almanac._errors import AlmanacError
 from almanac._events import enum_names
+from almanac._job import GiveUp
 
 JobStatus = Literal[
     "pending", "ready", "running", "backoff", "snoozed", "succeeded", "dead", "cancelled", "finished", "unknown"
@@ -71,6 +72,14 @@ def encode(what: str, value: object, limit: int = MAX_VALUE_BYTES) -> bytes:
     if len(encoded) > limit:
         raise ValueError(f"{what} has {len(encoded)} bytes, but the limit is {limit}")
     return encoded
+
+
+def encode_step(name: str, value: object) -> bytes:
+    """Give up on an error, because a retry would repeat the step's effects only to fail again."""
+    try:
+        return encode(f"the value of the step {name!r}", value)
+    except Exception as error:
+        raise GiveUp(str(error)) from error
 
 
 def decode(value: bytes) -> Any:
