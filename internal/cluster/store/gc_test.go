@@ -149,7 +149,13 @@ func TestGCSurvivesPowerCuts(t *testing.T) {
 			c.put(fmt.Sprint("k", i%4), fmt.Sprint(round, i))
 		}
 		c.remove("k0")
-		c.compact(c.put(fmt.Sprint("round ", round), ""))
+		threshold := c.put(fmt.Sprint("round ", round), "")
+		// An earlier pass would leave the newest old versions, which are too few for another one.
+		poll.True(t, "a clock beyond the kept history", func() bool {
+			c.remove("absent")
+			return m.store.Replica(base.DefaultRange).Clock.Millis() > threshold.Millis()+1
+		})
+		c.compact(threshold)
 		before := m.store.Replica(base.DefaultRange).Old
 		poll.True(t, "a part of a pass", func() bool {
 			m.store.Learn(Cluster{Level: command.Level})
