@@ -54,6 +54,37 @@ def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, secon
     asyncio.run(main())
 
 
+def test_large_results_are_sent_again_one_at_a_time(almanac, proxy, proxied, topic):
+    ids, uploads = "abcd", []
+    together = threading.Barrier(len(ids))
+    timed_out = {"error": {"message": "too slow", "detail": {"reason": "unavailable"}}}
+    tried, resending = set(), []
+
+    def write(body, forward):
+        jobs = [each.delivery_id for each in api.RecordsWriteRequest.FromString(body).writes]
+        if not tried.issuperset(jobs):
+            tried.update(jobs)
+            return 200, api.RecordsWriteResponse(results=[timed_out] * len(jobs)).SerializeToString()
+        resending.extend(jobs)
+        uploads.append(len(set(resending)))
+        time.sleep(0.3)  # The link is slow.
+        resending.clear()
+        return forward()
+
+    def handle(_):
+        together.wait(60)
+        return "x" * 200_000
+
+    proxy.faults["Write"] = write
+    almanac.create_group(topic, "g")
+    for id in ids:
+        almanac.publish(topic, id=id)
+    with proxied.start_worker(topic, "g", handle, results=True, concurrency=len(ids)):
+        for id in ids:
+            almanac.result(topic, "g", id=id, timeout=60)
+    assert set(uploads) == {1}
+
+
 def test_update_passes_each_frozen_node_once(almanac, node, proxy, second_proxy, topic, until, monkeypatch):
     almanac.create_group(topic, "g", ack_deadline=15)
     almanac.publish(topic, id="j")

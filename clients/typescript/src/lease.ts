@@ -78,14 +78,14 @@ export class Lease {
 
   async write(change: RecordChange): Promise<RecordOutcome> {
     await this.requireRecords();
-    const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change));
+    const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change), change.value?.length);
     if (outcome === RecordOutcome.LATE) throw this.lose("its delivery has ended");
     return outcome;
   }
 
   /** Repeats a call through an outage, until the job's signal aborts. */
-  whileHeld<T>(call: (updater: Updater) => Promise<T>): Promise<T> {
-    return this.#deliver(call, () => (this.abort.signal.aborted ? 0 : Infinity));
+  whileHeld<T>(call: (updater: Updater) => Promise<T>, valueBytes = 0): Promise<T> {
+    return this.#deliver(call, () => (this.abort.signal.aborted ? 0 : Infinity), valueBytes);
   }
 
   /** Signals the handler, and returns the reason. */
@@ -103,9 +103,9 @@ export class Lease {
     const stopLimit = now() + maxCallTimeout;
     const send = (updater: Updater): Promise<unknown> =>
       "record" in answer ? updater.write(this.#delivery, answer.record) : updater.send(this.#delivery, answer);
-    await this.#deliver(send, () =>
-      Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity),
-    );
+    const retryUntil = (): number =>
+      Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity);
+    await this.#deliver(send, retryUntil, "record" in answer ? answer.record.value?.length : 0);
   }
 
   end(): void {
@@ -135,17 +135,22 @@ export class Lease {
   /**
    * Retries an update that has failed on its own, which the retries of its request do not cover.
    */
-  async #deliver<T>(send: (updater: Updater) => Promise<T>, retryUntil: () => number): Promise<T> {
+  async #deliver<T>(send: (updater: Updater) => Promise<T>, retryUntil: () => number, valueBytes = 0): Promise<T> {
+    const { resends } = this.#updater;
     for (let retries = 0; ; retries++) {
       const endpoint = this.#updater.nodes.current;
       try {
-        return await send(this.#updater);
+        if (retries === 0) return await send(this.#updater);
+        return await resends.run(valueBytes, () => send(this.#updater));
       } catch (error) {
         this.#updater = this.#updater.fallback(this.#delivery.partition);
         this.#updater.nodes.failOver(endpoint);
-        if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
+        let pauses = retries;
+        do {
+          if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
+          await sleep(backoff(pauses++));
+        } while (!resends.hasRoom(valueBytes));
       }
-      await sleep(backoff(retries));
     }
   }
 

@@ -4,6 +4,7 @@ import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
 import { AckOutcome, type Delivery, type DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, type RecordAction, RecordOutcome, Records } from "./gen/almanac/v1/records_pb.js";
+import { Resends } from "./resends.js";
 import type { Rotation } from "./rotation.js";
 
 export interface Update {
@@ -33,6 +34,7 @@ export const maxCallTimeout = 30_000;
 export class Updater {
   /** A worker fails over on its own, because a node may have lost only its topic's leaders. */
   readonly nodes: Rotation;
+  readonly resends: Resends;
   readonly #fallbacks: Map<number, Updater>;
   /** The part of the ack deadline for which a first attempt waits. */
   readonly #share: number;
@@ -65,6 +67,7 @@ export class Updater {
     parent?: Updater,
   ) {
     this.nodes = (parent ?? connection).nodes.fork();
+    this.resends = parent?.resends ?? new Resends();
     this.#fallbacks = parent ? parent.#fallbacks : new Map();
     this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
   }

@@ -11,6 +11,7 @@ from almanac import _errors, api
 from almanac._batch import Batcher
 from almanac._errors import AlmanacError
 from almanac._method import Method
+from almanac._resends import Resends
 from almanac._retry import Effect, backoff
 from almanac._rotation import Rotation
 from almanac._session import Session
@@ -38,6 +39,7 @@ class Updater:
         self.group = group
         self._patience = 2 if parent else 1  # A repeat allows for a slow commit.
         self._fallbacks: dict[int, Updater] = parent._fallbacks if parent else {}
+        self.resends: Resends = parent.resends if parent else Resends()
         self._batchers: dict[tuple[type[Update], bool], Batcher[Update, int]] = {}
         self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
 
@@ -107,6 +109,7 @@ class Lease:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
+        self._failed_writes: set[str] = set()  # by name
 
     @property
     def stale(self) -> bool:
@@ -123,7 +126,15 @@ class Lease:
 
     async def send(self, update: Update) -> int:
         self.updater.ack_deadline = self._duration
-        return await self._await_call(self.updater.submit(update))
+        if isinstance(update, api.DeliveryUpdate):
+            return await self._await_call(self.updater.submit(update))
+        resent_bytes = len(update.value) if update.name in self._failed_writes else 0
+        try:
+            with self.updater.resends.admit(resent_bytes):
+                return await self._await_call(self.updater.submit(update))
+        except AlmanacError:
+            self._failed_writes.add(update.name)
+            raise
 
     async def _await_call(self, call: asyncio.Future[T]) -> T:
         node = self.updater.nodes.current
