@@ -11,10 +11,15 @@ export const taskHeader = "task";
 export const cronHeader = "task-cron";
 export const schedulePrefix = "task.";
 
+/** Formatting the time is slow, and many IDs have the same. */
+let latest = { time: Number.NaN, digits: "" };
+
 /** Returns 32 hexadecimal digits that start with the time, which keeps the index of IDs compact. */
 export function newId(): string {
   const uuid = randomUUID(); // Unlike randomBytes, it draws from a buffer. Its middle is not random.
-  return wallTime().toString(16).padStart(12, "0") + uuid.slice(0, 8) + uuid.slice(-12);
+  const time = wallTime();
+  if (time !== latest.time) latest = { time, digits: time.toString(16).padStart(12, "0") };
+  return latest.digits + uuid.slice(0, 8) + uuid.slice(-12);
 }
 
 export function encodeArgs(args: readonly unknown[]): Uint8Array {
