@@ -35,14 +35,14 @@ func (g Groups) CountJobs(ctx context.Context, q *JobQuery, byError bool) (c Job
 
 // addError counts a job's error. It returns false if that would need one group too many.
 func (c *JobCounts) addError(j *Job) bool {
-	pattern := errorPattern(j.Error)
-	group := c.Errors[pattern]
+	pattern := appendErrorPattern(make([]byte, 0, 128), j.Error) // Only a new group allocates.
+	group := c.Errors[string(pattern)]
 	if group == nil {
 		if len(c.Errors) == maxErrorGroups {
 			return false
 		}
 		group = new(ErrorGroup)
-		c.Errors[pattern] = group
+		c.Errors[string(pattern)] = group
 	}
 	group.Jobs++
 	if j.FailedMS >= group.LastFailedMS {

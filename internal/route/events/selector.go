@@ -77,10 +77,11 @@ func (s *Selector) matchesError(text string) bool {
 
 // errorPattern replaces the numbers and IDs in an error's text with "#". These are the words that
 // contain a digit, and email addresses. It keeps only the first line, so a stack trace is left out.
-func errorPattern(text string) string {
+func errorPattern(text string) string { return string(appendErrorPattern(make([]byte, 0, 128), text)) }
+
+func appendErrorPattern(pattern []byte, text string) []byte {
 	text, _, _ = strings.Cut(strings.TrimLeft(text, "\r\n"), "\n")
 	text = strings.TrimRight(text, "\r")
-	pattern := make([]byte, 0, 128)
 	for text != "" {
 		end, onlyLetters := 0, true
 		for end < len(text) && isWordByte(text[end]) {
@@ -98,7 +99,7 @@ func errorPattern(text string) string {
 		}
 		text = text[end:]
 	}
-	return string(pattern)
+	return pattern
 }
 
 func isDigit(r rune) bool { return '0' <= r && r <= '9' }
