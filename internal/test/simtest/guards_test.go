@@ -36,6 +36,7 @@ type guarded struct {
 	at        base.Position   // where it was seen
 	decided   base.Timestamp  // 0: not yet, as far as anybody has seen
 	skipped   bool
+	refuted   bool       // a node has found the guard false, but may not have committed that
 	seen      clock.Mono // when the first replica had decided
 }
 
@@ -81,6 +82,12 @@ func (b *guardBook) look(n *node, clockMS int64, p base.PartitionID) {
 		if ok {
 			b.decides(g, &e)
 		}
+		// One batch of entries can skip an old event and delete it, so no replica shows the
+		// decision.
+		if !ok && g.refuted && g.decided == 0 && g.at.DueMS+topicPolicy.RetentionMS <= clockMS {
+			b.noteSkipped(g, g.at)
+			return true
+		}
 		if g.decided != 0 { // if anybody decides again, he does so soon
 			return w.mono().Sub(g.seen) > 5*time.Second
 		}
@@ -103,11 +110,7 @@ func (b *guardBook) decides(g *guarded, e *timeline.Event) {
 			w.violated("E9: the guard of %s was decided at %v, and the event is due at %v", g.id, e.Decided, e.Position)
 		}
 		if skipped {
-			w.count.Skipped++
-			w.load.events.cancelled(g.id)
-			w.rec.Cancelled(lincheck.Cancel{EventID: eventID(g.id)})
-			w.load.events.order.changes(knownEvent{g.id, g.partition, e.Position})
-			w.load.restless.changes(g.id)
+			b.noteSkipped(g, e.Position)
 		}
 		if g.shop == 0 {
 			b.reading++
@@ -122,6 +125,29 @@ func (b *guardBook) decides(g *guarded, e *timeline.Event) {
 	case g.decided != e.Decided || g.skipped != skipped:
 		w.violated("E9: the guard of %s was decided at %v, skipped %v, and also at %v, skipped %v",
 			g.id, g.decided, g.skipped, e.Decided, skipped)
+	}
+}
+
+// noteSkipped records that no group may receive an event.
+func (b *guardBook) noteSkipped(g *guarded, at base.Position) {
+	w := b.w
+	g.skipped = true
+	w.count.Skipped++
+	w.load.events.cancelled(g.id)
+	w.rec.Cancelled(lincheck.Cancel{EventID: eventID(g.id)})
+	w.load.events.order.changes(knownEvent{g.id, g.partition, at})
+	w.load.restless.changes(g.id)
+}
+
+// noteEvaluated records the decisions that a node is about to commit.
+func (b *guardBook) noteEvaluated(items []timeline.Item) {
+	for _, it := range items {
+		if it.Partition.Topic != topic || !it.Decide.Skip {
+			continue
+		}
+		for _, g := range b.watched[it.Partition.Partition] {
+			g.refuted = g.refuted || g.at == it.Decide.Position
+		}
 	}
 }
 
@@ -177,6 +203,7 @@ func (s *waiting) amid(items []timeline.Item) {
 	if len(items) == 0 || items[0].Decide == nil {
 		return
 	}
+	w.load.guards.noteEvaluated(items)
 	if w.undecided && w.harm {
 		w.undecided = false
 		w.count.AmidDecisions++
