@@ -68,7 +68,8 @@ func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 		stored[r.URL.Path]++
 		mu.Unlock()
 		fills.Do(func() {
-			if err := c.disks[0].leave(56 << 20); err != nil { // of a reserve of 64 MiB
+			// The reserve has 64 MiB, and the node counts its ballast of 32 MiB as free.
+			if err := c.disks[0].leave(24 << 20); err != nil {
 				t.Error(err)
 			}
 			for ctx := poll.Context(t, 20*time.Second); proctest.Pause(ctx, 10*time.Millisecond); {
