@@ -28,6 +28,11 @@ func FuzzHandle(f *testing.F) {
 		if got, _ := ParseHandle[int](nil, want.String()); got != want {
 			t.Errorf("%#v became %#v", want, got)
 		}
+		var stored Handle[int]
+		text, _ := want.MarshalText()
+		if err := stored.UnmarshalText(text); err != nil || stored != want {
+			t.Errorf("%#v was stored as %#v, %v", want, stored, err)
+		}
 	})
 }
 
