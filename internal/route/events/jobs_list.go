@@ -97,14 +97,16 @@ type jobListing struct {
 
 // page implements Groups.Jobs.
 func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
-	switch l.sources[0] {
-	case sourceRunning, sourceRetrying:
-		err = l.router.AwaitLevel(ctx, command.JobsLevel, "lists of running and retrying jobs")
-	case sourceUnfinished, sourceFollowers:
-		err = l.router.AwaitLevel(ctx, timeline.WaitingLevel, "the job states pending, ready, backoff and snoozed")
-	}
-	if err != nil {
-		return nil, err
+	for _, source := range l.sources {
+		switch source {
+		case sourceRunning, sourceRetrying:
+			err = l.router.AwaitLevel(ctx, command.JobsLevel, "lists of running and retrying jobs")
+		case sourceUnfinished, sourceFollowers:
+			err = l.router.AwaitLevel(ctx, timeline.WaitingLevel, "the job states pending, ready, backoff and snoozed")
+		}
+		if err != nil {
+			return nil, err
+		}
 	}
 	l.began = l.store.Clock().Mono()
 	err = l.onTopic(ctx, l.query.Topic, func(t *catalogue.Topic) error {
