@@ -124,6 +124,22 @@ def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, pro
     assert not started
 
 
+def test_deadline_counts_from_the_start_of_the_poll(almanac, proxy, proxied, topic, until):
+    almanac.create_group(topic, "g", ack_deadline=2)
+    almanac.publish(topic)
+    extended_first = []
+
+    def delay(_, forward):
+        response = forward()
+        time.sleep(0.8)  # That is less than a poll's wait, but more than a third of the deadline.
+        return response
+
+    proxy.faults["Receive"] = delay
+    with proxied.start_worker(topic, "g", lambda _: extended_first.append(bool(proxy.bodies("UpdateDeliveries")))):
+        until(lambda: extended_first)
+    assert extended_first[0]
+
+
 def test_blocked_event_loop_does_not_lose_a_response(node, topic):
     async def main():
         attempts = asyncio.Queue()

@@ -166,23 +166,24 @@ def shorten_deadlines(_, forward):
     """Make the worker extend early, without the risk that a slow test misses the real deadline."""
     response = api.ReceiveResponse.FromString(forward()[1])
     for event in response.events:
-        if event.attempt == 1:
-            event.deadline_ms = 150
+        event.deadline_ms = 1000
     return 200, response.SerializeToString()
 
 
 @pytest.mark.parametrize("extension", [respond(api.ACK_OUTCOME_EXPIRED), lambda *_: None])
 def test_job_is_lost_if_it_cannot_be_extended(proxy, proxied, topic, until, extension):
     proxy.faults["Receive"] = shorten_deadlines
-    proxy.faults["UpdateDeliveries"] = extension
     proxied.publish(topic)
+    started = threading.Event()
 
     def handle(job):
+        started.set()
+        proxy.faults["UpdateDeliveries"] = extension
         until(lambda: job.lost and updates(proxy))
         del proxy.faults["UpdateDeliveries"]
         job.raise_if_lost()
 
-    with proxied.start_worker(topic, "g", lambda job: job.attempt > 1 or handle(job)):
+    with proxied.start_worker(topic, "g", lambda job: started.is_set() or handle(job)):
         until(lambda: states(proxied, topic) == ["acked"])
     actions = [update.action for update in updates(proxy)]
     assert actions[0] == api.DELIVERY_ACTION_EXTEND

@@ -27,7 +27,7 @@ export class Lease {
   #confirmedAt: number;
   #state: "arrived" | "running" | "reporting" | "ended" = "arrived";
 
-  /** `deliveredAt` is when the ack deadline began, on the monotonic clock. */
+  /** `deliveredAt` is the earliest start of the ack deadline, on the monotonic clock. */
   constructor(updater: Updater, delivery: Delivery, deliveredAt: number) {
     this.#updater = updater;
     this.#delivery = delivery;

@@ -201,12 +201,9 @@ export class PollingWorker<T> implements Worker {
       nodes,
       awaitsResponse: true,
     } as const;
-    // The deadlines have been running while a slow link or a busy event loop delayed the response.
-    let deliveredAt = now() + wait;
-    const poll = connection.call(Events.method.receive, request, policy).then(({ events }) => {
-      deliveredAt = Math.min(now(), deliveredAt);
-      return events;
-    });
+    // The deadlines may begin at once, and run while a slow link or a busy event loop delays the response.
+    const deliveredAt = now();
+    const poll = connection.call(Events.method.receive, request, policy).then(({ events }) => events);
     const received = admit(poll, {
       run: (delivery, mayStart) =>
         this.#process(source, delivery, deliveredAt, (job, lease) => this.#handle(source, job, lease, mayStart)),

@@ -3,10 +3,15 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 import { UpdateDeliveriesResponseSchema } from "@almanacdb/client/api/events";
-import { create, toBinary } from "@bufbuild/protobuf";
+import { RecordsWriteRequestSchema, RecordsWriteResponseSchema } from "@almanacdb/client/api/records";
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
+const timedOut = { error: { detail: { reason: "deadline_exceeded" } } };
+
+const respond = (schema, fields) =>
+  new Response(toBinary(schema, create(schema, fields)), { headers: { "content-type": "application/proto" } });
 
 test("a blocked event loop does not lose the response to a poll", async () => {
   const { client } = node;
@@ -41,19 +46,58 @@ test("a job whose deadline passes in transit does not start", async (t) => {
   await worker.stop();
 });
 
+test("a deadline counts from the start of the poll", async (t) => {
+  await node.client.createTopic("start");
+  await node.client.createGroup("start", "g", { ackDeadline: "2s", backoff: 1 });
+  await node.client.publish("start", "");
+  let extended = false;
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const response = await forward();
+    if (method === "UpdateDeliveries") extended = true;
+    // That is less than a poll's wait, but more than a third of the deadline.
+    if (method === "Receive") await sleep(800);
+    return response;
+  });
+  const extendedFirst = deferred();
+  const worker = client.work("start", "g", () => extendedFirst.resolve(extended));
+  assert.ok(await extendedFirst.promise);
+  await worker.stop();
+});
+
+test("large results are sent again one at a time", async (t) => {
+  const ids = [..."abcd"];
+  await node.client.createTopic("large");
+  await node.client.createGroup("large", "g", { ackDeadline: "1h" });
+  for (const id of ids) await node.client.publish("large", "", { id });
+  const [tried, resending, uploads] = [new Set(), new Set(), new Set()];
+  const client = await clientThrough(t, node, async ({ method, body, forward }) => {
+    if (method !== "Write") return forward();
+    const jobs = fromBinary(RecordsWriteRequestSchema, body).writes.map((write) => write.deliveryId);
+    if (!jobs.every((job) => tried.has(job))) {
+      for (const job of jobs) tried.add(job);
+      return respond(RecordsWriteResponseSchema, { results: jobs.map(() => timedOut) });
+    }
+    for (const job of jobs) resending.add(job);
+    uploads.add(resending.size);
+    await sleep(300); // The link is slow.
+    resending.clear();
+    return forward();
+  });
+  const worker = client.work("large", "g", () => "x".repeat(200_000), { results: true, concurrency: ids.length });
+  for (const id of ids) await node.client.result("large", "g", { id });
+  await worker.stop();
+  assert.deepEqual([...uploads], [1]);
+});
+
 test("an update that fails on its own moves to another node, but the polls stay", async (t) => {
   const polled = new Set();
   const acked = deferred();
-  const failed = create(UpdateDeliveriesResponseSchema, {
-    results: [{ error: { detail: { reason: "deadline_exceeded" } } }],
-  });
   const start = (name) =>
     proxy(t, node, ({ method, forward }) => {
       if (method === "Receive") polled.add(name);
       if (method !== "UpdateDeliveries") return forward();
       if (!polled.has(name)) return forward().finally(acked.resolve);
-      const headers = { "content-type": "application/proto" };
-      return new Response(toBinary(UpdateDeliveriesResponseSchema, failed), { headers });
+      return respond(UpdateDeliveriesResponseSchema, { results: [timedOut] });
     });
   const client = new Almanac({ endpoints: [await start("a"), await start("b")] });
   await node.client.createTopic("item");

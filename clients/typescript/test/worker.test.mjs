@@ -141,7 +141,8 @@ test("after the timeout of stop, a handler is aborted and its job is released", 
 });
 
 test("a job's signal aborts when it is cancelled, or when no extension gets through", async (t) => {
-  const cutOff = await clientThrough(t, node, ({ method, forward }) => method !== "UpdateDeliveries" && forward());
+  let blocked;
+  const cutOff = await clientThrough(t, node, ({ method, forward }) => method !== blocked && forward());
   for (const [topic, client, ackDeadline, message] of [
     ["cancelled", node.client, "6s", /did not extend/],
     ["cut-off", cutOff, "1s", /no extension/],
@@ -150,6 +151,7 @@ test("a job's signal aborts when it is cancelled, or when no extension gets thro
     const lost = deferred();
     const handler = async ({ signal }) => {
       if (topic === "cancelled") await client.cancel(topic, { id: "a" });
+      else blocked = "UpdateDeliveries";
       await aborted(signal);
       lost.resolve(signal.reason);
     };

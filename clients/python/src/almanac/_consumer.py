@@ -167,12 +167,10 @@ class Consumer:
         snoozes = []
         try:
             wait = 0 if self._suspects.expected or self._pool.has_backlog(self._rank) else _POLL_WAIT
-            wait_ends = time.monotonic() + wait
+            # The deadlines may begin at once, and run while a slow link delays the response.
+            since = time.monotonic()
             deliveries = await self._poll(count, wait)
-            # The deadlines also run while a slow link or a busy event loop delays the response.
-            since = min(time.monotonic(), wait_ends)
             for delivery in deliveries:
-                self._updater.ack_deadline = delivery.deadline_ms / 1000
                 job = AsyncJob(self._session, self._keyspace, Lease(self._updater, delivery, since), self._lose)
                 if not _suspects.is_suspect(job):
                     slot = self._pool.claim(self._rank)

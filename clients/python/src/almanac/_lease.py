@@ -102,14 +102,18 @@ def _outcome(result: api.Settled | api.RecordWritten) -> int | AlmanacError:
 
 
 class Lease:
-    """A worker's hold on one delivery, whose ack deadline began at the monotonic time `since`."""
+    """A worker's hold on one delivery, whose deadline began after the monotonic time `since`."""
 
     def __init__(self, updater: Updater, delivery: api.Delivery, since: float) -> None:
-        self.updater = updater
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
         self._failed_writes: set[str] = set()  # by name
+        self._use(updater)
+
+    def _use(self, updater: Updater) -> None:
+        self.updater = updater
+        updater.ack_deadline = self._duration
 
     @property
     def stale(self) -> bool:
@@ -125,7 +129,6 @@ class Lease:
         return await self._await_call(self.updater.loader.submit(event))
 
     async def send(self, update: Update) -> int:
-        self.updater.ack_deadline = self._duration
         if isinstance(update, api.DeliveryUpdate):
             return await self._await_call(self.updater.submit(update))
         resent_bytes = len(update.value) if update.name in self._failed_writes else 0
@@ -141,7 +144,7 @@ class Lease:
         try:
             return await call
         except AlmanacError:
-            self.updater = self.updater.fallback(self.delivery.partition)
+            self._use(self.updater.fallback(self.delivery.partition))
             self.updater.nodes.fail_over(node)
             raise
 
