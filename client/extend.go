@@ -40,6 +40,9 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 		// receives the event.
 		if d := s.inbox.held[e.id()]; d != nil && !d.takenAt.IsZero() {
 			s.extend(d, now, by)
+			if len(d.holders) > 0 {
+				d.holdTimer.Reset(s.firstHoldDelay(d, now))
+			}
 		}
 	}
 	return nil
@@ -47,10 +50,23 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 
 // extend queues an extension. The caller must hold s.mu.
 func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
-	d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
+	takenAt := now.Add(by - s.inbox.timeout)
+	if takenAt.Before(d.takenAt) {
+		d.shorten(safeUntil(now, by))
+	}
+	d.takenAt, d.extendedBy = takenAt, by
 	s.inbox.progressAt = now
 	s.heartbeat.extended = true
 	s.sendExtension(d, now, by)
+}
+
+// shorten prepares for an extension that moves the deadline to an earlier time. That extension can
+// take effect without a confirmation, so the earlier ones no longer promise anything.
+func (d *delivery) shorten(until time.Time) {
+	d.revoked = d.extensions
+	if until.Before(d.confirmedUntil) {
+		d.confirmedUntil = until
+	}
 }
 
 // sendExtension asks the cluster for a new deadline. The caller must hold s.mu.
@@ -65,6 +81,7 @@ func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duratio
 	s.queueUpdate(d.event.Partition, &update{
 		message: &almanacv1.DeliveryUpdate{
 			Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, DurationMs: wholeMillis(by),
+			Sequence: e.number,
 		},
 		wanted:  func() bool { return s.inbox.held[d.event.id()] == d && e.latest() },
 		confirm: func(outcome almanacv1.AckOutcome) { s.confirmExtension(e, outcome) },
@@ -146,7 +163,7 @@ func (s *Subscription) hold(events []*Event, lost func()) (stop func()) {
 			continue
 		}
 		if d.holders, held = append(d.holders, h), append(held, d); len(d.holders) == 1 {
-			d.holdTimer = time.AfterFunc(s.holdDelay(d, now), func() { s.keepHolding(d) })
+			d.holdTimer = time.AfterFunc(s.firstHoldDelay(d, now), func() { s.keepHolding(d) })
 		}
 	}
 	return func() {
@@ -170,6 +187,11 @@ func (d *delivery) notifyLost() {
 // of the group's ack deadline are left. The caller must hold s.mu.
 func (s *Subscription) holdDelay(d *delivery, now time.Time) time.Duration {
 	return min(d.takenAt.Add(s.inbox.timeout/3).Sub(now), maxHoldInterval)
+}
+
+// firstHoldDelay is like holdDelay, but it also ends when the holders must be signalled.
+func (s *Subscription) firstHoldDelay(d *delivery, now time.Time) time.Duration {
+	return min(s.holdDelay(d, now), d.confirmedUntil.Sub(now))
 }
 
 // keepHolding extends a deadline for Hold. It continues after a cancel, because the event blocks
@@ -213,7 +235,7 @@ type extension struct {
 	by      time.Duration
 	attempt uint32
 	at      time.Time // the new deadline is no earlier than at+by
-	number  int       // among the extensions of the delivery
+	number  uint64    // among the extensions of the delivery
 }
 
 func (e extension) latest() bool { return e.number == e.of.extensions }
@@ -226,6 +248,9 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 	}
 	open := map[kind]*almanacv1.SubscribeExtend{}
 	for _, e := range s.extended {
+		if !e.latest() { // The grouping could move it behind its successor.
+			continue
+		}
 		id := e.of.event.id()
 		k := kind{id.ackKey, wholeMillis(e.by)}
 		m := open[k]
@@ -280,7 +305,7 @@ func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcom
 	}
 	switch outcome {
 	case almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED:
-		if until := safeUntil(e.at, e.by); e.latest() || until.After(d.confirmedUntil) {
+		if until := safeUntil(e.at, e.by); e.number > d.revoked && until.After(d.confirmedUntil) {
 			d.confirmedUntil = until
 		}
 	case almanacv1.AckOutcome_ACK_OUTCOME_ALREADY:

@@ -40,7 +40,8 @@ type delivery struct {
 	// because Extend shifts takenAt.
 	extendedBy time.Duration
 	allowed    time.Duration // the group's ack deadline when the event was sent
-	extensions int           // number of extensions so far
+	extensions uint64        // number of extensions so far
+	revoked    uint64        // number of extensions before the last one that shortened the deadline
 	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
 	confirmedUntil time.Time
 	holders        []*holder // while there are any, holdTimer extends the deadline

@@ -3780,7 +3780,12 @@ type DeliveryUpdate struct {
 	DurationMs int64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// Why the member failed to process the event, for DELIVERY_ACTION_NACK and
 	// DELIVERY_ACTION_GIVE_UP. The first 1,024 bytes are kept.
-	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	// Orders the extensions of one delivery, for DELIVERY_ACTION_EXTEND. An extension cannot shorten
+	// the deadline after one with a higher number. If your durations vary, increase this number with
+	// each extension, because a request that has timed out can still arrive later. Below feature
+	// level 6, the number has no effect, because refusing the extension would cost the member its job.
+	Sequence      uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3841,6 +3846,13 @@ func (x *DeliveryUpdate) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *DeliveryUpdate) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
 }
 
 // UpdateDeliveriesResponse is the response to UpdateDeliveriesRequest.
@@ -6054,13 +6066,14 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x17UpdateDeliveriesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x124\n" +
-	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\x8b\x01\n" +
+	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\xaf\x01\n" +
 	"\x0eDeliveryUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1a.almanac.v1.DeliveryActionR\x06action\x12\x1f\n" +
 	"\vduration_ms\x18\x03 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05error\"I\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12\"\n" +
+	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\"I\n" +
 	"\x18UpdateDeliveriesResponse\x12-\n" +
 	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"u\n" +
 	"\rSettleRequest\x12\x14\n" +

@@ -60,6 +60,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Kind: a.Kind}), a.Attempt, a.SinceMS)
 	it.assigned = true
 	del.member = a.Name
+	del.sequence = a.Sequence
 	del.record = recordingUntaken
 	if a.LeftMS > 0 {
 		// The member could not extend its deadline while the range had no leader.
@@ -310,7 +311,7 @@ func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]time
 			return nil, err
 		}
 		if del != nil {
-			d.extendDelivery(now.Mono, del, c.ExtendMS)
+			d.extendDelivery(now.Mono, del, c.ExtendMS, c.Sequence)
 			if del.item.cancelled {
 				outcomes[i] = timeline.Already
 			}

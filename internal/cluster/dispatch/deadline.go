@@ -31,13 +31,19 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 			continue
 		}
 		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s && it.flight.taken() {
-			d.extendDelivery(now, it.flight, e.ByMS)
+			d.extendDelivery(now, it.flight, e.ByMS, 0)
 		}
 	}
 }
 
-func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64) {
-	d.expiry.add(d.opts.deadline(now, ms), del)
+// extendDelivery sets a new ack deadline. An extension that a later one has overtaken must not
+// shorten the deadline, because the member relies on that of the later one.
+func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64, sequence uint64) {
+	deadline := d.opts.deadline(now, ms)
+	if sequence >= del.sequence || deadline > del.deadline {
+		d.expiry.add(deadline, del)
+	}
+	del.sequence = max(del.sequence, sequence)
 	del.become(deliveryHeld)
 	d.record(del.item)
 }

@@ -78,6 +78,7 @@ type delivery struct {
 	session   *session
 	number    uint64     // sequence number of this delivery within its session
 	deadline  clock.Mono // ack deadline; 0 in the state deliverySent
+	sequence  uint64     // highest sequence number of the deadline's extensions
 	allowedMS int64      // the time to ack that the member was told
 	mark      windowMark
 	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock

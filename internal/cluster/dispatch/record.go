@@ -163,6 +163,7 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		}
 		a.Member, a.Kind = del.session.member.ID, del.session.member.Kind
 		a.Name, a.SinceMS = del.member, del.sinceMS
+		a.Sequence = del.sequence
 		if del.timed() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)

@@ -54,6 +54,10 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 			Partition: uint32(id.Partition.Partition), Positions: at, ByMs: u.DurationMs, Generation: id.Generation,
 			Attempts: nack.Attempts,
 		}, 1)
+		if err != nil {
+			return nil, nil, err
+		}
+		claims[0].Sequence = u.Sequence
 	default:
 		return nil, nil, fault.New(fault.Invalid, "the update has no valid action").
 			WithRemedy("use ack, nack, give_up, snooze, release or extend")
@@ -67,6 +71,8 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 		err = fault.New(fault.Invalid, "the action %s takes no duration", name)
 	case u.Error != "" && !takesError:
 		err = fault.New(fault.Invalid, "the action %s takes no error text", name)
+	case u.Sequence != 0 && claims == nil:
+		err = fault.New(fault.Invalid, "the action %s takes no sequence number", name)
 	}
 	return failures, claims, err
 }

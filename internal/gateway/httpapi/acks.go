@@ -18,14 +18,15 @@ import (
 // settlement is the JSON form of the update of one delivery. Without an action, it is a nack if
 // Error or DelayMS is set, and an ack otherwise.
 type settlement struct {
-	ID      string  `json:"id"`
-	Action  *string `json:"action"`
-	Error   *string `json:"error"`
-	DelayMS *int64  `json:"delay_ms"`
+	ID       string  `json:"id"`
+	Action   *string `json:"action"`
+	Error    *string `json:"error"`
+	DelayMS  *int64  `json:"delay_ms"`
+	Sequence uint64  `json:"sequence"`
 }
 
 func (s *settlement) update() *almanacv1.DeliveryUpdate {
-	u := &almanacv1.DeliveryUpdate{Id: s.ID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+	u := &almanacv1.DeliveryUpdate{Id: s.ID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK, Sequence: s.Sequence}
 	if s.Error != nil {
 		u.Action, u.Error = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, *s.Error
 	}
@@ -197,6 +198,8 @@ func parseSettlement(value []byte) (s settlement, err error) {
 		return s, errors.New("an ack must be a JSON object")
 	case wrongType.Field == "delay_ms":
 		return s, errors.New("delay_ms must be an integer")
+	case wrongType.Field == "sequence":
+		return s, errors.New("sequence must be an integer of at least 0")
 	}
 	return s, fmt.Errorf("%s must be a string", wrongType.Field)
 }

@@ -52,6 +52,7 @@ func TestAcksFailIfEveryItemFails(t *testing.T) {
 		`["x1"]`:                       "must be a JSON object",
 		`{"id":1}`:                     "id must be a string",
 		`{"id":"x1","delay_ms":"5"}`:   "delay_ms must be an integer",
+		`{"id":"x1","sequence":-1}`:    "sequence must be an integer of at least 0",
 		`{"id":"x1","deadline_ms":5}`:  "jq '{id}'",
 		`[{"id":"x1"}`:                 "incomplete",
 		"{\n\"id\":\"x1\",\n\"error\"": "incomplete",

@@ -91,6 +91,9 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"PlacementRequest":  placementGen,
 		"SessionOpen": bodies[SessionOpen]().Filter(func(p payload) bool {
 			x := p.(*SessionOpen)
+			for i := range x.Claims {
+				x.Claims[i].Sequence = 0
+			}
 			if x.Member.ID == 0 {
 				x.Member, x.Claims, x.Takers = Member{}, nil, nil
 				x.ClientSilent = false

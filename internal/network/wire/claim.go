@@ -2,6 +2,7 @@ package wire
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -32,6 +33,9 @@ type Claim struct {
 	Generation uint64
 	Attempt    uint32 // 0 stands for any delivery of the event to this member, in any generation
 	ExtendMS   int64  // in an Extend, the new ack deadline in ms from now
+	// Sequence, in an Extend, orders the extensions of a delivery. It requires
+	// command.RoamingLevel.
+	Sequence uint64
 }
 
 // Taker names the client that has taken consecutive deliveries of a session.
@@ -66,10 +70,21 @@ func (x *Extend) Span() base.Span {
 	}
 }
 
+// sequenced reports whether any claim has a sequence number.
+func (x *Extend) sequenced() bool {
+	return slices.ContainsFunc(x.Claims, func(c Claim) bool { return c.Sequence != 0 })
+}
+
 // Append implements Body.
 func (x *Extend) Append(b []byte) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Topic), uint64(x.Group))
-	return appendClaims(appendMember(b, x.Member), x.Claims)
+	b = appendClaims(appendMember(b, x.Member), x.Claims)
+	if x.sequenced() {
+		for i := range x.Claims {
+			b = binary.AppendUvarint(b, x.Claims[i].Sequence)
+		}
+	}
+	return b
 }
 
 // Decode implements Body.
@@ -78,6 +93,14 @@ func (x *Extend) Decode(b []byte) error {
 	x.Topic, x.Group, x.Member = base.TopicID(d.Uvarint()), base.GroupID(d.Uvarint()), decodeMember(&d)
 	if x.Claims = decodeClaims(&d); len(x.Claims) == 0 {
 		d.Fail("the request names no delivery")
+	}
+	if d.Len() > 0 {
+		for i := range x.Claims {
+			x.Claims[i].Sequence = d.Uvarint()
+		}
+		if !x.sequenced() {
+			d.Fail("all sequence numbers are 0")
+		}
 	}
 	return d.End("Extend")
 }

@@ -34,7 +34,7 @@ var level5 = []string{
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
 	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes", "Group.RecordBytes",
 	"EventRead.Records", "EventReadReply.Records",
-	"Delivery.Unanswered",
+	"Delivery.Unanswered", "Claim.Sequence",
 }
 
 // flow are the fields that feature level 5 added for flow limits.
@@ -83,7 +83,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings["EventReadReply.Records"] = (&EventReadReply{Records: records}).Append(nil)
 	encodings["DeadLetters.Backward"] = (&EventRead{DeadLetters: &DeadLetters{Backward: true}}).Append(nil)
 	open := new(SessionOpen)
-	fuzztest.Fill(open)
+	fuzztest.Fill(open, "Claim.Sequence")
 	encodings["SessionOpen.ClientSilent"] = open.Append(nil)
 	open.ClientSilent = false
 	encodings["SessionOpen.Member"] = open.Append(nil)
@@ -108,6 +108,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
 		"SessionOpened.Limited":      &SessionOpened{Next: 2, Limited: true},
 		"SessionEvents.Unanswered":   &SessionEvents{Deliveries: []Delivery{{}, {Unanswered: 2}}},
+		"Claim.Sequence":             &Extend{Claims: []Claim{{}, {Sequence: 300}}},
 		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {

@@ -173,6 +173,12 @@ func (s *Subscription) Extend(ctx context.Context, claims []wire.Claim) ([]timel
 	m := s.Member()
 	s.mu.Lock()
 	s.heartbeat++
+	if m.Roams() { // These extensions may arrive after those of the member's next stream.
+		s.extensions++
+		for i := range claims {
+			claims[i].Sequence = uint64(m.Reconnects)<<32 | uint64(s.extensions)
+		}
+	}
 	for i := 0; i < len(claims) && m.ID == 0; i++ {
 		c := &claims[i]
 		for _, l := range s.ranges {

@@ -53,7 +53,7 @@ type link struct {
 }
 
 // connect returns a client that knows all nodes, and begins with the given one.
-func (l *link) connect(t *testing.T, ports listeners, first base.NodeID) *client.Client {
+func (l *link) connect(t *testing.T, ports listeners, first base.NodeID, options ...grpc.DialOption) *client.Client {
 	var endpoints []string
 	ids := map[string]base.NodeID{}
 	for i := range base.NodeID(len(ports)) {
@@ -61,12 +61,11 @@ func (l *link) connect(t *testing.T, ports listeners, first base.NodeID) *client
 		endpoints = append(endpoints, clientAddress(id))
 		ids[clientAddress(id)] = id
 	}
-	c, err := client.Open(t.Context(), client.Options{Endpoints: endpoints, DialOptions: []grpc.DialOption{
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			conn, err := ports[address].DialContext(ctx)
-			return &linkConn{conn, l, ids[address]}, err
-		}),
-	}})
+	options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := ports[address].DialContext(ctx)
+		return &linkConn{conn, l, ids[address]}, err
+	}))
+	c, err := client.Open(t.Context(), client.Options{Endpoints: endpoints, DialOptions: options})
 	must(err)
 	return c
 }

@@ -75,6 +75,11 @@ func (g *Gateway) Extend(ctx context.Context, x *wire.Extend) ([]timeline.Outcom
 	if err := g.router.AwaitLevel(ctx, command.AssignLevel, "extending the deadlines of polled events"); err != nil {
 		return nil, err
 	}
+	if g.store.Level() < command.RoamingLevel {
+		for i := range x.Claims {
+			x.Claims[i].Sequence = 0
+		}
+	}
 	outcomes, err := g.router.Extend(ctx, x)
 	if fault.KindOf(err) != fault.WrongRange || len(x.Claims) == 1 {
 		return outcomes, err

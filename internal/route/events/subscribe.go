@@ -55,6 +55,7 @@ type Subscription struct {
 	pause         wire.Pause    // the pause state that Next last reported
 	assumeTaken   bool          // the client never reports when its application starts to process an event
 	heartbeat     uint64        // increases when the application takes an event, extends a deadline or is idle
+	extensions    uint32        // calls of Extend that have had a sequence number
 	sent          uint64        // deliveries sent to the client of a subscription with a window
 	pingedAt      clock.Mono    // when the client last sent a ping, or 0
 	changed       chan struct{} // wakes up Next; capacity 1

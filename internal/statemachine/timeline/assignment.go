@@ -27,6 +27,9 @@ type Assignment struct {
 	// LeftMS is the time from AtMS to the ack deadline, or 0 if the application had not taken the
 	// event.
 	LeftMS int64
+	// Sequence is the highest sequence number of the delivery's extensions; 0 below feature level
+	// 6.
+	Sequence uint64
 }
 
 // MemberKind says whether a member can outlive its gateway, and so whether it keeps its events when
@@ -46,7 +49,11 @@ const (
 // Assign is the command that writes and deletes assignments, in order.
 type Assign struct{ List []Assignment }
 
-const assignmentFormat = 1
+const (
+	assignmentFormat = 1
+	// sequenceFollows is a flag in the byte of an assignment's MemberKind.
+	sequenceFollows = 0x80
+)
 
 func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
 	p.buf = keys.AppendPosition(keys.AppendOrdered(p.intentPrefix(kindAssignment), uint64(g)), pos)
@@ -133,7 +140,13 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		return b
 	}
 	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
-	return codec.AppendBytes(append(b, byte(a.Kind)), a.Name)
+	if a.Sequence == 0 {
+		b = append(b, byte(a.Kind))
+	} else {
+		b = append(b, byte(a.Kind)|sequenceFollows)
+		b = codec.AppendNumbers(b, a.Sequence)
+	}
+	return codec.AppendBytes(b, a.Name)
 }
 
 // ReadAssignment is the inverse of AppendAssignment.
@@ -143,7 +156,14 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	}
 	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
-	a.Kind, a.Name = MemberKind(r.Byte()), r.Text()
+	kind := r.Byte()
+	a.Kind = MemberKind(kind &^ sequenceFollows)
+	if kind&sequenceFollows != 0 {
+		if a.Sequence = r.Uvarint(); a.Sequence == 0 {
+			r.Fail("the sequence number of an assignment is 0")
+		}
+	}
+	a.Name = r.Text()
 }
 
 // Assignments returns the assignments of a partition, in order of group and position.

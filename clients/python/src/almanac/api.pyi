@@ -740,7 +740,8 @@ class DeliveryUpdate(Message):
     action: b.int
     duration_ms: b.int
     error: b.str
-    def __init__(self, *, id: b.str | None = ..., action: b.int | None = ..., duration_ms: b.int | None = ..., error: b.str | None = ...) -> None: ...
+    sequence: b.int
+    def __init__(self, *, id: b.str | None = ..., action: b.int | None = ..., duration_ms: b.int | None = ..., error: b.str | None = ..., sequence: b.int | None = ...) -> None: ...
 
 class UpdateDeliveriesResponse(Message):
     results: MutableSequence[Settled]
