@@ -214,7 +214,10 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	for _, command := range level5Features(t) {
 		u.mustRun(command...)
 	}
-	u.upgradeAndRollBack([][]string{{"schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *"}})
+	u.upgradeAndRollBack([][]string{
+		{"schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *"},
+		{"event", "retry", "other", "--group", "snoozed", "--state", "dead,backoff"},
+	})
 }
 
 // The cluster runs the last release, but is still at the feature level of the release before it.
