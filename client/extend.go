@@ -55,7 +55,7 @@ func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 		d.shorten(safeUntil(now, by))
 	}
 	d.takenAt, d.extendedBy = takenAt, by
-	s.inbox.progressAt = now
+	s.noteProgress(now)
 	s.heartbeat.extended = true
 	s.sendExtension(d, now, by)
 }

@@ -4,9 +4,11 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 func TestHoldSignalsBeforeAShortenedDeadline(t *testing.T) {
@@ -45,6 +47,41 @@ func TestStreamSendsTheLatestExtensionOfAnEvent(t *testing.T) {
 		}
 		if !slices.Equal(sent, []int64{time.Hour.Milliseconds()}) {
 			t.Errorf("the stream extends the deadline by %v ms", sent)
+		}
+	})
+}
+
+func TestExtensionDoesNotHideAStall(t *testing.T) {
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
+		_ = s.Extend(time.Hour, first)
+		<-time.After(defaultAckTimeout + membertime.Relay/2)
+		_ = s.Extend(time.Hour, first)
+		if e := must[*Event](t)(s.Next(t.Context())); e.Position.Sequence == 2 {
+			t.Error("the application got an event that another member may have")
+		}
+	})
+}
+
+func TestLateAnswerDoesNotSilentlyEndALaterDelivery(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
+		must[*Event](t)(s.Next(t.Context()))
+		<-time.After(defaultAckTimeout - time.Second)
+		s.mu.Lock()
+		s.deliver([]*almanacv1.Delivery{{Position: first.Position.proto(), Attempt: 2}})
+		s.mu.Unlock()
+		ctx, stop := s.Hold(t.Context(), must[*Event](t)(s.Next(t.Context())))
+		defer stop()
+
+		_ = s.Nack(NackOptions{}, first)
+		synctest.Wait()
+		if f.nacked.Load() > 0 || ctx.Err() != nil {
+			t.Error("the late nack has ended the later delivery")
+		}
+		_ = s.Ack(first)
+		if context.Cause(ctx) != ErrEventLost {
+			t.Error("the holder of the later delivery has not learnt of the ack")
 		}
 	})
 }

@@ -50,6 +50,11 @@ type delivery struct {
 	settled        bool   // the application has acked or nacked the event
 }
 
+// supersedes reports whether the application has taken d after it lost the delivery e.
+func (d *delivery) supersedes(e *Event) bool {
+	return !d.takenAt.IsZero() && d.event.Attempt > e.Attempt
+}
+
 // inbox queues the deliveries of a stream until the application takes them, in order of arrival. It
 // also tracks the events that the application has not acked yet. Flow-control credits bound its
 // size: each delivery uses one credit from its arrival until it is acked or dropped. The mutex of
@@ -66,7 +71,10 @@ type inbox struct {
 	demand   demand
 	suspects []*delivery // the suspects in `held`; pruneSuspects removes those that have left it
 
-	progressAt time.Time // when the application last took an event or extended a deadline
+	// progressAt is when the application last took an event, extended a deadline or had none
+	// queued.
+	progressAt time.Time
+	shortest   time.Duration // the shortest ack deadline that has arrived since the queue was empty
 }
 
 // restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
@@ -115,11 +123,9 @@ func (b *inbox) creditMessage(credits uint32) *almanacv1.SubscribeCredit {
 // stalled reports whether the application has left the queued events alone for so long that their
 // leaders may have given them to other members.
 func (b *inbox) stalled(now time.Time) bool {
-	if len(b.queue) == 0 {
-		return false
-	}
-	limit := min(b.queue[0].allowed, b.timeout) + membertime.Relay - membertime.Refresh
-	return now.Sub(b.progressAt) > limit && now.Sub(b.queue[0].event.ReceivedAt) > limit
+	// The news of any progress from now on needs up to two refreshes to reach those leaders.
+	limit := b.shortest + membertime.Relay - 2*membertime.Refresh
+	return len(b.queue) > 0 && now.Sub(b.progressAt) > limit
 }
 
 // overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
@@ -146,6 +152,11 @@ func (b *inbox) expire(now time.Time) {
 func (b *inbox) arrive(d *delivery, acked bool) {
 	d.usesCredit, d.attempt = true, d.event.Attempt
 	d.allowed = b.timeout
+	if len(b.queue) == 0 {
+		b.progressAt = d.event.ReceivedAt
+		b.shortest = d.allowed
+	}
+	b.shortest = min(b.shortest, d.allowed)
 	id := d.event.id()
 	h := b.held[id]
 	switch {
@@ -158,6 +169,7 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		// h takes over the credit that d uses.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
 		h.receipt = h.orLater(d.receipt)
+		h.allowed = min(h.allowed, d.allowed)
 	default: // either a new event, or a redelivery after the application missed the ack deadline
 		if h != nil {
 			b.free(h)
@@ -216,7 +228,6 @@ func (b *inbox) next(now time.Time) *Event {
 	d.takenAt = now.Add(d.allowed - b.timeout) // as in Extend
 	d.confirmedUntil = safeUntil(now, d.allowed)
 	d.event.taken = b.given
-	b.progressAt = now
 	b.given++
 	b.skip()
 	return &d.event
@@ -224,10 +235,14 @@ func (b *inbox) next(now time.Time) *Event {
 
 // ack records that the application has finished with an event. It returns the receipt of the
 // event's latest delivery, which is zero if the inbox does not hold the event.
-func (b *inbox) ack(id eventID) receipt {
+func (b *inbox) ack(e *Event) receipt {
+	id := e.id()
 	d := b.held[id]
 	if d == nil {
 		return receipt{}
+	}
+	if d.supersedes(e) {
+		d.notifyLost()
 	}
 	delete(b.held, id)
 	d.settled = true

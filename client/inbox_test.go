@@ -78,7 +78,7 @@ func (m *inboxModel) Ack(t *rapid.T) {
 		if _, ok := m.handling[id]; ok && rapid.Bool().Draw(t, "ack") {
 			delete(m.handling, id)
 			m.unsettled[id] = true
-			m.b.ack(id)
+			m.b.ack(&Event{Partition: id.partition, generation: id.generation, Position: id.position})
 		}
 	}
 }

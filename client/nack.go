@@ -22,7 +22,8 @@ type NackOptions struct {
 
 // Nack reports that the application could not process the events. They are redelivered to the group
 // after a delay, or move to its dead-letter queue if they have failed too often. Nack is
-// asynchronous: [Subscription.Flush] and [Subscription.Close] wait until it is committed.
+// asynchronous: [Subscription.Flush] and [Subscription.Close] wait until it is committed. It
+// ignores an event of which the application has already taken a later delivery.
 func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if o.Delay < 0 {
 		return &Error{
@@ -62,7 +63,10 @@ func (s *Subscription) nack(e *Event, o *NackOptions) {
 	if was, settled := s.unsettled[id]; settled && (was.nack == nil || was.attempt >= e.Attempt) {
 		return
 	}
-	r := s.inbox.ack(id).orLater(receipt{attempt: e.Attempt})
+	if d := s.inbox.held[id]; d != nil && d.supersedes(e) {
+		return
+	}
+	r := s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
 	s.setAnswer(id, answer{receipt: r, nack: o})
 	s.addNack(id, r.attempt, o)
 	s.wakeSender()

@@ -259,9 +259,7 @@ func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 		s.inbox.credit += uint32(s.options.Prefetch)
 	}
 	now := time.Now()
-	if s.inbox.stalled(now) {
-		s.returnQueued()
-	}
+	s.noteProgress(now)
 	e := s.inbox.next(now)
 	if e != nil {
 		accepted = 0
@@ -273,6 +271,15 @@ func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 	}
 	s.signal()
 	return e, nil
+}
+
+// noteProgress records that the application is active. That does not undo a stall, during which the
+// queued events may have gone to other members. The caller must hold s.mu.
+func (s *Subscription) noteProgress(now time.Time) {
+	if s.inbox.stalled(now) {
+		s.returnQueued()
+	}
+	s.inbox.progressAt = now
 }
 
 func (s *Subscription) reportTaken() {
@@ -319,7 +326,8 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 
 // Ack acknowledges that the application has processed the events. It is asynchronous:
 // [Subscription.Flush] and [Subscription.Close] wait until the acks are committed. The client
-// resends acks that are lost.
+// resends acks that are lost. A late ack also ends a later delivery of its event to this
+// subscription, and the contexts of [Subscription.Hold] for that.
 func (s *Subscription) Ack(events ...*Event) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -328,7 +336,7 @@ func (s *Subscription) Ack(events ...*Event) error {
 	}
 	for _, e := range events {
 		id := e.id()
-		r := s.inbox.ack(id).orLater(receipt{attempt: e.Attempt})
+		r := s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
 		if was, ok := s.unsettled[id]; !ok || was.nack != nil {
 			s.setAnswer(id, answer{receipt: r})
 			s.waiting[id.ackKey] = append(s.waiting[id.ackKey], id.position)

@@ -191,7 +191,7 @@ func (s *Subscription) release(settled bool, events ...*Event) {
 	var last ackBatch
 	for _, e := range events {
 		id := e.id()
-		s.inbox.ack(id)
+		s.inbox.ack(e)
 		if id.ackKey != last.ackKey && len(last.positions) > 0 {
 			s.inbox.settled.add(last)
 			last.positions = nil
