@@ -60,7 +60,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Kind: a.Kind}), a.Attempt, a.SinceMS)
 	it.assigned = true
 	del.member = a.Name
-	del.sequence = a.Sequence
+	del.terms = cmp.Or(a.Terms, del.terms)
 	del.record = recordingUntaken
 	if a.LeftMS > 0 {
 		// The member could not extend its deadline while the range had no leader.
@@ -201,6 +201,7 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 			return err
 		}
 		if del != nil && !del.session.newerThan(s) {
+			del.terms.AllowedMS = cmp.Or(claims[i].ExtendMS, del.terms.AllowedMS)
 			del.moveTo(s, uint64(i))
 			s.untaken = append(s.untaken, del)
 		}

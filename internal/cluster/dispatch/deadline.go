@@ -40,10 +40,10 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 // shorten the deadline, because the member relies on that of the later one.
 func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64, sequence uint64) {
 	deadline := d.opts.deadline(now, ms)
-	if sequence >= del.sequence || deadline > del.deadline {
+	if sequence >= del.terms.Sequence || deadline > del.deadline {
 		d.expiry.add(deadline, del)
 	}
-	del.sequence = max(del.sequence, sequence)
+	del.terms.Sequence = max(del.terms.Sequence, sequence)
 	del.become(deliveryHeld)
 	d.record(del.item)
 }
@@ -88,7 +88,7 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wir
 func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
 	w := &del.session.window
 	del.mark.progress = w.progress()
-	d.expiry.add(d.opts.deadline(now, del.allowedMS+w.graceMS()), del)
+	d.expiry.add(d.opts.deadline(now, del.terms.AllowedMS+w.graceMS()), del)
 }
 
 // reassignStalled takes prefetched deliveries away from a stalled session, so that another group
@@ -108,7 +108,7 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 		}
 		l := del.item.owner
 		idle := func(o *session) bool { return o != s && o.idle() }
-		if d.opts.deadline(s.lastProgress, del.allowedMS).Add(d.opts.SessionTimeout/2) >= now ||
+		if d.opts.deadline(s.lastProgress, del.terms.AllowedMS).Add(d.opts.SessionTimeout/2) >= now ||
 			!slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}

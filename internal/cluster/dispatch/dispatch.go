@@ -62,6 +62,8 @@ type Dispatcher struct {
 	// SendsUnanswered is set if all gateways can decode wire.Delivery.Unanswered. The replica
 	// updates it like Marked.
 	SendsUnanswered bool
+	// RecordsTerms is set if all nodes can read timeline.Terms.
+	RecordsTerms bool
 
 	opts             Options
 	sessions         []*session        // the open ones, in the order in which they were opened

@@ -74,18 +74,17 @@ func (it *item) ref() eventRef {
 
 // delivery is one attempt to have a member process an event.
 type delivery struct {
-	item      *item
-	session   *session
-	number    uint64     // sequence number of this delivery within its session
-	deadline  clock.Mono // ack deadline; 0 in the state deliverySent
-	sequence  uint64     // highest sequence number of the deadline's extensions
-	allowedMS int64      // the time to ack that the member was told
-	mark      windowMark
-	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock
-	takenAt   clock.Mono // when the gateway reported that the application has the event
-	member    string     // name or address of the client; empty until then
-	state     deliveryState
-	record    recordState
+	item     *item
+	session  *session
+	number   uint64     // sequence number of this delivery within its session
+	deadline clock.Mono // ack deadline; 0 in the state deliverySent
+	terms    timeline.Terms
+	mark     windowMark
+	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
+	takenAt  clock.Mono // when the gateway reported that the application has the event
+	member   string     // name or address of the client; empty until then
+	state    deliveryState
+	record   recordState
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one.

@@ -176,7 +176,8 @@ func (l *partitionDispatcher) setCursorRole(it *item, role cursorRole) {
 func (l *partitionDispatcher) start(it *item, s *session, sinceMS int64) *delivery {
 	it.become(itemInFlight)
 	it.delivered = true
-	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, allowedMS: l.group.Policy.AckDeadlineMS}
+	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS}
+	it.flight.terms.AllowedMS = l.group.Policy.AckDeadlineMS
 	l.inFlight++
 	s.unsettled++
 	return it.flight

@@ -163,7 +163,9 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		}
 		a.Member, a.Kind = del.session.member.ID, del.session.member.Kind
 		a.Name, a.SinceMS = del.member, del.sinceMS
-		a.Sequence = del.sequence
+		if d.RecordsTerms || del.terms.Sequence != 0 { // A gateway may know the level before this node.
+			a.Terms = del.terms
+		}
 		if del.timed() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)

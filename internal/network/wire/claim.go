@@ -32,7 +32,9 @@ type Claim struct {
 	Position   base.Position
 	Generation uint64
 	Attempt    uint32 // 0 stands for any delivery of the event to this member, in any generation
-	ExtendMS   int64  // in an Extend, the new ack deadline in ms from now
+	// ExtendMS, in an Extend, is the new ack deadline in ms from now. In a SessionOpen, it is
+	// Delivery.DeadlineMS if the gateway knows that, from command.RoamingLevel.
+	ExtendMS int64
 	// Sequence, in an Extend, orders the extensions of a delivery. It requires
 	// command.RoamingLevel.
 	Sequence uint64

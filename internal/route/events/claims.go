@@ -163,6 +163,9 @@ func (l *rangeSubscription) renumber() []wire.Claim {
 	claims := make([]wire.Claim, len(l.unrecorded))
 	for i := range l.unrecorded {
 		l.unrecorded[i].number, claims[i] = uint64(i), l.unrecorded[i].Claim
+		if l.sub.gateway.store.Level() < command.RoamingLevel {
+			claims[i].ExtendMS = 0
+		}
 	}
 	return claims
 }
@@ -200,6 +203,7 @@ func (s *Subscription) Extend(ctx context.Context, claims []wire.Claim) ([]timel
 func ClaimOf(d *wire.Delivery) wire.Claim {
 	return wire.Claim{
 		Partition: d.Partition.Partition, Position: d.Event.Position, Generation: d.Generation, Attempt: d.Attempt,
+		ExtendMS: d.DeadlineMS,
 	}
 }
 

@@ -112,6 +112,22 @@ var holdingChanges = map[string]func(h *holding){
 		<-time.After(2 * claimTimeout)
 		h.compete()
 	},
+	"leader crashes after the ack deadline was lowered": func(h *holding) {
+		h.lowerDeadlines()
+		h.restart(h.head)
+		<-time.After(2 * claimTimeout)
+		h.compete()
+	},
+	"gateway stops and leader crashes after the ack deadline was lowered": func(h *holding) {
+		h.lowerDeadlines()
+		for _, m := range h.holders {
+			m.sub.Detach() // The leader records the deliveries.
+		}
+		<-time.After(time.Second)
+		h.restart(h.head)
+		h.reconnect(h.other)
+		h.compete()
+	},
 	"leader and gateway crash within a second": func(h *holding) {
 		h.compete()
 		// A periodic refresh soon afterwards would also report the taken events.
@@ -300,6 +316,7 @@ func (m *holder) next(ctx context.Context, n int) ([]wire.Delivery, error) {
 func (m *holder) claims() (list []wire.Claim) {
 	for i := range m.held {
 		list = append(list, events.ClaimOf(&m.held[i]))
+		list[i].ExtendMS = 0 // A client's claims do not have the deadline.
 	}
 	return list
 }
@@ -310,6 +327,19 @@ func (h *holding) take() {
 		if !m.who.Polls() {
 			m.sub.Taken(len(m.held))
 		}
+	}
+}
+
+// lowerDeadlines gives all groups an ack deadline that the holders would miss.
+func (h *holding) lowerDeadlines() {
+	groups := events.Groups{Gateway: h.at(h.other).events}
+	for _, m := range h.holders {
+		m.as.Policy.AckDeadlineMS = 1000
+		_, err := groups.Alter(h.t.Context(), "t", m.group, func(g *catalogue.Group) error {
+			g.Policy.AckDeadlineMS = m.as.Policy.AckDeadlineMS
+			return nil
+		})
+		h.must(err)
 	}
 }
 

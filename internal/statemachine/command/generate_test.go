@@ -280,7 +280,7 @@ func drawBody(t *rapid.T, k Kind) any {
 				a.Member, a.Name = rapid.Uint64().Draw(t, "member"), rapid.String().Draw(t, "name")
 				a.Kind = timeline.MemberKind(rapid.IntRange(0, 2).Draw(t, "kind"))
 				a.LeftMS = rapid.Int64().Draw(t, "left")
-				a.Sequence = rapid.Uint64().Draw(t, "sequence")
+				a.Terms = rapid.Make[timeline.Terms]().Draw(t, "terms")
 			}
 			return a
 		})}

@@ -156,7 +156,7 @@ const RelayLevel = 6
 const LastDayOffsetLevel = 6
 
 // RoamingLevel is the feature level from which a stream's member can be a timeline.RoamingMember,
-// its deliveries have IDs, and extensions can have sequence numbers.
+// its deliveries have IDs, and leaders pass on their timeline.Terms.
 const RoamingLevel = 6
 
 // UnansweredLevel is the feature level that introduced wire.Delivery.Unanswered.

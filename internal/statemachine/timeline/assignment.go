@@ -27,9 +27,14 @@ type Assignment struct {
 	// LeftMS is the time from AtMS to the ack deadline, or 0 if the application had not taken the
 	// event.
 	LeftMS int64
-	// Sequence is the highest sequence number of the delivery's extensions; 0 below feature level
-	// 6.
-	Sequence uint64
+	Terms
+}
+
+// Terms are what a member and a leader have agreed about a delivery's ack deadline, and what later
+// leaders must therefore honour. They are zero in the log below feature level 6.
+type Terms struct {
+	AllowedMS int64  // the time to ack that the member was told, whatever the group's policy is now
+	Sequence  uint64 // the highest sequence number of the extensions
 }
 
 // MemberKind says whether a member can outlive its gateway, and so whether it keeps its events when
@@ -51,8 +56,8 @@ type Assign struct{ List []Assignment }
 
 const (
 	assignmentFormat = 1
-	// sequenceFollows is a flag in the byte of an assignment's MemberKind.
-	sequenceFollows = 0x80
+	// termsFollow is a flag in the byte of an assignment's MemberKind.
+	termsFollow = 0x80
 )
 
 func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
@@ -140,11 +145,11 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		return b
 	}
 	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
-	if a.Sequence == 0 {
+	if a.Terms == (Terms{}) {
 		b = append(b, byte(a.Kind))
 	} else {
-		b = append(b, byte(a.Kind)|sequenceFollows)
-		b = codec.AppendNumbers(b, a.Sequence)
+		b = append(b, byte(a.Kind)|termsFollow)
+		b = codec.AppendNumbers(b, uint64(a.AllowedMS), a.Sequence)
 	}
 	return codec.AppendBytes(b, a.Name)
 }
@@ -157,10 +162,11 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
 	kind := r.Byte()
-	a.Kind = MemberKind(kind &^ sequenceFollows)
-	if kind&sequenceFollows != 0 {
-		if a.Sequence = r.Uvarint(); a.Sequence == 0 {
-			r.Fail("the sequence number of an assignment is 0")
+	a.Kind = MemberKind(kind &^ termsFollow)
+	if kind&termsFollow != 0 {
+		a.Terms = Terms{AllowedMS: int64(r.Uvarint()), Sequence: r.Uvarint()}
+		if a.Terms == (Terms{}) {
+			r.Fail("the terms of an assignment are empty")
 		}
 	}
 	a.Name = r.Text()
