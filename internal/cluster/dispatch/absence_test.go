@@ -115,3 +115,17 @@ func TestSilentClientGetsEventsOnlyIfItIsAlone(t *testing.T) {
 		t.Errorf("the only member has %d events", n)
 	}
 }
+
+// A gateway opens one session after the other during an election, and no leader sees their closes.
+func TestOnlyTheLastSessionOfAMemberGetsEvents(t *testing.T) {
+	for _, order := range [][]uint64{{1, 2, 3}, {3, 1, 2}} {
+		f := newFixture(t, Options{}, timeline.Policy{})
+		for _, id := range order {
+			f.openAs(id, roaming, 3)
+		}
+		f.due(0, 3)
+		if sent := f.pump(); len(sent) != 1 || len(sent[3]) == 0 {
+			t.Errorf("after the sessions %v have opened, the deliveries are %v", order, sent)
+		}
+	}
+}

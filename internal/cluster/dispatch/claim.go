@@ -174,6 +174,14 @@ func (s *session) newerThan(o *session) bool {
 	return cmp.Or(cmp.Compare(s.member.Reconnects, o.member.Reconnects), cmp.Compare(s.id.ID, o.id.ID)) > 0
 }
 
+// reopens reports whether a gateway has opened s in place of the same member's session o. The
+// leader may have missed the close of o, whose deliveries would then reach no client.
+func (s *session) reopens(o *session) bool {
+	shared := func(l *partitionDispatcher) bool { return slices.Contains(o.partitions, l) }
+	return s.id.Gateway == o.id.Gateway && s.id.ID > o.id.ID && s.member.Reconnects == o.member.Reconnects &&
+		slices.ContainsFunc(s.partitions, shared)
+}
+
 // Times are the current readings of a leader's clocks.
 type Times struct {
 	Mono     clock.Mono
@@ -208,10 +216,16 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 	}
 	s.lastProgress = now.Mono
 	for _, old := range slices.Concat(d.sessions, d.absent) {
-		if !old.is(m, s.partitions[0]) || !s.newerThan(old) {
+		if !old.is(m, s.partitions[0]) {
 			continue
 		}
-		if old.state < sessionSuperseded && old.member.Reconnects < m.Reconnects {
+		if old.reopens(s) { // The request that opened s was overtaken.
+			s.become(sessionSuperseded)
+		}
+		if !s.newerThan(old) {
+			continue
+		}
+		if old.state < sessionSuperseded && (old.member.Reconnects < m.Reconnects || s.reopens(old)) {
 			old.become(sessionSuperseded)
 		}
 		for _, del := range old.held() {

@@ -52,7 +52,7 @@ type sessionState uint8
 const (
 	sessionActive     sessionState = iota // only this state gets deliveries
 	sessionStalled                        // its application makes no progress, and has lost its prefetched events
-	sessionSuperseded                     // its client has moved to another stream
+	sessionSuperseded                     // its member has moved to another stream or session
 	sessionOrphaned                       // its group was deleted, which the next tick tells the gateway
 	sessionAbsent                         // its member may still claim all its deliveries
 	sessionAbandoned                      // its remaining deliveries only wait for their ack deadlines

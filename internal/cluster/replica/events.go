@@ -162,15 +162,15 @@ func (r *Replica) emit(out dispatch.Batch) { r.env.SendSession(r.id, out) }
 type SessionOpen struct {
 	Gateway base.NodeID
 	Request wire.SessionOpen
+	Until   clock.Mono                      // when the gateway gives up on the request; 0 means never
 	Done    func(wire.SessionOpened, error) // called on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.
 func (s *SessionOpen) Reject(cause error) { s.Done(wire.SessionOpened{}, cause) }
 
-// Deadline implements Item. It returns 0 (no deadline), because the gateway retries the request by
-// itself.
-func (s *SessionOpen) Deadline() clock.Mono { return 0 }
+// Deadline implements Item.
+func (s *SessionOpen) Deadline() clock.Mono { return s.Until }
 
 func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
 	l := r.leaderFor(s)

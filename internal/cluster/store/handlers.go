@@ -275,7 +275,7 @@ func (h handlers) deliveryStatuses(_ base.NodeID, c *wire.Call, done rpc.Done) {
 }
 
 func (h handlers) openSession(from base.NodeID, c *wire.Call, done rpc.Done) {
-	item := &replica.SessionOpen{Gateway: from}
+	item := &replica.SessionOpen{Gateway: from, Until: h.peers.Deadline(c)}
 	item.Done = func(m wire.SessionOpened, err error) {
 		if err != nil {
 			err = h.store.redirect(err, c.Range, item.Request.Spans()...)
