@@ -20,6 +20,7 @@ import (
 // slowEvents delivers an event for each credit, and confirms nacks late and acks never.
 type slowEvents struct {
 	almanacv1.UnimplementedEventsServer
+	options                  []grpc.ServerOption
 	level6                   bool
 	frozen                   atomic.Bool
 	streams, nacked, updated atomic.Int64
@@ -91,7 +92,7 @@ func (f *slowEvents) UpdateDeliveries(
 // run runs a test in simulated time, once the application has taken the first of two events.
 func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Event)) {
 	synctest.Test(t, func(t *testing.T) {
-		port, server := bufconn.Listen(1<<20), grpc.NewServer(grpc.WaitForHandlers(true))
+		port, server := bufconn.Listen(1<<20), grpc.NewServer(append(f.options, grpc.WaitForHandlers(true))...)
 		almanacv1.RegisterEventsServer(server, f)
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
 // ConsumeOptions are the settings of [Events.ConsumeWith].
@@ -40,7 +41,9 @@ type ConsumeFailure struct {
 // is then redelivered after a delay, or moves to the dead-letter queue if it has failed too often.
 //
 // A transient error of the cluster, such as a range without a quorum or a full disk, does not count
-// as a failure of an event. Consume keeps the batch and retries it until ctx ends.
+// as a failure of an event. Consume keeps the batch and retries it until ctx ends. If the range of
+// one of its events does not respond for up to 20 s, Consume gives the batch back instead, and
+// continues with the events of other ranges.
 //
 // Options.Timeout limits each call to the cluster, and does not limit f. If f sets a timeout of its
 // own, there are two cases:
@@ -110,7 +113,14 @@ func (k *consumer) step(ctx context.Context) error {
 	// Keep extending the ack deadlines of this batch and of the queued batches, so that no deadline
 	// expires while the transaction runs or is retried.
 	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
-	defer k.s.hold(append(waiting, events...), nil)()
+	attempt, giveUp := context.WithCancel(ctx)
+	defer giveUp()
+	var committing atomic.Bool // The range may be back before f returns.
+	defer k.s.hold(append(waiting, events...), &holder{unreachable: func() {
+		if committing.Load() {
+			giveUp()
+		}
+	}})()
 
 	returned := false
 	defer func() {
@@ -121,7 +131,9 @@ func (k *consumer) step(ctx context.Context) error {
 		}
 	}()
 	var own, readErr error
-	_, err = k.c.update(ctx, func(tx *Tx) error {
+	_, err = k.c.update(attempt, func(tx *Tx) error {
+		committing.Store(false)
+		defer committing.Store(true)
 		if own = tx.Ack(k.s, events...); own == nil {
 			own = k.f(tx, slices.Clone(events))
 		}
@@ -145,6 +157,10 @@ func (k *consumer) step(ctx context.Context) error {
 	case ctx.Err() != nil:
 		k.push(events)
 		return nil
+	case attempt.Err() != nil:
+		k.push(events)
+		k.giveBack()
+		return nil
 	case own == nil && errors.As(err, &rejection) && rejection.Refused != nil && rejection.Refused.Call == 0:
 		// The cluster rejected the ack of one event. It reports only the first rejection in a
 		// transaction, so more acks in this batch might be rejected. Drop that event, and retry the
@@ -167,6 +183,21 @@ func (k *consumer) step(ctx context.Context) error {
 		return nil
 	}
 	return k.fail(events, err)
+}
+
+// giveBack returns all events to the group, because the range of one is unavailable. Those of the
+// other ranges come back at once. A batch that has committed after all stays acked.
+func (k *consumer) giveBack() {
+	// Both calls fail only if the subscription has ended, which the next batch reports.
+	events, _ := k.s.stillHeld(slices.Concat(k.batches...))
+	_ = k.s.Nack(NackOptions{Snooze: true}, events...)
+	k.batches = nil
+	k.s.mu.Lock()
+	k.s.returnQueued()
+	k.s.mu.Unlock()
+	k.report(ConsumeFailure{Events: events, Err: &Error{
+		Reason: ReasonUnavailable, Message: "the range of an event does not respond, so the batch returns to its group",
+	}})
 }
 
 var (

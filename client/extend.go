@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // ErrEventLost is the cause of a context from [Subscription.Hold] or [Events.Work] that has ended
@@ -55,9 +56,17 @@ func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 		d.shorten(safeUntil(now, by))
 	}
 	d.takenAt, d.extendedBy = takenAt, by
-	s.noteProgress(now)
-	s.heartbeat.extended = true
+	if !d.unreachable(now) { // The application may be waiting for that range.
+		s.noteProgress(now)
+		s.heartbeat.extended = true
+	}
 	s.sendExtension(d, now, by)
+}
+
+// unreachable reports whether the range of a delivery has ignored its extensions for longer than a
+// failover takes.
+func (d *delivery) unreachable(now time.Time) bool {
+	return !d.unansweredSince.IsZero() && now.Sub(d.unansweredSince) > membertime.Session
 }
 
 // shorten prepares for an extension that moves the deadline to an earlier time. That extension can
@@ -72,6 +81,9 @@ func (d *delivery) shorten(until time.Time) {
 // sendExtension asks the cluster for a new deadline. The caller must hold s.mu.
 func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duration) {
 	d.extensions++
+	if s.keepsEvents && d.unansweredSince.IsZero() {
+		d.unansweredSince = now
+	}
 	e := extension{of: d, by: by, attempt: d.attempt, at: now, number: d.extensions}
 	if d.deliveryID == "" { // Below feature level 6, only the stream can carry it.
 		s.extended = append(s.extended, e)
@@ -107,7 +119,7 @@ func (s *Subscription) AckDeadline() time.Duration {
 // until shortly before the deadline.
 func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	release := s.hold([]*Event{e}, func() { cancel(ErrEventLost) })
+	release := s.hold([]*Event{e}, &holder{lost: func() { cancel(ErrEventLost) }})
 	return ctx, func() {
 		release()
 		cancel(nil)
@@ -142,7 +154,8 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 
 // holder is one reason to keep extending the deadlines of events.
 type holder struct {
-	lost func() // called for each event that is lost, with Subscription.mu held; may be nil
+	lost        func() // called for each event that is lost, with Subscription.mu held; may be nil
+	unreachable func() // called in the same way, and repeatedly, while an event's range does not respond
 }
 
 func (h *holder) notify() {
@@ -152,10 +165,10 @@ func (h *holder) notify() {
 }
 
 // hold keeps extending the ack deadlines of the events until the returned function is called.
-func (s *Subscription) hold(events []*Event, lost func()) (stop func()) {
+func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	h, now, held := &holder{lost}, time.Now(), make([]*delivery, 0, len(events))
+	now, held := time.Now(), make([]*delivery, 0, len(events))
 	for _, e := range events {
 		d := s.inbox.held[e.id()]
 		if d == nil || &d.event != e {
@@ -209,6 +222,11 @@ func (s *Subscription) keepHolding(d *delivery) {
 	}
 	if gone {
 		return
+	}
+	for _, h := range d.holders {
+		if h.unreachable != nil && d.unreachable(now) {
+			h.unreachable()
+		}
 	}
 	s.extend(d, now, max(s.inbox.timeout, d.takenAt.Add(s.inbox.timeout).Sub(now)))
 	delay := s.holdDelay(d, now)
@@ -297,6 +315,7 @@ func (s *Subscription) confirmExtensions(list []extension, result *almanacv1.Ack
 // confirmExtension handles the outcome of one extension. The caller must hold s.mu.
 func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcome) {
 	d := e.of
+	d.unansweredSince = time.Time{}
 	if d.onExtension != nil {
 		defer d.onExtension()
 	}

@@ -7,6 +7,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
@@ -54,7 +56,6 @@ func TestStreamSendsTheLatestExtensionOfAnEvent(t *testing.T) {
 func TestExtensionDoesNotHideAStall(t *testing.T) {
 	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
-		_ = s.Extend(time.Hour, first)
 		<-time.After(defaultAckTimeout + membertime.Relay/2)
 		_ = s.Extend(time.Hour, first)
 		if e := must[*Event](t)(s.Next(t.Context())); e.Position.Sequence == 2 {
@@ -82,6 +83,29 @@ func TestLateAnswerDoesNotSilentlyEndALaterDelivery(t *testing.T) {
 		_ = s.Ack(first)
 		if context.Cause(ctx) != ErrEventLost {
 			t.Error("the holder of the later delivery has not learnt of the ack")
+		}
+	})
+}
+
+func TestConsumeGivesBackABatchWhoseRangeDoesNotRespond(t *testing.T) {
+	hang := grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	})
+	f := &slowEvents{options: []grpc.ServerOption{hang}} // It confirms neither commits nor extensions.
+	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+		var started []uint64
+		var failures []ConsumeFailure
+		o := ConsumeOptions{Limit: 1, OnError: func(f ConsumeFailure) { failures = append(failures, f) }}
+		_ = s.c.Events.ConsumeWith(within(t, 25*time.Second), s, o, func(_ *Tx, events []*Event) error {
+			started = append(started, events[0].Position.Sequence)
+			return nil
+		})
+		if !slices.Equal(started, []uint64{2, 3}) {
+			t.Errorf("Consume has started the events %v", started)
+		}
+		if len(failures) != 1 || failures[0].Nacked || ReasonOf(failures[0].Err) != ReasonUnavailable {
+			t.Errorf("Consume has reported %+v", failures)
 		}
 	})
 }

@@ -43,11 +43,12 @@ type delivery struct {
 	extensions uint64        // number of extensions so far
 	revoked    uint64        // number of extensions before the last one that shortened the deadline
 	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
-	confirmedUntil time.Time
-	holders        []*holder // while there are any, holdTimer extends the deadline
-	holdTimer      *time.Timer
-	onExtension    func() // called when an extension has an outcome; may be nil
-	settled        bool   // the application has acked or nacked the event
+	confirmedUntil  time.Time
+	unansweredSince time.Time // when the first extension after the last outcome was sent, if any
+	holders         []*holder // while there are any, holdTimer extends the deadline
+	holdTimer       *time.Timer
+	onExtension     func() // called when an extension has an outcome; may be nil
+	settled         bool   // the application has acked or nacked the event
 }
 
 // supersedes reports whether the application has taken d after it lost the delivery e.

@@ -34,7 +34,7 @@ func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job
 	j := &job{sub: s, event: e, plan: plan}
 	j.held, j.cancel = context.WithCancelCause(ctx)
 	j.Context = j.held
-	j.release = s.hold([]*Event{e}, func() { j.cancel(ErrEventLost) })
+	j.release = s.hold([]*Event{e}, &holder{lost: func() { j.cancel(ErrEventLost) }})
 	return j
 }
 

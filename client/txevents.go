@@ -126,7 +126,7 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	err := tx.addEventOp(len(events), invalid,
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
 	if err == nil {
-		tx.holds = append(tx.holds, s.hold(events, nil))
+		tx.holds = append(tx.holds, s.hold(events, &holder{}))
 	}
 	return err
 }
