@@ -109,6 +109,12 @@ func TestSubscribeExecDoesNotNackAfterInterrupt(t *testing.T) {
 	s.want(s.ok("dlq", "list", "t", "--group", "g", "-o", "json"), "")
 }
 
+func TestSubscribeExecFinishesItsCommandAfterAHangup(t *testing.T) {
+	s := execShell(t, "a")
+	r := s.subscribe("--count", "1", "--exec", "kill -HUP $PPID; sleep 0.2; echo finished")
+	s.want(r.out, "finished\n")
+}
+
 // stallingWriter blocks in its first write for longer than --exec waits for background processes.
 type stallingWriter struct{ written int }
 

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os/signal"
 	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -157,6 +159,11 @@ const finalAckTimeout = 5 * time.Second
 // subscribe receives and handles events. It stops after --count events, when --timeout expires, or
 // when the command is interrupted.
 func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Client, topic string) error {
+	if f.exec != "" && !signal.Ignored(syscall.SIGHUP) { // An exit would free the event of a running command.
+		var stop context.CancelFunc
+		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		defer stop()
+	}
 	timed := ctx
 	if f.timeout > 0 {
 		var cancel context.CancelFunc
