@@ -140,6 +140,47 @@ def test_deadline_counts_from_the_start_of_the_poll(almanac, proxy, proxied, top
     assert extended_first[0]
 
 
+def test_job_is_extended_before_it_starts_if_other_handlers_have_blocked(almanac, proxy, topic, until):
+    almanac.create_group(topic, "g", ack_deadline=3)
+    for _ in range(3):
+        almanac.publish(topic, key="one partition")
+    turns, seen = [], []
+
+    def handle(_):
+        seen.append(len(turns))
+        asyncio.get_running_loop().call_soon(turns.append, None)
+        if len(seen) < 3:
+            time.sleep(1.1)
+
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint) as client, client.start_worker(topic, "g", handle, concurrency=3):
+            await asyncio.to_thread(until, lambda: len(seen) >= 3)
+
+    asyncio.run(main())
+    assert seen[:3] == [0, 1, 2]
+
+
+def test_ack_is_repeated_after_its_deadline(almanac, proxy, topic, until, logged):
+    almanac.create_group(topic, "g", ack_deadline=2)
+    almanac.publish(topic)
+    timed_out = {"error": {"message": "no quorum", "detail": {"reason": "unavailable"}}}
+    actions = []
+
+    def fail(body, _):
+        updates = api.UpdateDeliveriesRequest.FromString(body).updates
+        actions.extend(update.action for update in updates)
+        return 200, api.UpdateDeliveriesResponse(results=[timed_out] * len(updates)).SerializeToString()
+
+    def handle(_):
+        proxy.faults["Receive"] = lambda *_: None
+        proxy.faults["UpdateDeliveries"] = fail
+
+    with Almanac(proxy.endpoint, timeout=1) as client, client.start_worker(topic, "g", handle, concurrency=1):
+        until(lambda: "was not recorded" in logged())
+        actions.clear()
+        until(lambda: api.DELIVERY_ACTION_ACK in actions)
+
+
 def test_blocked_event_loop_does_not_lose_a_response(node, topic):
     async def main():
         attempts = asyncio.Queue()

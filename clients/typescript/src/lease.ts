@@ -1,5 +1,5 @@
 import { sleep } from "./abort.js";
-import { now, startTimer, stopTimer } from "./clock.js";
+import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "./gen/almanac/v1/records_pb.js";
@@ -11,6 +11,10 @@ import { enumName } from "./values.js";
 const maxExtensionInterval = 10_000;
 /** A handler is signalled up to this long before its deadline, so that it can stop in time. */
 const maxStopMargin = 1000;
+/** A larger result may itself be why its report has failed, on a slow link. */
+const maxLateBytes = 64 * 1024;
+
+const resultBytes = (answer: Answer): number => ("record" in answer ? (answer.record.value?.length ?? 0) : 0);
 
 /** Keeps a delivery by extending its ack deadline, until its result has been reported. */
 export class Lease {
@@ -25,6 +29,8 @@ export class Lease {
   #extender: NodeJS.Timeout | undefined;
   #expiry: NodeJS.Timeout | undefined;
   #confirmedAt: number;
+  /** When `confirm` last returned. */
+  #checkedAt = -Infinity;
   #state: "arrived" | "running" | "reporting" | "ended" = "arrived";
 
   /** `deliveredAt` is the earliest start of the ack deadline, on the monotonic clock. */
@@ -42,15 +48,31 @@ export class Lease {
     return { topic: this.#updater.topic, group: this.#updater.group, deliveryId: this.#delivery.id };
   }
 
-  /** Whether the job was in transit for so long that it needs `confirm` before it starts. */
+  /**
+   * Whether the job has waited for so long that it needs `confirm` before it starts. Directly after a
+   * slow confirmation, another would be no faster.
+   */
   get stale(): boolean {
-    return now() - this.#confirmedAt > this.#duration / 3;
+    return now() - this.#confirmedAt > this.#duration / 3 && now() - this.#checkedAt > this.#duration / 10;
   }
 
   /** Extends the deadline, and reports whether the worker still holds the job. */
   async confirm(): Promise<boolean> {
     await this.#extend();
+    this.#checkedAt = now();
     return !this.abort.signal.aborted && this.#timeLeft() > 0;
+  }
+
+  /**
+   * Waits until the handler may start, and reports whether the worker still holds the job. Each job
+   * checks that in a turn of its own, because the handlers before it may block the event loop.
+   */
+  async awaitTurn(): Promise<boolean> {
+    do {
+      await nextTurn();
+      if (!this.stale) return this.#timeLeft() > 0;
+    } while (await this.confirm());
+    return false;
   }
 
   start(): void {
@@ -101,11 +123,23 @@ export class Lease {
   async report(answer: Answer, stopping: AbortSignal): Promise<void> {
     this.#state = "reporting";
     const stopLimit = now() + maxCallTimeout;
-    const send = (updater: Updater): Promise<unknown> =>
-      "record" in answer ? updater.write(this.#delivery, answer.record) : updater.send(this.#delivery, answer);
     const retryUntil = (): number =>
       Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity);
-    await this.#deliver(send, retryUntil, "record" in answer ? answer.record.value?.length : 0);
+    await this.#deliver((updater) => this.#answer(updater, answer), retryUntil, resultBytes(answer));
+  }
+
+  /**
+   * Repeats a report that an outage has delayed past the deadline, until the worker stops. The range's
+   * next leader accepts it for a few seconds.
+   */
+  async reportLate(answer: Answer, stopping: AbortSignal): Promise<void> {
+    if (stopping.aborted || resultBytes(answer) > maxLateBytes) return;
+    const retryUntil = (): number => (stopping.aborted ? 0 : Infinity);
+    await this.#deliver((updater) => this.#answer(updater, answer), retryUntil, resultBytes(answer)).catch(() => {});
+  }
+
+  #answer(updater: Updater, answer: Answer): Promise<unknown> {
+    return "record" in answer ? updater.write(this.#delivery, answer.record) : updater.send(this.#delivery, answer);
   }
 
   end(): void {

@@ -10,7 +10,7 @@ import { Lease } from "./lease.js";
 import { requireRecords } from "./level.js";
 import { checkOptions } from "./options.js";
 import { Pool } from "./pool.js";
-import { backoff, isTransient } from "./retry.js";
+import { backoff, isOutage, isTransient } from "./retry.js";
 import type { Run, Runner } from "./runners.js";
 import { admit, expectsSuspects, pollPause } from "./suspects.js";
 import { withTraceparent } from "./trace.js";
@@ -224,8 +224,16 @@ export class PollingWorker<T> implements Worker {
     source.held++;
     const stopping = this.#stopping.signal;
     const answer = stopping.aborted ? release : await decide(job, lease);
-    if (answer) await lease.report(answer, stopping).catch((error) => this.#reportError(error, job));
-    lease.end();
+    let late: Answer | undefined;
+    try {
+      if (answer) await lease.report(answer, stopping);
+    } catch (error) {
+      this.#reportError(error, job);
+      if (isOutage(error)) late = answer;
+    }
+    // A late report must not keep the worker from the jobs of other ranges.
+    if (late) void lease.reportLate(late, stopping).then(() => lease.end());
+    else lease.end();
     source.held--;
     this.#wake();
   }
@@ -246,17 +254,14 @@ export class PollingWorker<T> implements Worker {
     let abandoned: Promise<unknown> | undefined;
     this.#running.add(lease);
     try {
-      if (lease.stale && !(await lease.confirm())) {
-        const remedy = "raise the group's ack deadline if the link is slow, or if handlers block the event loop";
-        this.#reportError(new AlmanacError("job_lost", "the job was lost before it could start", { remedy }), job);
-        return release;
-      }
+      if (lease.stale && !(await lease.confirm())) return this.#releaseLost(job);
       lease.start();
       if (mayStart || hasSlot !== true) {
         if (!(await hasSlot)) return release;
         await mayStart;
-        if (job.signal.aborted || this.#stopping.signal.aborted) return release;
       }
+      if (!(await lease.awaitTurn())) return this.#releaseLost(job);
+      if (job.signal.aborted || this.#stopping.signal.aborted) return release;
       const timeout = source.timeout?.(job) ?? this.#timeout;
       const started = now();
       const result = currentHandler.run(run, source.runner, job, run);
@@ -282,6 +287,12 @@ export class PollingWorker<T> implements Worker {
       if (abandoned) void this.#abandon(abandoned);
       else if (await hasSlot) this.#pool.release();
     }
+  }
+
+  #releaseLost(job: Job<T>): Update {
+    const remedy = "raise the group's ack deadline if the link is slow, or if handlers block the event loop";
+    this.#reportError(new AlmanacError("job_lost", "the job was lost before it could start", { remedy }), job);
+    return release;
   }
 
   /** Keeps a handler's slot until it ends, but lets the worker stop without it. */

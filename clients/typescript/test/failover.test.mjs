@@ -2,16 +2,20 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
-import { UpdateDeliveriesResponseSchema } from "@almanacdb/client/api/events";
+import {
+  DeliveryAction,
+  UpdateDeliveriesRequestSchema,
+  UpdateDeliveriesResponseSchema,
+} from "@almanacdb/client/api/events";
 import { RecordsWriteRequestSchema, RecordsWriteResponseSchema } from "@almanacdb/client/api/records";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
+const protobuf = { "content-type": "application/proto" };
 const timedOut = { error: { detail: { reason: "deadline_exceeded" } } };
 
-const respond = (schema, fields) =>
-  new Response(toBinary(schema, create(schema, fields)), { headers: { "content-type": "application/proto" } });
+const respond = (schema, fields) => new Response(toBinary(schema, create(schema, fields)), { headers: protobuf });
 
 test("a blocked event loop does not lose the response to a poll", async () => {
   const { client } = node;
@@ -61,6 +65,49 @@ test("a deadline counts from the start of the poll", async (t) => {
   const extendedFirst = deferred();
   const worker = client.work("start", "g", () => extendedFirst.resolve(extended));
   assert.ok(await extendedFirst.promise);
+  await worker.stop();
+});
+
+test("a job is extended before it starts if other handlers have blocked the event loop", async (t) => {
+  await node.client.createTopic("queue", { partitions: 1 });
+  await node.client.createGroup("queue", "g", { ackDeadline: "3s", backoff: 1 });
+  for (const id of "abc") await node.client.publish("queue", "", { id });
+  let updates = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    if (method === "UpdateDeliveries" || method === "Receive") updates++;
+    return forward();
+  });
+  const seen = [];
+  const handler = () => {
+    if (seen.push(updates) < 3) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1100);
+  };
+  const worker = client.work("queue", "g", handler, { concurrency: 3, onError: () => {} });
+  await until(() => seen.length >= 3);
+  await worker.stop();
+  assert.ok(seen[0] < seen[1] && seen[1] < seen[2], `the handlers started after ${seen} calls`);
+});
+
+test("an ack is repeated after its deadline", async (t) => {
+  await node.client.createTopic("outage");
+  await node.client.createGroup("outage", "g", { ackDeadline: "2s", backoff: 1 });
+  await node.client.publish("outage", "");
+  const acked = deferred();
+  let state = "waiting";
+  const client = await clientThrough(t, node, async ({ method, body, forward }) => {
+    if (state === "waiting") return forward();
+    if (method !== "UpdateDeliveries") return sleep(100, new Response(null, { headers: protobuf }));
+    const { updates } = fromBinary(UpdateDeliveriesRequestSchema, body);
+    if (state === "late" && updates.some(({ action }) => action === DeliveryAction.ACK)) acked.resolve();
+    return respond(UpdateDeliveriesResponseSchema, { results: updates.map(() => timedOut) });
+  });
+  const onError = (_, job) => {
+    if (job && state === "ran") state = "late";
+  };
+  const handler = () => {
+    state = "ran";
+  };
+  const worker = client.work("outage", "g", handler, { onError });
+  await acked.promise;
   await worker.stop();
 });
 

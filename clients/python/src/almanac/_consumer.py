@@ -14,7 +14,7 @@ from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._callbacks import call_async
 from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import Job, JobLost
-from almanac._lease import Lease, Updater
+from almanac._lease import Lease, Update, Updater
 from almanac._limits import Limits
 from almanac._pool import Pool, Slot
 from almanac._retry import backoff, is_outage
@@ -68,6 +68,7 @@ class Consumer:
         self._name = name
         self._stopping = pool.stopping
         self._held: dict[AsyncJob, asyncio.Task[None]] = {}
+        self._late_reports: set[asyncio.Task[None]] = set()
         self._suspects = _suspects.of_process()
         self._polled = False
         self._updater = Updater(session, source.topic, source.group)
@@ -99,6 +100,8 @@ class Consumer:
             pool.stop()
             if self._held:
                 await asyncio.wait(self._held.values())
+            for report in self._late_reports:
+                report.cancel()
 
     async def _prepare(self, action: Callable[[], Awaitable[None]]) -> None:
         while not self._stopping.done():
@@ -194,8 +197,9 @@ class Consumer:
     def _start(self, job: AsyncJob, handler: _Handler, slot: Slot | None, may_start: _Gate) -> None:
         job._limits = self._source.limits(job)
         confirmation = asyncio.create_task(job._lease.confirm()) if job._lease.stale else None
-        self.running[job] = asyncio.create_task(self._handle(job, handler, slot, confirmation, may_start))
-        self._held[job] = asyncio.create_task(self._supervise(job, slot, confirmation, may_start))
+        started = asyncio.get_running_loop().create_future()
+        self.running[job] = asyncio.create_task(self._handle(job, handler, slot, confirmation, may_start, started))
+        self._held[job] = asyncio.create_task(self._supervise(job, slot, confirmation, started))
 
     async def _handle(
         self,
@@ -204,14 +208,17 @@ class Consumer:
         slot: Slot | None,
         confirmation: asyncio.Task[bool] | None,
         may_start: _Gate,
+        started: asyncio.Future[None],
     ) -> bytes | None:
-        if confirmation and not await confirmation:
+        held = not confirmation or await confirmation
+        if held and may_start:
+            await asyncio.wait([may_start])
+        if not held or not await job._lease.await_turn():
             logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
             raise JobLost
-        if may_start:
-            await asyncio.wait([may_start])
         if self._stopping.done() or (slot and not slot.result()):
             raise JobLost
+        started.set_result(None)
         current_handler.set(asyncio.current_task())
         if self._source.results:
             job._choose_ack("record")
@@ -234,7 +241,7 @@ class Consumer:
                 handler.cancel()
 
     async def _supervise(
-        self, job: AsyncJob, slot: Slot | None, confirmation: asyncio.Task[bool] | None, may_start: _Gate
+        self, job: AsyncJob, slot: Slot | None, confirmation: asyncio.Task[bool] | None, started: asyncio.Future[None]
     ) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
         keeper = None  # It starts only when it is needed, because it costs more than a short job.
@@ -245,8 +252,9 @@ class Consumer:
                 await asyncio.wait([confirmation])
             if not handler.done():
                 keeper = asyncio.create_task(lease.keep(lose))
-                if may_start:
-                    await asyncio.wait([may_start])
+                if not started.done():  # The time limit begins with the handler.
+                    either: list[asyncio.Future[Any]] = [started, handler]
+                    await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                 await self._wait_for_handler(job, handler)
             del self.running[job]
             if slot:
@@ -265,6 +273,7 @@ class Consumer:
                         update = answer_error(job, error)
                     elif self._is_fatal(error) or out_of_time:
                         logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+                        self._report_late(lease, update)
                         break
                 keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))
@@ -281,6 +290,12 @@ class Consumer:
             self._pool.changed.set()
             if keeper:
                 keeper.cancel()
+
+    def _report_late(self, lease: Lease, update: Update) -> None:
+        """Continue a report without keeping the worker from the jobs of other ranges."""
+        task = asyncio.create_task(lease.report_late(update))
+        self._late_reports.add(task)
+        task.add_done_callback(self._late_reports.discard)
 
     def _release(self, slot: Slot, handler: asyncio.Task[object]) -> None:
         if handler.done():

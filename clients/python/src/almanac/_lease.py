@@ -2,6 +2,8 @@
 
 import asyncio
 import copy
+import itertools
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,7 +14,7 @@ from almanac._batch import Batcher
 from almanac._errors import AlmanacError
 from almanac._method import Method
 from almanac._resends import Resends
-from almanac._retry import Effect, backoff
+from almanac._retry import Effect, backoff, is_outage
 from almanac._rotation import Rotation
 from almanac._session import Session
 
@@ -21,6 +23,8 @@ _MAX_EXTENSION_INTERVAL = 10
 _MAX_STOP_MARGIN = 1
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
+# A larger result may itself be why its report has failed, on a slow link.
+_MAX_LATE_BYTES = 64 * 1024
 
 T = TypeVar("T")
 Update = api.DeliveryUpdate | api.RecordWrite
@@ -108,6 +112,7 @@ class Lease:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
+        self._checked_at = -math.inf  # when `confirm` last returned
         self._failed_writes: set[str] = set()  # by name
         self._use(updater)
 
@@ -117,12 +122,39 @@ class Lease:
 
     @property
     def stale(self) -> bool:
-        """Whether the job was in transit for so long that it needs `confirm` before it starts."""
-        return time.monotonic() - self._confirmed_at > self._duration / 3
+        """Whether the job has waited for so long that it needs `confirm` before it starts.
+
+        Directly after a slow confirmation, another would be no faster.
+        """
+        now = time.monotonic()
+        return now - self._confirmed_at > self._duration / 3 and now - self._checked_at > self._duration / 10
 
     async def confirm(self) -> bool:
         """Extend the deadline, and report whether the worker still holds the job."""
-        return await self._extend() is not False and self._time_left() > 0
+        extended = await self._extend()
+        self._checked_at = time.monotonic()
+        return extended is not False and self._time_left() > 0
+
+    async def await_turn(self) -> bool:
+        """Wait until the handler may start, and report whether the worker still holds the job."""
+        while self.stale:  # The handlers before it may have blocked the event loop.
+            if not await self.confirm():
+                return False
+            await asyncio.sleep(0)  # The other confirmations of the batch end before any handler starts.
+        return self._time_left() > 0
+
+    async def report_late(self, update: Update) -> None:
+        """Repeat a result after its deadline. The next leader accepts it for a few seconds."""
+        if update.ByteSize() > _MAX_LATE_BYTES:
+            return
+        for failures in itertools.count():
+            try:
+                await self.send(update)
+                return
+            except AlmanacError as error:
+                if not is_outage(error):
+                    return
+            await asyncio.sleep(backoff(failures))
 
     async def load(self) -> api.JobRecord:
         event = api.EventRef(partition=self.delivery.partition, handle=self.delivery.position)
