@@ -255,6 +255,9 @@ func (m *machine) checkReset(t *rapid.T, group base.GroupID, to *Start) {
 			want.Again++
 		case !settled && !behind:
 			want.Skipped++
+			if !listed && g.blocks(&e) {
+				want.Dropped++
+			}
 		}
 	}
 	gone := int64(0)
@@ -264,6 +267,19 @@ func (m *machine) checkReset(t *rapid.T, group base.GroupID, to *Start) {
 	if got != want || got.GoneMS(to) != gone {
 		t.Fatalf("a reset of group %d to %+v is %+v, want %+v", group, to, got, want)
 	}
+}
+
+// blocks reports whether an event waits for the retry of an earlier one with its key.
+func (g *modelGroup) blocks(e *Event) bool {
+	if g.policy.Mode != Ordered || len(e.OrderingKey) == 0 || e.Flags.Withdrawn() {
+		return false
+	}
+	for pos, entry := range g.retries {
+		if entry.KeyHash == KeyHash(e.OrderingKey) && pos.Compare(e.Position) < 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // AlterGroup brings a group a policy, perhaps of another mode, or one that is out of date.
@@ -352,6 +368,7 @@ func (m *machine) Settle(t *rapid.T) {
 			b.Failures = append(b.Failures, drawFailure(t, m.near(t, mp, after)))
 		}
 		want = append(want, mp.settleAll(g, m.clock.Millis(), &b)...)
+		b.Generation = InRound(b.Generation, AnyRound) // The model does not fence earlier redrives.
 		s.Batches = append(s.Batches, b)
 	}
 	m.apply(t, func(v storage.View) error {
@@ -479,7 +496,7 @@ func (m *modelPartition) redrive(g *modelGroup, e *Event) Outcome {
 	case len(g.retries) >= int(g.policy.RetryLimit):
 		return Full
 	}
-	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
+	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true, Round: newRound(0)}
 	if at < 0 {
 		entry.Event = string(appendEvent(nil, e))
 	}
