@@ -195,6 +195,21 @@ func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
 	})
 }
 
+func TestCloseReleasesEventsBesideASilentStream(t *testing.T) {
+	neverEnds := grpc.StreamInterceptor(
+		func(server any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+			err := handle(server, stream)
+			<-stream.Context().Done()
+			return err
+		})
+	f := &slowEvents{level6: true, options: []grpc.ServerOption{neverEnds}}
+	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+		if err := s.Close(t.Context()); err != nil || f.updated.Load() == 0 {
+			t.Errorf("Close has made %d calls, and returned %v", f.updated.Load(), err)
+		}
+	})
+}
+
 func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 	f := &slowEvents{level6: true}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {

@@ -389,7 +389,8 @@ func (s *Subscription) Flush(ctx context.Context) error {
 const closeTimeout = 250 * time.Millisecond
 
 // Close leaves the group. Unacked events return to the group without a failure. Close waits until
-// every ack is committed, and fails if ctx ends first.
+// every ack is committed, and fails if ctx ends first. If no node confirms the return of the
+// unacked events within about 2 s, they wait for their ack deadlines.
 func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Lock()
 	if !s.closing {
@@ -413,6 +414,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 		}
 		t.Stop()
 	}
+	s.releaseElsewhere(ctx)
 	s.cancel()
 	<-s.done
 	if e := s.unconfirmed(); e != nil {
@@ -422,6 +424,42 @@ func (s *Subscription) Close(ctx context.Context) error {
 		return e
 	}
 	return nil
+}
+
+// releaseElsewhere gives the unacked events back through other nodes, unless the stream has ended.
+// Its node may be frozen.
+func (s *Subscription) releaseElsewhere(ctx context.Context) {
+	if s.life.Err() != nil {
+		return
+	}
+	ctx, finish := context.WithTimeout(ctx, membertime.NodeSilence)
+	defer finish()
+	s.mu.Lock()
+	left := 0
+	for id, d := range s.inbox.held {
+		if d.deliveryID == "" {
+			continue
+		}
+		left++
+		d.notifyLost()
+		s.queueUpdate(id.partition, &update{
+			message: &almanacv1.DeliveryUpdate{Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE},
+			wanted:  func() bool { return true },
+			confirm: func(almanacv1.AckOutcome) {
+				if left--; left == 0 {
+					finish()
+				}
+			},
+		})
+	}
+	if left == 0 {
+		finish()
+	}
+	s.mu.Unlock()
+	select {
+	case <-ctx.Done():
+	case <-s.done:
+	}
 }
 
 // releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
