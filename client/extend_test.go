@@ -97,7 +97,9 @@ func TestConsumeGivesBackABatchWhoseRangeDoesNotRespond(t *testing.T) {
 		var started []uint64
 		var failures []ConsumeFailure
 		o := ConsumeOptions{Limit: 1, OnError: func(f ConsumeFailure) { failures = append(failures, f) }}
-		_ = s.c.Events.ConsumeWith(within(t, 25*time.Second), s, o, func(_ *Tx, events []*Event) error {
+		ctx, cancel := context.WithCancel(within(t, time.Hour))
+		time.AfterFunc(25*time.Second, cancel)
+		_ = s.c.Events.ConsumeWith(ctx, s, o, func(_ *Tx, events []*Event) error {
 			started = append(started, events[0].Position.Sequence)
 			return nil
 		})
