@@ -53,6 +53,17 @@ func (q *servedQueue) applyCronRules(ctx context.Context) error {
 	return err
 }
 
+// retryCronRules repeats applyCronRules, which has failed with err, until the outage is over.
+func (q *servedQueue) retryCronRules(ctx context.Context, err error) {
+	q.c.warn(fmt.Sprintf("the worker starts before it has applied the cron rules of queue %q: %v", q.name, err))
+	for n := 0; clusterDown(err) && sleep(ctx, q.c.opts.pause(n), nil) == nil; n++ {
+		err = q.applyCronRules(ctx)
+	}
+	if err != nil && ctx.Err() == nil {
+		q.c.warn(fmt.Sprintf("cannot apply the cron rules of queue %q: %v", q.name, err))
+	}
+}
+
 // putCronRule writes a rule only if it differs, because that needs the permission to manage.
 func (q *servedQueue) putCronRule(ctx context.Context, d *declaration) error {
 	old, err := q.c.Schedules.Get(ctx, q.name, cronPrefix+d.name)

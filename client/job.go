@@ -73,7 +73,8 @@ func (j *job) lose() error {
 
 // answer ends the delivery with the handler's result, which may be nil, or with its error.
 func (j *job) answer(result []byte, handlerErr error) {
-	hasProgress := j.progress.flush()
+	j.progress.flush()
+	hasProgress := j.progress.used()
 	hasSteps := j.calls.used()
 	err := j.calls.outcome(handlerErr)
 	if s, ok := errors.AsType[*suspension](err); ok {

@@ -70,17 +70,21 @@ func (p *progressWriter) run(j *job) {
 	}
 }
 
-// flush rejects further values, and waits until the last one is written. It reports whether there
-// was any.
-func (p *progressWriter) flush() (used bool) {
+func (p *progressWriter) used() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.latest != nil
+}
+
+// flush rejects further values, and waits until the last one is written.
+func (p *progressWriter) flush() {
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
 	if p.latest == nil {
-		return false
+		return
 	}
 	close(p.latest)
 	close(p.closing)
 	p.running.Wait()
-	return true
 }

@@ -38,6 +38,8 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	if err != nil {
 		return err
 	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // ends the retries of cron rules
 	byName := map[string]*servedQueue{}
 	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(e, o.Middleware) })
 	var groups []SubscribeOptions
@@ -98,7 +100,12 @@ func (q *servedQueue) setUp(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	return q.applyCronRules(ctx)
+	err = q.applyCronRules(ctx)
+	if clusterDown(err) && ctx.Err() == nil { // The rules need all ranges, but the jobs do not.
+		go q.retryCronRules(ctx, err)
+		return nil
+	}
+	return err
 }
 
 // plan decides what to do with an event of the queue.

@@ -13,6 +13,10 @@ import (
 // event meanwhile, so that the retry does not overlap with the handler's cleanup.
 const abandonDelay = 5 * time.Second
 
+// maxLateFactor times a worker's concurrency limits its late answers, which would otherwise pile up
+// on a slow link.
+const maxLateFactor = 6
+
 // worker runs the handlers of one call of Work or Serve. Each unit of its concurrency is a slot.
 type worker struct {
 	concurrency int
@@ -20,8 +24,10 @@ type worker struct {
 	results     bool // its jobs store results
 	plan        func(*Event) jobPlan
 
-	source     *eventSource
-	stopTaking context.CancelCauseFunc
+	source      *eventSource
+	stopTaking  context.CancelCauseFunc
+	running     sync.WaitGroup // the slots, and the answers that write to records
+	lateAnswers chan struct{}  // has an element for each answer that has left its slot
 
 	mu    sync.Mutex
 	stuck int // number of slots that wait for an abandoned handler
@@ -93,9 +99,9 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 	for _, s := range subs {
 		context.AfterFunc(s.life, func() { failed <- s.failure() })
 	}
-	var slots sync.WaitGroup
+	w.lateAnswers = make(chan struct{}, maxLateFactor*w.concurrency)
 	for range w.concurrency {
-		slots.Go(func() { w.runSlot(taking, running) })
+		w.running.Go(func() { w.runSlot(taking, running) })
 	}
 	select {
 	case <-taking.Done():
@@ -110,7 +116,7 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 	for _, s := range subs {
 		s.drain()
 	}
-	slots.Wait()
+	w.running.Wait()
 	return err
 }
 
@@ -185,11 +191,48 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 	case j.Err() != nil:
 		j.answer(nil, j.Err())
 	case j.plan.timeout == 0:
-		j.call(j.answer)
+		j.call(func(result []byte, err error) { w.answer(j, result, err) })
 	default:
 		return w.callWithTimeout(j)
 	}
 	return nil
+}
+
+// answer is like job.answer, but a late write to the job's record continues without a slot and a
+// credit. Its range may be unavailable, and must not stop the jobs of the others.
+func (w *worker) answer(j *job, result []byte, err error) {
+	if result == nil && !j.calls.used() && !j.progress.used() {
+		j.answer(result, err) // This does not block.
+		return
+	}
+	pending, finish := context.WithCancel(context.Background())
+	w.running.Go(func() {
+		defer finish()
+		j.answer(result, err)
+	})
+	select {
+	case <-pending.Done():
+		return
+	case <-time.After(confirmationTimeout):
+	}
+	select {
+	case <-pending.Done():
+	case w.lateAnswers <- struct{}{}:
+		context.AfterFunc(pending, func() { <-w.lateAnswers })
+		j.sub.freeCredit(j.event)
+	}
+}
+
+// freeCredit asks for another event in place of one that the application still holds. It returns
+// the prefetched events, because those of an unavailable range would each wait in the same way.
+func (s *Subscription) freeCredit(e *Event) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if d := s.inbox.held[e.id()]; d != nil && &d.event == e {
+		s.inbox.free(d)
+	}
+	s.returnQueued()
+	s.wakeSender()
 }
 
 // call passes the handler's result to `finish`, however the handler ends. It first waits for the
@@ -222,14 +265,14 @@ func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	select {
 	case err := <-returned:
 		if time.Now().Before(deadline) {
-			j.answer(result, err)
+			w.answer(j, result, err)
 			return nil
 		}
 	case <-time.After(time.Until(deadline.Add(abandonDelay))):
 		abandoned = returned
 		w.addStuck(1) // before the answer frees the event's credit
 	}
-	j.answer(nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
+	w.answer(j, nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
 	return abandoned
 }
 

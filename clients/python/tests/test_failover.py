@@ -181,6 +181,24 @@ def test_ack_is_repeated_after_its_deadline(almanac, proxy, topic, until, logged
         until(lambda: api.DELIVERY_ACTION_ACK in actions)
 
 
+def test_worker_runs_tasks_while_its_cron_rules_and_earlier_results_wait(proxy, proxied, topic, until):
+    queue, runs = proxied.queue(topic, ack_deadline=3600), []
+
+    @queue.task(name="count")
+    def count():
+        runs.append(1)
+        return len(runs)
+
+    for _ in range(5):
+        count.enqueue()
+    proxy.faults["List"] = proxy.faults["Write"] = lambda *_: None
+    with proxied.start_serving([queue], concurrency=1):
+        try:
+            until(lambda: len(runs) >= 5)
+        finally:
+            proxy.faults.clear()
+
+
 def test_blocked_event_loop_does_not_lose_a_response(node, topic):
     async def main():
         attempts = asyncio.Queue()

@@ -12,7 +12,7 @@ const maxExtensionInterval = 10_000;
 /** A handler is signalled up to this long before its deadline, so that it can stop in time. */
 const maxStopMargin = 1000;
 /** A larger result may itself be why its report has failed, on a slow link. */
-const maxLateBytes = 64 * 1024;
+const maxOverdueBytes = 64 * 1024;
 
 const resultBytes = (answer: Answer): number => ("record" in answer ? (answer.record.value?.length ?? 0) : 0);
 
@@ -132,8 +132,8 @@ export class Lease {
    * Repeats a report that an outage has delayed past the deadline, until the worker stops. The range's
    * next leader accepts it for a few seconds.
    */
-  async reportLate(answer: Answer, stopping: AbortSignal): Promise<void> {
-    if (stopping.aborted || resultBytes(answer) > maxLateBytes) return;
+  async reportOverdue(answer: Answer, stopping: AbortSignal): Promise<void> {
+    if (stopping.aborted || resultBytes(answer) > maxOverdueBytes) return;
     const retryUntil = (): number => (stopping.aborted ? 0 : Infinity);
     await this.#deliver((updater) => this.#answer(updater, answer), retryUntil, resultBytes(answer)).catch(() => {});
   }

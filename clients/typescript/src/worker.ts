@@ -60,6 +60,8 @@ export interface Source<T> {
   readonly results: boolean;
   /** Creates the group. Without it, the first poll does so. */
   prepare?(stopping: AbortSignal): Promise<void>;
+  /** Follows `prepare`. It needs all ranges, so the polls wait only briefly for it. */
+  applyRules?(stopping: AbortSignal): Promise<void>;
   /** Overrides the worker's time limit. */
   timeout?(job: Job<T>): number | undefined;
   /** Overrides the group's retry policy. `failures` includes the current one. */
@@ -70,6 +72,8 @@ interface ActiveSource<T> extends Source<T> {
   readonly rank: number;
   /** The number of jobs that are waiting or running, or whose results are being reported. */
   held: number;
+  /** Those of them whose report has outlasted `rangePatience`. */
+  late: number;
 }
 
 const release: Update = { action: DeliveryAction.RELEASE };
@@ -77,6 +81,8 @@ const release: Update = { action: DeliveryAction.RELEASE };
 // Aborting a poll would strand the events of a response that is in transit, until their deadline.
 // Polls are therefore short enough for a stop to wait for them.
 const pollWait = 1000;
+/** How long a call that may need an unavailable range holds up the jobs of the others. */
+const rangePatience = 5000;
 const pollTimeout = 15_000; // in addition to the wait; each attempt gets a third
 const maxPollEvents = 1000;
 
@@ -111,7 +117,7 @@ export class PollingWorker<T> implements Worker {
     const groups = sources.map(({ updater }) => `${updater.topic}/${updater.group}`).join(", ");
     const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}`, onError } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
-    this.#sources = sources.map((source, rank) => ({ ...source, rank, held: 0 }));
+    this.#sources = sources.map((source, rank) => ({ ...source, rank, held: 0, late: 0 }));
     this.#pool = new Pool(concurrency, sources.length, () => this.#wake());
     this.#concurrency = concurrency;
     this.#timeout = jobTimeout(options.timeout);
@@ -164,12 +170,10 @@ export class PollingWorker<T> implements Worker {
         const remedy = "restart the process, and make the handler end when job.signal aborts";
         throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
       }
-      // A handler's slot is free while its ack is in flight, but the number of such acks is
-      // bounded.
-      const max = Math.min(this.#pool.available(source.rank), 3 * this.#concurrency - source.held, maxPollEvents);
+      const max = Math.min(this.#pool.available(source.rank), this.#room(source), maxPollEvents);
       try {
         if (!groupExists && source.results) await requireRecords(source.updater.connection, stopping);
-        if (!groupExists && source.prepare) await source.prepare(stopping);
+        if (!groupExists && source.prepare) await this.#prepare(source);
         else if (max <= 0) await this.#change();
         else await this.#receive(source, max, groupExists);
         groupExists = true;
@@ -183,6 +187,35 @@ export class PollingWorker<T> implements Worker {
         await sleep(backoff(failures++), stopping);
       }
       await nextTurn(); // lets more handlers finish, so that the next poll is larger
+    }
+  }
+
+  /**
+   * A handler's slot is free while its ack is in flight, but the number of such acks is bounded. Late
+   * ones have a bound of their own, because they would pile up on a slow link.
+   */
+  #room({ held, late }: ActiveSource<T>): number {
+    return 3 * this.#concurrency - held + Math.min(late, 6 * this.#concurrency);
+  }
+
+  async #prepare(source: ActiveSource<T>): Promise<void> {
+    await source.prepare?.(this.#stopping.signal);
+    const applied = this.#applyRules(source);
+    if (await settlesWithin(applied, rangePatience)) await applied;
+    else applied.catch((error) => this.#reportError(error));
+  }
+
+  async #applyRules(source: ActiveSource<T>): Promise<void> {
+    const stopping = this.#stopping.signal;
+    for (let failures = 0; !stopping.aborted; failures++) {
+      try {
+        return await source.applyRules?.(stopping);
+      } catch (error) {
+        if (stopping.aborted) return;
+        if (!isTransient(error)) throw error;
+        this.#reportError(error);
+        await sleep(backoff(failures), stopping);
+      }
     }
   }
 
@@ -224,18 +257,29 @@ export class PollingWorker<T> implements Worker {
     source.held++;
     const stopping = this.#stopping.signal;
     const answer = stopping.aborted ? release : await decide(job, lease);
-    let late: Answer | undefined;
-    try {
-      if (answer) await lease.report(answer, stopping);
-    } catch (error) {
-      this.#reportError(error, job);
-      if (isOutage(error)) late = answer;
-    }
-    // A late report must not keep the worker from the jobs of other ranges.
-    if (late) void lease.reportLate(late, stopping).then(() => lease.end());
+    if (answer) await this.#report(source, job, lease, answer);
     else lease.end();
     source.held--;
     this.#wake();
+  }
+
+  async #report(source: ActiveSource<T>, job: Job<T>, lease: Lease, answer: Answer): Promise<void> {
+    const stopping = this.#stopping.signal;
+    const reported = lease.report(answer, stopping);
+    if (!(await settlesWithin(reported, rangePatience))) {
+      source.late++;
+      this.#wake();
+      await Promise.allSettled([reported]);
+      source.late--;
+    }
+    try {
+      await reported;
+      lease.end();
+    } catch (error) {
+      this.#reportError(error, job);
+      if (isOutage(error)) void lease.reportOverdue(answer, stopping).then(() => lease.end());
+      else lease.end();
+    }
   }
 
   async #handle(

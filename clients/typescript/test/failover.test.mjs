@@ -9,7 +9,7 @@ import {
 } from "@almanacdb/client/api/events";
 import { RecordsWriteRequestSchema, RecordsWriteResponseSchema } from "@almanacdb/client/api/records";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
-import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
+import { clientThrough, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const protobuf = { "content-type": "application/proto" };
@@ -108,6 +108,23 @@ test("an ack is repeated after its deadline", async (t) => {
   };
   const worker = client.work("outage", "g", handler, { onError });
   await acked.promise;
+  await worker.stop();
+});
+
+test("a worker runs tasks while its cron rules and its earlier results wait", async (t) => {
+  let healed = false;
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    !healed && ["List", "Write"].includes(method) ? rejection("unavailable") : forward(),
+  );
+  const queue = client.queue("partial", { ackDeadline: "1h" });
+  let runs = 0;
+  const count = queue.task("count", () => ++runs);
+  queue.task("yearly", () => {}, { cron: "@yearly" });
+  for (let i = 0; i < 4; i++) await count.enqueue();
+  const worker = client.serve([queue], { concurrency: 1, onError: () => {} });
+  await until(() => runs >= 4);
+  healed = true;
+  await until(() => node.client.getSchedule("partial", "task.yearly").catch(() => false));
   await worker.stop();
 });
 

@@ -95,7 +95,7 @@ def _main() -> None:
         sys.exit(f"almanac: --queues must name distinct queues with tasks: {', '.join(declared)}")
     _processes.run(
         options.processes,
-        sync=lambda: _sync(client, names, prune=False),
+        queues=[_core(client).queue(name)._spec for name in names],
         serve=lambda: _serve(client, names, options.concurrency),
     )
 

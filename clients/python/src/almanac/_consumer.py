@@ -3,10 +3,11 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from almanac import _suspects, api
@@ -14,10 +15,10 @@ from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._callbacks import call_async
 from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import Job, JobLost
-from almanac._lease import Lease, Update, Updater
+from almanac._lease import Lease, Updater
 from almanac._limits import Limits
 from almanac._pool import Pool, Slot
-from almanac._retry import backoff, is_outage
+from almanac._retry import RANGE_PATIENCE, backoff, is_outage
 from almanac._session import Session
 from almanac._steps import AsyncJob
 
@@ -31,6 +32,8 @@ _LARGE_RESPONSE = 64 * 1024  # A node may have cut such a response short, althou
 _POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
+# Later acks have a limit of their own, because they would pile up on a slow link.
+_MAX_LATE_FACTOR = 8
 _PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 _ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
 # Polling again cannot succeed until the application or an operator has changed something.
@@ -53,6 +56,8 @@ class Source:
     results: bool
     prepare: Callable[[], Awaitable[None]] | None = None
     """It must succeed before the first poll."""
+    apply_rules: Callable[[], Awaitable[None]] | None = None
+    """It needs all ranges, so the polls wait only briefly for it."""
 
 
 class Consumer:
@@ -68,7 +73,8 @@ class Consumer:
         self._name = name
         self._stopping = pool.stopping
         self._held: dict[AsyncJob, asyncio.Task[None]] = {}
-        self._late_reports: set[asyncio.Task[None]] = set()
+        self._reporting: dict[AsyncJob, float] = {}  # when each report began, oldest first
+        self._background: set[asyncio.Task[None]] = set()
         self._suspects = _suspects.of_process()
         self._polled = False
         self._updater = Updater(session, source.topic, source.group)
@@ -81,6 +87,8 @@ class Consumer:
                 await self._prepare(self._session.require_records)
             if self._source.prepare:
                 await self._prepare(self._source.prepare)
+            if self._source.apply_rules:
+                await self._apply_rules(self._source.apply_rules)
             while not self._stopping.done():
                 if len(pool.abandoned) == pool.size:
                     raise AlmanacError(
@@ -88,11 +96,11 @@ class Consumer:
                         "all handlers of the worker have ignored their time limit",
                         "restart the process, and give the handler's own calls timeouts",
                     )
-                if room := min(pool.room(self._rank), _MAX_HELD_FACTOR * pool.size - len(self._held), _MAX_RECEIVE):
+                if room := min(pool.room(self._rank), self._room(), _MAX_RECEIVE):
                     await self._receive(room)
                 else:
                     pool.changed.clear()
-                    await pool.changed.wait()
+                    await self._wait_for_room()
         except AlmanacError as error:
             logger.error("The worker of %s/%s stops: %s", self._source.topic, self._source.group, error)
             raise
@@ -100,15 +108,51 @@ class Consumer:
             pool.stop()
             if self._held:
                 await asyncio.wait(self._held.values())
-            for report in self._late_reports:
-                report.cancel()
+            for task in self._background:
+                task.cancel()
+
+    def _room(self) -> int:
+        """Return how many more jobs the worker may hold."""
+        cutoff = time.monotonic() - RANGE_PATIENCE
+        late = sum(1 for _ in takewhile(lambda since: since <= cutoff, self._reporting.values()))
+        limit = _MAX_HELD_FACTOR * self._pool.size + min(late, _MAX_LATE_FACTOR * self._pool.size)
+        return max(limit - len(self._held), 0)
+
+    async def _wait_for_room(self) -> None:
+        changed = self._pool.changed
+        timer = asyncio.get_running_loop().call_later(_POLL_WAIT, changed.set)  # A report may have become late.
+        try:
+            await changed.wait()
+        finally:
+            timer.cancel()
+
+    async def _apply_rules(self, action: Callable[[], Awaitable[None]]) -> None:
+        applied = self._spawn(self._prepare(action))
+        await asyncio.wait([applied], timeout=RANGE_PATIENCE)
+        if applied.done():
+            applied.result()
+        else:
+            applied.add_done_callback(self._log_rules_failure)
+
+    def _log_rules_failure(self, applied: asyncio.Task[None]) -> None:
+        if not applied.cancelled() and (error := applied.exception()):
+            logger.error("The cron rules of the queue %r were not applied: %s", self._source.topic, error)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run work that ends with the worker, and for which a stop does not wait."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
 
     async def _prepare(self, action: Callable[[], Awaitable[None]]) -> None:
         while not self._stopping.done():
             prepared = asyncio.ensure_future(action())
-            await asyncio.wait([prepared, self._stopping], return_when=asyncio.FIRST_COMPLETED)
-            if not prepared.done():
-                prepared.cancel()
+            try:
+                await asyncio.wait([prepared, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                interrupted = prepared.cancel()
+            if interrupted:
                 return
             try:
                 prepared.result()
@@ -260,6 +304,7 @@ class Consumer:
             if slot:
                 self._release(slot, handler)
             update = answer(job, handler)
+            self._reporting[job] = time.monotonic()
             deadline, failures = time.monotonic() + self._session.timeout, 0
             while not job._acked:
                 try:
@@ -273,7 +318,7 @@ class Consumer:
                         update = answer_error(job, error)
                     elif self._is_fatal(error) or out_of_time:
                         logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
-                        self._report_late(lease, update)
+                        self._spawn(lease.report_overdue(update))
                         break
                 keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))
@@ -287,15 +332,10 @@ class Consumer:
             raise
         finally:
             del self._held[job]
+            self._reporting.pop(job, None)
             self._pool.changed.set()
             if keeper:
                 keeper.cancel()
-
-    def _report_late(self, lease: Lease, update: Update) -> None:
-        """Continue a report without keeping the worker from the jobs of other ranges."""
-        task = asyncio.create_task(lease.report_late(update))
-        self._late_reports.add(task)
-        task.add_done_callback(self._late_reports.discard)
 
     def _release(self, slot: Slot, handler: asyncio.Task[object]) -> None:
         if handler.done():

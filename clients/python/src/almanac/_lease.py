@@ -24,7 +24,7 @@ _MAX_STOP_MARGIN = 1
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 # A larger result may itself be why its report has failed, on a slow link.
-_MAX_LATE_BYTES = 64 * 1024
+_MAX_OVERDUE_BYTES = 64 * 1024
 
 T = TypeVar("T")
 Update = api.DeliveryUpdate | api.RecordWrite
@@ -143,9 +143,9 @@ class Lease:
             await asyncio.sleep(0)  # The other confirmations of the batch end before any handler starts.
         return self._time_left() > 0
 
-    async def report_late(self, update: Update) -> None:
+    async def report_overdue(self, update: Update) -> None:
         """Repeat a result after its deadline. The next leader accepts it for a few seconds."""
-        if update.ByteSize() > _MAX_LATE_BYTES:
+        if update.ByteSize() > _MAX_OVERDUE_BYTES:
             return
         for failures in itertools.count():
             try:

@@ -9,9 +9,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from almanac import _signals
+from almanac import _bridge, _signals
+from almanac._queues import QueueSpec
 
 logger = logging.getLogger("almanac")
 
@@ -39,14 +40,16 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def run(processes: int | None, *, sync: Callable[[], object], serve: Callable[[], object]) -> None:
+def run(processes: int | None, *, queues: Iterable[QueueSpec], serve: Callable[[], object]) -> None:
     """Call `serve` in this process, or in each of its children."""
     if pipe := os.environ.pop(_PIPE_VARIABLE, None):
         threading.Thread(target=_stop_with_supervisor, args=[int(pipe)], daemon=True).start()
     if pipe or not processes:
         serve()
         return
-    sync()  # A wrong address or setting ends the command, instead of restarting its children forever.
+    # A wrong address or setting ends the command, instead of restarting its children forever.
+    for queue in queues:
+        _bridge.run(queue.sync_for_workers())
     _supervise(processes)
 
 

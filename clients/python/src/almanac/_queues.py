@@ -1,5 +1,6 @@
 """What the code declares about a queue and its tasks, and how that reaches the cluster."""
 
+import asyncio
 import copy
 import logging
 import re
@@ -13,6 +14,7 @@ from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
 from almanac._job import Job
 from almanac._limits import MAX_DELAY_MS, Limits
+from almanac._retry import RANGE_PATIENCE, is_outage
 from almanac._task_format import GROUP
 
 if TYPE_CHECKING:
@@ -128,12 +130,26 @@ class QueueSpec:
 
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. It writes only what differs."""
+        await self.sync_settings()
+        await self.sync_rules(prune=prune)
+
+    async def sync_for_workers(self) -> None:
+        """Like `sync`, but leave the rules to the workers if a range is unavailable."""
+        await self.sync_settings()
+        try:
+            await asyncio.wait_for(self.sync_rules(), RANGE_PATIENCE)
+        except asyncio.TimeoutError:
+            pass
+        except AlmanacError as error:
+            if not is_outage(error):
+                raise
+
+    async def sync_settings(self) -> None:
         topic = await self._open_topic()
         if "retention" in self.options and topic.retention_ms != self._retention_ms:
             request = api.AlterTopicRequest(name=self.name, retention_ms=self._retention_ms)
             await self.client._write(api.Events.AlterTopic, request)
         await self._sync_group()
-        await self._sync_schedules(prune)
         self._created = True
 
     def _limits(self, own: TaskOptions) -> Limits:
@@ -182,7 +198,7 @@ class QueueSpec:
             request = api.GroupsAlterRequest(topic=self.name, group=GROUP, policy=api.GroupPolicy(**changes))
             await self.client._write(api.Groups.Alter, request)
 
-    async def _sync_schedules(self, prune: bool) -> None:
+    async def sync_rules(self, *, prune: bool = False) -> None:
         stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
         for name, definition in stated.items():
             if _normalize(await self._stored_schedule(name)) != _normalize(definition):

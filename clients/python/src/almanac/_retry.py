@@ -14,6 +14,8 @@ TRANSIENT = _ALWAYS | _IF_REPEATABLE | {"deadline_exceeded"}
 _OUTAGE = TRANSIENT | {"disk_full", "quota_exceeded", "rate_limited", "window_full"}
 # These reasons prove that no earlier attempt of a write took effect either.
 CONCLUSIVE = {"invalid_argument", "compare_failed", "conflict", "item_refused", "compacted", "future_revision"}
+# How long a call that may need an unavailable range holds up the jobs of the others.
+RANGE_PATIENCE = 5
 
 
 class Effect(enum.Enum):

@@ -42,7 +42,15 @@ def check_queues(client: object, queues: Sequence[QueueSpec]) -> None:
 
 def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -> Source:
     queue.served = True
-    return Source(queue.name, GROUP, handler, queue.limits_of, results=True, prepare=queue.sync)
+    return Source(
+        queue.name,
+        GROUP,
+        handler,
+        queue.limits_of,
+        results=True,
+        prepare=queue.sync_settings,
+        apply_rules=queue.sync_rules,
+    )
 
 
 async def run_async(queue: QueueSpec, job: AsyncJob) -> object:

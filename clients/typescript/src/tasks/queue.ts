@@ -12,7 +12,7 @@ import {
   type TaskHandler,
   type TaskOptions,
 } from "./settings.js";
-import { createQueue, syncQueue } from "./sync.js";
+import { createQueue, syncRules, syncSettings } from "./sync.js";
 import { Task } from "./task.js";
 
 /** A topic with the group "workers", and the tasks that this program has declared for it. */
@@ -67,7 +67,8 @@ export class Queue {
    */
   async sync(options: Optional<{ prune: boolean }> = {}): Promise<void> {
     rejectUnknown("sync", options);
-    await syncQueue(this, options.prune === true);
+    await syncSettings(this);
+    await syncRules(this, options.prune === true);
   }
 
   /** @internal Creates the queue at its first use. */

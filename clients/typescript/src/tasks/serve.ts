@@ -11,7 +11,7 @@ import { jobTimeout, type Source, type WorkerOptions } from "../worker.js";
 import { decodeArgs, group, taskHeader } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
-import { syncQueue } from "./sync.js";
+import { syncRules, syncSettings } from "./sync.js";
 
 export interface TaskCall {
   readonly queue: string;
@@ -64,8 +64,9 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     results: true,
     prepare(stopping) {
       queue.served = true;
-      return syncQueue(queue, false, stopping);
+      return syncSettings(queue, stopping);
     },
+    applyRules: (stopping) => syncRules(queue, false, stopping),
     timeout: (job) => jobTimeout(optionsOf(job).timeout),
     retry: (job, failures) => retry(queue, optionsOf(job), failures),
   };

@@ -29,11 +29,10 @@ export async function createQueue(queue: Queue): Promise<void> {
   }
 }
 
-export async function syncQueue(queue: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
+export async function syncSettings(queue: Queue, signal?: AbortSignal): Promise<void> {
   const topic = await ensureTopic(queue, signal);
   await updateTopic(queue.client.connection, topic, { ...queue.options, update: true, signal });
   await syncGroup(queue, signal);
-  await syncRules(queue, prune, signal);
 }
 
 /** Sends all changes in one request, because some settings are only valid together. */
@@ -88,7 +87,11 @@ function mostAttempts({ options, tasks }: Queue): number {
   return Math.max(options.attempts ?? defaults.attempts, ...stated);
 }
 
-async function syncRules({ client, name: topic, tasks }: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
+export async function syncRules(
+  { client, name: topic, tasks }: Queue,
+  prune: boolean,
+  signal?: AbortSignal,
+): Promise<void> {
   const existing = new Map<string, ScheduleDefinition>();
   for await (const { name } of client.listSchedules(topic, { signal })) {
     if (!name.startsWith(schedulePrefix)) continue;

@@ -27,7 +27,7 @@ class Command(BaseCommand):
                 self.stdout.write(f"The worker serves {', '.join(queue.name for queue in queues)}")
             _processes.run(
                 options["processes"],
-                sync=lambda: [queue.sync() for queue in queues],
+                queues=[queue._spec for queue in queues],
                 serve=lambda: backend.client.serve(queues, concurrency=options["concurrency"]),
             )
         except (AlmanacError, ImproperlyConfigured) as error:

@@ -1,0 +1,74 @@
+package almanactest_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// serveThroughOutage starts a worker whose calls fail if `down` says so.
+func (k *tasks) serveThroughOutage(down func(request any) bool, handlers ...client.TaskHandler) {
+	k.ctx = poll.Context(k.t, time.Minute)
+	fail := grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, request, response any,
+		conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		if down(request) {
+			return status.Error(codes.Unavailable, "the range has no quorum")
+		}
+		return invoke(ctx, method, request, response, conn, options...)
+	})
+	c := connect(k.t, k.Server, client.Options{
+		DialOptions: []grpc.DialOption{fail}, RetryFor: time.Second, Warn: func(string) {},
+	})
+	o := client.ServeOptions{Concurrency: 1, StopTimeout: time.Millisecond}
+	background(k.t, func(ctx context.Context) error { return c.Serve(ctx, o, handlers...) })
+}
+
+func TestServeContinuesWhileAResultWaits(t *testing.T) {
+	k := startTasks(t)
+	var runs atomic.Int32
+	var refused, healed atomic.Bool
+	echo := client.NewTask[int, int](mail, "echo", client.TaskOptions{})
+	k.serveThroughOutage(func(request any) bool {
+		r, ok := request.(*almanacv1.RecordsWriteRequest)
+		if !ok || string(r.Writes[0].Value) != "1" {
+			return false
+		}
+		refused.Store(true)
+		return !healed.Load()
+	}, echo.Handler(func(_ context.Context, n int) (int, error) {
+		runs.Add(1)
+		return n, nil
+	}))
+	first := k.enqueue(echo, 1)
+	poll.True(t, "the first result", refused.Load)
+	k.wantResult(k.enqueue(echo, 2), 2)
+	healed.Store(true)
+	k.wantResult(first, 1)
+	equal(t, runs.Load(), 2)
+}
+
+func TestServeStartsWhileItsCronRulesAreUnavailable(t *testing.T) {
+	k := startTasks(t)
+	var healed atomic.Bool
+	nightly := client.NewTask[int, int](mail, "nightly", client.TaskOptions{Cron: "@yearly"})
+	k.serveThroughOutage(func(request any) bool {
+		_, ok := request.(*almanacv1.SchedulesGetRequest)
+		return ok && !healed.Load()
+	}, doubler, nightly.Handler(zero))
+	k.wantResult(k.enqueue(double, 1), 2)
+	healed.Store(true)
+	poll.True(t, "the rule", func() bool {
+		_, err := k.c.Schedules.Get(k.ctx, "mail", "task.nightly")
+		return err == nil
+	})
+}
