@@ -443,8 +443,10 @@ func (s *Subscription) releaseElsewhere(ctx context.Context) {
 		left++
 		d.notifyLost()
 		s.queueUpdate(id.partition, &update{
-			message: &almanacv1.DeliveryUpdate{Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE},
-			wanted:  func() bool { return true },
+			message: &almanacv1.DeliveryUpdate{
+				Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE,
+			},
+			wanted: func() bool { return true },
 			confirm: func(almanacv1.AckOutcome) {
 				if left--; left == 0 {
 					finish()
