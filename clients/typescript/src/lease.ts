@@ -64,13 +64,13 @@ export class Lease {
   }
 
   /**
-   * Waits until the handler may start, and reports whether the worker still holds the job. Each job
+   * Waits until a stale job may start, and reports whether the worker still holds it. Each job
    * checks that in a turn of its own, because the handlers before it may block the event loop.
    */
   async awaitTurn(): Promise<boolean> {
     do {
       await nextTurn();
-      if (!this.stale) return this.#timeLeft() > 0;
+      if (!this.stale) return !this.abort.signal.aborted && this.#timeLeft() > 0;
     } while (await this.confirm());
     return false;
   }

@@ -72,8 +72,8 @@ interface ActiveSource<T> extends Source<T> {
   readonly rank: number;
   /** The number of jobs that are waiting or running, or whose results are being reported. */
   held: number;
-  /** Those of them whose report has outlasted `rangePatience`. */
-  late: number;
+  /** When each of those reports began, oldest first. */
+  readonly reporting: Map<Lease, number>;
 }
 
 const release: Update = { action: DeliveryAction.RELEASE };
@@ -117,7 +117,7 @@ export class PollingWorker<T> implements Worker {
     const groups = sources.map(({ updater }) => `${updater.topic}/${updater.group}`).join(", ");
     const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}`, onError } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
-    this.#sources = sources.map((source, rank) => ({ ...source, rank, held: 0, late: 0 }));
+    this.#sources = sources.map((source, rank) => ({ ...source, rank, held: 0, reporting: new Map() }));
     this.#pool = new Pool(concurrency, sources.length, () => this.#wake());
     this.#concurrency = concurrency;
     this.#timeout = jobTimeout(options.timeout);
@@ -174,7 +174,7 @@ export class PollingWorker<T> implements Worker {
       try {
         if (!groupExists && source.results) await requireRecords(source.updater.connection, stopping);
         if (!groupExists && source.prepare) await this.#prepare(source);
-        else if (max <= 0) await this.#change();
+        else if (max <= 0) await this.#awaitRoom();
         else await this.#receive(source, max, groupExists);
         groupExists = true;
         failures = 0;
@@ -194,8 +194,20 @@ export class PollingWorker<T> implements Worker {
    * A handler's slot is free while its ack is in flight, but the number of such acks is bounded. Late
    * ones have a bound of their own, because they would pile up on a slow link.
    */
-  #room({ held, late }: ActiveSource<T>): number {
+  #room({ held, reporting }: ActiveSource<T>): number {
+    let late = 0;
+    for (const since of reporting.values()) {
+      if (now() - since < rangePatience) break;
+      late++;
+    }
     return 3 * this.#concurrency - held + Math.min(late, 6 * this.#concurrency);
+  }
+
+  /** Waits for a change, or until a report may have become late. */
+  async #awaitRoom(): Promise<void> {
+    const timer = startTimer(pollWait, () => this.#wake());
+    await this.#change();
+    stopTimer(timer);
   }
 
   async #prepare(source: ActiveSource<T>): Promise<void> {
@@ -265,21 +277,16 @@ export class PollingWorker<T> implements Worker {
 
   async #report(source: ActiveSource<T>, job: Job<T>, lease: Lease, answer: Answer): Promise<void> {
     const stopping = this.#stopping.signal;
-    const reported = lease.report(answer, stopping);
-    if (!(await settlesWithin(reported, rangePatience))) {
-      source.late++;
-      this.#wake();
-      await Promise.allSettled([reported]);
-      source.late--;
-    }
+    source.reporting.set(lease, now());
     try {
-      await reported;
+      await lease.report(answer, stopping);
       lease.end();
     } catch (error) {
       this.#reportError(error, job);
       if (isOutage(error)) void lease.reportOverdue(answer, stopping).then(() => lease.end());
       else lease.end();
     }
+    source.reporting.delete(lease);
   }
 
   async #handle(
@@ -300,12 +307,14 @@ export class PollingWorker<T> implements Worker {
     try {
       if (lease.stale && !(await lease.confirm())) return this.#releaseLost(job);
       lease.start();
+      // Most jobs skip this block, and so never pay for the creation of their signal.
       if (mayStart || hasSlot !== true) {
         if (!(await hasSlot)) return release;
         await mayStart;
+        if (job.signal.aborted) return release;
       }
-      if (!(await lease.awaitTurn())) return this.#releaseLost(job);
-      if (job.signal.aborted || this.#stopping.signal.aborted) return release;
+      if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost(job);
+      if (this.#stopping.signal.aborted) return release;
       const timeout = source.timeout?.(job) ?? this.#timeout;
       const started = now();
       const result = currentHandler.run(run, source.runner, job, run);
