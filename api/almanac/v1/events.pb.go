@@ -2290,7 +2290,8 @@ func (*SubscribeRequest_Ping) isSubscribeRequest_Request() {}
 // leader of the topic. A client with a member_id should ping twice a second. Once its node has been
 // silent for 2 s, and no earlier, it should discard its prefetched events and reconnect through
 // another node. The node treats a stream that breaks within 2 s of a pong as a crash of the client,
-// and returns its events to the group at once.
+// and returns its events to the group at once. A client whose last ping is older than 2 s gets no
+// further events until its next one.
 type SubscribePing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In a pong, the stream's age in milliseconds. In a ping, the number from the latest pong, or 0.

@@ -100,19 +100,17 @@ func TestSilentClientKeepsAnEventThatItMayJustHaveTaken(t *testing.T) {
 	}
 }
 
-func TestSilentClientGetsEventsOnlyIfItIsAlone(t *testing.T) {
+func TestSilentClientGetsNoEvents(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{})
 	f.due(0, 4)
 	f.openAs(1, roaming, 4)
-	f.openAs(2, wire.Member{ID: 6}, 2)
 	f.tell(1, SessionUpdate{ClientSilent: true})
-	if sent := f.pump(); len(sent[1]) > 0 || len(sent[2]) == 0 {
-		t.Errorf("beside another member, the deliveries are %v", sent)
+	if sent := f.pump(); len(sent) > 0 {
+		t.Errorf("the silent client got %v", sent)
 	}
-	f.close(2)
-	f.send()
-	if n := f.inFlight(); n != 4 {
-		t.Errorf("the only member has %d events", n)
+	f.tell(1, SessionUpdate{})
+	if f.send(); f.inFlight() != 4 {
+		t.Errorf("after its next ping, the client has %d events", f.inFlight())
 	}
 }
 

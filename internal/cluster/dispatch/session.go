@@ -59,7 +59,8 @@ func (s *session) progressed(now clock.Mono) {
 }
 
 func (s *session) credit() int {
-	if s.state != sessionActive {
+	// The events of a silent client would probably wait for a whole ack deadline.
+	if s.state != sessionActive || s.clientSilent {
 		return 0
 	}
 	if s.window.enabled() {

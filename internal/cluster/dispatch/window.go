@@ -118,8 +118,6 @@ func (l *partitionDispatcher) probes(s *session) bool {
 // probed gets one event at a time, if a probe is due or the other members are busy.
 func (l *partitionDispatcher) creditOf(s *session) int {
 	switch {
-	case s.clientSilent && slices.ContainsFunc(l.sessions, (*session).responsive):
-		return 0 // The events would probably wait there for a whole ack deadline.
 	case !l.probes(s):
 		return s.credit()
 	case s.unsettled > 0:
