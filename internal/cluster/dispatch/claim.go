@@ -65,7 +65,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	if a.LeftMS > 0 {
 		// The member could not extend its deadline while the range had no leader.
 		x := resumedDeadline{delivery: del, dueMS: cmp.Or(a.AtMS, nowMS) + a.LeftMS}
-		x.earliest = d.opts.deadline(now, d.opts.SessionTimeout.Milliseconds())
+		x.earliest = d.opts.deadline(now, (d.opts.SessionTimeout + del.failoverTime()).Milliseconds())
 		x.setTo = max(d.opts.deadline(now, min(x.dueMS-nowMS, a.LeftMS)), x.earliest)
 		d.expiry.add(x.setTo, del)
 		del.become(deliveryHeld)

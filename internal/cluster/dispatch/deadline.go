@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -124,6 +125,15 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 // reconnect, to be authorized or to nack, so none loses an event until SessionTimeout from now.
 func (d *Dispatcher) Excuse(now clock.Mono) { d.excusedUntil = now.Add(d.opts.SessionTimeout) }
 
+// failoverTime returns how much longer than SessionTimeout a delivery outlasts an outage, because
+// its member may be waiting for a frozen node.
+func (del *delivery) failoverTime() time.Duration {
+	if !del.session.member.Polls() {
+		return 0
+	}
+	return membertime.PollerAttempt(time.Duration(del.terms.AllowedMS) * time.Millisecond)
+}
+
 // Expire ends every delivery that has missed its ack deadline. It also ends every session that was
 // not refreshed in time.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
@@ -158,6 +168,10 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		}
 		if del.session.window.queues(del) {
 			d.startDeadline(now, del)
+			continue
+		}
+		if until := d.excusedUntil.Add(del.failoverTime()); d.excusedUntil != 0 && now < until {
+			d.expiry.add(until, del)
 			continue
 		}
 		d.overdue(now, del)

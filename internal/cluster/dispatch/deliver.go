@@ -121,7 +121,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		if len(s.untaken) == 0 {
 			s.lastProgress = now
 		}
-		// The next leader must know of every delivery that occupies a key or a scarce slot.
+		// The next leader must know of every delivery that is ordered or occupies a scarce slot.
 		recorded := s.member.ID != 0 && (l.ordered() || l.slotsScarce() || now < d.yieldingUntil)
 		// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
 		// that.

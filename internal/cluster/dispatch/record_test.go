@@ -182,3 +182,28 @@ func TestMemberKeepsItsEventWhileTheSystemRangeIsDown(t *testing.T) {
 		t.Error("the member has kept its event although it has not returned")
 	}
 }
+
+func TestPollerHasTimeToPassAFrozenNodeAfterAnOutage(t *testing.T) {
+	for _, newLeader := range []bool{false, true} {
+		f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 30_000})
+		f.due(0, 1)
+		f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
+		f.pump()
+		f.d.Yield(f.now)
+		f.commitAssignments(f.nowMS)
+		f.now = f.now.Add(time.Minute)
+		f.nowMS += time.Minute.Milliseconds()
+		if newLeader {
+			f.d = New(Options{})
+			must(t, f.d.Resume(f.times(), f.e, modelParts))
+		} else {
+			f.d.Excuse(f.now)
+		}
+		if f.expire(15 * time.Second); f.inFlight() != 1 {
+			t.Errorf("new leader %v: the delivery has ended before the client could reach the leader", newLeader)
+		}
+		if f.expire(2 * time.Second); f.inFlight() != 0 {
+			t.Errorf("new leader %v: the delivery has not ended", newLeader)
+		}
+	}
+}

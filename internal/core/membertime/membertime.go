@@ -40,6 +40,12 @@ const (
 	Session = 2 * LeaderSilence
 )
 
+// PollerAttempt returns how long a polling client waits for one node to confirm an update. Such a
+// client tries one node at a time, so it can notice the end of an outage that much later.
+func PollerAttempt(ackDeadline time.Duration) time.Duration {
+	return min(ackDeadline/3, 10*time.Second)
+}
+
 // These timers postpone the recording of a delivery, so that short jobs cost no write.
 const (
 	// TakenReport is how long a client, and then its gateway, waits for another message that can
