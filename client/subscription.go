@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -507,7 +508,8 @@ func (s *Subscription) unconfirmed() *Error {
 		Message: fmt.Sprintf("%d acks were not confirmed", len(s.unsettled)),
 		Remedy:  "expect the cluster to redeliver any event whose ack was not committed",
 	}
-	if s.err != nil {
+	// Close itself cancels the stream, which explains nothing.
+	if s.err != nil && !errors.Is(s.err, context.Canceled) {
 		e.Reason, e.Message, e.cause = s.err.Reason, e.Message+": "+s.err.Message, s.err
 	}
 	return e
