@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -25,6 +26,20 @@ type slowEvents struct {
 	frozen                   atomic.Bool
 	streams, nacked, updated atomic.Int64
 	dials                    atomic.Int64
+	forgotten                atomic.Int64 // the connections up to this number drop what the client writes
+}
+
+type forgettableConn struct {
+	net.Conn
+	number    int64
+	forgotten *atomic.Int64
+}
+
+func (c forgettableConn) Write(b []byte) (int, error) {
+	if c.number <= c.forgotten.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
 }
 
 const slowCommit = 3 * time.Second
@@ -98,8 +113,8 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 		defer server.Stop()
 		c := must[*Client](t)(Open(t.Context(), Options{DialOptions: []grpc.DialOption{
 			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-				f.dials.Add(1)
-				return port.DialContext(ctx)
+				conn, err := port.DialContext(ctx)
+				return forgettableConn{conn, f.dials.Add(1), &f.forgotten}, err
 			}),
 		}}))
 		defer c.Close()
@@ -189,7 +204,8 @@ func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
 	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		_ = s.Ack(e)
-		if err := s.Close(within(t, 5*time.Second)); err == nil || f.nacked.Load() == 0 {
+		err := s.Close(within(t, 5*time.Second))
+		if err == nil || strings.Contains(err.Error(), textCancelled) || f.nacked.Load() == 0 {
 			t.Errorf("Close has released %d events, and returned %v", f.nacked.Load(), err)
 		}
 	})
@@ -238,4 +254,25 @@ func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		s.c.mu.Lock()
+		s.c.nodes = s.c.endpoints
+		s.c.mu.Unlock()
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, time.Minute))); err != nil {
+			t.Fatal(err)
+		}
+		e = must[*Event](t)(s.Next(t.Context()))
+		synctest.Wait()
+		f.forgotten.Store(f.dials.Load())
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, defaultAckTimeout/2))); err != nil {
+			t.Error(err)
+		}
+		if n := f.streams.Load(); n != 2 {
+			t.Errorf("the node has seen %d streams", n)
+		}
+	})
 }

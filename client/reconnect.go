@@ -47,7 +47,12 @@ func (c *Client) reconnect(s *server) bool {
 	c.mu.Lock()
 	direct := slices.ContainsFunc(c.nodes, func(n *server) bool { return n.address == s.address })
 	c.mu.Unlock()
-	if direct || s.conn.GetState() != connectivity.Ready {
+	return !direct && s.redial()
+}
+
+// redial is like Client.reconnect, for any address.
+func (s *server) redial() bool {
+	if s.conn.GetState() != connectivity.Ready {
 		return false
 	}
 	r := &s.reconnector

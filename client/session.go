@@ -219,7 +219,8 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 		credits -= int(s.inbox.credit)
 	}
 	s.heartbeat = heartbeat{via: node}
-	if node.proxied.Load() {
+	// After a silent opening, the connections may be at fault, as when a NAT has lost its state.
+	if node.proxied.Load() || s.silentOpenings > 0 {
 		s.heartbeat.via = s.c.ownConnection(ctx, node)
 	}
 	s.node = node

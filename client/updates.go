@@ -39,10 +39,15 @@ type updateQueue struct {
 
 // updateCall is one call of UpdateDeliveries.
 type updateCall struct {
-	node     *server
-	updates  []*update
-	response almanacv1.UpdateDeliveriesResponse
-	err      *Error
+	node *server
+	via  *server // the node's second connection
+	// checkedAt is when the call began or was last found to be slow, and `received` is via.received
+	// at that time.
+	checkedAt time.Time
+	received  uint64
+	updates   []*update
+	response  almanacv1.UpdateDeliveriesResponse
+	err       *Error
 }
 
 // queueUpdate sends an update until it has an outcome or is no longer wanted. The caller must hold
@@ -75,29 +80,39 @@ func updateDelay(ackDeadline time.Duration) time.Duration {
 func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 	ctx, cancel := context.WithCancel(s.life)
 	defer cancel()
-	finished, busy := make(chan *updateCall), map[*server]bool{}
+	finished, busy := make(chan *updateCall), map[*server]*updateCall{}
 	for failures, limit := 0, maxUpdates; ctx.Err() == nil; {
 		updates := s.wantedUpdates(q, limit)
 		if len(updates) == 0 {
 			return
 		}
+		delay := updateDelay(s.AckDeadline())
+		maps.DeleteFunc(busy, func(_ *server, call *updateCall) bool {
+			return time.Since(call.checkedAt) >= delay && s.replaceConnection(call)
+		})
 		nodes := s.c.candidates(next)
-		if i := slices.IndexFunc(nodes, func(n *server) bool { return !busy[n] }); i >= 0 {
-			busy[nodes[i]] = true
-			next = s.c.after(nodes[i])
-			go s.callUpdate(ctx, &updateCall{node: nodes[i], updates: updates}, finished)
+		if i := slices.IndexFunc(nodes, func(n *server) bool { return busy[n] == nil }); i >= 0 {
+			via, err := s.c.secondConnection(nodes[i])
+			if err != nil { // The client is closed.
+				return
+			}
+			call := &updateCall{
+				node: nodes[i], via: via, updates: updates, checkedAt: time.Now(), received: via.received.Load(),
+			}
+			busy[call.node] = call
+			next = s.c.after(call.node)
+			go s.callUpdate(ctx, call, finished)
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(updateDelay(s.AckDeadline())):
-			maps.DeleteFunc(busy, func(node *server, _ bool) bool { return s.reconnectUpdates(node) })
+		case <-time.After(delay):
 		case call := <-finished:
 			delete(busy, call.node)
 			if s.confirmUpdates(q, call) {
 				next, failures = call.node, 0
 				continue
 			}
-			s.reconnectUpdates(call.node)
+			s.c.reconnect(call.via)
 			if call.err != nil && call.err.Reason == ReasonTooLarge {
 				limit = max(len(call.updates)/2, 1)
 			}
@@ -108,10 +123,16 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 	}
 }
 
-// reconnectUpdates is like Client.reconnect, for the connection that carries updates.
-func (s *Subscription) reconnectUpdates(node *server) bool {
-	second, err := s.c.secondConnection(node)
-	return err == nil && s.c.reconnect(second)
+// replaceConnection dials the node of a slow call again if its connection is silent, or if a new
+// one may lead to another node. It reports whether the connection is now a recent one.
+func (s *Subscription) replaceConnection(call *updateCall) bool {
+	before := call.received
+	call.received = call.via.received.Load()
+	call.checkedAt = time.Now()
+	if call.received == before {
+		return call.via.redial()
+	}
+	return s.c.reconnect(call.via)
 }
 
 // wantedUpdates removes the finished updates from a queue, and returns up to `limit` of the others.
@@ -129,9 +150,7 @@ func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finishe
 	}
 	limited, cancel := context.WithTimeout(ctx, defaultRetryFor)
 	defer cancel()
-	if node, err := s.c.secondConnection(call.node); err == nil { // It fails once the client is closed.
-		call.err = node.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
-	}
+	call.err = call.via.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
 	select {
 	case finished <- call:
 	case <-ctx.Done():

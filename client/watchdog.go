@@ -26,7 +26,7 @@ func silentNode() *Error {
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
-	via       *server   // the stream's connection; behind a known proxy, the stream has its own
+	via       *server   // the stream's connection, which may be its own
 	opened    bool      // the node has confirmed the stream
 	responded bool      // it has done that, or has sent a pong, since the last ping
 	token     uint64    // of the latest pong
