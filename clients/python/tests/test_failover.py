@@ -160,6 +160,25 @@ def test_job_is_extended_before_it_starts_if_other_handlers_have_blocked(almanac
     assert seen[:3] == [0, 1, 2]
 
 
+def test_handler_that_blocks_the_event_loop_is_signalled_and_fails(almanac, node, topic, until):
+    almanac.create_group(topic, "g", ack_deadline=2)
+    almanac.publish(topic)
+    seen = []
+
+    def handle(job):
+        for _ in range(400 if job.attempt == 1 else 0):
+            time.sleep(0.01)
+            job.raise_if_lost()
+        seen.append(job.failures)
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client, client.start_worker(topic, "g", handle):
+            await asyncio.to_thread(until, lambda: seen)
+
+    asyncio.run(main())
+    assert seen == [1]
+
+
 def test_ack_is_repeated_after_its_deadline(almanac, proxy, topic, until, logged):
     almanac.create_group(topic, "g", ack_deadline=2)
     almanac.publish(topic)

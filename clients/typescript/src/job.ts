@@ -2,6 +2,7 @@ import type { Child, Children } from "./children.js";
 import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
+import type { Lease } from "./lease.js";
 import { markHandled } from "./rejections.js";
 import type { Steps } from "./steps.js";
 import type { Stored } from "./stored.js";
@@ -23,27 +24,28 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   readonly failures: number;
   /** The number of earlier deliveries whose worker went away or missed the deadline. */
   readonly unanswered: number;
-  readonly #abort: AbortController;
+  readonly #lease: Lease;
   #steps: Steps | undefined;
 
   /** @internal */
-  constructor(delivery: Delivery, abort: AbortController) {
+  constructor(delivery: Delivery, lease: Lease) {
     super(delivery);
     this.partition = delivery.partition;
     this.handle = formatHandle(delivery.position);
     this.attempt = delivery.attempt;
     this.failures = delivery.failures;
     this.unanswered = delivery.unanswered;
-    this.#abort = abort;
+    this.#lease = lease;
   }
 
   /**
    * Aborts when the handler should stop. Its reason is an AlmanacError: "job_lost" if the event was
    * cancelled or another worker may now run it, "job_timeout" at the worker's time limit, and
-   * "cancelled" if the timeout of `stop` has passed.
+   * "cancelled" if the timeout of `stop` has passed. Code that blocks the event loop must read this
+   * property for each check, because no timer can abort the signal meanwhile.
    */
   get signal(): AbortSignal {
-    return this.#abort.signal;
+    return this.#lease.signal;
   }
 
   /** The span that published the job, if the event records one. Link the handler's span to it. */

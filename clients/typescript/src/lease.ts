@@ -22,10 +22,13 @@ export class Lease {
   readonly abort = new AbortController();
   /** The job's failures as the cluster counts them. A new name in its record resets them. */
   failures: number;
+  /** Whether a blocked event loop has lost the job. That is a failure, or it could repeat forever. */
+  blocked = false;
   #updater: Updater;
   readonly #delivery: Delivery;
   readonly #duration: number;
   readonly #interval: number;
+  readonly #stopMargin: number;
   #extender: NodeJS.Timeout | undefined;
   #expiry: NodeJS.Timeout | undefined;
   #confirmedAt: number;
@@ -40,7 +43,18 @@ export class Lease {
     this.failures = delivery.failures;
     this.#duration = Number(delivery.deadlineMs);
     this.#interval = Math.min(this.#duration / 3, maxExtensionInterval);
+    this.#stopMargin = Math.min(this.#duration / 10, maxStopMargin);
     this.#confirmedAt = deliveredAt;
+  }
+
+  /** The signal of `abort`. It checks the deadline, whose timer cannot fire while handlers block. */
+  get signal(): AbortSignal {
+    const { signal } = this.abort;
+    if (this.#state === "running" && this.#timeLeft() < -this.#stopMargin / 2 && !signal.aborted) {
+      this.blocked = true;
+      this.lose("the event loop was blocked until its ack deadline");
+    }
+    return signal;
   }
 
   /** Identifies the delivery in a transaction. */
@@ -196,7 +210,7 @@ export class Lease {
   }
 
   #timeLeft(): number {
-    return this.#confirmedAt + this.#duration - Math.min(this.#duration / 10, maxStopMargin) - now();
+    return this.#confirmedAt + this.#duration - this.#stopMargin - now();
   }
 
   #restartExpiry(): void {

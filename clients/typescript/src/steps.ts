@@ -216,7 +216,7 @@ export class Steps {
 
   #claim(name: string): void {
     checkName(name);
-    if (this.#lease.abort.signal.aborted) throw this.#lease.abort.signal.reason;
+    if (this.#lease.signal.aborted) throw this.#lease.signal.reason;
     const outer = enclosingStep.getStore();
     if (outer?.steps === this && outer.running) {
       throw invalid(`"${name}" is inside the step "${outer.name}"`, "move it out of that step's function");

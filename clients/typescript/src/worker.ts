@@ -265,7 +265,7 @@ export class PollingWorker<T> implements Worker {
     decide: (job: Job<T>, lease: Lease) => Promise<Answer | undefined>,
   ): Promise<void> {
     const lease = new Lease(source.updater, delivery, deliveredAt);
-    const job = new Job<T>(delivery, lease.abort);
+    const job = new Job<T>(delivery, lease);
     source.held++;
     const stopping = this.#stopping.signal;
     const answer = stopping.aborted ? release : await decide(job, lease);
@@ -330,7 +330,8 @@ export class PollingWorker<T> implements Worker {
         if (error.cause) this.#reportError(error.cause, job);
         return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
       }
-      if (job.signal.aborted && !(error instanceof GiveUp)) return release; // The job itself has not failed.
+      const interrupted = job.signal.aborted && !lease.blocked;
+      if (interrupted && !(error instanceof GiveUp)) return release; // The job itself has not failed.
       this.#reportError(error, job);
       if (error instanceof GiveUp) return { action: DeliveryAction.GIVE_UP, error: describe(error) };
       return fail(describe(error));

@@ -46,12 +46,16 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     update = partial(api.DeliveryUpdate, id=job._delivery.id)
     if isinstance(error, Snooze):
         return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
-    if isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
+    if job._blocked:  # That is a failure, or it could repeat forever.
+        if isinstance(error, JobLost | asyncio.CancelledError):
+            error = JobLost("the event loop was blocked until the job's ack deadline")
+    elif isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
         if job.lost and not job._acked:
             logger.warning("%r was lost before its handler finished", job)
         return update(action=api.DELIVERY_ACTION_RELEASE)
     failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
-    if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
+    interrupted = job.lost and not job._blocked
+    if interrupted and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
         return update(action=api.DELIVERY_ACTION_RELEASE)
     return _failure(job, failure.action, failure.summary)
 

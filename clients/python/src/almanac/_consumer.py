@@ -266,12 +266,14 @@ class Consumer:
         current_handler.set(asyncio.current_task())
         if self._source.results:
             job._choose_ack("record")
+        job._overdue = job._lease.is_overdue
         try:
             value = await call_async(handler, job)
             return encode_result(value) if self._source.results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
         finally:
+            job._overdue = None
             await job._close()
 
     def lose_all(self) -> None:
@@ -279,7 +281,7 @@ class Consumer:
             self._lose(job)
 
     def _lose(self, job: AsyncJob) -> None:
-        if not job.lost and not job._acked:
+        if not job._lost and not job._acked:
             job.lost = True
             if handler := self.running.get(job):
                 handler.cancel()
@@ -318,7 +320,8 @@ class Consumer:
                         update = answer_error(job, error)
                     elif self._is_fatal(error) or out_of_time:
                         logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
-                        self._spawn(lease.report_overdue(update))
+                        if is_outage(error):
+                            self._spawn(lease.report_overdue(update))
                         break
                 keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))

@@ -1,6 +1,6 @@
 """What a handler receives, and the exceptions with which it decides a job's fate."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -55,8 +55,9 @@ class Job(HasPayload):
         """The number of earlier deliveries that failed or missed their deadline."""
         self.unanswered = delivery.unanswered
         """The number of earlier deliveries whose worker went away or missed the deadline."""
-        self.lost = False
-        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
+        self._lost = False
+        self._blocked = False  # whether it was lost while no timer could fire
+        self._overdue: Callable[[], bool] | None = None  # the lease's check, while the handler runs
         self._delivery = delivery
         self._limits = NO_LIMITS
         self._failures = delivery.failures  # A new step resets it.
@@ -92,6 +93,18 @@ class Job(HasPayload):
         if key := self._current_step_key():
             return key
         raise RuntimeError("step_key exists only in the function of a step")
+
+    @property
+    def lost(self) -> bool:
+        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
+        overdue = self._overdue  # The deadline's timer cannot fire while the event loop is blocked.
+        if overdue and not self._lost and not self._acked and overdue():
+            self._blocked = True
+        return self._lost or self._blocked
+
+    @lost.setter
+    def lost(self, value: bool) -> None:
+        self._lost = value
 
     def raise_if_lost(self) -> None:
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""

@@ -111,6 +111,7 @@ class Lease:
     def __init__(self, updater: Updater, delivery: api.Delivery, since: float) -> None:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
+        self._stop_margin = min(self._duration / 10, _MAX_STOP_MARGIN)
         self._confirmed_at = since
         self._checked_at = -math.inf  # when `confirm` last returned
         self._failed_writes: set[str] = set()  # by name
@@ -128,6 +129,10 @@ class Lease:
         """
         now = time.monotonic()
         return now - self._confirmed_at > self._duration / 3 and now - self._checked_at > self._duration / 10
+
+    def is_overdue(self) -> bool:
+        """Report whether `keep` should long since have signalled the handler."""
+        return self._time_left() < -self._stop_margin / 2
 
     async def confirm(self) -> bool:
         """Extend the deadline, and report whether the worker still holds the job."""
@@ -217,4 +222,4 @@ class Lease:
         return outcome == api.ACK_OUTCOME_EXTENDED
 
     def _time_left(self) -> float:
-        return self._confirmed_at + self._duration - min(self._duration / 10, _MAX_STOP_MARGIN) - time.monotonic()
+        return self._confirmed_at + self._duration - self._stop_margin - time.monotonic()
