@@ -324,7 +324,7 @@ func unknownOutcome(r base.RangeID) *fault.Error {
 	return fault.New(fault.UnknownOutcome,
 		"range %d did not commit the write in time (is a majority of its replicas alive?); the write may or may not "+
 			"take effect", r).
-		OnRange(r).WithRemedy("read the key to check whether the write took effect before retrying")
+		OnRange(r).WithRemedy("check whether the write took effect before retrying")
 }
 
 // respond sends the result of an applied command to its proposer. If the command was rejected

@@ -110,7 +110,7 @@ func (c *call) lost(reason string) *fault.Error {
 	switch c.method {
 	case wire.MethodPropose:
 		return fault.New(fault.UnknownOutcome, "node %d %s; the write may or may not take effect", c.to, reason).
-			WithRemedy("read the key to check whether the write took effect before retrying")
+			WithRemedy("check whether the write took effect before retrying")
 	case wire.MethodPlacement:
 		return fault.New(fault.UnknownOutcome, "node %d %s; the change may or may not have been made", c.to, reason).
 			WithRemedy("check whether the change was made before retrying")
