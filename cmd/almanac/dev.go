@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"os/signal"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -57,7 +55,7 @@ reminder that is due next week without waiting.`,
 
 func runDev(ctx context.Context, a *cli.App, o dev.Options) error {
 	o.Logger = slog.New(slog.NewTextHandler(redirectStderr(a), &slog.HandlerOptions{Level: slog.LevelWarn}))
-	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP) // its terminal has closed
+	ctx, stop := cli.UntilHangup(ctx)
 	defer stop()
 	n, err := dev.Start(ctx, o)
 	if err != nil {

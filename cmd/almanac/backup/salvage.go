@@ -121,11 +121,8 @@ func (f *salvageFlags) run(ctx context.Context, a *cli.App, to *archive.Archive)
 	fmt.Fprintln(a.Err, "copying the data directories, applying their logs and verifying their data")
 	// These signals would otherwise end the process before it has deleted the copies. SIGPIPE must
 	// not cancel the salvage, because a broken connection to S3 raises it too.
-	if !signal.Ignored(syscall.SIGHUP) {
-		var stop context.CancelFunc
-		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
-		defer stop()
-	}
+	ctx, stop := cli.UntilHangup(ctx)
+	defer stop()
 	brokenPipes := make(chan os.Signal, 1)
 	signal.Notify(brokenPipes, syscall.SIGPIPE)
 	defer signal.Stop(brokenPipes)

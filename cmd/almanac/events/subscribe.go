@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os/signal"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -159,9 +157,9 @@ const finalAckTimeout = 5 * time.Second
 // subscribe receives and handles events. It stops after --count events, when --timeout expires, or
 // when the command is interrupted.
 func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Client, topic string) error {
-	if f.exec != "" && !signal.Ignored(syscall.SIGHUP) { // An exit would free the event of a running command.
+	if f.exec != "" { // An exit would free the event of a running command.
 		var stop context.CancelFunc
-		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		ctx, stop = cli.UntilHangup(ctx)
 		defer stop()
 	}
 	timed := ctx
