@@ -24,6 +24,7 @@ type slowEvents struct {
 	options                  []grpc.ServerOption
 	level6                   bool
 	frozen                   atomic.Bool
+	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
 	dials                    atomic.Int64
 	forgotten                atomic.Int64 // the connections up to this number drop what the client writes
@@ -95,9 +96,12 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 
 // UpdateDeliveries fails the item of the first call.
 func (f *slowEvents) UpdateDeliveries(
-	context.Context, *almanacv1.UpdateDeliveriesRequest,
+	_ context.Context, r *almanacv1.UpdateDeliveriesRequest,
 ) (*almanacv1.UpdateDeliveriesResponse, error) {
 	result := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE}
+	if r.Updates[0].Action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND {
+		result.Outcome = almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED
+	}
 	if f.updated.Add(1) == 1 || f.frozen.Load() {
 		result = &almanacv1.Settled{Error: &almanacv1.Error{Message: "no quorum"}}
 	}
@@ -112,7 +116,11 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()
 		c := must[*Client](t)(Open(t.Context(), Options{DialOptions: []grpc.DialOption{
-			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+				if f.full.Load() || strings.HasPrefix(address, "hidden") {
+					<-ctx.Done()
+					return nil, ctx.Err()
+				}
 				conn, err := port.DialContext(ctx)
 				return forgettableConn{conn, f.dials.Add(1), &f.forgotten}, err
 			}),
@@ -237,42 +245,6 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 		defer stop()
 		if <-ctx.Done(); context.Cause(ctx) != ErrEventLost {
 			t.Error("the handler has outlived the deadline with which its event was sent")
-		}
-	})
-}
-
-// Behind a load balancer, only a new connection reaches another node.
-func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
-	for _, sendsUpdates := range []bool{false, true} {
-		f := &slowEvents{level6: sendsUpdates}
-		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-			f.frozen.Store(true)
-			_ = s.Ack(e)
-			<-time.After(defaultAckTimeout / 2)
-			if n := f.dials.Load(); n < 3 {
-				t.Errorf("%d streams and %d updates have used %d connections", f.streams.Load(), f.updated.Load(), n)
-			}
-		})
-	}
-}
-
-func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
-	f := &slowEvents{level6: true}
-	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		s.c.mu.Lock()
-		s.c.nodes = s.c.endpoints
-		s.c.mu.Unlock()
-		if err := errors.Join(s.Ack(e), s.Flush(within(t, time.Minute))); err != nil {
-			t.Fatal(err)
-		}
-		e = must[*Event](t)(s.Next(t.Context()))
-		synctest.Wait()
-		f.forgotten.Store(f.dials.Load())
-		if err := errors.Join(s.Ack(e), s.Flush(within(t, defaultAckTimeout/2))); err != nil {
-			t.Error(err)
-		}
-		if n := f.streams.Load(); n != 2 {
-			t.Errorf("the node has seen %d streams", n)
 		}
 	})
 }

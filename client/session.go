@@ -218,9 +218,11 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 		s.inbox.credit = min(uint32(credits), s.withheld)
 		credits -= int(s.inbox.credit)
 	}
-	s.heartbeat = heartbeat{via: node}
 	// After a silent opening, the connections may be at fault, as when a NAT has lost its state.
-	if node.proxied.Load() || s.silentOpenings > 0 {
+	// New ones may fail too, so the streams alternate between both kinds.
+	needsNewConnection := s.silentOpenings > 0 && s.heartbeat.via == s.node
+	s.heartbeat = heartbeat{via: node}
+	if node.proxied.Load() || needsNewConnection {
 		s.heartbeat.via = s.c.ownConnection(ctx, node)
 	}
 	s.node = node

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // Extensions, and the acks and nacks that the stream fails to confirm, go through the call
@@ -39,15 +40,10 @@ type updateQueue struct {
 
 // updateCall is one call of UpdateDeliveries.
 type updateCall struct {
-	node *server
-	via  *server // the node's second connection
-	// checkedAt is when the call began or was last found to be slow, and `received` is via.received
-	// at that time.
-	checkedAt time.Time
-	received  uint64
-	updates   []*update
-	response  almanacv1.UpdateDeliveriesResponse
-	err       *Error
+	*updateRoute
+	updates  []*update
+	response almanacv1.UpdateDeliveriesResponse
+	err      *Error
 }
 
 // queueUpdate sends an update until it has an outcome or is no longer wanted. The caller must hold
@@ -80,39 +76,35 @@ func updateDelay(ackDeadline time.Duration) time.Duration {
 func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 	ctx, cancel := context.WithCancel(s.life)
 	defer cancel()
-	finished, busy := make(chan *updateCall), map[*server]*updateCall{}
+	finished, busy := make(chan *updateCall), map[*server]*updateRoute{}
 	for failures, limit := 0, maxUpdates; ctx.Err() == nil; {
 		updates := s.wantedUpdates(q, limit)
 		if len(updates) == 0 {
 			return
 		}
 		delay := updateDelay(s.AckDeadline())
-		maps.DeleteFunc(busy, func(_ *server, call *updateCall) bool {
-			return time.Since(call.checkedAt) >= delay && s.replaceConnection(call)
+		maps.DeleteFunc(busy, func(_ *server, route *updateRoute) bool {
+			return time.Since(route.checkedAt) >= delay && s.renewRoute(route)
 		})
-		nodes := s.c.candidates(next)
-		if i := slices.IndexFunc(nodes, func(n *server) bool { return busy[n] == nil }); i >= 0 {
-			via, err := s.c.secondConnection(nodes[i])
-			if err != nil { // The client is closed.
-				return
-			}
-			call := &updateCall{
-				node: nodes[i], via: via, updates: updates, checkedAt: time.Now(), received: via.received.Load(),
-			}
-			busy[call.node] = call
-			next = s.c.after(call.node)
-			go s.callUpdate(ctx, call, finished)
+		if route := s.routeUpdates(ctx, next, busy); route != nil {
+			busy[route.via] = route
+			next = s.c.after(route.node)
+			go s.callUpdate(ctx, &updateCall{updateRoute: route, updates: updates}, finished)
+		} else {
+			delay = membertime.Ping // A connection may become ready.
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(delay):
 		case call := <-finished:
-			delete(busy, call.node)
+			delete(busy, call.via)
 			if s.confirmUpdates(q, call) {
 				next, failures = call.node, 0
 				continue
 			}
-			s.c.reconnect(call.via)
+			if !call.besideStream {
+				s.c.reconnect(call.via)
+			}
 			if call.err != nil && call.err.Reason == ReasonTooLarge {
 				limit = max(len(call.updates)/2, 1)
 			}
@@ -121,18 +113,6 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 			failures++
 		}
 	}
-}
-
-// replaceConnection dials the node of a slow call again if its connection is silent, or if a new
-// one may lead to another node. It reports whether the connection is now a recent one.
-func (s *Subscription) replaceConnection(call *updateCall) bool {
-	before := call.received
-	call.received = call.via.received.Load()
-	call.checkedAt = time.Now()
-	if call.received == before {
-		return call.via.redial()
-	}
-	return s.c.reconnect(call.via)
 }
 
 // wantedUpdates removes the finished updates from a queue, and returns up to `limit` of the others.

@@ -1,0 +1,81 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// Behind a load balancer, only a new connection reaches another node.
+func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
+	for _, sendsUpdates := range []bool{false, true} {
+		f := &slowEvents{level6: sendsUpdates}
+		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+			f.frozen.Store(true)
+			_ = s.Ack(e)
+			<-time.After(defaultAckTimeout / 2)
+			if n := f.dials.Load(); n < 3 {
+				t.Errorf("%d streams and %d updates have used %d connections", f.streams.Load(), f.updated.Load(), n)
+			}
+		})
+	}
+}
+
+func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		discoverNode(s.c, s.c.current())
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, time.Minute))); err != nil {
+			t.Fatal(err)
+		}
+		e = must[*Event](t)(s.Next(t.Context()))
+		synctest.Wait()
+		f.forgotten.Store(f.dials.Load())
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, defaultAckTimeout/2))); err != nil {
+			t.Error(err)
+		}
+		if n := f.streams.Load(); n != 2 {
+			t.Errorf("the node has seen %d streams", n)
+		}
+	})
+}
+
+func discoverNode(c *Client, node *server) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.nodes = append(c.nodes, node)
+}
+
+func wantHeld(t *testing.T, s *Subscription, e *Event) {
+	t.Helper()
+	ctx, stop := s.Hold(t.Context(), e)
+	defer stop()
+	select {
+	case <-ctx.Done():
+		t.Error("the member has lost its event")
+	case <-time.After(3 * defaultAckTimeout):
+	}
+}
+
+func TestMemberNeedsNoNewConnection(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		discoverNode(s.c, s.c.current())
+		f.full.Store(true)
+		f.frozen.Store(true)
+		time.AfterFunc(8*time.Second, func() { f.frozen.Store(false) })
+		wantHeld(t, s, e)
+	})
+}
+
+func TestExtensionsSkipNodesBehindAFirewall(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		for i := range 9 {
+			discoverNode(s.c, must[*server](t)(s.c.server(fmt.Sprintf("hidden%d:7400", i))))
+		}
+		wantHeld(t, s, e)
+	})
+}
