@@ -92,6 +92,7 @@ class Connections:
             yield response
             reusable = response.is_closed
         except (httpx.RequestError, ssl.SSLError) as error:
+            await _close_all(idle)  # They may be dead too, as after a NAT has lost its state.
             raise _explain(error, node) from error
         finally:
             if reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._closed:
@@ -121,8 +122,12 @@ class Connections:
     async def close(self) -> None:
         self._closed = True
         for idle in list(self._idle.values()):
-            while idle:
-                await idle.pop().aclose()
+            await _close_all(idle)
+
+
+async def _close_all(idle: list[httpx.AsyncHTTPTransport]) -> None:
+    while idle:
+        await idle.pop().aclose()
 
 
 async def read_error(response: httpx.Response, node: httpx.URL) -> AlmanacError:
