@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, api
+from almanac._http import Connections, parse_endpoint
 from almanac._lease import Lease, Updater
 
 
@@ -160,15 +161,26 @@ def test_job_is_extended_before_it_starts_if_other_handlers_have_blocked(almanac
     assert seen[:3] == [0, 1, 2]
 
 
-def test_handler_that_blocks_the_event_loop_is_signalled_and_fails(almanac, node, topic, until):
+async def block_and_check(job):
+    for _ in range(400):
+        threading.Event().wait(0.01)
+        job.raise_if_lost()
+
+
+async def block_and_wait(_):
+    threading.Event().wait(1.82)
+    await asyncio.sleep(5)
+
+
+@pytest.mark.parametrize("block", [block_and_check, block_and_wait])
+def test_handler_that_blocks_the_event_loop_is_signalled_and_fails(almanac, node, topic, until, block):
     almanac.create_group(topic, "g", ack_deadline=2)
     almanac.publish(topic)
     seen = []
 
-    def handle(job):
-        for _ in range(400 if job.attempt == 1 else 0):
-            time.sleep(0.01)
-            job.raise_if_lost()
+    async def handle(job):
+        if job.attempt == 1:
+            await block(job)
         seen.append(job.failures)
 
     async def main():
@@ -234,3 +246,35 @@ def test_blocked_event_loop_does_not_lose_a_response(node, topic):
             assert await attempts.get() == 1
 
     asyncio.run(main())
+
+
+def test_request_after_a_silent_connection_uses_a_new_one():
+    accepted, silent = [], set()
+
+    async def serve(reader, writer):
+        accepted.append(writer)
+        while line := await reader.readline():
+            if line == b"\r\n" and writer not in silent:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    async def main():
+        connections = Connections(None)
+
+        async def post(seconds):
+            async with connections.post(url, "/", {}, b"", seconds) as response:
+                await response.aread()
+
+        async with await asyncio.start_server(serve, "127.0.0.1") as server:
+            url = parse_endpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", encrypted=False)
+            try:
+                await asyncio.gather(post(5), post(5), post(5))
+                silent.update(accepted)
+                with pytest.raises(AlmanacError):
+                    await post(0.05)
+                await post(5)
+            finally:
+                await connections.close()
+
+    asyncio.run(main())
+    assert len(accepted) == 4

@@ -28,8 +28,10 @@ export class Lease {
   readonly #delivery: Delivery;
   readonly #duration: number;
   readonly #interval: number;
-  readonly #stopMargin: number;
   #extender: NodeJS.Timeout | undefined;
+  #extendAt = Infinity;
+  /** How late the extensions have been in total, since the last confirmation. */
+  #lag = 0;
   #expiry: NodeJS.Timeout | undefined;
   #confirmedAt: number;
   /** When `confirm` last returned. */
@@ -43,18 +45,13 @@ export class Lease {
     this.failures = delivery.failures;
     this.#duration = Number(delivery.deadlineMs);
     this.#interval = Math.min(this.#duration / 3, maxExtensionInterval);
-    this.#stopMargin = Math.min(this.#duration / 10, maxStopMargin);
     this.#confirmedAt = deliveredAt;
   }
 
   /** The signal of `abort`. It checks the deadline, whose timer cannot fire while handlers block. */
   get signal(): AbortSignal {
-    const { signal } = this.abort;
-    if (this.#state === "running" && this.#timeLeft() < -this.#stopMargin / 2 && !signal.aborted) {
-      this.blocked = true;
-      this.lose("the event loop was blocked until its ack deadline");
-    }
-    return signal;
+    if (this.#state === "running" && this.#timeLeft() <= 0) this.#expire();
+    return this.abort.signal;
   }
 
   /** Identifies the delivery in a transaction. */
@@ -176,6 +173,7 @@ export class Lease {
       this.lose(`the cluster did not extend its deadline (${enumName(AckOutcome, outcome)})`);
     } else if (sentAt > this.#confirmedAt) {
       this.#confirmedAt = sentAt;
+      this.#lag = 0;
       this.#restartExpiry();
     }
   }
@@ -203,20 +201,31 @@ export class Lease {
   }
 
   #scheduleExtension(delay: number): void {
+    this.#extendAt = now() + Math.max(delay, 0);
     this.#extender = startTimer(delay, () => {
+      this.#lag = this.#currentLag();
       this.#scheduleExtension(this.#interval);
       void this.#extend();
     });
   }
 
   #timeLeft(): number {
-    return this.#confirmedAt + this.#duration - this.#stopMargin - now();
+    return this.#confirmedAt + this.#duration - Math.min(this.#duration / 10, maxStopMargin) - now();
   }
 
   #restartExpiry(): void {
     stopTimer(this.#expiry);
-    this.#expiry = startTimer(this.#timeLeft(), () =>
-      this.lose("the cluster confirmed no extension before its deadline"),
-    );
+    this.#expiry = startTimer(this.#timeLeft(), () => this.#expire());
+  }
+
+  #expire(): void {
+    if (this.abort.signal.aborted) return;
+    this.blocked = this.#currentLag() > this.#duration / 6;
+    if (this.blocked) this.lose("the event loop was blocked, so the worker could not extend its deadline");
+    else this.lose("the cluster confirmed no extension before its deadline");
+  }
+
+  #currentLag(): number {
+    return this.#lag + Math.max(now() - this.#extendAt, 0);
   }
 }

@@ -87,28 +87,40 @@ test("a job is extended before it starts if other handlers have blocked the even
   assert.ok(seen[0] < seen[1] && seen[1] < seen[2], `the handlers started after ${seen} calls`);
 });
 
-test("a handler that blocks the event loop is signalled, and its job fails", async () => {
-  const { client } = node;
-  await client.createTopic("spin");
-  await client.createGroup("spin", "g", { ackDeadline: "2s", backoff: 1 });
-  await client.publish("spin", "");
-  const retried = deferred();
-  const errors = [];
-  const handler = async (job) => {
-    if (job.attempt > 1) return retried.resolve(job.failures);
-    await sleep(1);
+const blockingHandlers = {
+  checks(job) {
     for (let i = 0; i < 400; i++) {
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
       job.signal.throwIfAborted();
     }
-    throw new Error("no signal");
-  };
-  const worker = client.work("spin", "g", handler, { onError: (error) => errors.push(error.message) });
-  const failures = await retried.promise;
-  await worker.stop();
-  assert.equal(failures, 1);
-  assert.match(errors.join(), /event loop was blocked/);
-});
+  },
+  async waits({ signal }) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1820);
+    await sleep(10);
+    signal.throwIfAborted();
+  },
+};
+
+for (const [name, block] of Object.entries(blockingHandlers)) {
+  test(`a handler that blocks the event loop and then ${name} is signalled, and its job fails`, async () => {
+    const { client } = node;
+    await client.createTopic(name);
+    await client.createGroup(name, "g", { ackDeadline: "2s", backoff: 1 });
+    await client.publish(name, "");
+    const retried = deferred();
+    const errors = [];
+    const handler = async (job) => {
+      if (job.attempt > 1) return retried.resolve(job.failures);
+      await block(job);
+      throw new Error("no signal");
+    };
+    const worker = client.work(name, "g", handler, { onError: (error) => errors.push(error.message) });
+    const failures = await retried.promise;
+    await worker.stop();
+    assert.equal(failures, 1);
+    assert.match(errors.join(), /event loop was blocked/);
+  });
+}
 
 test("an ack is repeated after its deadline", async (t) => {
   await node.client.createTopic("outage");

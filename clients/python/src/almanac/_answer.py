@@ -48,7 +48,7 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
         return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
     if job._blocked:  # That is a failure, or it could repeat forever.
         if isinstance(error, JobLost | asyncio.CancelledError):
-            error = JobLost("the event loop was blocked until the job's ack deadline")
+            error = JobLost("the event loop was blocked, so the worker could not extend the job's deadline")
     elif isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
         if job.lost and not job._acked:
             logger.warning("%r was lost before its handler finished", job)

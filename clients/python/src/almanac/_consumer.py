@@ -266,14 +266,15 @@ class Consumer:
         current_handler.set(asyncio.current_task())
         if self._source.results:
             job._choose_ack("record")
-        job._overdue = job._lease.is_overdue
+        job._lost_by_blocking = job._lease.lost_by_blocking
         try:
             value = await call_async(handler, job)
             return encode_result(value) if self._source.results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
         finally:
-            job._overdue = None
+            job._check_blocked()
+            job._lost_by_blocking = None
             await job._close()
 
     def lose_all(self) -> None:
@@ -282,6 +283,7 @@ class Consumer:
 
     def _lose(self, job: AsyncJob) -> None:
         if not job._lost and not job._acked:
+            job._check_blocked()
             job.lost = True
             if handler := self.running.get(job):
                 handler.cancel()

@@ -56,8 +56,8 @@ class Job(HasPayload):
         self.unanswered = delivery.unanswered
         """The number of earlier deliveries whose worker went away or missed the deadline."""
         self._lost = False
-        self._blocked = False  # whether it was lost while no timer could fire
-        self._overdue: Callable[[], bool] | None = None  # the lease's check, while the handler runs
+        self._blocked = False  # whether a blocked event loop has lost it
+        self._lost_by_blocking: Callable[[], bool] | None = None  # set while the handler runs
         self._delivery = delivery
         self._limits = NO_LIMITS
         self._failures = delivery.failures  # A new step resets it.
@@ -97,9 +97,7 @@ class Job(HasPayload):
     @property
     def lost(self) -> bool:
         """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
-        overdue = self._overdue  # The deadline's timer cannot fire while the event loop is blocked.
-        if overdue and not self._lost and not self._acked and overdue():
-            self._blocked = True
+        self._check_blocked()  # No timer fires while the event loop is blocked.
         return self._lost or self._blocked
 
     @lost.setter
@@ -110,6 +108,11 @@ class Job(HasPayload):
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
         if self.lost:
             raise JobLost(f"{self!r} is lost")
+
+    def _check_blocked(self) -> None:
+        check = self._lost_by_blocking  # Another thread may reset it.
+        if check and not self._lost and not self._acked and check():
+            self._blocked = True
 
     def _raise_if_timed_out(self) -> None:
         if self._timeout_error:

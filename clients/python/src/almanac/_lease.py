@@ -111,9 +111,11 @@ class Lease:
     def __init__(self, updater: Updater, delivery: api.Delivery, since: float) -> None:
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
-        self._stop_margin = min(self._duration / 10, _MAX_STOP_MARGIN)
         self._confirmed_at = since
         self._checked_at = -math.inf  # when `confirm` last returned
+        self._watcher: asyncio.TimerHandle | None = None
+        self._watch_at = time.monotonic()
+        self._lag = 0.0  # how late `_watch` has been in total, since the last confirmation
         self._failed_writes: set[str] = set()  # by name
         self._use(updater)
 
@@ -130,9 +132,9 @@ class Lease:
         now = time.monotonic()
         return now - self._confirmed_at > self._duration / 3 and now - self._checked_at > self._duration / 10
 
-    def is_overdue(self) -> bool:
-        """Report whether `keep` should long since have signalled the handler."""
-        return self._time_left() < -self._stop_margin / 2
+    def lost_by_blocking(self) -> bool:
+        """Report whether the time is up because a blocked event loop has delayed extensions."""
+        return self._time_left() <= 0 and self._current_lag() > self._duration / 6
 
     async def confirm(self) -> bool:
         """Extend the deadline, and report whether the worker still holds the job."""
@@ -187,9 +189,8 @@ class Lease:
 
     async def keep(self, lose: Callable[[], object]) -> None:
         """Extend the deadline until cancelled. Call `lose` if that is rejected or late."""
-        loop = asyncio.get_running_loop()
         interval = min(self._duration / 3, _MAX_EXTENSION_INTERVAL)
-        expiry = loop.call_later(self._time_left(), lose)
+        self._watch(lose)
         next_attempt, failures = self._confirmed_at + interval, 0
         try:
             while True:
@@ -201,13 +202,24 @@ class Lease:
                     failures += 1
                     continue
                 failures = 0
-                expiry.cancel()
-                if extended:
-                    expiry = loop.call_later(self._time_left(), lose)
-                else:  # The extensions continue, so that a cancelled job still blocks its ordering key.
+                if not extended:  # The extensions continue, so that a cancelled job still blocks its ordering key.
                     lose()
         finally:
-            expiry.cancel()
+            if self._watcher:
+                self._watcher.cancel()
+
+    def _watch(self, lose: Callable[[], object]) -> None:
+        """Call `lose` when the time is up. Wake before that too, to notice a blocked event loop."""
+        delay = min(self._time_left(), self._duration / 6)
+        if delay <= 0:
+            lose()
+            return
+        self._lag = self._current_lag()
+        self._watch_at = time.monotonic() + delay
+        self._watcher = asyncio.get_running_loop().call_later(delay, self._watch, lose)
+
+    def _current_lag(self) -> float:
+        return self._lag + max(time.monotonic() - self._watch_at, 0)
 
     async def _extend(self) -> bool | None:
         """Report whether the cluster has extended the deadline. None means no outcome."""
@@ -219,7 +231,9 @@ class Lease:
             return None
         if outcome == api.ACK_OUTCOME_EXTENDED:
             self._confirmed_at = sent
+            self._lag = 0
+            self._watch_at = max(self._watch_at, time.monotonic())
         return outcome == api.ACK_OUTCOME_EXTENDED
 
     def _time_left(self) -> float:
-        return self._confirmed_at + self._duration - self._stop_margin - time.monotonic()
+        return self._confirmed_at + self._duration - min(self._duration / 10, _MAX_STOP_MARGIN) - time.monotonic()
