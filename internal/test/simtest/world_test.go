@@ -435,7 +435,7 @@ func (w *World) step(end clock.Mono) bool {
 // not just have much load but keeps itself busy.
 func (w *World) busy(at clock.Mono) {
 	most := 60_000
-	if w.cfg.Transfers || w.cfg.Watches || w.cfg.Leases {
+	if w.cfg.Transfers || w.cfg.Workflows || w.cfg.Watches || w.cfg.Leases {
 		most *= 3 // each transaction takes many messages, and so does each change that watches span
 	}
 	if second := at / clock.Mono(time.Second); second != w.second {
