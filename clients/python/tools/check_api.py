@@ -13,9 +13,9 @@ def is_internal(breakage: griffe.Breakage) -> bool:
     # This constructor takes the private Session, so only `start_worker` can call it.
     if breakage.obj.path.endswith(".AsyncWorker.__init__"):
         return True
-    # Griffe compares the source of assignments in `__init__`.
+    # Griffe compares the source of assignments in `__init__`, which a writable property replaces.
     changed_value = breakage.kind == griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
-    return changed_value and breakage.obj.labels == {"instance-attribute"}
+    return changed_value and breakage.obj.labels in ({"instance-attribute"}, {"property", "writable"})
 
 
 def main(released_source: str, current_source: str) -> int:
