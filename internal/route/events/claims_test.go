@@ -219,10 +219,11 @@ func holdThrough(t *testing.T, change string, seed uint64) (problems []string) {
 	return problems
 }
 
+const holdingPartitions = 28
+
 func newHolding(t *testing.T, w *world) *holding {
 	w.well()
-	const partitions = 28
-	topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: partitions}).Topic
+	topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: holdingPartitions}).Topic
 	w.well()
 	h := &holding{world: w, t: t, topic: topic.ID}
 	d, err := w.at(1).router.RangeAt(t.Context(), h.key(0))
@@ -233,7 +234,7 @@ func newHolding(t *testing.T, w *world) *holding {
 	var batch []timeline.NewEvent
 	for i := 0; len(batch) < 2*heldKeys; i++ {
 		e := timeline.NewEvent{OrderingKey: fmt.Append(nil, i)}
-		if events.PartitionOf(&e, partitions, 0) == base.Partition(len(batch)/heldKeys) {
+		if events.PartitionOf(&e, holdingPartitions, 0) == base.Partition(len(batch)/heldKeys) {
 			batch = append(batch, e, e)
 		}
 	}

@@ -30,6 +30,9 @@ func (s *Subscription) Ping(active bool) (pong bool, err error) {
 	if !s.Member().Roams() { // Each leader that is out of contact is about to take its events back.
 		return inContact == len(s.ranges), nil
 	}
+	if err := s.takeCongestion(); err != nil {
+		return false, err
+	}
 	for _, l := range s.ranges {
 		// The end of its stream makes a client discard its prefetched events. The next stream has
 		// none from this range, so it lasts.

@@ -175,6 +175,9 @@ func (s *Subscription) spreadDemand() {
 func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err := s.takeCongestion(); err != nil {
+		return nil, nil, false, err
+	}
 	s.spreadDemand()
 	at := s.gateway.store.Clock().Mono()
 	if len(s.queue) == 0 {

@@ -49,7 +49,7 @@ type memoryState uint8
 
 const (
 	memoryAvailable memoryState = iota
-	memoryProbing               // memory ran out earlier; request a single delivery as a probe
+	memoryProbing               // memory or time ran out earlier; request a single delivery as a probe
 	memoryExhausted             // memory ran out; grant no more credits until the next periodic refresh
 )
 
@@ -57,6 +57,7 @@ const (
 type sessionState struct {
 	id              uint64           // the session ID; 0 if there is no session
 	confirmed       bool             // the leader has responded at least once
+	throttled       bool             // the link from the leader may be congested
 	over            bool             // the session must be closed
 	granted         uint64           // total credits granted since the session was opened
 	sentCredit      uint64           // the credit total that was last sent to the leader
@@ -133,6 +134,9 @@ func (l *rangeSubscription) allowed() uint64 {
 	if share == nil {
 		return l.granted
 	}
+	if l.throttled && !l.confirmed { // The link may still be busy with an earlier session.
+		return l.sentCredit
+	}
 	may := l.received - uint64(l.held)
 	switch l.memory {
 	case memoryExhausted:
@@ -141,6 +145,9 @@ func (l *rangeSubscription) allowed() uint64 {
 		may++
 	default:
 		budget := min(max(share.Limit()/32, 64<<10), 4<<20)
+		if l.throttled {
+			budget = min(budget, throttledBytes)
+		}
 		may += uint64(max(1, budget/int64(l.sub.average)))
 	}
 	return max(l.sentCredit, min(l.granted, may))
@@ -237,7 +244,9 @@ func (l *rangeSubscription) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := l.openSession(ctx)
 		if err == nil {
+			l.poke() // A throttled session has yet to send its credits.
 			l.keepAlive(ctx)
+			l.noteTimeout()
 		}
 		l.close()
 		if err == nil {
@@ -406,6 +415,7 @@ func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {
 	l.sessionState = sessionState{
 		id: id, claims: claims, received: n, passed: n, sentCredit: n, granted: n + uint64(max(l.unusedCredit, 0)),
 	}
+	l.throttleIfCongested()
 }
 
 // end discards the session and its queued deliveries, and returns the close message for the leader.

@@ -52,6 +52,7 @@ type Subscription struct {
 	sending       int           // bytes reserved for the deliveries that Next last returned
 	average       int           // moving average of the size of a delivery, in bytes
 	err           error         // set once the subscription has ended
+	congested     error         // see takeCongestion
 	pause         wire.Pause    // the pause state that Next last reported
 	assumeTaken   bool          // the client never reports when its application starts to process an event
 	heartbeat     uint64        // increases when the application takes an event, extends a deadline or is idle

@@ -55,11 +55,12 @@ type world struct {
 	work      sync.WaitGroup // the links
 	syncDelay atomic.Int64   // of every sync of a log store, in nanoseconds
 
-	mu     sync.Mutex
-	rand   *rand.Rand
-	links  map[[2]base.NodeID]chan packet
-	frozen map[base.NodeID]chan struct{} // closed when the node thaws
-	lags   base.NodeID                   // gets no entries any more; 0: none
+	mu        sync.Mutex
+	rand      *rand.Rand
+	byteTimes map[[2]base.NodeID]time.Duration // of the slow links
+	links     map[[2]base.NodeID]chan packet
+	frozen    map[base.NodeID]chan struct{} // closed when the node thaws
+	lags      base.NodeID                   // gets no entries any more; 0: none
 	// loses says whether the network loses a message between two nodes; nil: it loses none.
 	loses func(from, to base.NodeID, m *wire.Message) bool
 }
@@ -299,6 +300,12 @@ func (w *world) carry(way [2]base.NodeID, link chan packet) {
 			return
 		case p := <-link:
 			<-time.After(time.Until(p.at))
+			w.mu.Lock()
+			byteTime := w.byteTimes[way]
+			w.mu.Unlock()
+			if byteTime > 0 {
+				<-time.After(time.Duration(len(p.frame)) * byteTime)
+			}
 			for _, end := range way {
 				w.mu.Lock()
 				frozen := w.frozen[end]

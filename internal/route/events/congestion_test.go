@@ -1,0 +1,96 @@
+package events_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/membertime"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// behindSlowLink publishes events, and subscribes through a node that has 200 kB/s from their
+// leader.
+func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity) *events.Subscription {
+	h := newHolding(t, w)
+	for _, m := range h.holders {
+		m.sub.Close()
+	}
+	for i := 0; count > 0; i++ {
+		e := timeline.NewEvent{OrderingKey: fmt.Append(nil, i), Payload: make([]byte, size)}
+		if events.PartitionOf(&e, holdingPartitions, 0) == 0 {
+			batch := events.Batch{Topic: "t", Events: []timeline.NewEvent{e}}
+			h.must(failed(w.at(1).events.Publish(t.Context(), batch)))
+			count--
+		}
+	}
+	w.mu.Lock()
+	w.byteTimes = map[[2]base.NodeID]time.Duration{{h.head, h.gateway}: 5 * time.Microsecond}
+	w.mu.Unlock()
+	m := w.at(h.gateway)
+	gateway := events.New(events.Options{
+		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: admission.NewPool(1 << 30),
+	})
+	t.Cleanup(gateway.Close)
+	sub, err := gateway.Subscribe(t.Context(), "t", "slow", h.holders[0].as, who)
+	h.must(err)
+	return sub
+}
+
+func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
+	inWorld(t, 7, 1, func(t *testing.T, w *world) {
+		const count = 40
+		sub := behindSlowLink(t, w, count, 50_000, events.Identity{})
+		defer sub.Close()
+		ctx, cancel := context.WithTimeout(t.Context(), 40*time.Second)
+		defer cancel()
+		sub.Grant(1000)
+		for left := count + 2*heldKeys; left > 0; {
+			got, err := sub.Next(ctx)
+			if err != nil {
+				t.Fatalf("%d events have not arrived: %v", left, err)
+			}
+			sub.Taken(len(got))
+			left -= len(got)
+		}
+	})
+}
+
+func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
+	for _, kind := range []timeline.MemberKind{timeline.RoamingMember, timeline.PollingMember} {
+		inWorld(t, 7, 1, func(t *testing.T, w *world) {
+			var who events.Identity
+			if who.Kind = kind; !who.Polls() {
+				who.ID = 9
+			}
+			sub := behindSlowLink(t, w, 1, 1_000_000, who)
+			defer sub.Close()
+			var err error
+			for began := time.Now(); time.Since(began) < 30*time.Second; {
+				if err = askForEvents(t, sub); err != nil && strings.Contains(err.Error(), "too slowly") {
+					return
+				}
+			}
+			t.Errorf("the member of kind %v was not told to move; its last error is %v", kind, err)
+		})
+	}
+}
+
+func askForEvents(t *testing.T, sub *events.Subscription) error {
+	if sub.Member().Polls() {
+		_, err := sub.Poll(t.Context(), events.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
+		return err
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), membertime.Ping)
+	defer cancel()
+	sub.Grant(100)
+	got, _ := sub.Next(ctx)
+	sub.Taken(len(got))
+	_, err := sub.Ping(true)
+	return err
+}
