@@ -1,22 +1,26 @@
 package events
 
 import (
+	"math"
 	"sync"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // A leader's responses wait behind its deliveries, so a slow link between two nodes can end a
 // session. If the next session asked for as much again, the link would never recover. Sessions with
 // such a node are therefore throttled. If even a throttled session times out, its member moves.
+//
+// The gateway cannot know the size of the next events. Like TCP's congestion window, the throttle
+// therefore starts at one delivery, grows with each batch, and halves after a slow response.
 
 const (
-	// throttledBytes limits the deliveries in transit to a throttled session, but allows at least
-	// one.
-	throttledBytes = 256 << 10
+	// slowResponse is the time from which a response has probably waited behind deliveries.
+	slowResponse = membertime.Refresh / 4
 	// throttleFor is how long after a timeout the new sessions with that node are throttled.
 	throttleFor = time.Minute
 )
@@ -50,7 +54,7 @@ func (l *rangeSubscription) noteTimeout() {
 		return
 	}
 	g.congestion.note(l.leader, now)
-	if l.throttled {
+	if l.throttle > 0 {
 		s.congested = fault.New(fault.Unavailable, "node %d receives the events of topic %q too slowly from node %d",
 			g.Node(), s.topic.Name, l.leader).
 			WithRemedy("use another node, or check the link between these two")
@@ -61,14 +65,35 @@ func (l *rangeSubscription) noteTimeout() {
 // throttleIfCongested prepares a new session. The caller must hold sub.mu.
 func (l *rangeSubscription) throttleIfCongested() {
 	s, g := l.sub, l.sub.gateway
-	l.throttled = g.congestion.affects(l.leader, g.store.Clock().Mono())
-	if !l.throttled {
+	if !g.congestion.affects(l.leader, g.store.Clock().Mono()) {
 		return
 	}
-	l.memory = memoryProbing                 // The size of the events is unknown.
+	l.throttle = 1
 	if s.identity.Polls() && s.credit == 0 { // The pollers may have moved.
 		l.unusedCredit = 0
 		l.granted = l.sentCredit
+	}
+}
+
+// throttledCredit limits the credits that the leader may get. The caller must hold sub.mu.
+func (l *rangeSubscription) throttledCredit() uint64 {
+	switch {
+	case l.throttle == 0:
+		return math.MaxUint64
+	case !l.confirmed: // The link may still be busy with an earlier session.
+		return 0
+	}
+	return l.received - uint64(l.held) + l.throttle
+}
+
+func (l *rangeSubscription) noteResponseTime(took time.Duration) {
+	if took < slowResponse {
+		return
+	}
+	l.sub.mu.Lock()
+	defer l.sub.mu.Unlock()
+	if l.throttle > 1 {
+		l.throttle /= 2
 	}
 }
 

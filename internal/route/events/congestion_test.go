@@ -30,7 +30,10 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 		}
 	}
 	w.mu.Lock()
-	w.byteTimes = map[[2]base.NodeID]time.Duration{{h.head, h.gateway}: 5 * time.Microsecond}
+	w.byteTimes = map[[2]base.NodeID]time.Duration{}
+	for _, r := range h.desc.Replicas { // The leader may change.
+		w.byteTimes[[2]base.NodeID{r.Node, h.gateway}] = 5 * time.Microsecond
+	}
 	w.mu.Unlock()
 	m := w.at(h.gateway)
 	gateway := events.New(events.Options{
@@ -47,7 +50,7 @@ func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
 		const count = 40
 		sub := behindSlowLink(t, w, count, 50_000, events.Identity{})
 		defer sub.Close()
-		ctx, cancel := context.WithTimeout(t.Context(), 40*time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		sub.Grant(1000)
 		for left := count + 2*heldKeys; left > 0; {
@@ -71,7 +74,7 @@ func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
 			sub := behindSlowLink(t, w, 1, 1_000_000, who)
 			defer sub.Close()
 			var err error
-			for began := time.Now(); time.Since(began) < 30*time.Second; {
+			for began := time.Now(); time.Since(began) < time.Minute; {
 				if err = askForEvents(t, sub); err != nil && strings.Contains(err.Error(), "too slowly") {
 					return
 				}

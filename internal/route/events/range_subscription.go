@@ -49,7 +49,7 @@ type memoryState uint8
 
 const (
 	memoryAvailable memoryState = iota
-	memoryProbing               // memory or time ran out earlier; request a single delivery as a probe
+	memoryProbing               // memory ran out earlier; request a single delivery as a probe
 	memoryExhausted             // memory ran out; grant no more credits until the next periodic refresh
 )
 
@@ -57,7 +57,7 @@ const (
 type sessionState struct {
 	id              uint64           // the session ID; 0 if there is no session
 	confirmed       bool             // the leader has responded at least once
-	throttled       bool             // the link from the leader may be congested
+	throttle        uint64           // limits the deliveries in transit if the session is throttled; otherwise 0
 	over            bool             // the session must be closed
 	granted         uint64           // total credits granted since the session was opened
 	sentCredit      uint64           // the credit total that was last sent to the leader
@@ -134,9 +134,6 @@ func (l *rangeSubscription) allowed() uint64 {
 	if share == nil {
 		return l.granted
 	}
-	if l.throttled && !l.confirmed { // The link may still be busy with an earlier session.
-		return l.sentCredit
-	}
 	may := l.received - uint64(l.held)
 	switch l.memory {
 	case memoryExhausted:
@@ -145,12 +142,9 @@ func (l *rangeSubscription) allowed() uint64 {
 		may++
 	default:
 		budget := min(max(share.Limit()/32, 64<<10), 4<<20)
-		if l.throttled {
-			budget = min(budget, throttledBytes)
-		}
 		may += uint64(max(1, budget/int64(l.sub.average)))
 	}
-	return max(l.sentCredit, min(l.granted, may))
+	return max(l.sentCredit, min(l.granted, may, l.throttledCredit()))
 }
 
 // hasFullBuffer reports whether the subscription uses about a quarter of the memory that all share.
@@ -207,6 +201,9 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.received += uint64(n)
 	l.unusedCredit -= n
 	l.held += n
+	if l.throttle > 0 {
+		l.throttle++
+	}
 	l.memory = memoryAvailable
 	if n < len(deliveries) {
 		l.memory = memoryExhausted
@@ -334,12 +331,13 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 				continue
 			}
 		}
-		result := make(chan error, 1)
+		result, sentAt := make(chan error, 1), now()
 		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) { result <- err })
 		select {
 		case <-ctx.Done():
 			return
 		case err := <-result:
+			l.noteResponseTime(now().Sub(sentAt))
 			retry = nil
 			if err == nil {
 				lastResponse = now()
