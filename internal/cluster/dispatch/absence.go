@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -15,14 +16,15 @@ import (
 // The arguments are as for Close.
 func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Numbers, taken uint64) {
 	s := d.session(id)
+	if i := slices.IndexFunc(d.absent, func(o *session) bool { return o.id == id }); s == nil && i >= 0 {
+		d.absent[i].giveBackWithheld(returned) // The session has expired before this message arrived.
+	}
 	if s == nil || s.member.ID == 0 {
 		d.Close(id, returned, taken)
 		return
 	}
 	s.giveBack(returned)
-	if s.member.Polls() { // the gateway has not seen the response to its last report
-		giveBackFrom(s, &s.recent, returned)
-	}
+	s.giveBackWithheld(returned)
 	d.take(now, s, taken, nil)
 	d.recordAll(s)
 	s.lastSeen = now
@@ -30,6 +32,18 @@ func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Number
 	if s.unsettled == 0 {
 		d.drop(s, 0)
 	}
+}
+
+// giveBackWithheld is like giveBack, for deliveries that a gateway has reported as taken by polls,
+// but has withheld because it saw no response to that report.
+func (s *session) giveBackWithheld(returned []wire.Numbers) {
+	if !s.member.Polls() {
+		return
+	}
+	// The deliveries of earlier sessions are in other states, and their numbers mean nothing.
+	taken := slices.DeleteFunc(s.held(), func(del *delivery) bool { return del.state != deliveryTaken })
+	slices.SortFunc(taken, func(a, b *delivery) int { return cmp.Compare(a.number, b.number) })
+	giveBackFrom(s, &taken, returned)
 }
 
 // expireAbsent abandons the sessions that have been absent for Options.SessionTimeout, and closes

@@ -127,3 +127,26 @@ func TestOnlyTheLastSessionOfAMemberGetsEvents(t *testing.T) {
 		}
 	}
 }
+
+func TestDeliveryThatNoPollHasReceivedReturnsWithoutAFailure(t *testing.T) {
+	poller := wire.Member{ID: 5, Kind: timeline.PollingMember}
+	for _, delay := range []time.Duration{3 * time.Second, 10 * time.Second} {
+		f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+		f.due(0, 2)
+		f.openAs(1, poller, 1)
+		f.pump()
+		f.d.Detach(f.now, SessionID{1, 1}, nil, 1)
+		f.openAs(2, poller, 1) // It inherits the first delivery, which must stay.
+		f.pump()
+		f.d.Yield(f.now)
+		f.commitAssignments(f.nowMS)
+		if n := f.d.Recorded(SessionID{1, 2}); n != 1 || f.inFlight() != 2 {
+			t.Fatalf("%d of %d deliveries are recorded", n, f.inFlight())
+		}
+		f.d.Expire(f.now.Add(delay), func(Batch) {})
+		f.d.Detach(f.now.Add(delay), SessionID{1, 2}, []wire.Numbers{{From: 0, To: 1}}, 1)
+		if reports := f.d.Reports(true); f.inFlight() != 1 || reports != nil {
+			t.Errorf("after %v, %d events are in flight, and the leader reports %+v", delay, f.inFlight(), reports)
+		}
+	}
+}
