@@ -2,7 +2,7 @@ package events
 
 import (
 	"math"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -14,33 +14,109 @@ import (
 // A leader's responses wait behind its deliveries, so a slow link between two nodes can end a
 // session. If the next session asked for as much again, the link would never recover. Sessions with
 // such a node are therefore throttled. If even a throttled session times out, its member moves.
-//
-// The gateway cannot know the size of the next events. Like TCP's congestion window, the throttle
-// therefore starts at one delivery, grows with each batch, and halves after a slow response.
 
 const (
-	// slowResponse is the time from which a response has probably waited behind deliveries.
-	slowResponse = membertime.Refresh / 4
-	// throttleFor is how long after a timeout the new sessions with that node are throttled.
-	throttleFor = time.Minute
+	// slowResponse is the delay from which a response has probably waited behind deliveries. It
+	// exceeds the round trip between any two regions.
+	slowResponse = membertime.Refresh / 2
+	// congestedFor is how long a link counts as congested after the last sign of that.
+	congestedFor = time.Minute
 )
 
-// congestion remembers the nodes whose sessions have timed out.
-type congestion struct {
-	mu    sync.Mutex
-	until map[base.NodeID]clock.Mono
+// peerLink is the link from another node, which all sessions with its leaders share.
+type peerLink struct {
+	congestedUntil atomic.Int64 // a clock.Mono
+	// turn is a semaphore that a throttled session holds while it grants credits. The response
+	// waits behind the deliveries of the previous turn, so only about two turns are in transit.
+	turn chan struct{}
 }
 
-func (c *congestion) note(node base.NodeID, now clock.Mono) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.until[node] = now.Add(throttleFor)
+func (g *Gateway) linkFrom(node base.NodeID) *peerLink {
+	link, _ := g.links.LoadOrStore(node, &peerLink{turn: make(chan struct{}, 1)})
+	return link.(*peerLink)
 }
 
-func (c *congestion) affects(node base.NodeID, now clock.Mono) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return now < c.until[node]
+func (p *peerLink) markCongested(now clock.Mono) {
+	p.congestedUntil.Store(int64(now.Add(congestedFor)))
+}
+
+func (p *peerLink) congested(now clock.Mono) bool { return int64(now) < p.congestedUntil.Load() }
+
+// throttle limits the credits of one session.
+type throttle struct {
+	link *peerLink
+	// window is the number of deliveries per turn. Their size is unknown, so it starts at one,
+	// grows with each batch, and halves after a slow response, like TCP's congestion window.
+	window uint64
+	credit uint64 // the total that the session's turns have allowed
+}
+
+// limit returns the most credits that the leader may get. A nil throttle allows all.
+func (t *throttle) limit() uint64 {
+	if t == nil {
+		return math.MaxUint64
+	}
+	return t.credit
+}
+
+// throttleIfCongested prepares a new session. The caller must hold sub.mu.
+func (l *rangeSubscription) throttleIfCongested() {
+	s, g := l.sub, l.sub.gateway
+	link := g.linkFrom(l.leader)
+	if !link.congested(g.store.Clock().Mono()) {
+		return
+	}
+	l.throttle = &throttle{link: link, window: 1, credit: l.sentCredit}
+	if s.identity.Polls() && s.credit == 0 { // The pollers may have moved.
+		l.unusedCredit = 0
+		l.granted = l.sentCredit
+	}
+}
+
+// creditOfNextTurn requires a throttle. The caller must hold sub.mu.
+func (l *rangeSubscription) creditOfNextTurn() uint64 {
+	return min(l.granted, l.received-uint64(l.held)+l.throttle.window)
+}
+
+// wantedTurn returns the semaphore that the session must acquire to grant more credits, or nil.
+func (l *rangeSubscription) wantedTurn() chan struct{} {
+	if l.throttle == nil { // Only this goroutine changes the pointer.
+		return nil
+	}
+	l.sub.mu.Lock()
+	defer l.sub.mu.Unlock()
+	if l.creditOfNextTurn() <= l.throttle.credit {
+		return nil
+	}
+	return l.throttle.link.turn
+}
+
+// useTurn raises the session's credits, and returns a function that releases the semaphore.
+func (l *rangeSubscription) useTurn() (end func()) {
+	l.sub.mu.Lock()
+	defer l.sub.mu.Unlock()
+	l.throttle.credit = l.creditOfNextTurn()
+	turn := l.throttle.link.turn
+	return func() { <-turn }
+}
+
+// adjustThrottle learns from the duration of a refresh.
+func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
+	t := l.throttle
+	if t == nil {
+		return
+	}
+	l.sub.mu.Lock()
+	defer l.sub.mu.Unlock()
+	now := l.sub.gateway.store.Clock().Mono()
+	switch {
+	case now.Sub(sentAt) >= slowResponse:
+		t.link.markCongested(now)
+		t.window = max(t.window/2, 1)
+	case !t.link.congested(now):
+		l.throttle = nil
+		l.poke()
+	}
 }
 
 // noteTimeout reacts if a confirmed session is ending because its leader is silent. A dead leader
@@ -53,47 +129,12 @@ func (l *rangeSubscription) noteTimeout() {
 	if l.leader == g.Node() || !l.unreachable(now) {
 		return
 	}
-	g.congestion.note(l.leader, now)
-	if l.throttle > 0 {
+	g.linkFrom(l.leader).markCongested(now)
+	if l.throttle != nil {
 		s.congested = fault.New(fault.Unavailable, "node %d receives the events of topic %q too slowly from node %d",
 			g.Node(), s.topic.Name, l.leader).
 			WithRemedy("use another node, or check the link between these two")
 		s.poke()
-	}
-}
-
-// throttleIfCongested prepares a new session. The caller must hold sub.mu.
-func (l *rangeSubscription) throttleIfCongested() {
-	s, g := l.sub, l.sub.gateway
-	if !g.congestion.affects(l.leader, g.store.Clock().Mono()) {
-		return
-	}
-	l.throttle = 1
-	if s.identity.Polls() && s.credit == 0 { // The pollers may have moved.
-		l.unusedCredit = 0
-		l.granted = l.sentCredit
-	}
-}
-
-// throttledCredit limits the credits that the leader may get. The caller must hold sub.mu.
-func (l *rangeSubscription) throttledCredit() uint64 {
-	switch {
-	case l.throttle == 0:
-		return math.MaxUint64
-	case !l.confirmed: // The link may still be busy with an earlier session.
-		return 0
-	}
-	return l.received - uint64(l.held) + l.throttle
-}
-
-func (l *rangeSubscription) noteResponseTime(took time.Duration) {
-	if took < slowResponse {
-		return
-	}
-	l.sub.mu.Lock()
-	defer l.sub.mu.Unlock()
-	if l.throttle > 1 {
-		l.throttle /= 2
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -14,9 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// behindSlowLink publishes events, and subscribes through a node that has 200 kB/s from their
-// leader.
-func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity) *events.Subscription {
+// behindSlowLink publishes events, and returns a function that joins a new group through a node
+// that has 200 kB/s from their leader.
+func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity) func() *events.Subscription {
 	h := newHolding(t, w)
 	for _, m := range h.holders {
 		m.sub.Close()
@@ -40,28 +41,47 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: admission.NewPool(1 << 30),
 	})
 	t.Cleanup(gateway.Close)
-	sub, err := gateway.Subscribe(t.Context(), "t", "slow", h.holders[0].as, who)
-	h.must(err)
-	return sub
+	groups := 0
+	return func() *events.Subscription {
+		groups++
+		sub, err := gateway.Subscribe(t.Context(), "t", fmt.Sprint("slow", groups), h.holders[0].as, who)
+		h.must(err)
+		return sub
+	}
 }
 
+// One event for each of twenty sessions would already be too much at a time.
 func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
-	inWorld(t, 7, 1, func(t *testing.T, w *world) {
-		const count = 40
-		sub := behindSlowLink(t, w, count, 50_000, events.Identity{})
-		defer sub.Close()
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		sub.Grant(1000)
-		for left := count + 2*heldKeys; left > 0; {
-			got, err := sub.Next(ctx)
-			if err != nil {
-				t.Fatalf("%d events have not arrived: %v", left, err)
+	for sessions, count := range map[int]int{1: 40, 20: 2} {
+		inWorld(t, 7, 1, func(t *testing.T, w *world) {
+			subscribe := behindSlowLink(t, w, count, 50_000, events.Identity{})
+			subs := make([]*events.Subscription, sessions)
+			for i := range subs {
+				subs[i] = subscribe()
 			}
-			sub.Taken(len(got))
-			left -= len(got)
+			var members sync.WaitGroup
+			for _, sub := range subs {
+				members.Go(func() { wantEvents(t, sub, count+2*heldKeys) })
+			}
+			members.Wait()
+		})
+	}
+}
+
+func wantEvents(t *testing.T, sub *events.Subscription, left int) {
+	defer sub.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	sub.Grant(1000)
+	for left > 0 {
+		got, err := sub.Next(ctx)
+		if err != nil {
+			t.Errorf("%d events have not arrived: %v", left, err)
+			return
 		}
-	})
+		sub.Taken(len(got))
+		left -= len(got)
+	}
 }
 
 func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
@@ -71,7 +91,7 @@ func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
 			if who.Kind = kind; !who.Polls() {
 				who.ID = 9
 			}
-			sub := behindSlowLink(t, w, 1, 1_000_000, who)
+			sub := behindSlowLink(t, w, 1, 1_000_000, who)()
 			defer sub.Close()
 			var err error
 			for began := time.Now(); time.Since(began) < time.Minute; {

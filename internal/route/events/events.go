@@ -6,6 +6,7 @@ package events
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -14,7 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/route/router"
@@ -49,7 +49,7 @@ type Gateway struct {
 	choices    choices
 	topics     topicCache
 	background background
-	congestion congestion
+	links      sync.Map // from base.NodeID to *peerLink
 	// leaderRespondedAt is when any session last got a response, as a clock.Mono.
 	leaderRespondedAt atomic.Int64
 }
@@ -66,7 +66,6 @@ func New(o Options) *Gateway {
 	g.background.ctx, g.background.cancel = context.WithCancel(context.Background())
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)
-	g.congestion.until = make(map[base.NodeID]clock.Mono)
 	return g
 }
 

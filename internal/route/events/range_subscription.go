@@ -57,7 +57,7 @@ const (
 type sessionState struct {
 	id              uint64           // the session ID; 0 if there is no session
 	confirmed       bool             // the leader has responded at least once
-	throttle        uint64           // limits the deliveries in transit if the session is throttled; otherwise 0
+	throttle        *throttle        // nil unless the link from the leader is congested
 	over            bool             // the session must be closed
 	granted         uint64           // total credits granted since the session was opened
 	sentCredit      uint64           // the credit total that was last sent to the leader
@@ -144,7 +144,7 @@ func (l *rangeSubscription) allowed() uint64 {
 		budget := min(max(share.Limit()/32, 64<<10), 4<<20)
 		may += uint64(max(1, budget/int64(l.sub.average)))
 	}
-	return max(l.sentCredit, min(l.granted, may, l.throttledCredit()))
+	return max(l.sentCredit, min(l.granted, may, l.throttle.limit()))
 }
 
 // hasFullBuffer reports whether the subscription uses about a quarter of the memory that all share.
@@ -201,8 +201,8 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.received += uint64(n)
 	l.unusedCredit -= n
 	l.held += n
-	if l.throttle > 0 {
-		l.throttle++
+	if l.throttle != nil {
+		l.throttle.window++
 	}
 	l.memory = memoryAvailable
 	if n < len(deliveries) {
@@ -241,7 +241,6 @@ func (l *rangeSubscription) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := l.openSession(ctx)
 		if err == nil {
-			l.poke() // A throttled session has yet to send its credits.
 			l.keepAlive(ctx)
 			l.noteTimeout()
 		}
@@ -318,9 +317,12 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	defer refresh.Stop()
 	var retry <-chan time.Time // non-nil if the last refresh failed
 	for lastResponse := now(); ; {
+		endTurn := func() {}
 		select {
 		case <-ctx.Done():
 			return
+		case l.wantedTurn() <- struct{}{}:
+			endTurn = l.useTurn()
 		case <-retry:
 		case <-refresh.C:
 			l.probeMemory()
@@ -332,12 +334,15 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 			}
 		}
 		result, sentAt := make(chan error, 1), now()
-		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) { result <- err })
+		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) {
+			endTurn()
+			result <- err
+		})
 		select {
 		case <-ctx.Done():
 			return
 		case err := <-result:
-			l.noteResponseTime(now().Sub(sentAt))
+			l.adjustThrottle(sentAt)
 			retry = nil
 			if err == nil {
 				lastResponse = now()

@@ -345,7 +345,7 @@ func (s *Subscription) dequeue(n int, name string) []wire.Delivery {
 		s.sending += q.bytes
 		q.from.pass(ClaimOf(&q.delivery), q.number, name)
 		q.from.lastTurn = s.passed
-		if q.from.held--; q.from.allowed() > q.from.sentCredit {
+		if q.from.held--; q.from.allowed() > q.from.sentCredit || q.from.throttle != nil {
 			q.from.poke()
 		}
 	}
