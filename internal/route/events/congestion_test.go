@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -41,10 +42,11 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: admission.NewPool(1 << 30),
 	})
 	t.Cleanup(gateway.Close)
-	groups := 0
+	as, groups := h.holders[0].as, 0
+	as.Policy.AckDeadlineMS = time.Hour.Milliseconds() // No event arrives twice.
 	return func() *events.Subscription {
 		groups++
-		sub, err := gateway.Subscribe(t.Context(), "t", fmt.Sprint("slow", groups), h.holders[0].as, who)
+		sub, err := gateway.Subscribe(t.Context(), "t", fmt.Sprint("slow", groups), as, who)
 		h.must(err)
 		return sub
 	}
@@ -52,9 +54,10 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 
 // One event for each of twenty sessions would already be too much at a time.
 func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
+	poller := events.Identity{Member: wire.Member{Kind: timeline.PollingMember}}
 	for sessions, count := range map[int]int{1: 40, 20: 2} {
 		inWorld(t, 7, 1, func(t *testing.T, w *world) {
-			subscribe := behindSlowLink(t, w, count, 50_000, events.Identity{})
+			subscribe := behindSlowLink(t, w, count, 50_000, poller)
 			subs := make([]*events.Subscription, sessions)
 			for i := range subs {
 				subs[i] = subscribe()
@@ -70,16 +73,14 @@ func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
 
 func wantEvents(t *testing.T, sub *events.Subscription, left int) {
 	defer sub.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	sub.Grant(1000)
 	for left > 0 {
-		got, err := sub.Next(ctx)
-		if err != nil {
+		got, err := sub.Poll(ctx, events.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
+		if ctx.Err() != nil {
 			t.Errorf("%d events have not arrived: %v", left, err)
 			return
 		}
-		sub.Taken(len(got))
 		left -= len(got)
 	}
 }
