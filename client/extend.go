@@ -63,6 +63,13 @@ func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 	s.sendExtension(d, now, by)
 }
 
+// renew is the extension that the client makes on its own. It never shortens a deadline, on which
+// holdTimer relies, even if the group's has been lowered. The caller must hold s.mu.
+func (s *Subscription) renew(d *delivery, now time.Time) {
+	left := d.takenAt.Add(s.inbox.timeout).Sub(now)
+	s.extend(d, now, max(s.inbox.timeout, left))
+}
+
 // unreachable reports whether the range of a delivery has ignored its extensions for longer than a
 // failover takes.
 func (d *delivery) unreachable(now time.Time) bool {
@@ -147,7 +154,7 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 		defer timeout.Stop()
 	}
 	d.onExtension = confirm
-	s.extend(d, time.Now(), s.inbox.timeout)
+	s.renew(d, time.Now())
 	s.mu.Unlock()
 	<-waiting.Done()
 }
@@ -228,7 +235,7 @@ func (s *Subscription) keepHolding(d *delivery) {
 			h.unreachable()
 		}
 	}
-	s.extend(d, now, max(s.inbox.timeout, d.takenAt.Add(s.inbox.timeout).Sub(now)))
+	s.renew(d, now)
 	delay := s.holdDelay(d, now)
 	if left := d.confirmedUntil.Sub(now); left > 0 {
 		delay = min(delay, left)

@@ -111,3 +111,22 @@ func TestConsumeGivesBackABatchWhoseRangeDoesNotRespond(t *testing.T) {
 		}
 	})
 }
+
+func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		s.mu.Lock()
+		s.inbox.setTimeout(3 * time.Second)
+		s.heartbeat.sentAt = time.Time{} // The stream lags.
+		d := s.inbox.held[e.id()]
+		s.mu.Unlock()
+		ctx, stop := s.Hold(t.Context(), e)
+		defer stop()
+		s.confirmStart(ctx, e)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if d.extendedBy != defaultAckTimeout {
+			t.Errorf("the member has asked for a deadline of %v", d.extendedBy)
+		}
+	})
+}
