@@ -34,13 +34,15 @@ type Sessions struct {
 	transport transport.Transport
 
 	mu    sync.Mutex
-	sinks map[uint64]Sink // by session ID
+	sinks map[uint64]Sink       // by session ID
+	late  map[base.NodeID]int64 // see LateBytes
 }
 
 // New returns the Sessions of a node, and registers the RPC handlers that receive deliveries from
 // other nodes.
 func New(node base.NodeID, p *rpc.Peers, t transport.Transport) *Sessions {
 	s := &Sessions{node: node, peers: p, transport: t, sinks: make(map[uint64]Sink)}
+	s.late = make(map[base.NodeID]int64)
 	p.Handle(wire.MethodSessionEvents, s.deliver)
 	p.Handle(wire.MethodSessionEnd, s.end)
 	return s
@@ -69,9 +71,24 @@ func (s *Sessions) sink(id uint64) Sink {
 	return s.sinks[id]
 }
 
-func (s *Sessions) deliver(_ base.NodeID, c *wire.Call, _ rpc.Done) {
+// LateBytes returns the total size of the deliveries that have arrived from a node after their
+// sessions were closed.
+func (s *Sessions) LateBytes(from base.NodeID) int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.late[from]
+}
+
+func (s *Sessions) deliver(from base.NodeID, c *wire.Call, _ rpc.Done) {
+	sink := s.sink(c.ID)
+	if sink == nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.late[from] += int64(len(c.Body))
+		return
+	}
 	var m wire.SessionEvents
-	if sink := s.sink(c.ID); sink != nil && m.Decode(c.Body) == nil {
+	if m.Decode(c.Body) == nil {
 		sink.Deliver(m.First, m.Deliveries)
 	}
 }

@@ -21,11 +21,14 @@ const (
 	slowResponse = membertime.Refresh / 2
 	// congestedFor is how long a link counts as congested after the last sign of that.
 	congestedFor = time.Minute
+	// minLateBytes tells a congested link from a pause or a cut, after which little is in transit.
+	minLateBytes = 64 << 10
 )
 
 // peerLink is the link from another node, which all sessions with its leaders share.
 type peerLink struct {
 	congestedUntil atomic.Int64 // a clock.Mono
+	lateBefore     atomic.Int64 // Sessions.LateBytes when the congestion began
 	// turn is a semaphore that a throttled session holds while it grants credits. The response
 	// waits behind the deliveries of the previous turn, so only about two turns are in transit.
 	turn chan struct{}
@@ -109,11 +112,12 @@ func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
 	now := l.sub.gateway.store.Clock().Mono()
+	late := l.sub.gateway.store.Sessions().LateBytes(l.leader) - t.link.lateBefore.Load()
 	switch {
 	case now.Sub(sentAt) >= slowResponse:
 		t.link.markCongested(now)
 		t.window = max(t.window/2, 1)
-	case !t.link.congested(now):
+	case !t.link.congested(now) || late < minLateBytes:
 		l.throttle = nil
 		l.poke()
 	}
@@ -129,7 +133,11 @@ func (l *rangeSubscription) noteTimeout() {
 	if l.leader == g.Node() || !l.unreachable(now) {
 		return
 	}
-	g.linkFrom(l.leader).markCongested(now)
+	link := g.linkFrom(l.leader)
+	if !link.congested(now) {
+		link.lateBefore.Store(g.store.Sessions().LateBytes(l.leader))
+	}
+	link.markCongested(now)
 	if l.throttle != nil {
 		s.congested = fault.New(fault.Unavailable, "node %d receives the events of topic %q too slowly from node %d",
 			g.Node(), s.topic.Name, l.leader).

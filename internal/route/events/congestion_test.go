@@ -118,3 +118,19 @@ func askForEvents(t *testing.T, sub *events.Subscription) error {
 	_, err := sub.Ping(true)
 	return err
 }
+
+func TestPauseDoesNotThrottleALink(t *testing.T) {
+	inWorld(t, 7, 1, func(t *testing.T, w *world) {
+		h := newHolding(t, w)
+		w.freeze(h.gateway)
+		<-time.After(2 * membertime.LeaderSilence)
+		w.thaw(h.gateway)
+		<-time.After(15 * time.Second)
+		for _, m := range h.holders {
+			if m.sub.Throttled() {
+				t.Errorf("%s is still throttled", m.group)
+			}
+			m.sub.Close()
+		}
+	})
+}

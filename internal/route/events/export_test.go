@@ -29,3 +29,15 @@ func PartitionsSpan(t base.TopicID, from, to base.Partition) base.Span {
 		End:   keys.Partition(base.PartitionID{Topic: t, Partition: to}),
 	}
 }
+
+// Throttled reports whether any of the subscription's sessions is throttled.
+func (s *Subscription) Throttled() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, l := range s.ranges {
+		if l.throttle != nil {
+			return true
+		}
+	}
+	return false
+}
