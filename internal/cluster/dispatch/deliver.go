@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -66,11 +67,9 @@ func (d *Dispatcher) Pump(
 	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
 		return more, nil
 	}
-	// Rotate the starting point. The partitions of a session share its credits, and a partition
-	// with a large backlog must not starve the others.
-	d.first++
-	for i := range d.busy {
-		l := d.busy[(d.first+i)%len(d.busy)]
+	// The partitions of a session share its credits, so the one that has waited longest goes first.
+	slices.SortStableFunc(d.busy, func(a, b *partitionDispatcher) int { return cmp.Compare(a.lastBatch, b.lastBatch) })
+	for _, l := range d.busy {
 		if !l.ready(nowMS) {
 			continue
 		}
@@ -113,6 +112,8 @@ func (d *Dispatcher) Pump(
 // deliver distributes the events in `picked` round-robin among l's sessions. It skips sessions that
 // have no flow-control credits.
 func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
+	d.batches++
+	l.lastBatch = d.batches
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
 	for len(picked) > 0 {

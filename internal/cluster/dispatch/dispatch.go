@@ -73,8 +73,7 @@ type Dispatcher struct {
 	// one dispatcher per consumer group, in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher
 	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver
-	// first is the index in `busy` at which the next call to Pump starts. It rotates, for fairness.
-	first int
+	batches    uint64                 // counts the calls of deliver
 	// expiry holds the ack deadlines of deliveries. A delivery gets a deadline when the application
 	// takes it from the client's prefetch buffer.
 	expiry expiry
