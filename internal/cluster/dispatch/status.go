@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -17,6 +18,18 @@ func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 		}
 	}
 	return cause
+}
+
+// More reports whether a session can expect deliveries of events that are already due. They may
+// still need a permit or a record in the log, or go to another member.
+func (d *Dispatcher) More(id SessionID, nowMS int64) bool {
+	s := d.session(id)
+	if s == nil {
+		return false
+	}
+	return s.emitted < s.sent || slices.ContainsFunc(s.partitions, func(l *partitionDispatcher) bool {
+		return l.creditOf(s) > 0 && l.ready(nowMS)
+	})
 }
 
 // DeliveryStatus returns the status of a group in one partition: its number of members, its number

@@ -34,7 +34,7 @@ var level5 = []string{
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
 	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes", "Group.RecordBytes",
 	"EventRead.Records", "EventReadReply.Records",
-	"Delivery.Unanswered", "Claim.Sequence",
+	"Delivery.Unanswered", "Claim.Sequence", "SessionOpened.More",
 }
 
 // flow are the fields that feature level 5 added for flow limits.
@@ -107,6 +107,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
 		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
 		"SessionOpened.Limited":      &SessionOpened{Next: 2, Limited: true},
+		"SessionOpened.More":         &SessionOpened{Next: 2, More: true},
 		"SessionEvents.Unanswered":   &SessionEvents{Deliveries: []Delivery{{}, {Unanswered: 2}}},
 		"Claim.Sequence":             &Extend{Claims: []Claim{{}, {Sequence: 300}}},
 		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},

@@ -155,6 +155,9 @@ type SessionOpened struct {
 	// claim.
 	Recorded uint64
 	Limited  bool // the group has a limit for all partitions together; needs command.FlowLevel
+	// More is set if the leader expects to use more of the session's credits without waiting for a
+	// new event. It needs command.SupplyLevel.
+	More bool
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -190,13 +193,17 @@ func (p Pause) String() string {
 // Append implements Body.
 func (x *SessionOpened) Append(b []byte) []byte {
 	b = append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
-	if x.Answers > 0 || x.Recorded > 0 || x.Limited {
+	flagged := x.Limited || x.More
+	if x.Answers > 0 || x.Recorded > 0 || flagged {
 		b = binary.AppendUvarint(b, x.Answers)
 	}
-	if x.Recorded > 0 || x.Limited {
+	if x.Recorded > 0 || flagged {
 		b = binary.AppendUvarint(b, x.Recorded)
 	}
-	if x.Limited {
+	if flagged {
+		b = codec.AppendBool(b, x.Limited)
+	}
+	if x.More {
 		b = codec.AppendBool(b, true)
 	}
 	return b
@@ -206,18 +213,21 @@ func (x *SessionOpened) Append(b []byte) []byte {
 func (x *SessionOpened) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Next, x.Pause = d.Uvarint(), Pause(d.Byte())
-	if d.Len() > 0 {
-		last := d.Uvarint()
-		if x.Answers = last; d.Len() > 0 {
-			last = d.Uvarint()
-			x.Recorded = last
-		}
+	lastIsZero := false
+	for _, number := range [...]*uint64{&x.Answers, &x.Recorded} {
 		if d.Len() > 0 {
-			x.Limited, last = d.Bool(), 0
+			*number = d.Uvarint()
+			lastIsZero = *number == 0
 		}
-		if last == 0 && !x.Limited {
-			d.Fail("the last of the optional fields must not be 0")
+	}
+	for _, flag := range [...]*bool{&x.Limited, &x.More} {
+		if d.Len() > 0 {
+			*flag = d.Bool()
+			lastIsZero = !*flag
 		}
+	}
+	if lastIsZero {
+		d.Fail("the last of the optional fields must not be 0")
 	}
 	return d.End("SessionOpened")
 }

@@ -162,6 +162,9 @@ const RoamingLevel = 6
 // UnansweredLevel is the feature level that introduced wire.Delivery.Unanswered.
 const UnansweredLevel = 6
 
+// SupplyLevel is the feature level that adds wire.SessionOpened.More.
+const SupplyLevel = 6
+
 // NodeHealthLevel is the feature level from which heartbeats report slow disks and unreachable
 // peers.
 const NodeHealthLevel = 6
