@@ -100,7 +100,8 @@ func (s *Subscription) reportTakenSoon() {
 		defer s.mu.Unlock()
 		s.reportDue = false
 		for _, l := range s.ranges {
-			if l.takenUnreported = l.deadlinesStarted() > l.sentTaken; l.takenUnreported {
+			if l.deadlinesStarted() > l.sentTaken {
+				l.refreshDue = true
 				l.poke()
 			}
 		}

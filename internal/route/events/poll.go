@@ -1,13 +1,11 @@
 package events
 
 import (
-	"cmp"
 	"context"
 	"math"
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
@@ -16,8 +14,6 @@ import (
 // events that the waiting polls ask for.
 
 const (
-	// responseGap is the time within which a leader's deliveries follow its response to a grant.
-	responseGap = time.Millisecond
 	// maxLinger limits how long a poll that has an event waits for the other ranges to respond.
 	maxLinger = 10 * time.Millisecond
 	// minPollWait gives the leaders time to deliver the events that are already due.
@@ -36,32 +32,74 @@ type Poll struct {
 // or if their leader has just changed. It fails if the time runs out while the node reaches no
 // leader of the topic. The subscription's member must be one that polls.
 func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
-	s.addDemand(p.Events)
-	defer func() { s.addDemand(-p.Events) }()
-	timeout := time.NewTimer(max(p.Wait, minPollWait))
+	demand, takesTurns := s.beginPoll(&p)
+	out, receipts, err := s.awaitDeliveries(ctx, &p, demand, max(p.Wait, minPollWait))
+	if len(out) == 0 && err == nil && takesTurns { // An empty response must hold for all ranges.
+		s.mu.Lock()
+		s.askAll()
+		s.mu.Unlock()
+		out, receipts, err = s.awaitDeliveries(ctx, &p, demand, minPollWait)
+	}
+	// On a slow link, receipts wait behind the rest of the demand, which the next poll can use.
+	defer s.endPoll(max(demand-len(out), 0))
+	out = confirmed(ctx, out, receipts)
+	s.traceDeliveries(out)
+	return out, err
+}
+
+// beginPoll adds the demand of a poll to the credits. It reports whether some ranges get none yet.
+func (s *Subscription) beginPoll(p *Poll) (demand int, takesTurns bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	demand = p.Events
+	if s.passed > 0 { // The size of the events is known.
+		demand = min(demand, p.Bytes/s.average+1)
+	}
+	s.credit += demand
+	s.divideCredits()
+	return demand, slices.ContainsFunc(s.ranges, (*rangeSubscription).awaitsTurn)
+}
+
+// endPoll withdraws the credits that a poll has not used.
+func (s *Subscription) endPoll(unused int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.credit -= unused
+	s.passOn()
+}
+
+// passOn leaves the buffered deliveries to the other polls, or else to the group. The caller must
+// hold mu.
+func (s *Subscription) passOn() {
+	s.idleSince = s.gateway.store.Clock().Mono()
+	if s.credit > 0 {
+		s.poke() // The signal that woke this poll was meant for the next one too.
+	} else if len(s.queue) > 0 {
+		s.giveBackSoon()
+	}
+}
+
+func (s *Subscription) awaitDeliveries(
+	ctx context.Context, p *Poll, demand int, wait time.Duration,
+) ([]wire.Delivery, []*receipt, error) {
+	timeout := time.NewTimer(wait)
 	defer timeout.Stop()
-	now := s.gateway.store.Clock().Mono
-	var since clock.Mono // when the poll first found an event
-	for over := false; ; {
-		out, receipts, lingers, err := s.tryPoll(&p, over || since != 0 && now().Sub(since) >= maxLinger)
-		if len(out) > 0 {
-			s.addDemand(-p.Events)
-			p.Events, out, over = 0, confirmed(ctx, out, receipts), true
+	var linger <-chan time.Time
+	for timedOut, lingered := false, false; ; {
+		out, receipts, lingers, err := s.tryPoll(p, demand, timedOut || lingered)
+		if len(out) > 0 || err != nil || timedOut {
+			return out, receipts, err
 		}
-		if len(out) > 0 || err != nil || over {
-			s.traceDeliveries(out)
-			return out, err
-		}
-		var again <-chan time.Time
-		if lingers {
-			since, again = cmp.Or(since, now()), time.After(responseGap)
+		if lingers && linger == nil {
+			linger = time.After(maxLinger)
 		}
 		select {
 		case <-ctx.Done():
-			return nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
+			return nil, nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
 		case <-timeout.C:
-			over = true
-		case <-again:
+			timedOut = true
+		case <-linger:
+			lingered = true
 		case <-s.changed:
 		}
 	}
@@ -102,7 +140,7 @@ func (s *Subscription) requestReceipts(n int) []*receipt {
 		l := s.queue[i].from
 		if of[l] == nil {
 			of[l] = &receipt{first: s.queue[i].number, done: make(chan struct{})}
-			l.receipts, l.takenUnreported = append(l.receipts, of[l]), true
+			l.receipts, l.refreshDue = append(l.receipts, of[l]), true
 			l.poke()
 		}
 		list[i] = of[l]
@@ -130,72 +168,26 @@ func (l *rangeSubscription) returnUnconfirmed() {
 	l.settleReceipts(math.MaxUint64, false)
 }
 
-// addDemand changes the number of events that polls are waiting for.
-func (s *Subscription) addDemand(n int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.credit += n
-	switch {
-	case n > 0:
-	case s.credit == 0:
-		if s.idleSince = s.gateway.store.Clock().Mono(); len(s.queue) > 0 {
-			time.AfterFunc(prefetchHold, s.giveBack)
-		}
-	default:
-		if s.spreadDemand(); len(s.queue) > 0 || s.err != nil {
-			s.poke() // the signal that woke this poll was meant for the next one too
-		}
-	}
-}
-
-// spreadDemand divides the demand evenly among the ranges. Those that have used up their credits
-// probably have more events, so they also share what is still missing. The caller must hold mu.
-func (s *Subscription) spreadDemand() {
-	missing, drained := s.credit-len(s.queue), 0
-	if missing <= 0 {
-		return
-	}
-	isDrained := func(l *rangeSubscription) bool { return l.held > 0 && l.unusedCredit <= 0 }
-	for _, l := range s.ranges {
-		if isDrained(l) {
-			drained++
-		}
-	}
-	for _, l := range s.ranges {
-		if isDrained(l) {
-			l.grant((missing + drained - 1) / drained)
-		} else {
-			l.grant((s.credit+len(s.ranges)-1)/len(s.ranges) - l.unusedCredit - l.held)
-		}
-	}
-}
-
 // tryPoll takes buffered deliveries for a poll. Unless `now` is set, it leaves them for a moment if
-// a range has yet to respond, and that could fill the batch or let a slower range have its turn.
-func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
+// more are expected that could fill the batch.
+func (s *Subscription) tryPoll(
+	p *Poll, demand int, now bool,
+) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.takeCongestion(); err != nil {
 		return nil, nil, false, err
 	}
-	s.spreadDemand()
-	at := s.gateway.store.Clock().Mono()
+	s.divideCredits()
 	if len(s.queue) == 0 {
 		if now && s.err == nil {
-			return nil, nil, false, s.checkLeaders(at)
+			return nil, nil, false, s.checkLeaders(s.gateway.store.Clock().Mono())
 		}
 		return nil, nil, false, s.err
 	}
-	mayRespond := func(l *rangeSubscription) bool {
-		return l.unusedCredit > 0 &&
-			(!l.confirmed || l.granted > l.confirmedCredit || at.Sub(l.grantedAt) < responseGap)
-	}
-	if !now && (len(s.queue) < p.Events || s.surplusReturned) && slices.ContainsFunc(s.ranges, mayRespond) {
+	// The next deliveries of a limited group may be waiting for the acks of these.
+	if !now && len(s.queue) < demand && s.expectsDeliveries() && !s.limited {
 		return nil, nil, true, nil
-	}
-	if s.surplusReturned { // otherwise the range that responds first would win every time
-		slices.SortStableFunc(s.queue, func(a, b queued) int { return cmp.Compare(a.from.lastTurn, b.from.lastTurn) })
-		s.surplusReturned = false
 	}
 	n := 0
 	for size := 0; n < min(p.Events, len(s.queue)) && size < p.Bytes; n++ {
@@ -205,5 +197,7 @@ func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, _ []*rec
 	out = s.dequeue(n, p.Name)
 	s.noteTaken(n)
 	s.release()
+	s.credit -= min(n, demand)
+	s.passOn()
 	return out, receipts, false, nil
 }

@@ -39,7 +39,8 @@ type rangeSubscription struct {
 	unrecorded   []passedDelivery // the deliveries that a new session must claim, oldest first
 	startedAt    clock.Mono       // when the first session was requested
 	respondedAt  clock.Mono       // when a leader last responded, or 0
-	lastTurn     uint64           // sub.passed after this range's latest delivery
+	supply       supply
+	turn         turn
 	sessionState
 }
 
@@ -62,14 +63,13 @@ type sessionState struct {
 	granted         uint64           // total credits granted since the session was opened
 	sentCredit      uint64           // the credit total that was last sent to the leader
 	confirmedCredit uint64           // the credit total that the leader has confirmed
-	grantedAt       clock.Mono       // when it did
 	received        uint64           // sequence number of the next delivery expected from the leader
 	passed          uint64           // deliveries numbered below this value have been sent to the client
 	taken           uint64           // the application has received all deliveries numbered below this value
 	firstUntaken    int              // index in rangeSubscription.unrecorded up to which `taken` is computed
 	sentTaken       uint64           // the value of SessionOpen.Taken that was last sent to the leader
 	confirmedTaken  uint64           // the value that the leader has confirmed
-	takenUnreported bool             // the application's progress alone calls for a refresh
+	refreshDue      bool             // a refresh is needed, even without new credits
 	claims          []wire.Claim     // to send with the message that opens the session
 	receipts        []*receipt       // of the polls that wait for confirmedTaken, in order
 	answers         uint64           // the part of sub.heartbeat that this session's acks and nacks have added
@@ -199,7 +199,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		})
 	}
 	l.received += uint64(n)
-	l.unusedCredit -= n
+	l.useCredits(n)
 	l.held += n
 	if l.throttle != nil {
 		l.throttle.window++
@@ -210,13 +210,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		l.missed(first + uint64(len(deliveries)))
 	}
 	if s.credit == 0 {
-		hold := prefetchHold
-		if s.limited { // the delivery occupies a part of the limit
-			hold = 0
-		} else if s.identity.Polls() { // once the polls have stopped, other nodes' clients must not wait
-			hold -= min(now.Sub(s.idleSince), hold)
-		}
-		time.AfterFunc(hold, s.giveBack)
+		s.giveBackSoon()
 	}
 	s.poke()
 }
@@ -465,7 +459,7 @@ func (l *rangeSubscription) probeMemory() {
 func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0 || l.takenUnreported
+	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0 || l.refreshDue
 }
 
 // sendRefresh sends the leader a message that opens or refreshes the session. The message contains:
@@ -479,7 +473,7 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	l.sentCredit = l.allowed()
 	l.returnsInFlight = append(l.returnsInFlight, l.returned...)
 	l.returned = nil
-	l.sentTaken, l.takenUnreported = l.deadlinesStarted(), false
+	l.sentTaken, l.refreshDue = l.deadlinesStarted(), false
 	m := wire.SessionOpen{
 		Session: l.id, Topic: l.sub.topic.ID, Partitions: l.partitions, Group: l.sub.group.ID,
 		Granted: l.sentCredit, Refresh: l.confirmed, Taken: l.sentTaken, Returned: l.returnsInFlight,
@@ -520,9 +514,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 	if l.id == request.Session {
 		l.confirmed, l.returnsInFlight, l.confirmedTaken = true, nil, request.Taken
 		l.settleReceipts(request.Taken, true)
-		if l.respondedAt = l.sub.gateway.store.Clock().Mono(); request.Granted > l.confirmedCredit {
-			l.confirmedCredit, l.grantedAt = request.Granted, l.respondedAt
-		}
+		l.respondedAt = l.sub.gateway.store.Clock().Mono()
 		l.sub.gateway.leaderRespondedAt.Store(int64(l.respondedAt))
 		if request.Member.ID == 0 {
 			l.forgetRecorded(request.Taken)
@@ -530,6 +522,12 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 			l.forgetRecorded(m.Recorded)
 		}
 		l.missed(m.Next)
+		if request.Granted > m.Next {
+			// An older leader does not say whether deliveries follow, so its next response decides.
+			undecided := l.sub.gateway.store.Level() < command.SupplyLevel && request.Granted > l.confirmedCredit
+			l.noteSupply(m.More || undecided)
+		}
+		l.confirmedCredit = request.Granted
 		if l.sub.limited != m.Limited {
 			l.sub.limited, l.sub.limitsChanged = m.Limited, true
 			l.sub.poke()

@@ -31,39 +31,29 @@ type Subscription struct {
 
 	callerTraces bool // see Scope.CallerTraces
 
-	mu     sync.Mutex
-	ranges []*rangeSubscription // one per range; grows when a range is split
-	credit int                  // deliveries that the client has requested but not received
-	// owed lists the ranges that should get the next flow-control credits. Whenever a delivery is
-	// passed to the client, the range that sent it is appended. Grant serves these ranges first, in
-	// order.
-	owed []*rangeSubscription
-	// starved counts the ranges at the front of the list `owed` that have priority for new credits.
-	// A range gets this priority when one of its events is returned to the group because the client
-	// had no credit.
-	starved       int
-	queue         []queued      // received from a leader, not yet passed to the client
-	passed        uint64        // number of deliveries sent to the client
-	taken         uint64        // how many of those its application has started to process
-	reportDue     bool          // a timer will make the ranges report what has been taken
-	released      bool          // the member has left, so its events return to the group
-	limited       bool          // see Limited
-	limitsChanged bool          // Next has yet to report that
-	sending       int           // bytes reserved for the deliveries that Next last returned
-	average       int           // moving average of the size of a delivery, in bytes
-	err           error         // set once the subscription has ended
-	congested     error         // see takeCongestion
-	pause         wire.Pause    // the pause state that Next last reported
-	assumeTaken   bool          // the client never reports when its application starts to process an event
-	heartbeat     uint64        // increases when the application takes an event, extends a deadline or is idle
-	extensions    uint32        // calls of Extend that have had a sequence number
-	sent          uint64        // deliveries sent to the client of a subscription with a window
-	pingedAt      clock.Mono    // when the client last sent a ping, or 0
-	changed       chan struct{} // wakes up Next; capacity 1
-
-	// These fields are used only if the member polls.
-	idleSince       clock.Mono // when the last poll ended
-	surplusReturned bool       // deliveries went back to the group since the last poll took any
+	mu            sync.Mutex
+	ranges        []*rangeSubscription // one per range; grows when a range is split
+	credit        int                  // deliveries that the client has requested but not received
+	lastTurn      int                  // the index of the range that had the latest turn
+	queue         []queued             // received from a leader, not yet passed to the client
+	passed        uint64               // number of deliveries sent to the client
+	taken         uint64               // how many of those its application has started to process
+	reportDue     bool                 // a timer will make the ranges report what has been taken
+	released      bool                 // the member has left, so its events return to the group
+	limited       bool                 // see Limited
+	limitsChanged bool                 // Next has yet to report that
+	sending       int                  // bytes reserved for the deliveries that Next last returned
+	average       int                  // moving average of the size of a delivery, in bytes
+	err           error                // set once the subscription has ended
+	congested     error                // see takeCongestion
+	pause         wire.Pause           // the pause state that Next last reported
+	assumeTaken   bool                 // the client never reports when its application starts to process an event
+	heartbeat     uint64               // increases when the application takes an event, extends a deadline or is idle
+	extensions    uint32               // calls of Extend that have had a sequence number
+	sent          uint64               // deliveries sent to the client of a subscription with a window
+	pingedAt      clock.Mono           // when the client last sent a ping, or 0
+	changed       chan struct{}        // wakes up Next; capacity 1
+	idleSince     clock.Mono           // when the last poll ended
 }
 
 // queued is a delivery that is waiting to be passed to the client. It always belongs to the session
@@ -217,31 +207,7 @@ func (s *Subscription) Grant(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.credit += n
-	starved := s.starved > 0
-	// First repay the ranges: each gets one credit for every delivery that it has supplied. Then
-	// divide the remaining credits evenly among all ranges.
-	for n > 0 && len(s.owed) > 0 {
-		s.owed[0].grant(1)
-		s.owed = s.owed[1:]
-		s.starved = max(0, s.starved-1)
-		n--
-	}
-	for i, l := range s.ranges {
-		share := n / len(s.ranges)
-		if i < n%len(s.ranges) {
-			share++
-		}
-		l.grant(share)
-	}
-	if !starved {
-		s.offer()
-	} else { // give the starved ranges a head start, or faster ranges would use up all credits
-		time.AfterFunc(prefetchHold, func() {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			s.offer()
-		})
-	}
+	s.divideCredits()
 	s.poke()
 }
 
@@ -250,21 +216,8 @@ func (s *Subscription) Refuse() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
-	s.credit, s.owed, s.starved = 0, nil, 0
-	time.AfterFunc(prefetchHold, s.giveBack)
-}
-
-// offer ensures that every range has at least one credit, so that a client with few credits still
-// receives events from every partition. The ranges may then send more deliveries than the client
-// has requested. A surplus delivery is buffered for prefetchHold, and then returned to the group.
-// The caller must hold mu.
-func (s *Subscription) offer() {
-	if s.credit <= len(s.queue) {
-		return // the client has no spare credit, so leave the events to other members
-	}
-	for _, l := range s.ranges {
-		l.grant(1 - l.unusedCredit - l.held)
-	}
+	s.credit = 0
+	s.giveBackSoon()
 }
 
 func (s *Subscription) poke() {
@@ -318,20 +271,14 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	s.release()
 	n := min(s.credit, len(s.queue))
 	if n == 0 {
-		// The client's remaining credits may all be with ranges that have no events.
-		if s.starved == 0 {
-			s.offer()
-		}
+		s.divideCredits()
 		return nil, s.err
-	}
-	for i := range n {
-		s.owed = append(s.owed, s.queue[i].from)
 	}
 	if s.credit -= n; s.assumeTaken {
 		s.reportTakenSoon()
 	}
-	if s.limited && n < len(s.queue) {
-		time.AfterFunc(0, s.giveBack)
+	if n < len(s.queue) {
+		s.giveBackSoon()
 	}
 	return s.dequeue(n, s.identity.Name), nil
 }
@@ -344,7 +291,6 @@ func (s *Subscription) dequeue(n int, name string) []wire.Delivery {
 		out[i] = q.delivery
 		s.sending += q.bytes
 		q.from.pass(ClaimOf(&q.delivery), q.number, name)
-		q.from.lastTurn = s.passed
 		if q.from.held--; q.from.allowed() > q.from.sentCredit || q.from.throttle != nil {
 			q.from.poke()
 		}
@@ -392,8 +338,19 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
+// giveBackSoon schedules giveBack for a surplus of deliveries. The caller must hold mu.
+func (s *Subscription) giveBackSoon() {
+	hold := prefetchHold
+	if s.limited { // A delivery occupies a part of the limit.
+		hold = 0
+	} else if s.identity.Polls() { // Once the polls have stopped, other nodes' clients must not wait.
+		hold -= min(s.gateway.store.Clock().Mono().Sub(s.idleSince), hold)
+	}
+	time.AfterFunc(hold, s.giveBack)
+}
+
 // giveBack returns buffered deliveries to the consumer group if the client has granted no credit
-// for them within prefetchHold. The ranges that sent those deliveries get priority for new credits.
+// for them within prefetchHold.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -405,14 +362,9 @@ func (s *Subscription) giveBack() {
 	for n < len(s.queue) && (unwanted || now.Sub(s.queue[n].at) >= prefetchHold) {
 		q := &s.queue[n]
 		n++
-		s.surplusReturned = true
 		s.gateway.opts.Deliveries.Put(q.bytes)
 		q.from.held--
 		q.from.returnWithoutCredit(q.number, q.number+1)
-		if s.starved < len(s.owed) {
-			s.owed[s.starved] = q.from
-			s.starved++
-		}
 	}
 	clear(s.queue[:n])
 	s.queue = s.queue[n:]

@@ -71,6 +71,11 @@ func TestOneRangeCanUseAllCredits(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 4)
 	s.Grant(8)
+	for _, empty := range s.ranges[1:] {
+		for range 2 { // An older leader needs two responses.
+			empty.handleOpened(&wire.SessionOpen{Session: empty.id, Granted: empty.granted}, &wire.SessionOpened{})
+		}
+	}
 	for busy, got := s.ranges[0], 0; got < 8; {
 		next(t, s) // the client waits
 		n := int(busy.granted - busy.received)
@@ -195,7 +200,7 @@ func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 }
 
 // No more events are prefetched for a client without credit, so that other members get them. When
-// it has credit again, the range whose event had to be returned is served first.
+// it has one credit again, only one range gets that.
 func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	g, _, hand := newGateway(t)
 	s, sinks := subscription(g, 2)
@@ -212,12 +217,10 @@ func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 		}
 	}
 	s.mu.Unlock()
-	began := time.Now()
 	s.Grant(1)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	soon := time.Since(began) < prefetchHold // the others follow after that
-	if near, far := s.ranges[0], s.ranges[1]; far.granted != far.received+1 || soon && near.granted != near.received {
+	if near, far := s.ranges[0], s.ranges[1]; far.granted != far.received+1 || near.granted != near.received {
 		t.Errorf("the ranges may hand out %d and %d", near.granted-near.received, far.granted-far.received)
 	}
 }

@@ -53,6 +53,7 @@ type world struct {
 	nodes     []*node // by id, from 1
 	ended     chan struct{}
 	work      sync.WaitGroup // the links
+	latency   atomic.Int64   // is added to every message between two nodes, in nanoseconds
 	syncDelay atomic.Int64   // of every sync of a log store, in nanoseconds
 
 	mu        sync.Mutex
@@ -284,6 +285,7 @@ func (m *member) Send(to base.NodeID, class transport.Class, msgs ...wire.Messag
 		w.work.Go(func() { w.carry(way, link) })
 	}
 	delay := 100*time.Microsecond + time.Duration(w.rand.Int64N(int64(time.Millisecond)))
+	delay += time.Duration(w.latency.Load())
 	select {
 	case link <- packet{frame: wire.AppendFrame(nil, msgs), at: time.Now().Add(delay), target: target}:
 		return true

@@ -1,0 +1,181 @@
+package events_test
+
+import (
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const spreadPartitions = 6
+
+// spreadTopic has one range for each partition. Its members use the leader of partition 0.
+type spreadTopic struct {
+	*world
+	t       *testing.T
+	gateway base.NodeID
+	sent    atomic.Int64 // deliveries between nodes
+	keys    int
+}
+
+func newSpreadTopic(t *testing.T, w *world, eventsEach, size int) *spreadTopic {
+	w.well()
+	topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: spreadPartitions}).Topic
+	w.well()
+	s := &spreadTopic{world: w, t: t}
+	var leaders []base.NodeID
+	for p := range base.Partition(spreadPartitions) {
+		d, err := w.at(1).router.RangeAt(t.Context(), events.PartitionsSpan(topic.ID, p, p+1).Start)
+		must(err)
+		leaders = append(leaders, w.leader(d.Range))
+		s.publish(p, eventsEach, size)
+	}
+	s.gateway = leaders[0]
+	if slices.Min(leaders) == slices.Max(leaders) {
+		t.Fatal("one node leads all ranges")
+	}
+	w.lose(func(_, _ base.NodeID, m *wire.Message) bool {
+		if m.Call != nil && m.Call.Method == wire.MethodSessionEvents {
+			var batch wire.SessionEvents
+			must(batch.Decode(m.Call.Body))
+			s.sent.Add(int64(len(batch.Deliveries)))
+		}
+		return false
+	})
+	return s
+}
+
+func (s *spreadTopic) publish(p base.Partition, count, size int) {
+	batch := events.Batch{Topic: "t"}
+	for ; len(batch.Events) < count; s.keys++ {
+		e := timeline.NewEvent{OrderingKey: fmt.Append(nil, s.keys), Payload: make([]byte, size)}
+		if events.PartitionOf(&e, spreadPartitions, 0) == p {
+			batch.Events = append(batch.Events, e)
+		}
+	}
+	must(failed(s.at(1).events.Publish(s.t.Context(), batch)))
+}
+
+func (s *spreadTopic) join(group string, kind timeline.MemberKind, policy timeline.Policy) *events.Subscription {
+	policy.AckDeadlineMS = time.Hour.Milliseconds() // No event arrives twice.
+	as := events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: policy}
+	sub, err := s.at(s.gateway).events.Subscribe(s.t.Context(), "t", group, as,
+		events.Identity{Member: wire.Member{Kind: kind}})
+	must(err)
+	return sub
+}
+
+// runJob takes one event, keeps the member busy for a while, and returns the event's partition.
+func (s *spreadTopic) runJob(sub *events.Subscription) base.Partition {
+	var got []wire.Delivery
+	var err error
+	if sub.Member().Polls() {
+		got, err = sub.Poll(s.t.Context(), events.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
+	} else {
+		sub.Grant(1)
+		got, err = sub.Next(s.t.Context())
+		sub.Taken(1)
+	}
+	if len(got) != 1 {
+		s.t.Fatalf("got %d events: %v", len(got), err)
+	}
+	<-time.After(jobTime)
+	return got[0].Partition.Partition
+}
+
+const jobTime = 200 * time.Millisecond
+
+func TestBusyMemberServesNearAndFarRangesAlike(t *testing.T) {
+	const rounds = 6
+	policies := map[string]timeline.Policy{"shared": {}, "ordered": {Mode: timeline.Ordered}, "limited": {MaxInFlight: 99}}
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, rounds*spreadPartitions, 0)
+		w.latency.Store(int64(25 * time.Millisecond))
+		for name, policy := range policies {
+			for _, kind := range []timeline.MemberKind{timeline.BoundMember, timeline.PollingMember} {
+				group := fmt.Sprint(name, kind)
+				sub := s.join(group, kind, policy)
+				s.sent.Store(0)
+				jobs := make([]int, spreadPartitions)
+				for range rounds * spreadPartitions {
+					jobs[s.runJob(sub)]++
+				}
+				sub.Close()
+				if slices.Min(jobs) < rounds-1 || s.sent.Load() > rounds*spreadPartitions {
+					t.Errorf("%s: the partitions had %v jobs, for %d deliveries between nodes", group, jobs, s.sent.Load())
+				}
+			}
+		}
+	})
+}
+
+// Another member has emptied the ranges that await their turns.
+func TestPollFindsTheOnlyEventWithoutWaitingForEachRange(t *testing.T) {
+	const latency = 40 * time.Millisecond
+	for _, wait := range []time.Duration{0, time.Minute} {
+		inWorld(t, 3, 1, func(t *testing.T, w *world) {
+			s := newSpreadTopic(t, w, 1, 0)
+			sub := s.join("g", timeline.PollingMember, timeline.Policy{})
+			defer sub.Close()
+			s.runJob(sub)
+			rival := s.join("g", timeline.BoundMember, timeline.Policy{})
+			defer rival.Close()
+			for range spreadPartitions - 1 {
+				s.runJob(rival)
+			}
+			s.publish(0, 1, 0)
+			w.latency.Store(int64(latency))
+			<-time.After(time.Second)
+			began := time.Now()
+			got, err := sub.Poll(t.Context(), events.Poll{Events: 1, Bytes: 1 << 20, Wait: wait})
+			if took := time.Since(began); len(got) != 1 || took > 5*latency {
+				t.Errorf("a poll that waits %v got %d events after %v: %v", wait, len(got), took, err)
+			}
+		})
+	}
+}
+
+func TestSilentRangesLoseTheirTurns(t *testing.T) {
+	const jobs = 30
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, 2*jobs, 0)
+		sub := s.join("g", timeline.PollingMember, timeline.Policy{})
+		defer sub.Close()
+		s.runJob(sub)
+		w.lose(func(_, _ base.NodeID, m *wire.Message) bool {
+			return m.Call != nil && m.Call.Method == wire.MethodSessionOpen
+		})
+		began := time.Now()
+		for range jobs {
+			s.runJob(sub)
+		}
+		if lost := time.Since(began) - jobs*jobTime; lost > 1500*time.Millisecond {
+			t.Errorf("the member waited for %v", lost)
+		}
+	})
+}
+
+func TestPollsFetchLittleMoreThanTheirResponsesHold(t *testing.T) {
+	const each, size = 20, 10_000
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, each, size)
+		sub := s.join("g", timeline.PollingMember, timeline.Policy{})
+		defer sub.Close()
+		s.runJob(sub)
+		for left := each*spreadPartitions - 1; left > 0; {
+			got, err := sub.Poll(t.Context(), events.Poll{Events: 100, Bytes: 3 * size, Wait: time.Minute})
+			must(err)
+			left -= len(got)
+			<-time.After(jobTime)
+		}
+		if sent := s.sent.Load(); sent > each*spreadPartitions {
+			t.Errorf("the nodes sent %d deliveries for %d events", sent, each*spreadPartitions)
+		}
+	})
+}
