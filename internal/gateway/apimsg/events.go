@@ -163,13 +163,25 @@ func EventCount(s *timeline.Step) *almanacv1.EventCount {
 	}
 }
 
-// GroupState returns the state of a consumer group in one partition. The state is either "running",
-// or says why the group receives no new events from that partition.
-func GroupState(p *events.Progress) almanacv1.GroupState {
+// GroupStates returns the state of a consumer group in each partition. The state is either
+// "running", or says why the group receives no new events from that partition.
+func GroupStates(partitions []events.Progress) []almanacv1.GroupState {
+	// A worker whose slots are all busy stops polling, and so has no session in any partition.
+	working := slices.ContainsFunc(partitions, func(p events.Progress) bool {
+		return p.Dispatch.Members == 0 && p.Dispatch.InFlight > 0
+	})
+	states := make([]almanacv1.GroupState, len(partitions))
+	for i := range partitions {
+		states[i] = groupState(&partitions[i], working)
+	}
+	return states
+}
+
+func groupState(p *events.Progress, working bool) almanacv1.GroupState {
 	switch {
 	case p.Group.Policy.Paused:
 		return almanacv1.GroupState_GROUP_STATE_PAUSED
-	case p.Dispatch.Members == 0:
+	case p.Dispatch.Members == 0 && !working:
 		return almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
 	switch p.Dispatch.Pause {

@@ -270,8 +270,8 @@ func (s *Inspector) mostLagging(
 		queries.Go(func() error {
 			// If the query fails, the group's state stays unspecified.
 			if _, parts, err := s.Groups.Describe(ctx, g.Topic, g.Group); err == nil {
-				for i := range parts {
-					g.State = worse(g.State, apimsg.GroupState(&parts[i]))
+				for _, state := range apimsg.GroupStates(parts) {
+					g.State = worse(g.State, state)
 				}
 			}
 			return nil

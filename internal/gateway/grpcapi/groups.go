@@ -104,13 +104,14 @@ func (s *groupsServer) Describe(
 		}
 		resp.PushUnavailableSinceMs, resp.PushError = sender.SinceMS, sender.Cause
 	}
+	states := apimsg.GroupStates(parts)
 	for i := range parts {
 		p := &parts[i]
 		g := &p.Group
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupPartition{
 			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
 			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
-			InFlight: p.Dispatch.InFlight, State: apimsg.GroupState(p),
+			InFlight: p.Dispatch.InFlight, State: states[i],
 			Dropped: g.Dropped,
 		})
 	}
