@@ -22,7 +22,7 @@ func full() bool { return Enabled("ALMANAC_FULL") }
 // initializes, and would report the cached result of one tier for the other.
 func Size(t testing.TB, short, long int) int {
 	announceReplay(t)
-	if full() {
+	if full() && !raceDetector { // The detector slows some workloads down more than twentyfold.
 		return long
 	}
 	return short
