@@ -66,8 +66,12 @@ func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 // renew is the extension that the client makes on its own. It never shortens a deadline, on which
 // holdTimer relies, even if the group's has been lowered. The caller must hold s.mu.
 func (s *Subscription) renew(d *delivery, now time.Time) {
-	left := d.takenAt.Add(s.inbox.timeout).Sub(now)
-	s.extend(d, now, max(s.inbox.timeout, left))
+	s.extend(d, now, max(s.inbox.timeout, s.timeLeft(d, now)))
+}
+
+// timeLeft returns the time until the deadline that was last requested. The caller must hold s.mu.
+func (s *Subscription) timeLeft(d *delivery, now time.Time) time.Duration {
+	return d.takenAt.Add(s.inbox.timeout).Sub(now)
 }
 
 // unreachable reports whether the range of a delivery has ignored its extensions for longer than a
@@ -249,7 +253,7 @@ func (s *Subscription) repeatExtension(d *delivery, now time.Time, least time.Du
 	if d == nil || d.extendedBy == 0 && len(d.holders) == 0 {
 		return
 	}
-	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > least {
+	if left := s.timeLeft(d, now); left > least {
 		s.sendExtension(d, now, left)
 	}
 }
