@@ -13,9 +13,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-const spreadPartitions = 6
+const (
+	spreadPartitions = 6
+	jobTime          = 200 * time.Millisecond
+)
 
-// spreadTopic has one range for each partition. Its members use the leader of partition 0.
+// spreadTopic has one range for each node. Its members use the leader of partition 0.
 type spreadTopic struct {
 	*world
 	t       *testing.T
@@ -89,8 +92,6 @@ func (s *spreadTopic) runJob(sub *events.Subscription) base.Partition {
 	return got[0].Partition.Partition
 }
 
-const jobTime = 200 * time.Millisecond
-
 func TestBusyMemberServesNearAndFarRangesAlike(t *testing.T) {
 	const rounds = 6
 	policies := map[string]timeline.Policy{"shared": {}, "ordered": {Mode: timeline.Ordered}, "limited": {MaxInFlight: 99}}
@@ -119,7 +120,7 @@ func TestBusyMemberServesNearAndFarRangesAlike(t *testing.T) {
 func TestPollFindsTheOnlyEventWithoutWaitingForEachRange(t *testing.T) {
 	const latency = 40 * time.Millisecond
 	for _, wait := range []time.Duration{0, time.Minute} {
-		inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		inWorld(t, spreadPartitions, 1, func(t *testing.T, w *world) {
 			s := newSpreadTopic(t, w, 1, 0)
 			sub := s.join("g", timeline.PollingMember, timeline.Policy{})
 			defer sub.Close()
@@ -143,7 +144,7 @@ func TestPollFindsTheOnlyEventWithoutWaitingForEachRange(t *testing.T) {
 
 func TestSilentRangesLoseTheirTurns(t *testing.T) {
 	const jobs = 30
-	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+	inWorld(t, spreadPartitions, 1, func(t *testing.T, w *world) {
 		s := newSpreadTopic(t, w, 2*jobs, 0)
 		sub := s.join("g", timeline.PollingMember, timeline.Policy{})
 		defer sub.Close()
