@@ -119,6 +119,7 @@ func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
 		t.window = max(t.window/2, 1)
 	case !t.link.congested(now) || late < minLateBytes:
 		l.throttle = nil
+		l.sub.congested = nil // No poll may have come since.
 		l.poke()
 	}
 }

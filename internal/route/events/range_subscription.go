@@ -132,7 +132,7 @@ func (l *rangeSubscription) missed(next uint64) {
 func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
-		return l.granted
+		return min(l.granted, l.throttle.limit())
 	}
 	may := l.received - uint64(l.held)
 	switch l.memory {
