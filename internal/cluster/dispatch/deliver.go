@@ -1,7 +1,6 @@
 package dispatch
 
 import (
-	"cmp"
 	"math"
 	"slices"
 
@@ -67,8 +66,9 @@ func (d *Dispatcher) Pump(
 	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
 		return more, nil
 	}
-	// The partitions of a session share its credits, so the one that has waited longest goes first.
-	slices.SortStableFunc(d.busy, func(a, b *partitionDispatcher) int { return cmp.Compare(a.lastBatch, b.lastBatch) })
+	// The partitions of a session share its credits. A rotation could fall into step with a
+	// member's rhythm, and so starve some of them.
+	d.rand.Shuffle(len(d.busy), func(i, j int) { d.busy[i], d.busy[j] = d.busy[j], d.busy[i] })
 	for _, l := range d.busy {
 		if !l.ready(nowMS) {
 			continue
@@ -112,8 +112,6 @@ func (d *Dispatcher) Pump(
 // deliver distributes the events in `picked` round-robin among l's sessions. It skips sessions that
 // have no flow-control credits.
 func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
-	d.batches++
-	l.lastBatch = d.batches
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
 	for len(picked) > 0 {

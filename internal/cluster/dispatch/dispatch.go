@@ -8,6 +8,7 @@
 package dispatch
 
 import (
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -73,7 +74,7 @@ type Dispatcher struct {
 	// one dispatcher per consumer group, in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher
 	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver
-	batches    uint64                 // counts the calls of deliver
+	rand       *rand.Rand             // shuffles that list; its seed is fixed
 	// expiry holds the ack deadlines of deliveries. A delivery gets a deadline when the application
 	// takes it from the client's prefetch buffer.
 	expiry expiry
@@ -106,6 +107,7 @@ func New(o Options) *Dispatcher {
 	o.setDefaults()
 	return &Dispatcher{
 		opts:          o,
+		rand:          rand.New(rand.NewPCG(1, 1)),
 		partitions:    make(map[base.PartitionID][]*partitionDispatcher),
 		deliveredUpTo: make(map[base.PartitionID]base.Position),
 		opened:        make(map[timeline.GroupPartition]bool),

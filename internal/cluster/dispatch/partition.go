@@ -17,8 +17,7 @@ type partitionDispatcher struct {
 	parent     *Dispatcher
 	partition  base.PartitionID
 	sessions   []*session
-	roundRobin int    // index of the session that received the last batch
-	lastBatch  uint64 // Dispatcher.batches after that batch
+	roundRobin int // index of the session that received the last batch
 
 	group timeline.Group // the group's replicated record, as of the last applied command
 	scan  base.Position  // read position; each event up to here is either finished or tracked in l.items

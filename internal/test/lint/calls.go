@@ -97,6 +97,7 @@ var injectionExceptions = map[string]string{
 	"internal/network/socket os":              "it reads and writes sockets",
 	"internal/network/socket syscall":         "it reads and writes sockets",
 	"internal/cluster/load math/rand/v2":      "a generator with a fixed seed samples keys",
+	"internal/cluster/dispatch math/rand/v2":  "a generator with a fixed seed orders the partitions",
 	"internal/route/router math/rand/v2":      "jitter between attempts",
 	"internal/route/events crypto/rand":       "webhook IDs must differ between clusters",
 	"internal/route/events math/rand/v2":      "to choose a partition for events without a key",
