@@ -35,9 +35,11 @@ type passedDelivery struct {
 // KeepsEvents reports whether the cluster supports claims, snoozes and confirmed extensions.
 func (g *Gateway) KeepsEvents() bool { return g.store.Level() >= command.AssignLevel }
 
+// spread is the factor of Fibonacci hashing, which scatters consecutive numbers.
+const spread = 0x9e3779b97f4a7c15
+
 // newMemberID returns an ID that no other node chooses, except by chance.
 func (g *Gateway) newMemberID() uint64 {
-	const spread = 0x9e3779b97f4a7c15
 	return max(uint64(g.store.Node())*spread+g.peers.Number(), 1)
 }
 

@@ -12,44 +12,51 @@ import (
 // turns, because in a race the nearest leader would always win, and the others would send their
 // events for nothing. Idle ranges have credits in addition, so that a new event needs no request.
 
+// Another member can take the events that a leader has announced, so the gateway asks again.
 const (
-	// maxTurn limits how long a slow or unavailable range withholds credits from the others.
-	maxTurn = slowResponse
-	// firstRecheck is how long after a leader has announced events the gateway asks whether it
-	// still has any. Each further wait is four times as long.
+	// firstRecheck is the first wait. Each further one is four times as long.
 	firstRecheck = time.Millisecond
+	// maxRechecks gives a leader a third of a second to record its deliveries.
+	maxRechecks = 5
+	// maxLimitedRechecks leaves time to fetch a free permit, but not to wait for one.
+	maxLimitedRechecks = 2
 )
 
 // supply is what a subscription knows about the events of one range.
 //
-//	from                          to          when
-//	unknown                       asked       the client waits for events
-//	drained, backlogged           asked       the range has its turn
-//	asked                         backlogged  it has used all its credits
-//	asked                         idle        its leader has no more events, or the turn times out
-//	idle                          drained     it has used all its credits
-//	drained, backlogged           unknown     the client has waited in vain for another range
+//	from                 to          when
+//	backlogged, drained  asked       its turn begins
+//	asked                backlogged  it has used all its credits
+//	asked                idle        it has no more events, or is too slow
+//	idle                 drained     it has used all its credits
 type supply uint8
 
 const (
-	supplyUnknown    supply = iota // it is asked without waiting for a turn
-	supplyAsked                    // the client's credits are reserved for its deliveries
+	supplyBacklogged supply = iota // it waits for a turn, with any number of credits
+	supplyAsked                    // credits of the client are reserved for its deliveries
 	supplyIdle                     // it keeps its credits, but no deliveries are expected
 	supplyDrained                  // it waits for a turn, with at most an even share of the credits
-	supplyBacklogged               // it waits for a turn, with any number of credits
 )
 
 // turn is the time for which a range is in the state supplyAsked.
 type turn struct {
-	until   clock.Mono
-	recheck time.Duration
-	timer   *time.Timer // calls checkTurn
+	began    clock.Mono
+	until    clock.Mono // when the turn ends if the leader stays silent
+	next     clock.Mono // orders the ranges that wait for a turn
+	rechecks int
+	extra    bool        // the range races with others, and so keeps its place in line
+	timer    *time.Timer // calls checkTurn
 }
 
 func (l *rangeSubscription) asked() bool { return l.supply == supplyAsked }
 
 func (l *rangeSubscription) awaitsTurn() bool {
 	return l.supply == supplyDrained || l.supply == supplyBacklogged
+}
+
+// expectsDeliveries reports whether any range is asked. The caller must hold mu.
+func (s *Subscription) expectsDeliveries() bool {
+	return slices.ContainsFunc(s.ranges, (*rangeSubscription).asked)
 }
 
 // unreserved returns the credits for which no delivery is buffered or expected. It is negative if
@@ -69,77 +76,72 @@ func (s *Subscription) divideCredits() {
 	if s.credit <= len(s.queue) || s.err != nil {
 		return // The events are left to other members.
 	}
-	evenShare := divideRoundingUp(s.credit, len(s.ranges))
 	waiting := 0
 	for _, l := range s.ranges {
-		switch {
-		case l.supply == supplyUnknown:
-			l.ask(evenShare)
-		case l.supply == supplyIdle:
-			l.grant(evenShare - l.unusedCredit - l.held)
-		case l.awaitsTurn():
+		if l.awaitsTurn() {
 			waiting++
+		} else if l.supply == supplyIdle {
+			l.grant(s.evenShare() - l.unusedCredit - l.held)
 		}
 	}
 	for left := s.unreserved(); left > 0 && waiting > 0; waiting-- {
 		l := s.nextInTurn()
 		share := divideRoundingUp(left, waiting)
 		if l.supply == supplyDrained { // It may have no more events, and credits cannot be revoked.
-			share = min(share, evenShare)
+			share = min(share, s.evenShare())
+		} else if s.identity.Polls() { // The poll would end before a slower range had delivered.
+			share = left
 		}
-		l.ask(share)
+		l.beginTurn(share)
 		left -= share
 	}
 }
 
+func (s *Subscription) evenShare() int { return divideRoundingUp(s.credit, len(s.ranges)) }
+
 func divideRoundingUp(n, parts int) int { return (n + parts - 1) / parts }
 
-// nextInTurn requires a range that awaits its turn. The caller must hold mu.
-func (s *Subscription) nextInTurn() *rangeSubscription {
-	for {
-		s.lastTurn = (s.lastTurn + 1) % len(s.ranges)
-		if l := s.ranges[s.lastTurn]; l.awaitsTurn() {
-			return l
+// nextInTurn returns nil if no range awaits its turn. The caller must hold mu.
+func (s *Subscription) nextInTurn() (next *rangeSubscription) {
+	// A subscription may last for one job only, so its ID chooses the first range.
+	first := int((s.identity.ID * spread >> 32) % uint64(len(s.ranges)))
+	for i := range s.ranges {
+		l := s.ranges[(first+i)%len(s.ranges)]
+		if l.awaitsTurn() && (next == nil || l.turn.next < next.turn.next) {
+			next = l
 		}
 	}
+	return next
 }
 
-// askAll gives credits to the ranges that await their turns. The caller must hold mu.
-func (s *Subscription) askAll() {
-	for _, l := range s.ranges {
-		if l.awaitsTurn() {
-			l.supply = supplyUnknown
-		}
-	}
-	s.divideCredits()
-}
-
-// expectsDeliveries reports whether any range is asked. The caller must hold mu.
-func (s *Subscription) expectsDeliveries() bool {
-	return slices.ContainsFunc(s.ranges, (*rangeSubscription).asked)
-}
-
-// ask begins a turn in which the range may deliver n events. The caller must hold sub.mu.
-func (l *rangeSubscription) ask(n int) {
-	l.grant(n - l.unusedCredit)
+// beginTurn lets the range deliver n more events. The caller must hold sub.mu.
+func (l *rangeSubscription) beginTurn(n int) {
+	l.grant(n)
 	l.supply = supplyAsked
 	now := l.sub.gateway.store.Clock().Mono()
-	// The ranges of a silent node must not use up one whole turn each.
+	// The ranges of a silent node must not cost one whole timeout each.
 	contactEnds := max(l.startedAt, l.respondedAt).Add(membertime.Contact)
-	l.turn.until = min(now.Add(maxTurn), contactEnds)
-	l.turn.recheck = firstRecheck
-	l.checkTurnAfter(maxTurn, now)
-}
-
-// checkTurnAfter sets the timer, at the latest for the end of the turn. The caller must hold
-// sub.mu.
-func (l *rangeSubscription) checkTurnAfter(wait time.Duration, now clock.Mono) {
-	wait = min(wait, l.turn.until.Sub(now))
-	if l.turn.timer == nil {
+	l.turn.began = now
+	l.turn.until = min(now.Add(slowResponse), contactEnds)
+	l.turn.rechecks = 0
+	l.turn.extra = false
+	if wait := l.turn.until.Sub(now); l.turn.timer == nil {
 		l.turn.timer = time.AfterFunc(wait, l.checkTurn)
 	} else {
 		l.turn.timer.Reset(wait)
 	}
+}
+
+// endTurn puts the range back in line, so far behind that a slow one takes no more than an even
+// share of the client's time. The caller must hold sub.mu.
+func (l *rangeSubscription) endTurn(result supply) {
+	l.supply = result
+	l.turn.timer.Stop()
+	if l.turn.extra {
+		return
+	}
+	took := l.sub.gateway.store.Clock().Mono().Sub(l.turn.began)
+	l.turn.next = l.turn.began.Add(took * time.Duration(len(l.sub.ranges)))
 }
 
 // checkTurn ends a turn that has timed out, and otherwise asks the leader again.
@@ -150,16 +152,15 @@ func (l *rangeSubscription) checkTurn() {
 	if !l.asked() || s.err != nil {
 		return
 	}
-	now := s.gateway.store.Clock().Mono()
-	if now >= l.turn.until {
-		l.supply = supplyIdle
+	left := l.turn.until.Sub(s.gateway.store.Clock().Mono())
+	if left <= 0 {
+		l.endTurn(supplyIdle)
 		s.divideCredits()
 		return
 	}
 	l.refreshDue = true
 	l.poke()
-	l.turn.recheck *= 4
-	l.checkTurnAfter(maxTurn, now)
+	l.turn.timer.Reset(left)
 }
 
 // noteSupply handles the response of a leader that has unused credits. The caller must hold sub.mu.
@@ -167,16 +168,32 @@ func (l *rangeSubscription) noteSupply(more bool) {
 	if !l.asked() {
 		return
 	}
-	if more {
-		l.checkTurnAfter(l.turn.recheck, l.respondedAt)
+	s, limit := l.sub, maxRechecks
+	if s.limited {
+		limit = maxLimitedRechecks
+	}
+	if more && l.turn.rechecks < limit {
+		// The next response waits behind the deliveries.
+		l.turn.until = l.respondedAt.Add(membertime.LeaderSilence)
+		l.turn.timer.Reset(firstRecheck << (2 * l.turn.rechecks))
+		l.turn.rechecks++
 		return
 	}
-	l.turn.timer.Stop()
-	l.supply = supplyIdle
-	if l.sub.unreserved() > 0 { // Trying the other ranges one by one could take many round trips.
-		l.sub.askAll()
+	l.endTurn(supplyIdle)
+	if s.unreserved() > 0 {
+		s.askAll() // Trying the other ranges one by one could take many round trips.
 	}
-	l.sub.poke()
+	s.poke()
+}
+
+// askAll begins the turns of all waiting ranges. The caller must hold mu.
+func (s *Subscription) askAll() {
+	for _, l := range s.ranges {
+		if l.awaitsTurn() {
+			l.beginTurn(s.evenShare())
+			l.turn.extra = true
+		}
+	}
 }
 
 // useCredits notes that n deliveries have arrived. The caller must hold sub.mu.
@@ -185,8 +202,7 @@ func (l *rangeSubscription) useCredits(n int) {
 	switch {
 	case l.unusedCredit > 0:
 	case l.asked():
-		l.turn.timer.Stop()
-		l.supply = supplyBacklogged
+		l.endTurn(supplyBacklogged)
 	default:
 		l.supply = supplyDrained
 	}

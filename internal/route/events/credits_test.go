@@ -74,8 +74,8 @@ func (s *spreadTopic) join(group string, kind timeline.MemberKind, policy timeli
 	return sub
 }
 
-// runJob takes one event, keeps the member busy for a while, and returns the event's partition.
-func (s *spreadTopic) runJob(sub *events.Subscription) base.Partition {
+// runJob takes one event, keeps the member busy for a while, and returns the index of its range.
+func (s *spreadTopic) runJob(sub *events.Subscription) int {
 	var got []wire.Delivery
 	var err error
 	if sub.Member().Polls() {
@@ -89,27 +89,27 @@ func (s *spreadTopic) runJob(sub *events.Subscription) base.Partition {
 		s.t.Fatalf("got %d events: %v", len(got), err)
 	}
 	<-time.After(jobTime)
-	return got[0].Partition.Partition
+	return int(got[0].Partition.Partition) * len(s.nodes) / spreadPartitions
 }
 
 func TestBusyMemberServesNearAndFarRangesAlike(t *testing.T) {
-	const rounds = 6
+	const rounds = 12
 	policies := map[string]timeline.Policy{"shared": {}, "ordered": {Mode: timeline.Ordered}, "limited": {MaxInFlight: 99}}
 	inWorld(t, 3, 1, func(t *testing.T, w *world) {
-		s := newSpreadTopic(t, w, rounds*spreadPartitions, 0)
+		s := newSpreadTopic(t, w, rounds*3, 0)
 		w.latency.Store(int64(25 * time.Millisecond))
 		for name, policy := range policies {
 			for _, kind := range []timeline.MemberKind{timeline.BoundMember, timeline.PollingMember} {
 				group := fmt.Sprint(name, kind)
 				sub := s.join(group, kind, policy)
 				s.sent.Store(0)
-				jobs := make([]int, spreadPartitions)
-				for range rounds * spreadPartitions {
+				jobs := make([]int, 3)
+				for range rounds * 3 {
 					jobs[s.runJob(sub)]++
 				}
 				sub.Close()
-				if slices.Min(jobs) < rounds-1 || s.sent.Load() > rounds*spreadPartitions {
-					t.Errorf("%s: the partitions had %v jobs, for %d deliveries between nodes", group, jobs, s.sent.Load())
+				if slices.Min(jobs) < rounds*2/3 || s.sent.Load() > rounds*3 {
+					t.Errorf("%s: the ranges had %v jobs, for %d deliveries between nodes", group, jobs, s.sent.Load())
 				}
 			}
 		}
@@ -177,6 +177,72 @@ func TestPollsFetchLittleMoreThanTheirResponsesHold(t *testing.T) {
 		}
 		if sent := s.sent.Load(); sent > each*spreadPartitions {
 			t.Errorf("the nodes sent %d deliveries for %d events", sent, each*spreadPartitions)
+		}
+	})
+}
+
+func TestBatchesComeFullFromNearAndFarRanges(t *testing.T) {
+	const batch, polls = 9, 3 * spreadPartitions
+	inWorld(t, spreadPartitions, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, batch*polls, 0)
+		w.latency.Store(int64(40 * time.Millisecond))
+		for name, policy := range map[string]timeline.Policy{"shared": {}, "limited": {MaxInFlight: 9999}} {
+			sub := s.join(name, timeline.PollingMember, policy)
+			jobs := make([]int, spreadPartitions)
+			for i := range polls {
+				got, err := sub.Poll(t.Context(), events.Poll{Events: batch, Bytes: 1 << 20})
+				// The first permits wait until the coordinator has heard from all ranges.
+				if len(got) != batch && (!sub.Limited() || i >= spreadPartitions) {
+					t.Errorf("%s: poll %d got %d events: %v", name, i, len(got), err)
+				}
+				for _, d := range got {
+					jobs[d.Partition.Partition]++
+				}
+				<-time.After(time.Second)
+			}
+			sub.Close()
+			if slices.Min(jobs) < batch {
+				t.Errorf("%s: the partitions had %v jobs", name, jobs)
+			}
+		}
+	})
+}
+
+// The subscription of a poller ends during a long job.
+func TestNewSubscriptionsBeginWithDifferentRanges(t *testing.T) {
+	const subscriptions = 60
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, subscriptions, 0)
+		var jobs [3]int
+		for range subscriptions {
+			sub := s.join("g", timeline.PollingMember, timeline.Policy{})
+			jobs[s.runJob(sub)]++
+			sub.Detach()
+		}
+		if slices.Min(jobs[:]) == 0 {
+			t.Errorf("the ranges had %v jobs", jobs)
+		}
+	})
+}
+
+// Each event of the two other nodes needs 800 ms. Strict turns would run 25 local jobs.
+func TestSlowRangesGetAnEvenShareOfTheTime(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, 60, 80_000)
+		sub := s.join("g", timeline.BoundMember, timeline.Policy{})
+		defer sub.Close()
+		w.mu.Lock()
+		w.byteTimes = map[[2]base.NodeID]time.Duration{}
+		for _, n := range w.nodes {
+			w.byteTimes[[2]base.NodeID{n.id, s.gateway}] = 10 * time.Microsecond
+		}
+		w.mu.Unlock()
+		var jobs [3]int
+		for began := time.Now(); time.Since(began) < 55*time.Second; {
+			jobs[s.runJob(sub)]++
+		}
+		if jobs[0] < 50 || min(jobs[1], jobs[2]) < 10 {
+			t.Errorf("the ranges had %v jobs", jobs)
 		}
 	})
 }

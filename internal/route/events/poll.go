@@ -6,7 +6,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -14,7 +16,7 @@ import (
 // events that the waiting polls ask for.
 
 const (
-	// maxLinger limits how long a poll that has an event waits for the other ranges to respond.
+	// maxLinger limits how long a poll that has an event waits for more, after minPollWait.
 	maxLinger = 10 * time.Millisecond
 	// minPollWait gives the leaders time to deliver the events that are already due.
 	minPollWait = 50 * time.Millisecond
@@ -32,14 +34,8 @@ type Poll struct {
 // or if their leader has just changed. It fails if the time runs out while the node reaches no
 // leader of the topic. The subscription's member must be one that polls.
 func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
-	demand, takesTurns := s.beginPoll(&p)
-	out, receipts, err := s.awaitDeliveries(ctx, &p, demand, max(p.Wait, minPollWait))
-	if len(out) == 0 && err == nil && takesTurns { // An empty response must hold for all ranges.
-		s.mu.Lock()
-		s.askAll()
-		s.mu.Unlock()
-		out, receipts, err = s.awaitDeliveries(ctx, &p, demand, minPollWait)
-	}
+	demand := s.beginPoll(&p)
+	out, receipts, err := s.awaitDeliveries(ctx, &p, demand)
 	// On a slow link, receipts wait behind the rest of the demand, which the next poll can use.
 	defer s.endPoll(max(demand-len(out), 0))
 	out = confirmed(ctx, out, receipts)
@@ -47,17 +43,16 @@ func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error
 	return out, err
 }
 
-// beginPoll adds the demand of a poll to the credits. It reports whether some ranges get none yet.
-func (s *Subscription) beginPoll(p *Poll) (demand int, takesTurns bool) {
+// beginPoll adds the demand of a poll to the credits.
+func (s *Subscription) beginPoll(p *Poll) (demand int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	demand = p.Events
-	if s.passed > 0 { // The size of the events is known.
-		demand = min(demand, p.Bytes/s.average+1)
+	if s.latestSize > 0 {
+		demand = min(demand, p.Bytes/s.latestSize+1)
 	}
 	s.credit += demand
-	s.divideCredits()
-	return demand, slices.ContainsFunc(s.ranges, (*rangeSubscription).awaitsTurn)
+	return demand
 }
 
 // endPoll withdraws the credits that a poll has not used.
@@ -79,30 +74,55 @@ func (s *Subscription) passOn() {
 	}
 }
 
-func (s *Subscription) awaitDeliveries(
-	ctx context.Context, p *Poll, demand int, wait time.Duration,
-) ([]wire.Delivery, []*receipt, error) {
-	timeout := time.NewTimer(wait)
-	defer timeout.Stop()
-	var linger <-chan time.Time
-	for timedOut, lingered := false, false; ; {
-		out, receipts, lingers, err := s.tryPoll(p, demand, timedOut || lingered)
-		if len(out) > 0 || err != nil || timedOut {
-			return out, receipts, err
+// awaitDeliveries returns when the poll is full, when it has all that the ranges are expected to
+// deliver, or when its time is up.
+func (s *Subscription) awaitDeliveries(ctx context.Context, p *Poll, demand int) ([]wire.Delivery, []*receipt, error) {
+	now := s.gateway.store.Clock().Mono
+	began := now()
+	var lingerUntil clock.Mono
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for {
+		if err := s.takeCongestion(); err != nil {
+			return nil, nil, err
 		}
-		if lingers && linger == nil {
-			linger = time.After(maxLinger)
+		s.divideCredits()
+		wait := began.Add(max(p.Wait, minPollWait)).Sub(now())
+		switch {
+		case len(s.queue) > 0:
+			if lingerUntil == 0 {
+				lingerUntil = max(began.Add(minPollWait), now().Add(maxLinger))
+			}
+			wait = lingerUntil.Sub(now())
+			if wait <= 0 || len(s.queue) >= demand || !s.expectsDeliveries() {
+				out, receipts := s.takeFor(p, demand)
+				return out, receipts, nil
+			}
+		case s.err != nil:
+			return nil, nil, s.err
+		case wait > 0:
+		case s.expectsDeliveries() && now().Sub(began) < membertime.Contact:
+			wait = maxLinger // An empty response would be wrong. Another poll may get the signal.
+		default:
+			return nil, nil, s.checkLeaders(now())
 		}
-		select {
-		case <-ctx.Done():
-			return nil, nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
-		case <-timeout.C:
-			timedOut = true
-		case <-linger:
-			lingered = true
-		case <-s.changed:
+		if err := s.awaitChange(ctx, wait); err != nil {
+			return nil, nil, err
 		}
 	}
+}
+
+// awaitChange releases mu while it waits. The caller must hold mu.
+func (s *Subscription) awaitChange(ctx context.Context, limit time.Duration) error {
+	s.mu.Unlock()
+	defer s.mu.Lock()
+	select {
+	case <-ctx.Done():
+		return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
+	case <-time.After(limit):
+	case <-s.changed:
+	}
+	return nil
 }
 
 // receipt tells a poll whether a leader has started the ack deadlines of its deliveries. The client
@@ -168,36 +188,17 @@ func (l *rangeSubscription) returnUnconfirmed() {
 	l.settleReceipts(math.MaxUint64, false)
 }
 
-// tryPoll takes buffered deliveries for a poll. Unless `now` is set, it leaves them for a moment if
-// more are expected that could fill the batch.
-func (s *Subscription) tryPoll(
-	p *Poll, demand int, now bool,
-) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.takeCongestion(); err != nil {
-		return nil, nil, false, err
-	}
-	s.divideCredits()
-	if len(s.queue) == 0 {
-		if now && s.err == nil {
-			return nil, nil, false, s.checkLeaders(s.gateway.store.Clock().Mono())
-		}
-		return nil, nil, false, s.err
-	}
-	// The next deliveries of a limited group may be waiting for the acks of these.
-	if !now && len(s.queue) < demand && s.expectsDeliveries() && !s.limited {
-		return nil, nil, true, nil
-	}
+// takeFor passes buffered deliveries to a poll. The caller must hold mu.
+func (s *Subscription) takeFor(p *Poll, demand int) ([]wire.Delivery, []*receipt) {
 	n := 0
 	for size := 0; n < min(p.Events, len(s.queue)) && size < p.Bytes; n++ {
 		size += s.queue[n].delivery.Event.Weight()
 	}
 	receipts := s.requestReceipts(n)
-	out = s.dequeue(n, p.Name)
+	out := s.dequeue(n, p.Name)
 	s.noteTaken(n)
 	s.release()
 	s.credit -= min(n, demand)
 	s.passOn()
-	return out, receipts, false, nil
+	return out, receipts
 }

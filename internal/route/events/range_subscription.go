@@ -162,7 +162,8 @@ func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
 		each[i] = queuedOverhead + deliveries[i].Event.Weight()
 		sum += each[i]
 	}
-	s.average = max(sum/len(each), (7*s.average+sum/len(each))/8)
+	s.latestSize = sum / len(each)
+	s.average = max(s.latestSize, (7*s.average+s.latestSize)/8)
 	return each, sum
 }
 
@@ -311,12 +312,12 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	defer refresh.Stop()
 	var retry <-chan time.Time // non-nil if the last refresh failed
 	for lastResponse := now(); ; {
-		endTurn := func() {}
+		release := func() {}
 		select {
 		case <-ctx.Done():
 			return
 		case l.wantedTurn() <- struct{}{}:
-			endTurn = l.useTurn()
+			release = l.useTurn()
 		case <-retry:
 		case <-refresh.C:
 			l.probeMemory()
@@ -329,7 +330,7 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 		}
 		result, sentAt := make(chan error, 1), now()
 		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) {
-			endTurn()
+			release()
 			result <- err
 		})
 		select {

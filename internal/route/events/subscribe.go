@@ -34,7 +34,6 @@ type Subscription struct {
 	mu            sync.Mutex
 	ranges        []*rangeSubscription // one per range; grows when a range is split
 	credit        int                  // deliveries that the client has requested but not received
-	lastTurn      int                  // the index of the range that had the latest turn
 	queue         []queued             // received from a leader, not yet passed to the client
 	passed        uint64               // number of deliveries sent to the client
 	taken         uint64               // how many of those its application has started to process
@@ -44,6 +43,7 @@ type Subscription struct {
 	limitsChanged bool                 // Next has yet to report that
 	sending       int                  // bytes reserved for the deliveries that Next last returned
 	average       int                  // moving average of the size of a delivery, in bytes
+	latestSize    int                  // the average in the latest batch alone, or 0
 	err           error                // set once the subscription has ended
 	congested     error                // see takeCongestion
 	pause         wire.Pause           // the pause state that Next last reported

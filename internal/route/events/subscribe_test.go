@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// subscription returns one over n ranges, whose sessions are open and driven by hand.
+// subscription returns one over n idle ranges, whose sessions are open and driven by hand.
 func subscription(g *Gateway, n int) (*Subscription, []*sessionSink) {
 	s := &Subscription{gateway: g, changed: make(chan struct{}, 1), cancel: func() {}}
 	var sinks []*sessionSink
@@ -23,6 +23,7 @@ func subscription(g *Gateway, n int) (*Subscription, []*sessionSink) {
 		l := &rangeSubscription{sub: s, wake: make(chan struct{}, 1), partitions: []base.Partition{base.Partition(i)}}
 		sink := &sessionSink{owner: l}
 		l.begin(sink, uint64(i+1))
+		l.supply = supplyIdle
 		s.ranges, sinks = append(s.ranges, l), append(sinks, sink)
 	}
 	return s, sinks
@@ -71,11 +72,6 @@ func TestOneRangeCanUseAllCredits(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 4)
 	s.Grant(8)
-	for _, empty := range s.ranges[1:] {
-		for range 2 { // An older leader needs two responses.
-			empty.handleOpened(&wire.SessionOpen{Session: empty.id, Granted: empty.granted}, &wire.SessionOpened{})
-		}
-	}
 	for busy, got := s.ranges[0], 0; got < 8; {
 		next(t, s) // the client waits
 		n := int(busy.granted - busy.received)
@@ -220,7 +216,7 @@ func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	s.Grant(1)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if near, far := s.ranges[0], s.ranges[1]; far.granted != far.received+1 || near.granted != near.received {
+	if near, far := s.ranges[0], s.ranges[1]; near.unusedCredit+far.unusedCredit != 1 {
 		t.Errorf("the ranges may hand out %d and %d", near.granted-near.received, far.granted-far.received)
 	}
 }
