@@ -29,13 +29,13 @@ const (
 type peerLink struct {
 	congestedUntil atomic.Int64 // a clock.Mono
 	lateBefore     atomic.Int64 // Sessions.LateBytes when the congestion began
-	// turn is a semaphore that a throttled session holds while it grants credits. The response
-	// waits behind the deliveries of the previous turn, so only about two turns are in transit.
-	turn chan struct{}
+	// granting is a semaphore that a throttled session holds while it grants credits. The response
+	// waits behind the deliveries of the previous grant, so only about two grants are in transit.
+	granting chan struct{}
 }
 
 func (g *Gateway) linkFrom(node base.NodeID) *peerLink {
-	link, _ := g.links.LoadOrStore(node, &peerLink{turn: make(chan struct{}, 1)})
+	link, _ := g.links.LoadOrStore(node, &peerLink{granting: make(chan struct{}, 1)})
 	return link.(*peerLink)
 }
 
@@ -48,10 +48,10 @@ func (p *peerLink) congested(now clock.Mono) bool { return int64(now) < p.conges
 // throttle limits the credits of one session.
 type throttle struct {
 	link *peerLink
-	// window is the number of deliveries per turn. Their size is unknown, so it starts at one,
+	// window is the number of deliveries per grant. Their size is unknown, so it starts at one,
 	// grows with each batch, and halves after a slow response, like TCP's congestion window.
 	window uint64
-	credit uint64 // the total that the session's turns have allowed
+	credit uint64 // the total that the session's grants have allowed
 }
 
 // limit returns the most credits that the leader may get. A nil throttle allows all.
@@ -76,31 +76,31 @@ func (l *rangeSubscription) throttleIfCongested() {
 	}
 }
 
-// creditOfNextTurn requires a throttle. The caller must hold sub.mu.
-func (l *rangeSubscription) creditOfNextTurn() uint64 {
+// nextCredit requires a throttle. The caller must hold sub.mu.
+func (l *rangeSubscription) nextCredit() uint64 {
 	return min(l.granted, l.received-uint64(l.held)+l.throttle.window)
 }
 
-// wantedTurn returns the semaphore that the session must acquire to grant more credits, or nil.
-func (l *rangeSubscription) wantedTurn() chan struct{} {
+// wantedLink returns the semaphore that the session must acquire to grant more credits, or nil.
+func (l *rangeSubscription) wantedLink() chan struct{} {
 	if l.throttle == nil { // Only this goroutine changes the pointer.
 		return nil
 	}
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	if l.creditOfNextTurn() <= l.throttle.credit {
+	if l.nextCredit() <= l.throttle.credit {
 		return nil
 	}
-	return l.throttle.link.turn
+	return l.throttle.link.granting
 }
 
-// useTurn raises the session's credits, and returns a function that releases the semaphore.
-func (l *rangeSubscription) useTurn() (end func()) {
+// useLink raises the session's credits, and returns a function that releases the semaphore.
+func (l *rangeSubscription) useLink() (end func()) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	l.throttle.credit = l.creditOfNextTurn()
-	turn := l.throttle.link.turn
-	return func() { <-turn }
+	l.throttle.credit = l.nextCredit()
+	granting := l.throttle.link.granting
+	return func() { <-granting }
 }
 
 // adjustThrottle learns from the duration of a refresh.

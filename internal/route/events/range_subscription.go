@@ -316,8 +316,8 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case l.wantedTurn() <- struct{}{}:
-			release = l.useTurn()
+		case l.wantedLink() <- struct{}{}:
+			release = l.useLink()
 		case <-retry:
 		case <-refresh.C:
 			l.probeMemory()
