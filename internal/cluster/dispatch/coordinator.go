@@ -53,7 +53,8 @@ type account struct {
 	grant      wire.PermitGrant // the current state, which `sent` may not have yet
 	sent       wire.PermitGrant
 	sentAt     clock.Mono
-	writtenOff bool // the holder is silent, and its permits have been taken from the token bucket
+	answered   uint64 // the At of the latest report when that was sent
+	writtenOff bool   // the holder is silent, and its permits have been taken from the token bucket
 }
 
 // permits returns the number of permits that the holder may still use.
@@ -325,14 +326,18 @@ func (c *coordinator) rollCall(now clock.Mono) (out []*wire.Permits) {
 	return out
 }
 
-// appendGrants appends a message for each grant that has changed or seems to be lost.
+// appendGrants appends a message for each grant that has changed or seems to be lost. It
+// refuses a request by repeating the last grant.
 func (c *coordinator) appendGrants(now clock.Mono, out []*wire.Permits) []*wire.Permits {
+	undecided := c.marking || c.policy.MaxInFlight != 0 && !c.complete()
 	for _, a := range c.accounts {
+		refused := !undecided && a.need(now) > 0 && a.answered != a.report.At
 		lost := a.report.Received < a.grant.Total && a.reportedAt.Sub(a.sentAt) >= repeatInterval/2
-		if a.grant == a.sent && !lost {
+		if a.grant == a.sent && !lost && !refused {
 			continue
 		}
 		a.sent, a.sentAt = a.grant, now
+		a.answered = a.report.At
 		m := c.message(a.report.From)
 		m.Holder, m.Grant = a.holder, new(a.grant)
 		m.Grant.ReportAt, m.Grant.Version = a.report.At, c.policy.Version

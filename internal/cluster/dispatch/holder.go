@@ -27,6 +27,7 @@ type permitHolder struct {
 	received, used uint64     // see wire.PermitReport
 	spare          bool       // see wire.PermitGrant
 	rateLimited    bool       // see wire.PermitGrant
+	refused        bool       // the coordinator has answered the current request without a permit
 	// untaken lists the deliveries that do not count against the rate yet, because they may still
 	// return without having reached an application.
 	untaken []*delivery
@@ -103,6 +104,7 @@ func (h *permitHolder) receive(now clock.Mono, m *wire.Permits) {
 		h.reportDue = true
 		return
 	}
+	h.refused = g.Total == h.received
 	if g.Total > h.received {
 		h.permits, h.received = h.permits+int(g.Total-h.received), g.Total
 		h.expires = clock.Mono(g.ReportAt).Add(permitLifetime)
@@ -148,6 +150,9 @@ func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, rea
 			h.starved = append(h.starved, l)
 			report.Wanted = max(report.Wanted, uint32(min(l.credit(), h.parent.opts.BatchEvents)))
 		}
+	}
+	if report.Wanted == 0 {
+		h.refused = false
 	}
 	if !ready && (!h.spare || !open) {
 		h.permits = 0

@@ -27,8 +27,14 @@ func (d *Dispatcher) More(id SessionID, nowMS int64) bool {
 	if s == nil {
 		return false
 	}
-	return s.emitted < s.sent || slices.ContainsFunc(s.partitions, func(l *partitionDispatcher) bool {
-		return l.creditOf(s) > 0 && l.ready(nowMS)
+	if s.emitted < s.sent {
+		return true
+	}
+	if h := d.limits.holderOf(s.group); h != nil && h.refused {
+		return false
+	}
+	return slices.ContainsFunc(s.partitions, func(l *partitionDispatcher) bool {
+		return l.creditOf(s) > 0 && (l.ready(nowMS) || l.awaitingOpen)
 	})
 }
 
