@@ -16,10 +16,8 @@ import (
 const (
 	// firstRecheck is the first wait. Each further one is four times as long.
 	firstRecheck = time.Millisecond
-	// maxRechecks gives a leader a third of a second to record its deliveries.
-	maxRechecks = 5
-	// maxLimitedRechecks leaves time to fetch a free permit, but not to wait for one.
-	maxLimitedRechecks = 2
+	// maxRechecks gives a leader about 1.4 s to fetch permits and to record its deliveries.
+	maxRechecks = 6
 )
 
 // supply is what a subscription knows about the events of one range.
@@ -41,8 +39,9 @@ const (
 // turn is the time for which a range is in the state supplyAsked.
 type turn struct {
 	began    clock.Mono
-	until    clock.Mono // when the turn ends if the leader stays silent
-	next     clock.Mono // orders the ranges that wait for a turn
+	until    clock.Mono    // when the turn ends if the leader stays silent
+	next     clock.Mono    // orders the ranges that wait for a turn
+	took     time.Duration // the length of the last turn
 	rechecks int
 	extra    bool        // the range races with others, and so keeps its place in line
 	timer    *time.Timer // calls checkTurn
@@ -141,7 +140,9 @@ func (l *rangeSubscription) endTurn(result supply) {
 		return
 	}
 	took := l.sub.gateway.store.Clock().Mono().Sub(l.turn.began)
-	l.turn.next = l.turn.began.Add(took * time.Duration(len(l.sub.ranges)))
+	usual := min(took, l.turn.took) // One pause does not make a range slow.
+	l.turn.took = took
+	l.turn.next = l.turn.began.Add(usual * time.Duration(len(l.sub.ranges)))
 }
 
 // checkTurn ends a turn that has timed out, and otherwise asks the leader again.
@@ -168,11 +169,8 @@ func (l *rangeSubscription) noteSupply(more bool) {
 	if !l.asked() {
 		return
 	}
-	s, limit := l.sub, maxRechecks
-	if s.limited {
-		limit = maxLimitedRechecks
-	}
-	if more && l.turn.rechecks < limit {
+	s := l.sub
+	if more && l.turn.rechecks < maxRechecks {
 		// The next response waits behind the deliveries.
 		l.turn.until = l.respondedAt.Add(membertime.LeaderSilence)
 		l.turn.timer.Reset(firstRecheck << (2 * l.turn.rechecks))

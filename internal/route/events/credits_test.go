@@ -185,14 +185,14 @@ func TestBatchesComeFullFromNearAndFarRanges(t *testing.T) {
 	const batch, polls = 9, 3 * spreadPartitions
 	inWorld(t, spreadPartitions, 1, func(t *testing.T, w *world) {
 		s := newSpreadTopic(t, w, batch*polls, 0)
+		s.gateway = s.gateway%spreadPartitions + 1 // The coordinator of limits is far too.
 		w.latency.Store(int64(40 * time.Millisecond))
 		for name, policy := range map[string]timeline.Policy{"shared": {}, "limited": {MaxInFlight: 9999}} {
 			sub := s.join(name, timeline.PollingMember, policy)
 			jobs := make([]int, spreadPartitions)
 			for i := range polls {
 				got, err := sub.Poll(t.Context(), events.Poll{Events: batch, Bytes: 1 << 20})
-				// The first permits wait until the coordinator has heard from all ranges.
-				if len(got) != batch && (!sub.Limited() || i >= spreadPartitions) {
+				if len(got) != batch {
 					t.Errorf("%s: poll %d got %d events: %v", name, i, len(got), err)
 				}
 				for _, d := range got {
@@ -201,7 +201,7 @@ func TestBatchesComeFullFromNearAndFarRanges(t *testing.T) {
 				<-time.After(time.Second)
 			}
 			sub.Close()
-			if slices.Min(jobs) < batch {
+			if slices.Min(jobs) != slices.Max(jobs) {
 				t.Errorf("%s: the partitions had %v jobs", name, jobs)
 			}
 		}
@@ -243,6 +243,44 @@ func TestSlowRangesGetAnEvenShareOfTheTime(t *testing.T) {
 		}
 		if jobs[0] < 50 || min(jobs[1], jobs[2]) < 10 {
 			t.Errorf("the ranges had %v jobs", jobs)
+		}
+	})
+}
+
+func TestShortPollWaitsForACommitButNotForALimit(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, 2, 0)
+		w.syncDelay.Store(int64(100 * time.Millisecond))
+		sub := s.join("g", timeline.PollingMember, timeline.Policy{Mode: timeline.Ordered, MaxInFlight: 1})
+		defer sub.Close()
+		poll := events.Poll{Events: 1, Bytes: 1 << 20}
+		if got, err := sub.Poll(t.Context(), poll); len(got) != 1 {
+			t.Errorf("below the limit, a poll got %d events: %v", len(got), err)
+		}
+		began := time.Now()
+		got, err := sub.Poll(t.Context(), poll)
+		if took := time.Since(began); len(got) != 0 || took > 100*time.Millisecond {
+			t.Errorf("at the limit, a poll got %d events after %v: %v", len(got), took, err)
+		}
+	})
+}
+
+func TestOneSlowTurnCostsARangeNoFurtherTurns(t *testing.T) {
+	inWorld(t, spreadPartitions, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, 10, 0)
+		sub := s.join("g", timeline.BoundMember, timeline.Policy{Mode: timeline.Ordered})
+		defer sub.Close()
+		for range spreadPartitions {
+			s.runJob(sub)
+		}
+		w.syncDelay.Store(int64(400 * time.Millisecond))
+		time.AfterFunc(50*time.Millisecond, func() { w.syncDelay.Store(0) })
+		paused := s.runJob(sub)
+		for range spreadPartitions - 1 {
+			s.runJob(sub)
+		}
+		if next := s.runJob(sub); next != paused {
+			t.Errorf("range %d got the turn of range %d", next, paused)
 		}
 	})
 }
