@@ -45,7 +45,7 @@ func (b *restlessBook) changes(id string) {
 }
 
 func (b *restlessBook) delivered(id string, d *wire.Delivery) {
-	b.got[id] = max(b.got[id], d.Generation)
+	b.got[id] = max(b.got[id], timeline.GroupGeneration(d.Generation))
 	delete(b.again, id)
 }
 
