@@ -1,6 +1,7 @@
 package lint
 
 import (
+	"fmt"
 	"go/ast"
 	"maps"
 	"os"
@@ -100,7 +101,33 @@ func TestTestFlagsDifferFromThoseOfGoTest(t *testing.T) {
 	}
 }
 
-// The script runs with scripts in place of go and gofmt, which make its steps fail.
+// ciCommand returns a command that runs .ci/run with shell scripts in place of the named programs.
+func ciCommand(t *testing.T, scripts map[string]string) *exec.Cmd {
+	bin := t.TempDir()
+	for name, script := range scripts {
+		if err := os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+script), 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	ci := exec.CommandContext(t.Context(), "../../../.ci/run")
+	ci.Env = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir())
+	ci.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // limits the reach of "kill 0"
+	return ci
+}
+
+// fakeDF returns a replacement for df, so that a test does not depend on the real disk.
+func fakeDF(freeGiB int) string {
+	return fmt.Sprintf("echo Filesystem 1024-blocks Used Available; echo disk 0 0 %d", freeGiB<<20)
+}
+
+func TestCIScriptRefusesANearlyFullDisk(t *testing.T) {
+	tier.NeedProcesses(t)
+	out, err := ciCommand(t, map[string]string{"gofmt": "echo a.go", "df": fakeDF(9)}).CombinedOutput()
+	if err == nil || !regexp.MustCompile(`^ci: .* has 9 GiB free, but needs 10.*\n$`).Match(out) {
+		t.Errorf("got %v, want only a refusal in:\n%s", err, out)
+	}
+}
+
 func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 	tier.NeedProcesses(t)
 	const wholeRun = "a failed static step ends a whole run"
@@ -116,18 +143,10 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 		{"a failure is lost", "echo a.go", `rm -f "$TMPDIR"/*/results`, `format +FAILED without.*\nci: FAILED`, 1},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			bin := t.TempDir()
-			for name, script := range map[string]string{"gofmt": test.gofmt, "go": test.goCommand} {
-				if err := os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+script), 0o755); err != nil {
-					t.Fatal(err)
-				}
-			}
-			ci := exec.CommandContext(t.Context(), "../../../.ci/run")
+			ci := ciCommand(t, map[string]string{"gofmt": test.gofmt, "go": test.goCommand, "df": fakeDF(10)})
 			if test.name != wholeRun {
 				ci.Args = append(ci.Args, "format", "vet")
 			}
-			ci.Env = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir())
-			ci.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // limits the reach of "kill 0"
 			out, err := ci.CombinedOutput()
 			if ci.ProcessState.ExitCode() != test.exit || !regexp.MustCompile(test.want).Match(out) {
 				t.Errorf("got %v, want exit code %d and %s in:\n%s", err, test.exit, test.want, out)
