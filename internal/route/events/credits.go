@@ -16,7 +16,8 @@ import (
 const (
 	// firstRecheck is the first wait. Each further one is four times as long.
 	firstRecheck = time.Millisecond
-	// maxRechecks gives a leader about 1.4 s to fetch permits and to record its deliveries.
+	// maxRechecks gives a leader up to 1.4 s to fetch permits and to record its deliveries. The
+	// responses to other refreshes count too, so that those cannot prolong a turn.
 	maxRechecks = 6
 )
 
@@ -27,6 +28,7 @@ const (
 //	asked                backlogged  it has used all its credits
 //	asked                idle        it has no more events, or is too slow
 //	idle                 drained     it has used all its credits
+//	backlogged           drained     it has used the credit that it got when it was split off
 type supply uint8
 
 const (
