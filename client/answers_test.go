@@ -24,6 +24,8 @@ type slowEvents struct {
 	options                  []grpc.ServerOption
 	level6                   bool
 	frozen                   atomic.Bool
+	lacksLeader              atomic.Bool // it sends other data in place of pongs
+	extendsOnStream          bool
 	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
 	dials                    atomic.Int64
@@ -47,6 +49,7 @@ const slowCommit = 3 * time.Second
 
 func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 	f.streams.Add(1)
+	opened := time.Now()
 	var commits sync.WaitGroup
 	defer commits.Wait()
 	var sending sync.Mutex
@@ -57,6 +60,12 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 			_ = stream.Send(r)
 		}
 	}
+	confirm := func(id uint64, outcome almanacv1.AckOutcome) {
+		result := &almanacv1.AckResult{AckId: id, Outcomes: []almanacv1.AckOutcome{outcome}}
+		send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
+			AckResults: &almanacv1.AckResults{Results: []*almanacv1.AckResult{result}},
+		}})
+	}
 	for next := uint64(1); ; {
 		m, err := stream.Recv()
 		switch {
@@ -66,19 +75,20 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
 				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: f.level6},
 			}})
+		case m.GetPing() != nil && f.lacksLeader.Load():
+			data := &almanacv1.Error{Message: strings.Repeat("x", minDataBytes)}
+			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: data}})
 		case m.GetPing() != nil:
-			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: m.GetPing()}})
+			pong := &almanacv1.SubscribePing{Token: uint64(time.Since(opened).Milliseconds())}
+			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
+		case m.GetExtend() != nil && f.extendsOnStream:
+			confirm(m.GetExtend().GetAckId(), almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED)
 		case m.GetNacks() != nil:
 			nack := m.GetNacks().GetNacks()[0]
 			f.nacked.Add(int64(len(nack.Positions)))
 			commits.Go(func() {
 				<-time.After(slowCommit)
-				result := &almanacv1.AckResult{
-					AckId: nack.AckId, Outcomes: []almanacv1.AckOutcome{almanacv1.AckOutcome_ACK_OUTCOME_RETRYING},
-				}
-				send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
-					AckResults: &almanacv1.AckResults{Results: []*almanacv1.AckResult{result}},
-				}})
+				confirm(nack.AckId, almanacv1.AckOutcome_ACK_OUTCOME_RETRYING)
 			})
 		}
 		for range m.GetCredit().GetCredits() {

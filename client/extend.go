@@ -335,6 +335,7 @@ func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcom
 	}
 	switch outcome {
 	case almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED:
+		d.reachedAt = e.at
 		if until := safeUntil(e.at, e.by); e.number > d.revoked && until.After(d.confirmedUntil) {
 			d.confirmedUntil = until
 		}

@@ -45,6 +45,7 @@ type delivery struct {
 	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
 	confirmedUntil  time.Time
 	unansweredSince time.Time // when the first extension after the last outcome was sent, if any
+	reachedAt       time.Time // when the event's leader is last known to have heard of this member
 	holders         []*holder // while there are any, holdTimer extends the deadline
 	holdTimer       *time.Timer
 	onExtension     func() // called when an extension has an outcome; may be nil

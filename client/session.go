@@ -191,7 +191,9 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 	s.setLimited(opened.GetLimited())
 	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
 	s.heartbeat.opened, s.heartbeat.responded = true, true
-	s.heardAt = time.Now()
+	if !s.keepsEvents { // The pings begin only now.
+		s.reachedAllAt = time.Now()
+	}
 	s.keepsEvents = opened.GetKeepsEvents()
 	s.keepsUntilDeadline = opened.GetKeepsUntilDeadline()
 	if s.keepsEvents {
@@ -390,6 +392,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 		s.adopt(r.Opened)
 	case *almanacv1.SubscribeResponse_Pong:
 		s.heartbeat.notePong(r.Pong.GetToken(), time.Now())
+		s.reachedAllAt = s.heartbeat.sentAt
 	case *almanacv1.SubscribeResponse_Notice:
 		s.notice = fromProto(r.Notice)
 	case *almanacv1.SubscribeResponse_Deliveries:
@@ -412,7 +415,7 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	now := time.Now()
 	for _, e := range events {
 		s.inbox.setTimeout(time.Duration(e.GetDeadlineMs()) * time.Millisecond)
-		d := &delivery{event: s.event(e, now)}
+		d := &delivery{event: s.event(e, now), reachedAt: now}
 		d.deliveryID = e.GetId()
 		s.inbox.arrive(d, s.alreadySettled(d))
 		if d.dropped {

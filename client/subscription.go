@@ -135,7 +135,7 @@ type Subscription struct {
 	keepsUntilDeadline bool    // likewise
 	node               *server // of the current or the last stream
 	heartbeat          heartbeat
-	heardAt            time.Time // when a stream last showed a sign of life
+	reachedAllAt       time.Time // below feature level 6, when a pong last showed contact with all leaders
 	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
 	draining           bool      // the application takes no further events
 	pool               poolState

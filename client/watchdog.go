@@ -90,7 +90,6 @@ func (s *Subscription) watch(ctx context.Context, node *server, patience time.Du
 			silence = min(silence, 0)
 			if s.heartbeat.opened {
 				silence = 0
-				s.heardAt = time.Now()
 			}
 		}
 		silent = silence >= membertime.NodeSilence
@@ -110,6 +109,10 @@ func (s *Subscription) showsLife(bytes uint64) bool {
 	case s.heartbeat.responded || !s.keepsEvents:
 		return true
 	case s.heartbeat.mayBeCut():
+		return false
+	case !s.keepsUntilDeadline && len(s.inbox.held) > 0:
+		// Below feature level 6, a node withholds its pongs when a leader is about to take its
+		// events back. The other leaders may still deliver.
 		return false
 	case s.heartbeat.via.proxied.Load():
 		// A proxy sends control frames itself, and the main connection also carries other nodes'
@@ -150,14 +153,17 @@ func (s *Subscription) supervise(ctx context.Context) {
 	}
 }
 
-// checkSessionTimeout signals all handlers if a cluster below feature level 6 is about to give
-// their events to other members. The caller must hold s.mu.
+// checkSessionTimeout signals the handlers whose events a cluster below feature level 6 is about to
+// give to other members. An open stream proves nothing, because its node may not reach an event's
+// leader. The caller must hold s.mu.
 func (s *Subscription) checkSessionTimeout() {
 	const limit = membertime.Session - membertime.Contact - membertime.Ping
-	if s.keepsUntilDeadline || !s.keepsEvents || time.Since(s.heardAt) < limit {
+	if s.keepsUntilDeadline || !s.keepsEvents || time.Since(s.reachedAllAt) < limit {
 		return
 	}
 	for _, d := range s.inbox.held {
-		d.notifyLost()
+		if time.Since(d.reachedAt) >= limit {
+			d.notifyLost()
+		}
 	}
 }

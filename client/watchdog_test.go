@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // freezingEvents delivers one event on the first stream, and confirms no ping. It never opens the
@@ -118,5 +119,29 @@ func TestHeartbeatSeesHowLongAPongHasWaited(t *testing.T) {
 		if waited := now.Sub(h.sentAt).Round(time.Second); waited != x.waited {
 			t.Errorf("the pong of %v seems to have waited for %v", x.sent, waited)
 		}
+	}
+}
+
+func TestBelowLevel6OnlyAJobsLeaderPostponesItsSignal(t *testing.T) {
+	for name, c := range map[string]struct{ lacksLeader, extends, signalled bool }{
+		"all leaders respond":      {},
+		"another leader is silent": {lacksLeader: true, extends: true},
+		"its leader is silent":     {lacksLeader: true, signalled: true},
+	} {
+		f := &slowEvents{extendsOnStream: c.extends}
+		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+			f.lacksLeader.Store(c.lacksLeader)
+			ctx, stop := s.Hold(t.Context(), e)
+			defer stop()
+			for _, wait := range []time.Duration{membertime.Session - membertime.Refresh, 3 * membertime.Session} {
+				<-time.After(wait)
+				if signalled := ctx.Err() != nil; signalled != c.signalled {
+					t.Errorf("%s: after another %v, the handler's context has the error %v", name, wait, ctx.Err())
+				}
+				if moved := f.streams.Load() > 1; moved != c.lacksLeader {
+					t.Errorf("%s: the member has opened %d streams", name, f.streams.Load())
+				}
+			}
+		})
 	}
 }
