@@ -127,7 +127,7 @@ func (s *Subscription) AckDeadline() time.Duration {
 
 // Hold keeps extending the ack deadline of an event until you call `stop`. It returns a copy of ctx
 // that ends with the cause [ErrEventLost] if the cluster refuses an extension, or confirms none
-// until shortly before the deadline.
+// until shortly before the deadline. It also ends in that way when the subscription does.
 func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	release := s.hold([]*Event{e}, &holder{lost: func() { cancel(ErrEventLost) }})
@@ -182,7 +182,7 @@ func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 	now, held := time.Now(), make([]*delivery, 0, len(events))
 	for _, e := range events {
 		d := s.inbox.held[e.id()]
-		if d == nil || &d.event != e {
+		if d == nil || &d.event != e || s.endedErr() != nil {
 			h.notify()
 			continue
 		}
@@ -204,6 +204,13 @@ func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 func (d *delivery) notifyLost() {
 	for _, h := range d.holders {
 		h.notify()
+	}
+}
+
+// notifyAllLost signals every holder, because the subscription ends. The caller must hold s.mu.
+func (s *Subscription) notifyAllLost() {
+	for _, d := range s.inbox.held {
+		d.notifyLost()
 	}
 }
 

@@ -130,3 +130,25 @@ func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
 		}
 	})
 }
+
+func TestHoldEndsWithItsSubscription(t *testing.T) {
+	for name, end := range map[string]func(*Subscription) error{
+		"subscription": func(s *Subscription) error { return s.Close(context.Background()) },
+		"client":       func(s *Subscription) error { return s.c.Close() },
+	} {
+		f := &slowEvents{level6: true}
+		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+			before, stop := s.Hold(t.Context(), e)
+			defer stop()
+			if err := end(s); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			after, stop := s.Hold(t.Context(), e)
+			defer stop()
+			if context.Cause(before) != ErrEventLost || context.Cause(after) != ErrEventLost {
+				t.Errorf("the %s is closed, but the holds have the errors %v and %v", name, before.Err(), after.Err())
+			}
+		})
+	}
+}

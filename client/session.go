@@ -103,6 +103,7 @@ func (s *Subscription) fail(e *Error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.err = e
+	s.notifyAllLost()
 }
 
 // session runs one stream until it ends, or its node is silent. It returns nil if the server ended

@@ -398,6 +398,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 		s.closing = true
 		s.closedAt = time.Now()
 		close(s.closed)
+		s.notifyAllLost()
 	}
 	s.wakeSender()
 	s.mu.Unlock()
@@ -442,7 +443,6 @@ func (s *Subscription) releaseElsewhere(ctx context.Context) {
 			continue
 		}
 		left++
-		d.notifyLost()
 		s.queueUpdate(id.partition, &update{
 			message: &almanacv1.DeliveryUpdate{
 				Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE,
@@ -473,7 +473,6 @@ func (s *Subscription) releaseIfCloseWaits() {
 	}
 	s.returnQueued()
 	for _, d := range s.inbox.held {
-		d.notifyLost()
 		s.nack(&d.event, &NackOptions{Snooze: true})
 	}
 }
