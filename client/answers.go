@@ -2,7 +2,6 @@ package client
 
 import (
 	"slices"
-	"strings"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -92,7 +91,6 @@ func (s *Subscription) updateOf(id eventID, a answer) *update {
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
 		m.DurationMs, m.Error = wholeMillis(o.Delay), o.Error
 	}
-	m.Error = strings.ToValidUTF8(m.Error[:min(len(m.Error), maxErrorBytes)], "")
 	return &update{
 		message: m,
 		wanted:  func() bool { return s.unsettled[id] == a },

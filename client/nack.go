@@ -2,6 +2,7 @@ package client
 
 import (
 	"slices"
+	"strings"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -38,6 +39,7 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
 		return e
 	}
+	o.Error = strings.ToValidUTF8(o.Error[:min(len(o.Error), maxErrorBytes)], "")
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.endedErr(); err != nil {

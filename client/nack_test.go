@@ -2,9 +2,13 @@ package client
 
 import (
 	"context"
+	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc"
 )
 
 // subscribed returns a member that gets n events of one partition.
@@ -125,4 +129,14 @@ func TestExtensionSurvivesReconnect(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestNackWithAHugeErrorKeepsItsSubscription(t *testing.T) {
+	f := &slowEvents{options: []grpc.ServerOption{grpc.MaxRecvMsgSize(2 * maxErrorBytes)}}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		o := NackOptions{Error: strings.Repeat("€", maxErrorBytes)} // The limit falls within a character.
+		if err := errors.Join(s.Nack(o, e), s.Flush(within(t, time.Minute))); err != nil {
+			t.Error(err)
+		}
+	})
 }
