@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -95,6 +96,7 @@ func (s *session) presumesTaken(del *delivery) bool {
 
 // memberMissing reports whether a stream's client is out of reach. If it misses an ack deadline,
 // that says nothing about the job.
-func (s *session) memberMissing() bool {
-	return s.member.Roams() && (!s.open() || s.state == sessionSuperseded || s.clientSilent)
+func (s *session) memberMissing(now clock.Mono) bool {
+	gatewaySilent := now.Sub(s.lastSeen) > membertime.Contact // A short deadline ends before the session.
+	return s.member.Roams() && (!s.open() || s.state == sessionSuperseded || s.clientSilent || gatewaySilent)
 }

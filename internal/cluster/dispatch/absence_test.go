@@ -150,3 +150,28 @@ func TestDeliveryThatNoPollHasReceivedReturnsWithoutAFailure(t *testing.T) {
 		}
 	}
 }
+
+func TestShortDeadlineCountsAsAFailureOnlyWhileTheGatewayRefreshes(t *testing.T) {
+	for _, refreshes := range []bool{false, true} {
+		f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 3000})
+		f.due(0, 1)
+		f.openAs(1, roaming, 1)
+		f.send()
+		f.tell(1, SessionUpdate{Taken: 1})
+		for range 4 {
+			f.expire(time.Second)
+			f.commitAssignments(f.nowMS)
+			if refreshes {
+				f.tell(1, SessionUpdate{Taken: 1})
+			}
+		}
+		failed := false
+		must(t, timeline.ScanRetries(f.e, modelParts[0], 1, func(e timeline.Retry) bool {
+			failed = e.Failures > 0
+			return true
+		}))
+		if failed != refreshes || f.inFlight() != 0 {
+			t.Errorf("refreshes: %v, failed: %v, in flight: %d", refreshes, failed, f.inFlight())
+		}
+	}
+}

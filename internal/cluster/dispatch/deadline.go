@@ -204,7 +204,7 @@ func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
 	if del.item.owner.probes(s) || del.state == deliveryPresumed {
 		cause = timeline.FailureUntaken
-	} else if s.memberMissing() {
+	} else if s.memberMissing(now) {
 		cause = timeline.FailureLost
 	}
 	s.window.missed(now, del)
