@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -174,7 +175,7 @@ func (c *subscriber) run(credits uint32) error {
 	if left || fault.KindOf(received) == fault.Stopped {
 		c.acks.finish()
 	}
-	sentAway := auth.Lapsed(c.stream.Context()) || c.Stopping.Err() != nil ||
+	sentAway := auth.Lapsed(c.stream.Context()) || admission.WasCut(c.stream.Context()) || c.Stopping.Err() != nil ||
 		fault.KindOf(received) == fault.Unavailable
 	mayHaveMoved := c.choseID && c.keepsEvents() && c.lease.expired()
 	mayReturn := sentAway || mayHaveMoved

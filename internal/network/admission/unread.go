@@ -43,6 +43,17 @@ type Cutter interface {
 	Begun() *atomic.Int64
 }
 
+// WasCut reports whether this node has closed the caller's connection. Its client may then still be
+// running.
+func WasCut(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return false
+	}
+	c, ok := p.Addr.(interface{ WasCut() bool })
+	return ok && c.WasCut()
+}
+
 // progressing is a Cutter that records progress which its waits cannot see.
 type progressing interface {
 	// Progress holds the time of the connection's last such progress, in ns since 1970.

@@ -95,6 +95,7 @@ type remote struct {
 	issued   time.Time // when the client's certificate was issued
 	begun    atomic.Int64
 	limited  atomic.Bool
+	cut      atomic.Bool
 	progress atomic.Int64
 }
 
@@ -132,5 +133,9 @@ func (r *remote) Limited() *atomic.Bool { return &r.limited }
 func (r *remote) Cut(reason string) {
 	p := r.conn.port
 	p.listener.ConnectionCut(observe.Cut{Port: p.name, Address: r.String(), Reason: reason, Closed: p.cuts.Add(1)})
+	r.cut.Store(true)
 	_ = r.conn.Close()
 }
+
+// WasCut reports whether Cut has closed the connection.
+func (r *remote) WasCut() bool { return r.cut.Load() }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -386,5 +387,37 @@ func TestReleaseIgnoresTheRetryLimit(t *testing.T) {
 	}))
 	for _, d := range p.deliveries {
 		p.want(d, "RELEASE", 0, retrying)
+	}
+}
+
+func TestMemberKeepsItsJobWhenTheNodeCutsItsConnection(t *testing.T) {
+	t.Parallel()
+	o := testOptions(t.TempDir())
+	o.ClientTimeout = 2 * time.Second
+	n := start(t, o)
+	p := &polled{Client: connect(t, n), t: t, ctx: poll.Context(t, time.Minute)}
+	p.events = almanacv1.NewEventsClient(rawConnection(t, n.Address()))
+	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 1}))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+
+	conn := rawConnection(t, n.Address())
+	stream, err := almanacv1.NewEventsClient(conn).Subscribe(p.ctx)
+	p.check(stream, err)
+	open := &almanacv1.SubscribeOpen{
+		Topic: "t", Group: "g", Start: almanacv1.StartRule_START_RULE_EARLIEST, Credits: 1, MemberId: 1,
+	}
+	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}))
+	for delivered := false; !delivered; {
+		response, err := stream.Recv()
+		p.check(response, err)
+		delivered = len(response.GetDeliveries().GetEvents()) > 0
+	}
+
+	// This call never sends its request. The pings keep the lease until the node cuts the connection.
+	p.check(conn.NewStream(p.ctx, &grpc.StreamDesc{}, almanacv1.Events_Receive_FullMethodName))
+	ping := &almanacv1.SubscribeRequest_Ping{Ping: &almanacv1.SubscribePing{Token: math.MaxUint64}}
+	poll.True(t, "the cut", func() bool { return stream.Send(&almanacv1.SubscribeRequest{Request: ping}) != nil })
+	if d := p.receive(2000); d != nil {
+		t.Errorf("another member has received %v", d)
 	}
 }
