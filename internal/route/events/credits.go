@@ -77,30 +77,28 @@ func (s *Subscription) divideCredits() {
 	if s.credit <= len(s.queue) || s.err != nil {
 		return // The events are left to other members.
 	}
-	waiting := 0
 	for _, l := range s.ranges {
-		if l.awaitsTurn() {
-			waiting++
-		} else if l.supply == supplyIdle {
+		if l.supply == supplyIdle {
 			l.grant(s.evenShare() - l.unusedCredit - l.held)
 		}
 	}
-	for left := s.unreserved(); left > 0 && waiting > 0; waiting-- {
+	for left := s.unreserved(); left > 0; {
 		l := s.nextInTurn()
-		share := divideRoundingUp(left, waiting)
+		if l == nil {
+			return
+		}
+		// One batch costs fewer messages and commits than several, and fills a poll at once.
+		share := left
 		if l.supply == supplyDrained { // It may have no more events, and credits cannot be revoked.
 			share = min(share, s.evenShare())
-		} else if s.identity.Polls() { // The poll would end before a slower range had delivered.
-			share = left
 		}
 		l.beginTurn(share)
 		left -= share
 	}
 }
 
-func (s *Subscription) evenShare() int { return divideRoundingUp(s.credit, len(s.ranges)) }
-
-func divideRoundingUp(n, parts int) int { return (n + parts - 1) / parts }
+// evenShare rounds up, so that every range gets a credit.
+func (s *Subscription) evenShare() int { return (s.credit + len(s.ranges) - 1) / len(s.ranges) }
 
 // nextInTurn returns nil if no range awaits its turn. The caller must hold mu.
 func (s *Subscription) nextInTurn() (next *rangeSubscription) {

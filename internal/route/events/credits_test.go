@@ -284,3 +284,20 @@ func TestOneSlowTurnCostsARangeNoFurtherTurns(t *testing.T) {
 		}
 	})
 }
+
+func TestStreamGetsOneBatchForEachGrant(t *testing.T) {
+	const batch = 9
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		s := newSpreadTopic(t, w, batch, 0)
+		sub := s.join("g", timeline.BoundMember, timeline.Policy{})
+		defer sub.Close()
+		w.latency.Store(int64(25 * time.Millisecond))
+		for range 3 {
+			<-time.After(jobTime)
+			sub.Grant(batch)
+			if got, err := sub.Next(t.Context()); len(got) != batch {
+				t.Fatalf("got %d events: %v", len(got), err)
+			}
+		}
+	})
+}
