@@ -142,7 +142,9 @@ func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinc
 
 // absentSession returns a session that stands for a member until that opens one of its own.
 func (d *Dispatcher) absentSession(now clock.Mono, l *partitionDispatcher, m wire.Member) *session {
-	i := slices.IndexFunc(d.absent, func(s *session) bool { return s.is(m, l) && s.lastSeen == now })
+	i := slices.IndexFunc(d.absent, func(s *session) bool {
+		return s.is(m, l) && s.member.Kind == m.Kind && s.lastSeen == now
+	})
 	if i < 0 {
 		i = len(d.absent)
 		d.absent = append(d.absent, &session{

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // This file connects the dispatcher's assignments (E13) to the log.
@@ -28,6 +29,33 @@ func (l *leaderState) resumeDeliveries(now clock.Mono) bool {
 		l.failTimelineRead(err)
 	}
 	return err == nil
+}
+
+// fenceFailures keeps the failures in a proposal from ending the deliveries of other members.
+func (l *leaderState) fenceFailures(now clock.Mono, p *Proposal) error {
+	c, err := command.Decode(p.Envelope)
+	if err != nil {
+		return err
+	}
+	changed := false
+	batches := c.Body.(*timeline.Settle).Batches
+	for i := range batches {
+		if !slices.Contains(l.r.partitions, batches[i].Partition) {
+			return nil // The state machine rejects the command.
+		}
+		if !l.resumeDeliveries(now) {
+			return l.r.notLeader()
+		}
+		marked, err := l.events.FenceFailures(l.times(now), l.r.opts.Engine, &batches[i])
+		if err != nil {
+			return err
+		}
+		changed = changed || marked
+	}
+	if changed {
+		p.Envelope, err = command.Encode(c.Header, c.Body)
+	}
+	return err
 }
 
 // endDeliveries ends all sessions. Their gateways and the rejected requests find the next leader.

@@ -86,6 +86,16 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 			return
 		}
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
+	case h.Kind == command.KindSnooze && r.state.FeatureLevel >= command.RoamingLevel:
+		if l.splitting() { // The dispatcher knows no deliveries meanwhile.
+			r.hold(p)
+			return
+		}
+		if err := l.fenceFailures(now, p); err != nil {
+			p.Reject(err)
+			return
+		}
+		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 	case p.needsTimestamp || p.needsTime:
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 	case p.isSplit && !l.yield(now):

@@ -401,17 +401,7 @@ func TestMemberKeepsItsJobWhenTheNodeCutsItsConnection(t *testing.T) {
 	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
 
 	conn := rawConnection(t, n.Address())
-	stream, err := almanacv1.NewEventsClient(conn).Subscribe(p.ctx)
-	p.check(stream, err)
-	open := &almanacv1.SubscribeOpen{
-		Topic: "t", Group: "g", Start: almanacv1.StartRule_START_RULE_EARLIEST, Credits: 1, MemberId: 1,
-	}
-	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}))
-	for delivered := false; !delivered; {
-		response, err := stream.Recv()
-		p.check(response, err)
-		delivered = len(response.GetDeliveries().GetEvents()) > 0
-	}
+	stream, _ := p.streamOne(almanacv1.NewEventsClient(conn), &almanacv1.SubscribeOpen{MemberId: 1})
 
 	// This call never sends its request. The pings keep the lease until the node cuts the connection.
 	p.check(conn.NewStream(p.ctx, &grpc.StreamDesc{}, almanacv1.Events_Receive_FullMethodName))
@@ -419,5 +409,35 @@ func TestMemberKeepsItsJobWhenTheNodeCutsItsConnection(t *testing.T) {
 	poll.True(t, "the cut", func() bool { return stream.Send(&almanacv1.SubscribeRequest{Request: ping}) != nil })
 	if d := p.receive(2000); d != nil {
 		t.Errorf("another member has received %v", d)
+	}
+}
+
+// The next delivery of an untaken event has the same attempt number.
+func TestLateReleaseDoesNotEndAnUnrecordedDelivery(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	stream, prefetched := p.streamOne(p.events, &almanacv1.SubscribeOpen{MemberId: 1, TellsTaken: true})
+	p.check(nil, stream.CloseSend())
+	_, next := p.streamOne(p.events, &almanacv1.SubscribeOpen{MemberId: 2, TellsTaken: true})
+	p.want(prefetched, "RELEASE", 0, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+	p.want(next, "EXTEND", 60_000, extended)
+}
+
+// streamOne opens a stream with one credit, and waits for its delivery.
+func (p *polled) streamOne(
+	events almanacv1.EventsClient, open *almanacv1.SubscribeOpen,
+) (almanacv1.Events_SubscribeClient, *almanacv1.Delivery) {
+	stream, err := events.Subscribe(p.ctx)
+	p.check(stream, err)
+	open.Topic, open.Group = "t", "g"
+	open.Start = almanacv1.StartRule_START_RULE_EARLIEST
+	open.Credits = 1
+	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}))
+	for {
+		response, err := stream.Recv()
+		p.check(response, err)
+		if list := response.GetDeliveries().GetEvents(); len(list) > 0 {
+			return stream, list[0]
+		}
 	}
 }

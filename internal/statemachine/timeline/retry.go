@@ -74,6 +74,9 @@ func RetriedEvent(
 // and false if it is new.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
+	if f.Kind == FailureOutdated {
+		return Expired, nil
+	}
 	if f.Attempt == 0 && (f.Kind == FailureUntaken || f.Kind == FailureSnooze) {
 		return Full, nil // no delivery has this number, and the entry could not be decoded
 	}

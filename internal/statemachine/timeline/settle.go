@@ -106,6 +106,9 @@ const (
 	// FailureSnooze means that the member wants the event again after Failure.DelayMS. Like
 	// FailureUntaken, it uses up only an attempt number.
 	FailureSnooze FailureKind = 7
+	// FailureOutdated replaces the kind of a failure whose event the leader has given to another
+	// member. It has no effect. Leaders use it from feature level 6.
+	FailureOutdated FailureKind = 8
 )
 
 // Outcome is the result of an ack or a failure. The values are stored on disk; never renumber them.
