@@ -28,7 +28,7 @@ type slowEvents struct {
 	extendsOnStream          bool
 	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
-	dials                    atomic.Int64
+	dials, pings             atomic.Int64
 	forgotten                atomic.Int64 // the connections up to this number drop what the client writes
 }
 
@@ -79,6 +79,7 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 			data := &almanacv1.Error{Message: strings.Repeat("x", minDataBytes)}
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: data}})
 		case m.GetPing() != nil:
+			f.pings.Add(1)
 			pong := &almanacv1.SubscribePing{Token: uint64(time.Since(opened).Milliseconds())}
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
 		case m.GetExtend() != nil && f.extendsOnStream:

@@ -198,6 +198,7 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 	s.keepsEvents = opened.GetKeepsEvents()
 	s.keepsUntilDeadline = opened.GetKeepsUntilDeadline()
 	if s.keepsEvents {
+		s.heartbeat.pingDue = true // A node notices a client's silence only after its first ping.
 		// An extension may have been lost with the last stream, and so may the event.
 		s.extended = nil
 		for _, d := range s.inbox.held {

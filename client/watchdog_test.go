@@ -145,3 +145,12 @@ func TestBelowLevel6OnlyAJobsLeaderPostponesItsSignal(t *testing.T) {
 		})
 	}
 }
+
+func TestMemberPingsAsSoonAsItsStreamOpens(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, _ *Subscription, _ *Event) {
+		if f.pings.Load() == 0 {
+			t.Error("the member has a job, but its node does not know that it pings")
+		}
+	})
+}
