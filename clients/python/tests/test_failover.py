@@ -55,6 +55,18 @@ def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, secon
     asyncio.run(main())
 
 
+def test_extensions_of_different_partitions_share_no_request(proxy):
+    async def main():
+        async with AsyncAlmanac([proxy.endpoint]) as almanac:
+            updater = Updater(almanac._session, "t", "g")
+            leases = [Lease(updater, api.Delivery(id=str(p), partition=p, deadline_ms=60_000), 0) for p in (0, 1, 0, 1)]
+            await asyncio.gather(*(lease.confirm() for lease in leases))
+
+    asyncio.run(main())
+    requests = map(api.UpdateDeliveriesRequest.FromString, proxy.bodies("UpdateDeliveries"))
+    assert {frozenset(update.id for update in r.updates) for r in requests} == {frozenset("0"), frozenset("1")}
+
+
 def test_large_results_are_sent_again_one_at_a_time(almanac, proxy, proxied, topic):
     ids, uploads = "abcd", []
     together = threading.Barrier(len(ids))

@@ -2,7 +2,7 @@ import { Batcher } from "./batch.js";
 import type { Policy } from "./call.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
-import { AckOutcome, type Delivery, type DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
+import { AckOutcome, type Delivery, DeliveryAction, Events, type Settled } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, type RecordAction, RecordOutcome, Records } from "./gen/almanac/v1/records_pb.js";
 import { Resends } from "./resends.js";
 import type { Rotation } from "./rotation.js";
@@ -25,6 +25,8 @@ export interface RecordChange {
 /** What ends a delivery. */
 export type Answer = Update | { readonly record: RecordChange };
 
+type UpdateBatcher = Batcher<Update & { id: string }, Settled>;
+
 /** Covers the tags and the numbers of an item. */
 const itemOverhead = 32;
 const minAttemptTimeout = 500;
@@ -41,10 +43,8 @@ export class Updater {
   /** The group's ack deadline, as of the latest call. */
   #ackDeadline = 0;
 
-  readonly #updates = new Batcher(async (updates: (Update & { id: string })[]) => {
-    const request = { topic: this.topic, group: this.group, updates };
-    return (await this.connection.call(Events.method.updateDeliveries, request, this.#policy())).results;
-  });
+  /** Extensions have one batcher for each partition, because a response waits for its slowest range. */
+  readonly #updates = new Map<number | "answers", UpdateBatcher>();
 
   readonly #writes = new Batcher(async (writes: (RecordChange & { deliveryId: string })[]) => {
     const request = { topic: this.topic, group: this.group, writes };
@@ -82,10 +82,11 @@ export class Updater {
     return updater;
   }
 
-  async send({ id, deadlineMs }: Delivery, update: Update): Promise<AckOutcome> {
+  async send({ id, deadlineMs, partition }: Delivery, update: Update): Promise<AckOutcome> {
     this.#ackDeadline = Number(deadlineMs);
     const bytes = Buffer.byteLength(update.error ?? "") + id.length + itemOverhead;
-    const result = await this.#updates.add({ id, ...update }, bytes);
+    const batcher = this.#batcherFor(update.action === DeliveryAction.EXTEND ? partition : "answers");
+    const result = await batcher.add({ id, ...update }, bytes);
     if (result?.error) throw itemError(result.error);
     if (result?.outcome === AckOutcome.WINDOW_FULL) {
       throw new AlmanacError("busy", "the group has reached its limit of retries or of acks out of order");
@@ -106,6 +107,16 @@ export class Updater {
   async load(delivery: Delivery): Promise<JobRecord | undefined> {
     this.#ackDeadline = Number(delivery.deadlineMs);
     return this.#loads.add(delivery, itemOverhead);
+  }
+
+  #batcherFor(key: number | "answers"): UpdateBatcher {
+    let batcher = this.#updates.get(key);
+    batcher ??= new Batcher(async (updates) => {
+      const request = { topic: this.topic, group: this.group, updates };
+      return (await this.connection.call(Events.method.updateDeliveries, request, this.#policy())).results;
+    });
+    this.#updates.set(key, batcher);
+    return batcher;
   }
 
   #policy(): Policy {

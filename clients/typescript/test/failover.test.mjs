@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 import {
   DeliveryAction,
+  ReceiveResponseSchema,
   UpdateDeliveriesRequestSchema,
   UpdateDeliveriesResponseSchema,
 } from "@almanacdb/client/api/events";
@@ -205,4 +206,30 @@ test("an update that fails on its own moves to another node, but the polls stay"
   await acked.promise;
   await client.close();
   assert.equal(polled.size, 1);
+});
+
+test("the extensions of different partitions share no request", async (t) => {
+  const jobs = 16;
+  await node.client.createTopic("apart", { partitions: 4 });
+  await node.client.createGroup("apart", "g", { ackDeadline: "3s" });
+  for (let i = 0; i < jobs; i++) await node.client.publish("apart", "", { id: `${i}` });
+  const partitions = new Map();
+  const requests = [];
+  const client = await clientThrough(t, node, async ({ method, body, forward }) => {
+    const response = await forward();
+    if (method === "Receive") {
+      const { events } = fromBinary(ReceiveResponseSchema, new Uint8Array(await response.clone().arrayBuffer()));
+      for (const { id, partition } of events) partitions.set(id, partition);
+    } else if (method === "UpdateDeliveries") {
+      const { updates } = fromBinary(UpdateDeliveriesRequestSchema, body);
+      requests.push(updates.filter((u) => u.action === DeliveryAction.EXTEND).map((u) => partitions.get(u.id)));
+    }
+    return response;
+  });
+  const allExtended = until(() => requests.flat().length >= jobs);
+  const worker = client.work("apart", "g", () => allExtended, { concurrency: jobs });
+  await allExtended;
+  await worker.stop();
+  assert.ok(new Set(requests.flat()).size > 1);
+  for (const request of requests) assert.ok(new Set(request).size <= 1, `one request has the partitions ${request}`);
 });

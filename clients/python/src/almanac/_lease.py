@@ -44,7 +44,7 @@ class Updater:
         self._patience = 2 if parent else 1  # A repeat allows for a slow commit.
         self._fallbacks: dict[int, Updater] = parent._fallbacks if parent else {}
         self.resends: Resends = parent.resends if parent else Resends()
-        self._batchers: dict[tuple[type[Update], bool], Batcher[Update, int]] = {}
+        self._batchers: dict[tuple[type[Update], int | None], Batcher[Update, int]] = {}
         self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
 
     def fallback(self, partition: int) -> "Updater":
@@ -56,10 +56,10 @@ class Updater:
             self._fallbacks[partition] = Updater(self._session, self.topic, self.group, self)
         return self._fallbacks[partition]
 
-    def submit(self, update: Update) -> asyncio.Future[int]:
-        """Send an update. Extensions never wait behind results."""
+    def submit(self, update: Update, partition: int) -> asyncio.Future[int]:
+        """Send an update. Extensions wait neither behind results nor for another range."""
         extends = isinstance(update, api.DeliveryUpdate) and update.action == api.DELIVERY_ACTION_EXTEND
-        key = type(update), extends
+        key = type(update), partition if extends else None
         if key not in self._batchers:
             self._batchers[key] = Batcher(self._send, self._patience * _UPDATE_TIMEOUT)
         return self._batchers[key].submit(update)
@@ -169,11 +169,11 @@ class Lease:
 
     async def send(self, update: Update) -> int:
         if isinstance(update, api.DeliveryUpdate):
-            return await self._await_call(self.updater.submit(update))
+            return await self._await_call(self.updater.submit(update, self.delivery.partition))
         resent_bytes = len(update.value) if update.name in self._failed_writes else 0
         try:
             with self.updater.resends.admit(resent_bytes):
-                return await self._await_call(self.updater.submit(update))
+                return await self._await_call(self.updater.submit(update, self.delivery.partition))
         except AlmanacError:
             self._failed_writes.add(update.name)
             raise
