@@ -291,6 +291,8 @@ type member struct {
 	telling bool       // a refresh awaits its response
 	told    uint64     // the last refresh's value of Taken
 	refresh int        // counts the refreshes, so that only the timer of the latest one acts
+
+	announcedID uint64 // the ID that leaders know; 0 below feature level 5
 }
 
 // memberSink receives the deliveries of a session.
@@ -352,6 +354,7 @@ func (m *member) tell(session uint64) {
 	}
 	if m.identified() {
 		body.Member = m.who.Member
+		m.announcedID = m.who.ID
 	}
 	if !m.opened {
 		body.Claims = m.renumber()
@@ -531,7 +534,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 	}
 	body := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: d.Partition, Group: m.group,
 		Generation: d.Generation, Failures: []timeline.Failure{
-			{Position: pos, Kind: kind, Attempt: d.Attempt},
+			{Position: pos, Kind: kind, Attempt: d.Attempt, Member: m.announcedID},
 		}}}}
 	w.propose(m.leader, keys.Partition(d.Partition), command.SettleHeader(body), body, 2*time.Second,
 		func(res *command.Result, err error) {
