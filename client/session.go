@@ -218,9 +218,8 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 	}
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
-	if s.started {
-		s.inbox.credit = min(uint32(credits), s.withheld)
-		credits -= int(s.inbox.credit)
+	if s.started { // Only outgoingCredit decides how many of these the server gets.
+		s.inbox.credit = uint32(credits)
 	}
 	// After a silent opening, the connections may be at fault, as when a NAT has lost its state.
 	// New ones may fail too, so the streams alternate between both kinds.
@@ -241,21 +240,13 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 	clear(s.busy)
 	open := &almanacv1.SubscribeOpen{
 		Topic: s.options.Topic, Group: s.options.Group,
-		Start: almanacv1.StartRule_START_RULE_EARLIEST, Credits: uint32(credits), TellsTaken: true,
+		Start: almanacv1.StartRule_START_RULE_EARLIEST, TellsTaken: true,
 		Policy: s.options.Policy, Mode: s.options.Mode,
 		Member: s.options.Member, MemberId: s.memberID, Reconnects: s.streams, Held: held,
 	}
 	s.streams++
 	if s.options.Start == Latest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
-	}
-	if s.closing || s.draining || !s.started {
-		// Request no deliveries. Either the application has not called Next yet, or the stream is
-		// needed only to send the remaining acks.
-		open.Credits = 0
-	}
-	if s.inbox.demand.limited { // only a credit message can say how many deliveries are wanted
-		s.inbox.credit, open.Credits = open.Credits, 0
 	}
 	return s.heartbeat.via, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
 }

@@ -154,3 +154,16 @@ func TestMemberPingsAsSoonAsItsStreamOpens(t *testing.T) {
 		}
 	})
 }
+
+func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
+		s.withhold(1)
+		f.forgotten.Store(f.dials.Load())
+		_ = s.Ack(first, must[*Event](t)(s.Next(t.Context())))
+		s.mu.Lock()
+		s.setLimited(true)
+		s.mu.Unlock()
+		must[*Event](t)(s.Next(within(t, 10*time.Second)))
+	})
+}
