@@ -106,6 +106,9 @@ func (g *Gateway) subscribeTo(
 	ctx context.Context, t catalogue.Topic, group string, as NewGroup, who Identity,
 ) (*Subscription, error) {
 	g.router.AwaitKnownLevel(ctx) // otherwise the member would lose its claims
+
+	// A member that reconnects must not undo the deletion of its group.
+	as.MustExist = as.MustExist || who.Reconnects > 0
 	joined, _, err := g.EnsureGroup(ctx, &t, group, as)
 	if err != nil {
 		return nil, err

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -421,6 +423,17 @@ func TestLateReleaseDoesNotEndAnUnrecordedDelivery(t *testing.T) {
 	_, next := p.streamOne(p.events, &almanacv1.SubscribeOpen{MemberId: 2, TellsTaken: true})
 	p.want(prefetched, "RELEASE", 0, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
 	p.want(next, "EXTEND", 60_000, extended)
+}
+
+func TestReconnectingMemberDoesNotCreateItsGroup(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	stream, err := p.events.Subscribe(p.ctx)
+	p.check(stream, err)
+	open := &almanacv1.SubscribeOpen{Topic: "t", Group: "deleted", MemberId: 1, Reconnects: 1}
+	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}))
+	if response, err := stream.Recv(); grpcstatus.Code(err) != codes.NotFound {
+		t.Errorf("got %v, %v", response, err)
+	}
 }
 
 // streamOne opens a stream with one credit, and waits for its delivery.
