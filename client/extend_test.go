@@ -152,3 +152,18 @@ func TestHoldEndsWithItsSubscription(t *testing.T) {
 		})
 	}
 }
+
+func TestExtendWorksAfterAReconnectShortlyBeforeTheDeadline(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		<-time.After(defaultAckTimeout - time.Second)
+		s.mu.Lock()
+		s.inbox.restart(time.Now(), true)
+		s.mu.Unlock()
+		err := s.Extend(time.Hour, e)
+		<-time.After(time.Second / 2)
+		if err != nil || f.updated.Load() == 0 {
+			t.Errorf("Extend has made %d calls, and returned %v", f.updated.Load(), err)
+		}
+	})
+}

@@ -87,7 +87,7 @@ func (b *inbox) restart(now time.Time, kept bool) (credits int) {
 	clear(b.queue)
 	b.queue = b.queue[:0]
 	for id, d := range b.held {
-		if d.takenAt.IsZero() || b.overdue(d, now) {
+		if d.takenAt.IsZero() || now.Sub(d.takenAt) >= b.timeout {
 			delete(b.held, id)
 		} else if d.usesCredit = d.usesCredit && kept; d.usesCredit {
 			credits++
