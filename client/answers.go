@@ -25,6 +25,7 @@ const (
 type answer struct {
 	receipt
 	nack   *NackOptions  // nil for an ack
+	dueBy  time.Time     // shortly before the event's ack deadline; zero if that is unknown
 	waited time.Duration // approximately
 	late   bool          // it has waited so long that its range may be unreachable from this node
 }
@@ -32,6 +33,16 @@ type answer struct {
 // holdsBackCredits reports whether an answer counts against maxUnconfirmedNacks. A late one does
 // not, because an unavailable range must not stop the others.
 func (a answer) holdsBackCredits() bool { return a.nack != nil && !a.late }
+
+// newAnswer removes an event from the inbox, and returns its answer. The caller must hold s.mu.
+func (s *Subscription) newAnswer(e *Event, nack *NackOptions) answer {
+	a := answer{nack: nack}
+	if d := s.inbox.held[e.id()]; d != nil {
+		a.dueBy = d.confirmedUntil
+	}
+	a.receipt = s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
+	return a
+}
 
 // setAnswer adds or replaces an event's answer. The caller must hold s.mu.
 func (s *Subscription) setAnswer(id eventID, a answer) {
@@ -61,14 +72,15 @@ func (s *Subscription) removeAnswer(id eventID, a answer) {
 }
 
 // repeatLateAnswers also sends through other nodes the answers that the stream has not confirmed in
-// time. It is called once per ping interval. The caller must hold s.mu.
+// time, or within half of what was left of their deadlines. It is called once per ping interval.
+// The caller must hold s.mu.
 func (s *Subscription) repeatLateAnswers() {
 	for id, a := range s.unsettled {
 		if a.late {
 			continue
 		}
 		a.waited += membertime.Ping
-		a.late = a.waited > updateDelay(s.inbox.timeout)
+		a.late = a.waited > min(updateDelay(s.inbox.timeout), time.Until(a.dueBy))
 		s.setAnswer(id, a)
 		if a.late && a.deliveryID != "" {
 			s.queueUpdate(id.partition, s.updateOf(id, a))

@@ -188,6 +188,17 @@ func TestLateAckIsRepeatedBesideItsStream(t *testing.T) {
 	})
 }
 
+func TestAckIsRepeatedBeforeItsDeadline(t *testing.T) {
+	const left = 2 * time.Second
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		<-time.After(defaultAckTimeout - left)
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, left))); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestHoldSignalsBeforeAnotherMemberCanStart(t *testing.T) {
 	for level6, keptFor := range map[bool]time.Duration{
 		false: membertime.Session - membertime.Refresh/2, true: defaultAckTimeout,

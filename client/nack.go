@@ -68,9 +68,9 @@ func (s *Subscription) nack(e *Event, o *NackOptions) {
 	if d := s.inbox.held[id]; d != nil && d.supersedes(e) {
 		return
 	}
-	r := s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
-	s.setAnswer(id, answer{receipt: r, nack: o})
-	s.addNack(id, r.attempt, o)
+	a := s.newAnswer(e, o)
+	s.setAnswer(id, a)
+	s.addNack(id, a.attempt, o)
 	s.wakeSender()
 }
 

@@ -337,9 +337,9 @@ func (s *Subscription) Ack(events ...*Event) error {
 	}
 	for _, e := range events {
 		id := e.id()
-		r := s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
+		a := s.newAnswer(e, nil)
 		if was, ok := s.unsettled[id]; !ok || was.nack != nil {
-			s.setAnswer(id, answer{receipt: r})
+			s.setAnswer(id, a)
 			s.waiting[id.ackKey] = append(s.waiting[id.ackKey], id.position)
 		}
 	}
