@@ -55,16 +55,32 @@ def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, secon
     asyncio.run(main())
 
 
-def test_extensions_of_different_partitions_share_no_request(proxy):
+def extend_together(proxy, partitions):
+    """Extend one job of each partition, and return the partitions of each request."""
+
+    def confirm(body, _):
+        results = [{"outcome": api.ACK_OUTCOME_EXTENDED} for _ in api.UpdateDeliveriesRequest.FromString(body).updates]
+        return 200, api.UpdateDeliveriesResponse(results=results).SerializeToString()
+
+    proxy.faults["UpdateDeliveries"] = confirm
+
     async def main():
         async with AsyncAlmanac([proxy.endpoint]) as almanac:
             updater = Updater(almanac._session, "t", "g")
-            leases = [Lease(updater, api.Delivery(id=str(p), partition=p, deadline_ms=60_000), 0) for p in (0, 1, 0, 1)]
+            leases = [Lease(updater, api.Delivery(id=str(p), partition=p, deadline_ms=60_000), 0) for p in partitions]
             await asyncio.gather(*(lease.confirm() for lease in leases))
 
     asyncio.run(main())
     requests = map(api.UpdateDeliveriesRequest.FromString, proxy.bodies("UpdateDeliveries"))
-    assert {frozenset(update.id for update in r.updates) for r in requests} == {frozenset("0"), frozenset("1")}
+    return {frozenset(int(update.id) for update in request.updates) for request in requests}
+
+
+def test_extensions_of_different_partitions_share_no_request(proxy):
+    assert extend_together(proxy, [0, 1, 0, 1]) == {frozenset([0]), frozenset([1])}
+
+
+def test_extensions_of_many_partitions_need_few_requests(proxy):
+    assert len(extend_together(proxy, range(500))) < 200
 
 
 def test_large_results_are_sent_again_one_at_a_time(almanac, proxy, proxied, topic):

@@ -29,6 +29,8 @@ type UpdateBatcher = Batcher<Update & { id: string }, Settled>;
 
 /** Covers the tags and the numbers of an item. */
 const itemOverhead = 32;
+/** Bounds the connections that the extensions of a topic with many partitions need. */
+const extensionBatchers = 64;
 const minAttemptTimeout = 500;
 export const maxCallTimeout = 30_000;
 
@@ -43,7 +45,7 @@ export class Updater {
   /** The group's ack deadline, as of the latest call. */
   #ackDeadline = 0;
 
-  /** Extensions have one batcher for each partition, because a response waits for its slowest range. */
+  /** Extensions are batched by partition, because a response waits for its slowest range. */
   readonly #updates = new Map<number | "answers", UpdateBatcher>();
 
   readonly #writes = new Batcher(async (writes: (RecordChange & { deliveryId: string })[]) => {
@@ -85,8 +87,8 @@ export class Updater {
   async send({ id, deadlineMs, partition }: Delivery, update: Update): Promise<AckOutcome> {
     this.#ackDeadline = Number(deadlineMs);
     const bytes = Buffer.byteLength(update.error ?? "") + id.length + itemOverhead;
-    const batcher = this.#batcherFor(update.action === DeliveryAction.EXTEND ? partition : "answers");
-    const result = await batcher.add({ id, ...update }, bytes);
+    const key = update.action === DeliveryAction.EXTEND ? partition % extensionBatchers : "answers";
+    const result = await this.#batcherFor(key).add({ id, ...update }, bytes);
     if (result?.error) throw itemError(result.error);
     if (result?.outcome === AckOutcome.WINDOW_FULL) {
       throw new AlmanacError("busy", "the group has reached its limit of retries or of acks out of order");

@@ -21,6 +21,9 @@ from almanac._session import Session
 _MAX_EXTENSION_INTERVAL = 10
 # A handler is signalled up to this long before its deadline, so that it can stop in time.
 _MAX_STOP_MARGIN = 1
+# A response waits for its slowest range, so partitions do not share requests for extensions. This
+# limit bounds the connections that a larger topic needs.
+_EXTENSION_BATCHERS = 64
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 # A larger result may itself be why its report has failed, on a slow link.
@@ -57,9 +60,9 @@ class Updater:
         return self._fallbacks[partition]
 
     def submit(self, update: Update, partition: int) -> asyncio.Future[int]:
-        """Send an update. Extensions wait neither behind results nor for another range."""
+        """Send an update. Extensions never wait behind results."""
         extends = isinstance(update, api.DeliveryUpdate) and update.action == api.DELIVERY_ACTION_EXTEND
-        key = type(update), partition if extends else None
+        key = type(update), partition % _EXTENSION_BATCHERS if extends else None
         if key not in self._batchers:
             self._batchers[key] = Batcher(self._send, self._patience * _UPDATE_TIMEOUT)
         return self._batchers[key].submit(update)
