@@ -30,7 +30,7 @@ type UpdateBatcher = Batcher<Update & { id: string }, Settled>;
 /** Covers the tags and the numbers of an item. */
 const itemOverhead = 32;
 /** Bounds the connections that the extensions of a topic with many partitions need. */
-const extensionBatchers = 64;
+const extensionBatchers = 16;
 const minAttemptTimeout = 500;
 export const maxCallTimeout = 30_000;
 

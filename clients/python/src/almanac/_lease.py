@@ -23,7 +23,7 @@ _MAX_EXTENSION_INTERVAL = 10
 _MAX_STOP_MARGIN = 1
 # A response waits for its slowest range, so partitions do not share requests for extensions. This
 # limit bounds the connections that a larger topic needs.
-_EXTENSION_BATCHERS = 64
+_EXTENSION_BATCHERS = 16
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 # A larger result may itself be why its report has failed, on a slow link.
