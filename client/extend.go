@@ -1,23 +1,10 @@
 package client
 
 import (
-	"context"
-	"errors"
-	"slices"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/core/membertime"
 )
-
-// ErrEventLost is the cause of a context from [Subscription.Hold] or [Events.Work] that has ended
-// because the application should stop processing its event. Either the event was cancelled, or
-// another member of the group may have received it.
-var ErrEventLost = errors.New("the event was cancelled, or this member has lost it")
-
-// maxHoldInterval limits the time between two extensions by Hold, and so the time until the
-// application learns that it has lost an event.
-const maxHoldInterval = 10 * time.Second
 
 // Extend moves the ack deadline of the events to the current time plus the given duration. The
 // maximum duration is one day. Extend is asynchronous; use [Subscription.Hold] to learn whether the
@@ -74,21 +61,6 @@ func (s *Subscription) timeLeft(d *delivery, now time.Time) time.Duration {
 	return d.takenAt.Add(s.inbox.timeout).Sub(now)
 }
 
-// unreachable reports whether the range of a delivery has ignored its extensions for longer than a
-// failover takes.
-func (d *delivery) unreachable(now time.Time) bool {
-	return !d.unansweredSince.IsZero() && now.Sub(d.unansweredSince) > membertime.Session
-}
-
-// shorten prepares for an extension that moves the deadline to an earlier time. That extension can
-// take effect without a confirmation, so the earlier ones no longer promise anything.
-func (d *delivery) shorten(until time.Time) {
-	d.revoked = d.extensions
-	if until.Before(d.confirmedUntil) {
-		d.confirmedUntil = until
-	}
-}
-
 // sendExtension asks the cluster for a new deadline. The caller must hold s.mu.
 func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duration) {
 	d.extensions++
@@ -111,147 +83,12 @@ func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duratio
 	})
 }
 
-// safeUntil returns when to signal a handler whose deadline is at+allowed. That leaves it a moment
-// to stop before another member starts.
-func safeUntil(at time.Time, allowed time.Duration) time.Time {
-	return at.Add(allowed - min(allowed/10, time.Second))
-}
-
 // AckDeadline returns how long the application has to ack an event after receiving it from
 // [Subscription.Next]. The group's policy sets this duration.
 func (s *Subscription) AckDeadline() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.inbox.timeout
-}
-
-// Hold keeps extending the ack deadline of an event until you call `stop`. It returns a copy of ctx
-// that ends with the cause [ErrEventLost] if the cluster refuses an extension, or confirms none
-// until shortly before the deadline. It also ends in that way when the subscription does.
-func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, stop func()) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	release := s.hold([]*Event{e}, &holder{lost: func() { cancel(ErrEventLost) }})
-	return ctx, func() {
-		release()
-		cancel(nil)
-	}
-}
-
-// confirmStart extends the deadline of a held event, and waits for the outcome, if the event must
-// not start without that. The context `job` ends if the event is lost.
-func (s *Subscription) confirmStart(job context.Context, e *Event) {
-	s.mu.Lock()
-	s.inbox.pruneSuspects()
-	// The report of a start normally lags. A crash before it counts against the oldest event of the
-	// stream, so an event that crashes at once would never become a suspect itself.
-	besideSuspect := len(s.inbox.suspects) > 0 && s.keepsEvents
-	mayBeLost := s.lagging()
-	d := s.inbox.held[e.id()]
-	if d == nil || (!besideSuspect && !mayBeLost) {
-		s.mu.Unlock()
-		return
-	}
-	waiting, confirm := context.WithCancel(job)
-	defer confirm()
-	if !mayBeLost {
-		timeout := time.AfterFunc(confirmationTimeout, confirm)
-		defer timeout.Stop()
-	}
-	d.onExtension = confirm
-	s.renew(d, time.Now())
-	s.mu.Unlock()
-	<-waiting.Done()
-}
-
-// holder is one reason to keep extending the deadlines of events.
-type holder struct {
-	lost        func() // called for each event that is lost, with Subscription.mu held; may be nil
-	unreachable func() // called in the same way, and repeatedly, while an event's range does not respond
-}
-
-func (h *holder) notify() {
-	if h.lost != nil {
-		h.lost()
-	}
-}
-
-// hold keeps extending the ack deadlines of the events until the returned function is called.
-func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	now, held := time.Now(), make([]*delivery, 0, len(events))
-	for _, e := range events {
-		d := s.inbox.held[e.id()]
-		if d == nil || &d.event != e || s.endedErr() != nil {
-			h.notify()
-			continue
-		}
-		if d.holders, held = append(d.holders, h), append(held, d); len(d.holders) == 1 {
-			d.holdTimer = time.AfterFunc(s.firstHoldDelay(d, now), func() { s.keepHolding(d) })
-		}
-	}
-	return func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		for _, d := range held {
-			if d.holders = slices.DeleteFunc(d.holders, func(o *holder) bool { return o == h }); len(d.holders) == 0 {
-				d.holdTimer.Stop()
-			}
-		}
-	}
-}
-
-func (d *delivery) notifyLost() {
-	for _, h := range d.holders {
-		h.notify()
-	}
-}
-
-// notifyAllLost signals every holder, because the subscription ends. The caller must hold s.mu.
-func (s *Subscription) notifyAllLost() {
-	for _, d := range s.inbox.held {
-		d.notifyLost()
-	}
-}
-
-// holdDelay returns how long Hold waits before it extends a deadline, which it does when two thirds
-// of the group's ack deadline are left. The caller must hold s.mu.
-func (s *Subscription) holdDelay(d *delivery, now time.Time) time.Duration {
-	return min(d.takenAt.Add(s.inbox.timeout/3).Sub(now), maxHoldInterval)
-}
-
-// firstHoldDelay is like holdDelay, but it also ends when the holders must be signalled.
-func (s *Subscription) firstHoldDelay(d *delivery, now time.Time) time.Duration {
-	return min(s.holdDelay(d, now), d.confirmedUntil.Sub(now))
-}
-
-// keepHolding extends a deadline for Hold. It continues after a cancel, because the event blocks
-// its ordering key only until its deadline.
-func (s *Subscription) keepHolding(d *delivery) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(d.holders) == 0 || d.settled {
-		return
-	}
-	now := time.Now()
-	gone := s.inbox.held[d.event.id()] != d || s.endedErr() != nil
-	if gone || !now.Before(d.confirmedUntil) {
-		d.notifyLost()
-	}
-	if gone {
-		return
-	}
-	for _, h := range d.holders {
-		if h.unreachable != nil && d.unreachable(now) {
-			h.unreachable()
-		}
-	}
-	s.renew(d, now)
-	delay := s.holdDelay(d, now)
-	if left := d.confirmedUntil.Sub(now); left > 0 {
-		delay = min(delay, left)
-	}
-	d.holdTimer.Reset(delay)
 }
 
 // repeatExtension resends the last extension of a delivery, if more than `least` is left of it. The

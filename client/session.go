@@ -58,14 +58,6 @@ func (s *Subscription) run(ctx context.Context) {
 	}
 }
 
-// finished reports whether the caller has closed the subscription and the server has confirmed all
-// acks.
-func (s *Subscription) finished() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.closing && len(s.unsettled) == 0
-}
-
 func (s *Subscription) joinedBefore() bool {
 	select {
 	case <-s.opened:
