@@ -36,11 +36,11 @@ func (a answer) holdsBackCredits() bool { return a.nack != nil && !a.late }
 
 // newAnswer removes an event from the inbox, and returns its answer. The caller must hold s.mu.
 func (s *Subscription) newAnswer(e *Event, nack *NackOptions) answer {
-	a := answer{nack: nack}
-	if d := s.inbox.held[e.id()]; d != nil {
+	a := answer{nack: nack, receipt: receipt{attempt: e.Attempt}}
+	if d := s.inbox.ack(e); d != nil {
+		a.receipt = d.orLater(a.receipt)
 		a.dueBy = d.confirmedUntil
 	}
-	a.receipt = s.inbox.ack(e).orLater(receipt{attempt: e.Attempt})
 	return a
 }
 

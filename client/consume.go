@@ -298,8 +298,7 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
-		d := s.inbox.held[e.id()]
-		return d == nil || &d.event != e
+		return s.inbox.deliveryOf(e) == nil
 	}), s.endedErr()
 }
 

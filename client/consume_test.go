@@ -41,7 +41,7 @@ func runConsumeTest(t *testing.T, events int, f func(*consumeTest)) {
 			topicWith(t, c, "t", 0, strconv.Itoa(i))
 		}
 		sub.mu.Lock()
-		sub.started, sub.inbox.credit = true, defaultPrefetch // so that the first batch has all events
+		sub.started = true // so that the first batch has all events
 		sub.signal()
 		sub.mu.Unlock()
 		synctest.Wait()

@@ -19,36 +19,57 @@ func (r receipt) orLater(o receipt) receipt {
 	return r
 }
 
-// delivery is one delivery of an event. It waits in the inbox until the application takes it with
-// Next or NextBatch.
+// deliveryState says who has a delivery. It only ever increases.
+type deliveryState uint8
+
+const (
+	deliveryQueued deliveryState = iota // it waits for Next
+	deliveryTaken                       // the application has it, even if its deadline has passed
+	deliveryDone                        // the application has answered it, or it is a duplicate
+	deliveryLost                        // the cluster has taken it back, and its holders have been signalled
+)
+
+// delivery is one delivery of an event. It is in inbox.held while it is queued or taken.
 type delivery struct {
-	event   Event     // the application owns the event once Next or NextBatch has returned it
-	takenAt time.Time // when the delivery was returned to the application; zero while it is still queued
-	// dropped is set if this delivery is a duplicate and must be skipped. The application is
-	// already processing the same event, or has acked it.
-	dropped    bool
-	usesCredit bool // whether the delivery occupies one of the stream's flow-control credits
-	receipt         // of the latest delivery of this event
-	// extendedBy is the duration that was last passed to Extend, or 0. The ack deadline does not
-	// depend on it: that is always takenAt plus inbox.timeout,
-	// because Extend shifts takenAt.
-	extendedBy time.Duration
-	allowed    time.Duration // the group's ack deadline when the event was sent
-	extensions uint64        // number of extensions so far
-	revoked    uint64        // number of extensions before the last one that shortened the deadline
-	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
-	confirmedUntil  time.Time
+	event      Event // the application owns the event once it has taken it
+	state      deliveryState
+	usesCredit bool      // whether the delivery occupies one of the stream's flow-control credits
+	receipt              // of the latest delivery of this event
+	reachedAt  time.Time // when the event's leader is last known to have heard of this member
+	// allowed is the group's ack deadline when the event was sent, or the length of its last
+	// extension.
+	allowed time.Duration
+
+	// The remaining fields apply from the time when the application takes the delivery.
+	takenAt        time.Time
+	deadline       time.Time // the ack deadline that was last requested
+	confirmedUntil time.Time // shortly before the last ack deadline that the cluster has confirmed
+
+	extensions      uint64    // number of extensions so far
+	revoked         uint64    // number of extensions before the last one that shortened the deadline
 	unansweredSince time.Time // when the first extension after the last outcome was sent, if any
-	reachedAt       time.Time // when the event's leader is last known to have heard of this member
-	holders         []*holder // while there are any, holdTimer extends the deadline
-	holdTimer       *time.Timer
-	onExtension     func() // called when an extension has an outcome; may be nil
-	settled         bool   // the application has acked or nacked the event
+	onExtension     func()    // called when an extension has an outcome; may be nil
+
+	holders   []*holder // while there are any, holdTimer extends the deadline
+	holdTimer *time.Timer
+}
+
+// take starts the ack deadline of a queued delivery.
+func (d *delivery) take(now time.Time) {
+	d.state = deliveryTaken
+	d.takenAt = now
+	d.deadline = now.Add(d.allowed)
+	d.confirmedUntil = safeUntil(now, d.allowed)
+}
+
+// expired reports whether the application still has the delivery at its ack deadline.
+func (d *delivery) expired(now time.Time) bool {
+	return d.state == deliveryTaken && !now.Before(d.deadline)
 }
 
 // supersedes reports whether the application has taken d after it lost the delivery e.
 func (d *delivery) supersedes(e *Event) bool {
-	return !d.takenAt.IsZero() && d.event.Attempt > e.Attempt
+	return d.state == deliveryTaken && d.event.Attempt > e.Attempt
 }
 
 // unreachable reports whether the range of a delivery has ignored its extensions for longer than a

@@ -26,7 +26,7 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	for _, e := range events {
 		// An ack deadline can be extended only once it is running. It starts when the application
 		// receives the event.
-		if d := s.inbox.held[e.id()]; d != nil && !d.takenAt.IsZero() {
+		if d := s.inbox.held[e.id()]; d != nil && d.state == deliveryTaken {
 			s.extend(d, now, by)
 			if len(d.holders) > 0 {
 				d.holdTimer.Reset(s.firstHoldDelay(d, now))
@@ -38,11 +38,11 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 
 // extend queues an extension. The caller must hold s.mu.
 func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
-	takenAt := now.Add(by - s.inbox.timeout)
-	if takenAt.Before(d.takenAt) {
+	deadline := now.Add(by)
+	if deadline.Before(d.deadline) {
 		d.shorten(safeUntil(now, by))
 	}
-	d.takenAt, d.extendedBy = takenAt, by
+	d.deadline, d.allowed = deadline, by
 	if !d.unreachable(now) { // The application may be waiting for that range.
 		s.noteProgress(now)
 		s.heartbeat.extended = true
@@ -53,12 +53,7 @@ func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 // renew is the extension that the client makes on its own. It never shortens a deadline, on which
 // holdTimer relies, even if the group's has been lowered. The caller must hold s.mu.
 func (s *Subscription) renew(d *delivery, now time.Time) {
-	s.extend(d, now, max(s.inbox.timeout, s.timeLeft(d, now)))
-}
-
-// timeLeft returns the time until the deadline that was last requested. The caller must hold s.mu.
-func (s *Subscription) timeLeft(d *delivery, now time.Time) time.Duration {
-	return d.takenAt.Add(s.inbox.timeout).Sub(now)
+	s.extend(d, now, max(s.inbox.timeout, d.deadline.Sub(now)))
 }
 
 // sendExtension asks the cluster for a new deadline. The caller must hold s.mu.
@@ -78,7 +73,7 @@ func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duratio
 			Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, DurationMs: wholeMillis(by),
 			Sequence: e.number,
 		},
-		wanted:  func() bool { return s.inbox.held[d.event.id()] == d && e.latest() },
+		wanted:  func() bool { return d.state == deliveryTaken && e.latest() },
 		confirm: func(outcome almanacv1.AckOutcome) { s.confirmExtension(e, outcome) },
 	})
 }
@@ -94,10 +89,10 @@ func (s *Subscription) AckDeadline() time.Duration {
 // repeatExtension resends the last extension of a delivery, if more than `least` is left of it. The
 // caller must hold s.mu.
 func (s *Subscription) repeatExtension(d *delivery, now time.Time, least time.Duration) {
-	if d == nil || d.extendedBy == 0 && len(d.holders) == 0 {
+	if d == nil || d.extensions == 0 && len(d.holders) == 0 {
 		return
 	}
-	if left := s.timeLeft(d, now); left > least {
+	if left := d.deadline.Sub(now); left > least {
 		s.sendExtension(d, now, left)
 	}
 }
@@ -155,7 +150,7 @@ func (s *Subscription) confirmExtensions(list []extension, result *almanacv1.Ack
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			for _, e := range list {
-				if d := e.of; s.inbox.held[d.event.id()] == d && len(d.holders) == 0 { // Hold has its own timer
+				if d := e.of; d.state == deliveryTaken && len(d.holders) == 0 { // Hold has its own timer
 					s.repeatExtension(d, time.Now(), 0)
 				}
 			}
@@ -174,7 +169,7 @@ func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcom
 	if d.onExtension != nil {
 		defer d.onExtension()
 	}
-	if s.inbox.held[d.event.id()] != d || d.attempt != e.attempt {
+	if d.state != deliveryTaken || d.attempt != e.attempt {
 		return // The event was settled, or delivered here again.
 	}
 	switch outcome {
@@ -186,7 +181,6 @@ func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcom
 	case almanacv1.AckOutcome_ACK_OUTCOME_ALREADY:
 		d.notifyLost()
 	default:
-		s.inbox.forget(d) // A redelivery is no longer a duplicate.
-		d.notifyLost()
+		s.inbox.remove(d, deliveryLost) // A redelivery is no longer a duplicate.
 	}
 }

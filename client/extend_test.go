@@ -125,8 +125,8 @@ func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
 		s.confirmStart(ctx, e)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if d.extendedBy != defaultAckTimeout {
-			t.Errorf("the member has asked for a deadline of %v", d.extendedBy)
+		if d.allowed != defaultAckTimeout {
+			t.Errorf("the member has asked for a deadline of %v", d.allowed)
 		}
 	})
 }

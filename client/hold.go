@@ -37,7 +37,7 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	// stream, so an event that crashes at once would never become a suspect itself.
 	besideSuspect := len(s.inbox.suspects) > 0 && s.keepsEvents
 	mayBeLost := s.lagging()
-	d := s.inbox.held[e.id()]
+	d := s.inbox.deliveryOf(e)
 	if d == nil || (!besideSuspect && !mayBeLost) {
 		s.mu.Unlock()
 		return
@@ -72,8 +72,8 @@ func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 	defer s.mu.Unlock()
 	now, held := time.Now(), make([]*delivery, 0, len(events))
 	for _, e := range events {
-		d := s.inbox.held[e.id()]
-		if d == nil || &d.event != e || s.endedErr() != nil {
+		d := s.inbox.deliveryOf(e)
+		if d == nil || s.endedErr() != nil {
 			h.notify()
 			continue
 		}
@@ -102,7 +102,7 @@ func (s *Subscription) notifyAllLost() {
 // holdDelay returns how long Hold waits before it extends a deadline, which it does when two thirds
 // of the group's ack deadline are left. The caller must hold s.mu.
 func (s *Subscription) holdDelay(d *delivery, now time.Time) time.Duration {
-	return min(d.takenAt.Add(s.inbox.timeout/3).Sub(now), maxHoldInterval)
+	return min(d.deadline.Sub(now)-s.inbox.timeout*2/3, maxHoldInterval)
 }
 
 // firstHoldDelay is like holdDelay, but it also ends when the holders must be signalled.
@@ -115,16 +115,12 @@ func (s *Subscription) firstHoldDelay(d *delivery, now time.Time) time.Duration 
 func (s *Subscription) keepHolding(d *delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(d.holders) == 0 || d.settled {
+	if len(d.holders) == 0 || d.state != deliveryTaken || s.endedErr() != nil {
 		return
 	}
 	now := time.Now()
-	gone := s.inbox.held[d.event.id()] != d || s.endedErr() != nil
-	if gone || !now.Before(d.confirmedUntil) {
+	if !now.Before(d.confirmedUntil) {
 		d.notifyLost()
-	}
-	if gone {
-		return
 	}
 	for _, h := range d.holders {
 		if h.unreachable != nil && d.unreachable(now) {

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"slices"
 	"time"
 
@@ -20,7 +19,7 @@ type inbox struct {
 	queue    []*delivery
 	held     map[eventID]*delivery // all unacked events, whether still queued or already returned to the application
 	settled  settledAcks
-	credit   uint32        // flow-control credits that were freed but not yet returned to the server
+	granted  int           // number of credits that the server has, or that deliveries use
 	given    uint64        // number of events returned to the application, over all streams
 	taken    uint64        // number of deliveries removed from the queue on this stream, including dropped duplicates
 	reported uint64        // value of b.taken in the last report to the server
@@ -34,44 +33,47 @@ type inbox struct {
 	shortest   time.Duration // the shortest ack deadline that has arrived since the queue was empty
 }
 
-// restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
-// redelivers them to this or another group member. It keeps tracking the events that the
-// application has already received, until their ack deadline expires. If the member keeps those
-// events, they keep their credits too, and restart returns the number of those.
-func (b *inbox) restart(now time.Time, kept bool) (credits int) {
+// restart prepares the inbox for a new stream. It drops the queued and the expired deliveries,
+// because the server redelivers them to this or another member. If the member keeps the other
+// events, they keep their credits too.
+func (b *inbox) restart(now time.Time, kept bool) {
+	for _, d := range b.held {
+		if d.state == deliveryQueued || d.expired(now) {
+			b.remove(d, deliveryLost)
+		}
+	}
 	clear(b.queue)
 	b.queue = b.queue[:0]
-	for id, d := range b.held {
-		if d.takenAt.IsZero() || now.Sub(d.takenAt) >= b.timeout {
-			delete(b.held, id)
-		} else if d.usesCredit = d.usesCredit && kept; d.usesCredit {
-			credits++
+	b.granted, b.taken, b.reported = 0, 0, 0
+	b.demand.wanted, b.demand.reported = 0, nil
+	for _, d := range b.held {
+		d.usesCredit = d.usesCredit && kept
+		if d.usesCredit {
+			b.granted++
 		}
 	}
-	b.credit, b.taken, b.reported = 0, 0, 0
-	b.demand.wanted, b.demand.reported = 0, nil
-	return credits
 }
 
-// setTimeout adopts the group's current ack deadline, unless the server has reported none. The
-// deadlines of the events that the application already has do not change.
+// setTimeout adopts the group's current ack deadline, unless the server has reported none.
 func (b *inbox) setTimeout(timeout time.Duration) {
-	if timeout <= 0 || timeout == b.timeout {
-		return
+	if timeout > 0 {
+		b.timeout = timeout
 	}
-	for _, d := range b.held {
-		if !d.takenAt.IsZero() {
-			d.takenAt = d.takenAt.Add(b.timeout - timeout)
-		}
+}
+
+// deliveryOf returns the delivery with which the application has taken e, or nil if that has ended.
+func (b *inbox) deliveryOf(e *Event) *delivery {
+	if d := b.held[e.id()]; d != nil && &d.event == e {
+		return d
 	}
-	b.timeout = timeout
+	return nil
 }
 
 // creditMessage builds the message that gives free flow-control credits back to the server. The
 // message also reports how many deliveries the application has dequeued from the inbox.
-func (b *inbox) creditMessage(credits uint32) *almanacv1.SubscribeCredit {
-	m := &almanacv1.SubscribeCredit{Credits: credits, Taken: b.taken}
-	b.credit -= credits
+func (b *inbox) creditMessage(credits int) *almanacv1.SubscribeCredit {
+	m := &almanacv1.SubscribeCredit{Credits: uint32(credits), Taken: b.taken}
+	b.granted += credits
 	b.reported = b.taken
 	b.demand.addTo(m)
 	return m
@@ -88,18 +90,20 @@ func (b *inbox) stalled(now time.Time) bool {
 // overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
 // early, as a safety margin, because the server measures the deadline with a different clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
-	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, d.allowed))/10
+	return d.expired(now.Add(min(b.timeout, d.allowed) / 10))
 }
 
 // expire frees the flow-control credits of events that have missed their ack deadline. The server
 // will redeliver those events. The inbox still tracks them for a while, because the server accepts
 // a late ack.
 func (b *inbox) expire(now time.Time) {
-	for id, d := range b.held {
-		if late := now.Sub(d.takenAt); !d.takenAt.IsZero() && late >= b.timeout {
-			if b.free(d); late >= 10*b.timeout {
-				delete(b.held, id)
-			}
+	for _, d := range b.held {
+		if !d.expired(now) {
+			continue
+		}
+		b.free(d)
+		if now.Sub(d.deadline) >= 9*b.timeout {
+			b.remove(d, deliveryLost)
 		}
 	}
 }
@@ -118,9 +122,9 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 	h := b.held[id]
 	switch {
 	case b.settled.has(id) && !d.event.Replayed || acked:
-		d.dropped = true
-	case h != nil && (h.takenAt.IsZero() || !b.overdue(h, d.event.ReceivedAt)):
-		d.dropped = true
+		d.state = deliveryDone
+	case h != nil && !b.overdue(h, d.event.ReceivedAt):
+		d.state = deliveryDone
 		// The new delivery d duplicates the delivery h, which the inbox already holds. If h arrived
 		// on an earlier stream, it uses no flow-control credit on the current stream. In that case,
 		// h takes over the credit that d uses.
@@ -129,7 +133,7 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		h.allowed = min(h.allowed, d.allowed)
 	default: // either a new event, or a redelivery after the application missed the ack deadline
 		if h != nil {
-			b.free(h)
+			b.remove(h, deliveryLost)
 		}
 		b.held[id] = d
 		if d.event.suspect() {
@@ -142,18 +146,25 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 }
 
 func (b *inbox) pruneSuspects() {
-	b.suspects = slices.DeleteFunc(b.suspects, func(d *delivery) bool { return b.held[d.event.id()] != d })
+	b.suspects = slices.DeleteFunc(b.suspects, func(d *delivery) bool { return d.state > deliveryTaken })
 }
 
-// forget drops a delivery that the member has lost.
-func (b *inbox) forget(d *delivery) {
+// remove ends a delivery that is queued or taken. A queued one keeps its credit until skip reaches
+// it.
+func (b *inbox) remove(d *delivery, end deliveryState) {
 	delete(b.held, d.event.id())
-	b.free(d)
+	if d.state == deliveryTaken {
+		b.free(d)
+	}
+	d.state = end
+	if end == deliveryLost {
+		d.notifyLost()
+	}
 }
 
 func (b *inbox) free(d *delivery) {
 	if d.usesCredit {
-		b.credit++
+		b.granted--
 		d.usesCredit = false
 	}
 }
@@ -163,7 +174,7 @@ func (b *inbox) free(d *delivery) {
 // and the server assumes FIFO order. Removing a duplicate early would make the server count the
 // wrong delivery as dequeued.
 func (b *inbox) skip() {
-	for len(b.queue) > 0 && b.queue[0].dropped {
+	for len(b.queue) > 0 && b.queue[0].state != deliveryQueued {
 		b.free(b.pop())
 	}
 }
@@ -182,38 +193,30 @@ func (b *inbox) next(now time.Time) *Event {
 		return nil
 	}
 	d := b.pop()
-	d.takenAt = now.Add(d.allowed - b.timeout) // as in Extend
-	d.confirmedUntil = safeUntil(now, d.allowed)
+	d.take(now)
 	d.event.taken = b.given
 	b.given++
 	b.skip()
 	return &d.event
 }
 
-// ack records that the application has finished with an event. It returns the receipt of the
-// event's latest delivery, which is zero if the inbox does not hold the event.
-func (b *inbox) ack(e *Event) receipt {
-	id := e.id()
-	d := b.held[id]
+// ack records that the application has finished with an event. It ends and returns the event's
+// latest delivery, or nil if there is none.
+func (b *inbox) ack(e *Event) *delivery {
+	d := b.held[e.id()]
 	if d == nil {
-		return receipt{}
+		return nil
 	}
-	if d.supersedes(e) {
-		d.notifyLost()
-	}
-	delete(b.held, id)
-	d.settled = true
-	// If d is still queued, it is a redelivery, and the application's ack refers to an earlier
-	// delivery of the same event. Drop d as a duplicate.
-	if d.takenAt.IsZero() {
-		d.dropped = true
-		b.skip()
-		return d.receipt
-	}
-	if b.free(d); b.demand.limited {
+	if d.state == deliveryTaken && b.demand.limited {
 		b.demand.acked(d.takenAt)
 	}
-	return d.receipt
+	if d.supersedes(e) {
+		b.remove(d, deliveryLost)
+	} else {
+		b.remove(d, deliveryDone)
+	}
+	b.skip()
+	return d
 }
 
 // settledAcks remembers the acks that the server has recently confirmed, in order to drop

@@ -27,7 +27,7 @@ const modelTimeout = 10 * time.Second
 func newInboxModel(prefetch int) *inboxModel {
 	return &inboxModel{
 		b: inbox{
-			held: map[eventID]*delivery{}, timeout: modelTimeout,
+			held: map[eventID]*delivery{}, timeout: modelTimeout, granted: prefetch,
 			settled: settledAcks{limit: 1000, highest: map[ackKey]Position{}},
 		},
 		prefetch: prefetch, now: time.Now(), credits: prefetch,
@@ -92,8 +92,7 @@ func (m *inboxModel) Settle(t *rapid.T) {
 }
 
 func (m *inboxModel) Credit(*rapid.T) {
-	m.credits += int(m.b.credit)
-	m.b.credit, m.b.reported = 0, m.b.taken
+	m.credits += int(m.b.creditMessage(m.prefetch - m.b.granted).Credits)
 }
 
 func (m *inboxModel) Pass(t *rapid.T) {
@@ -102,14 +101,15 @@ func (m *inboxModel) Pass(t *rapid.T) {
 
 func (m *inboxModel) Expire(*rapid.T) { m.b.expire(m.now) }
 
-func (m *inboxModel) Restart(*rapid.T) {
-	m.b.restart(m.now, false)
-	m.credits = m.prefetch
+func (m *inboxModel) Restart(t *rapid.T) {
+	m.b.restart(m.now, rapid.Bool().Draw(t, "kept"))
+	m.credits = 0
+	m.Credit(t)
 }
 
 // Check verifies that each credit of the stream is in exactly one place.
 func (m *inboxModel) Check(t *rapid.T) {
-	places := m.credits + int(m.b.credit)
+	places := m.credits + m.prefetch - m.b.granted
 	seen := map[*delivery]bool{}
 	for _, d := range m.b.queue {
 		seen[d] = true
@@ -118,6 +118,9 @@ func (m *inboxModel) Check(t *rapid.T) {
 		seen[d] = true
 	}
 	for d := range seen {
+		if held := m.b.held[d.event.id()] == d; held != (d.state <= deliveryTaken) {
+			t.Fatalf("a delivery has state %d, but held is %v", d.state, held)
+		}
 		if d.usesCredit {
 			places++
 		}

@@ -85,8 +85,8 @@ func (j *job) write(ctx context.Context, w *almanacv1.RecordWrite) (outcome alma
 func (j *job) deliveryID() (string, error) {
 	j.sub.mu.Lock()
 	defer j.sub.mu.Unlock()
-	d := j.sub.inbox.held[j.event.id()]
-	if d == nil || &d.event != j.event {
+	d := j.sub.inbox.deliveryOf(j.event)
+	if d == nil {
 		return "", j.lose()
 	}
 	if d.deliveryID == "" {

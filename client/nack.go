@@ -140,7 +140,7 @@ func (s *Subscription) AckUpTo(e *Event) error {
 	events := []*Event{e}
 	s.mu.Lock()
 	for id, d := range s.inbox.held {
-		if id.ackKey == e.id().ackKey && !d.takenAt.IsZero() && d.event.taken < e.taken {
+		if id.ackKey == e.id().ackKey && d.state == deliveryTaken && d.event.taken < e.taken {
 			events = append(events, &d.event)
 		}
 	}

@@ -209,10 +209,7 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 		s.memberID, s.streams = rand.Uint64()|1, 0
 	}
 	held := s.heldEvents()
-	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
-	if s.started { // Only outgoingCredit decides how many of these the server gets.
-		s.inbox.credit = uint32(credits)
-	}
+	s.inbox.restart(time.Now(), s.keepsEvents)
 	// After a silent opening, the connections may be at fault, as when a NAT has lost its state.
 	// New ones may fail too, so the streams alternate between both kinds.
 	needsNewConnection := s.silentOpenings > 0 && s.heartbeat.via == s.node
@@ -254,7 +251,7 @@ func (s *Subscription) heldEvents() (list []*almanacv1.HeldEvent) {
 		})
 	}
 	for id, d := range s.inbox.held {
-		if !d.takenAt.IsZero() {
+		if d.state == deliveryTaken {
 			add(id, d.attempt)
 		}
 	}
@@ -321,17 +318,20 @@ func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*a
 	return requests, s.closing && len(s.unsettled) == 0
 }
 
+// freeCredits returns how many more events the subscription wants now. The caller must hold s.mu.
+func (s *Subscription) freeCredits() int {
+	takesEvents := s.started && !s.draining && !s.closing && s.pool != resting
+	if !takesEvents || s.unconfirmedNacks >= maxUnconfirmedNacks {
+		return 0
+	}
+	return max(s.options.Prefetch-s.withheld-s.inbox.granted, 0)
+}
+
 // outgoingCredit returns the credits and the progress report to send now. The caller must hold
 // s.mu.
 func (s *Subscription) outgoingCredit(report bool) []*almanacv1.SubscribeRequest {
 	b := &s.inbox
-	if s.draining || s.closing {
-		b.credit = 0
-	}
-	credits := b.credit - min(b.credit, s.withheld)
-	if s.unconfirmedNacks >= maxUnconfirmedNacks || s.pool == resting {
-		credits = 0
-	}
+	credits := s.freeCredits()
 	demandChanged := b.demand.update(b.taken)
 	// Below feature level 5, the server extends only deliveries that it knows to be taken.
 	report = (report || len(s.extended) > 0 || b.demand.limited) && b.taken > b.reported
@@ -403,7 +403,7 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 		d := &delivery{event: s.event(e, now), reachedAt: now}
 		d.deliveryID = e.GetId()
 		s.inbox.arrive(d, s.alreadySettled(d))
-		if d.dropped {
+		if d.state == deliveryDone {
 			// The new delivery would otherwise have the group's ack deadline.
 			s.repeatExtension(s.inbox.held[d.event.id()], now, s.inbox.timeout)
 		}

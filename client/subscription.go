@@ -139,9 +139,9 @@ type Subscription struct {
 	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
 	draining           bool      // the application takes no further events
 	pool               poolState
-	withheld           uint32 // number of free credits that the server must not get
-	reporting          bool   // a timer will set reportDue
-	reportDue          bool   // the server must be told how many events the application has taken
+	withheld           int  // number of free credits that the server must not get
+	reporting          bool // a timer will set reportDue
+	reportDue          bool // the server must be told how many events the application has taken
 
 	unconfirmedNacks int // see maxUnconfirmedNacks
 	updates          map[updateKey]*updateQueue
@@ -255,10 +255,7 @@ func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 	if s.closing {
 		return nil, errClosed("the subscription")
 	}
-	if !s.started {
-		s.started = true
-		s.inbox.credit += uint32(s.options.Prefetch)
-	}
+	s.started = true
 	now := time.Now()
 	s.noteProgress(now)
 	e := s.inbox.next(now)
@@ -299,7 +296,7 @@ func (s *Subscription) signal() {
 		default:
 		}
 	}
-	if s.inbox.credit > 0 || s.inbox.demand.limited {
+	if s.freeCredits() > 0 || s.inbox.demand.limited {
 		s.wakeSender()
 	}
 }

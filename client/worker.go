@@ -158,7 +158,7 @@ func (w *worker) addStuck(n int) {
 func (s *Subscription) withhold(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.withheld = uint32(n)
+	s.withheld = n
 	s.wakeSender()
 }
 
@@ -228,7 +228,7 @@ func (w *worker) answer(j *job, result []byte, err error) {
 func (s *Subscription) freeCredit(e *Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if d := s.inbox.held[e.id()]; d != nil && &d.event == e {
+	if d := s.inbox.deliveryOf(e); d != nil {
 		s.inbox.free(d)
 	}
 	s.returnQueued()
