@@ -219,6 +219,12 @@ func (b *inbox) ack(e *Event) *delivery {
 	return d
 }
 
+// ackBatch lists acked events of one partition.
+type ackBatch struct {
+	ackKey
+	positions []Position
+}
+
 // settledAcks remembers the acks that the server has recently confirmed, in order to drop
 // duplicates. An acked event can arrive again if the leader redelivered the event before applying
 // the ack.

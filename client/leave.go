@@ -91,7 +91,7 @@ func (s *Subscription) releaseElsewhere(ctx context.Context) {
 // releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
 // range may be unavailable. Normally the end of the stream does that. The caller must hold s.mu.
 func (s *Subscription) releaseIfCloseWaits() {
-	if !s.closing || !s.keepsEvents || len(s.unsettled) == 0 || time.Since(s.closedAt) < membertime.NodeSilence {
+	if !s.closing || !s.keepsEvents || s.answers.empty() || time.Since(s.closedAt) < membertime.NodeSilence {
 		return
 	}
 	s.returnQueued()
@@ -105,5 +105,5 @@ func (s *Subscription) releaseIfCloseWaits() {
 func (s *Subscription) finished() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.closing && len(s.unsettled) == 0
+	return s.closing && s.answers.empty()
 }

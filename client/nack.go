@@ -1,7 +1,6 @@
 package client
 
 import (
-	"slices"
 	"strings"
 	"time"
 
@@ -10,6 +9,9 @@ import (
 
 // maxNackDelay is the cluster's limit. A nack with a longer delay ends its subscription.
 const maxNackDelay = 365 * 24 * time.Hour
+
+// maxErrorBytes is how much of a nack's error text the cluster keeps.
+const maxErrorBytes = 1024
 
 // NackOptions control how nacked events are retried.
 type NackOptions struct {
@@ -62,76 +64,13 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 func (s *Subscription) nack(e *Event, o *NackOptions) {
 	id := e.id()
 	// The event may be back before the server has confirmed the nack of its previous delivery.
-	if was, settled := s.unsettled[id]; settled && (was.nack == nil || was.attempt >= e.Attempt) {
+	if was := s.answers.unconfirmed[id]; was != nil && (was.nack == nil || was.attempt >= e.Attempt) {
 		return
 	}
 	if d := s.inbox.held[id]; d != nil && d.supersedes(e) {
 		return
 	}
-	a := s.newAnswer(e, o)
-	s.setAnswer(id, a)
-	s.addNack(id, a.attempt, o)
-	s.wakeSender()
-}
-
-// addNack adds an event to a queued nack that has the same options. If there is none, it queues a
-// new nack. The caller must hold s.mu.
-func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
-	i := slices.IndexFunc(s.nacks, func(b ackBatch) bool {
-		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < maxAckPositions
-	})
-	if i < 0 {
-		i = len(s.nacks)
-		s.nacks = append(s.nacks, ackBatch{ackKey: id.ackKey, nack: o})
-	}
-	b := &s.nacks[i]
-	b.positions, b.attempts = append(b.positions, id.position), append(b.attempts, attempt)
-}
-
-// outgoingNacks returns the nacks to send now. The caller must hold s.mu.
-func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
-	if s.ackPause {
-		return nil
-	}
-	for _, b := range s.nacks {
-		s.lastAck++
-		s.inFlight[s.lastAck] = b
-		nack := &almanacv1.Nack{
-			AckId:      s.lastAck,
-			Partition:  b.partition,
-			Generation: b.generation,
-			Positions:  protoPositions(b.positions),
-			Attempts:   protoAttempts(b.attempts),
-			DelayMs:    wholeMillis(b.nack.Delay),
-			GiveUp:     b.nack.GiveUp,
-			Error:      b.nack.Error,
-			Snooze:     b.nack.Snooze,
-		}
-		nacks = append(nacks, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{
-			Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{nack}},
-		}})
-	}
-	s.nacks = nil
-	return nacks
-}
-
-// protoAttempts converts delivery attempt numbers to their wire form. If all numbers are equal, the
-// wire form holds the number only once.
-func protoAttempts(from []uint32) []uint32 {
-	for _, n := range from {
-		if n != from[0] {
-			return from
-		}
-	}
-	return from[:min(1, len(from))]
-}
-
-func protoPositions(from []Position) []*almanacv1.Position {
-	to := make([]*almanacv1.Position, len(from))
-	for i, p := range from {
-		to[i] = p.proto()
-	}
-	return to
+	s.answer(e, o)
 }
 
 // AckUpTo is a cumulative ack. It acks e and every event of the same partition that this

@@ -222,11 +222,7 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 		q.node = nil
 	}
 	clear(s.extending)
-	for id, batch := range s.inFlight {
-		delete(s.inFlight, id)
-		s.sendAgain(batch, batch.positions)
-	}
-	clear(s.busy)
+	s.answers.restart()
 	open := &almanacv1.SubscribeOpen{
 		Topic: s.options.Topic, Group: s.options.Group,
 		Start: almanacv1.StartRule_START_RULE_EARLIEST, TellsTaken: true,
@@ -255,7 +251,7 @@ func (s *Subscription) heldEvents() (list []*almanacv1.HeldEvent) {
 			add(id, d.attempt)
 		}
 	}
-	for id, a := range s.unsettled {
+	for id, a := range s.answers.unconfirmed {
 		add(id, a.attempt)
 	}
 	return list
@@ -311,17 +307,16 @@ func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*a
 	}
 	report = report || s.reportDue
 	s.reportDue = false
-	requests = slices.Concat(s.outgoingCredit(report), s.outgoingAcks(), s.outgoingNacks(),
-		s.outgoingExtensions(), s.outgoingPing())
+	requests = slices.Concat(s.outgoingCredit(report), s.outgoingAnswers(), s.outgoingExtensions(), s.outgoingPing())
 	s.countSent(requests...)
 	// The pings must continue until all answers are confirmed, however slow the commits are.
-	return requests, s.closing && len(s.unsettled) == 0
+	return requests, s.closing && s.answers.empty()
 }
 
 // freeCredits returns how many more events the subscription wants now. The caller must hold s.mu.
 func (s *Subscription) freeCredits() int {
 	takesEvents := s.started && !s.draining && !s.closing && s.pool != resting
-	if !takesEvents || s.unconfirmedNacks >= maxUnconfirmedNacks {
+	if !takesEvents || s.answers.freshNacks >= maxUnconfirmedNacks {
 		return 0
 	}
 	return max(s.options.Prefetch-s.withheld-s.inbox.granted, 0)
@@ -418,15 +413,20 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 // arrived. The caller must hold s.mu.
 //
 // The server may redeliver an event before it has confirmed the event's ack. alreadySettled then
-// updates the ack's attempt number, so that the ack applies to the new delivery.
+// acks the new delivery instead, because an ordered group accepts no other.
 func (s *Subscription) alreadySettled(d *delivery) bool {
-	e := &d.event
-	was, ok := s.unsettled[e.id()]
-	if ok && was.nack == nil && e.Attempt > was.attempt {
-		was = answer{receipt: receipt{e.Attempt, d.deliveryID}}
-		s.setAnswer(e.id(), was)
+	was := s.answers.unconfirmed[d.event.id()]
+	switch {
+	case was == nil:
+		return false
+	case was.attempt >= d.event.Attempt:
+		return true
+	case was.nack != nil:
+		return false
 	}
-	return ok && was.attempt >= e.Attempt
+	s.answers.add(&answer{eventID: was.eventID, receipt: receipt{d.event.Attempt, d.deliveryID}})
+	s.wakeSender()
+	return true
 }
 
 func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {

@@ -110,18 +110,13 @@ type Subscription struct {
 
 	mu        sync.Mutex
 	inbox     inbox
-	unsettled map[eventID]answer // acks and nacks that the server has not confirmed yet
-	waiting   map[ackKey][]Position
-	nacks     []ackBatch             // nacks that are waiting to be sent
+	answers   answerSet
 	groupID   uint64                 // ID of the joined group; 0 if no node has reported it
 	extended  []extension            // deadline extensions that are waiting to be sent
 	extending map[uint64][]extension // sent extensions that await confirmation, by ack ID
-	inFlight  map[uint64]ackBatch    // sent acks and nacks that await confirmation, by ack ID
-	busy      map[ackKey]int         // number of acks in flight, by partition and consumer group generation
 	lastAck   uint64
 	ackPause  bool // acks are paused for backoff after a failure
 	pauses    int  // number of consecutive times that the subscription has backed off
-	settled   chan struct{}
 	started   bool // the application has called Next, so the server may deliver
 	closing   bool
 	closedAt  time.Time // when `closing` was set
@@ -143,19 +138,8 @@ type Subscription struct {
 	reporting          bool // a timer will set reportDue
 	reportDue          bool // the server must be told how many events the application has taken
 
-	unconfirmedNacks int // see maxUnconfirmedNacks
-	updates          map[updateKey]*updateQueue
-	onConfirmed      map[eventID][]func() // called when an answer leaves `unsettled`
-
+	updates    map[updateKey]*updateQueue
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
-}
-
-// ackBatch is an ack or a nack of several events of one partition.
-type ackBatch struct {
-	ackKey
-	positions []Position
-	attempts  []uint32 // the delivery attempt number for each entry of positions
-	nack      *NackOptions
 }
 
 // Subscribe joins a consumer group, and creates the group if it does not exist. ctx limits only the
@@ -177,9 +161,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 			held: map[eventID]*delivery{}, timeout: defaultAckTimeout,
 			settled: settledAcks{limit: max(1000, 4*o.Prefetch), highest: map[ackKey]Position{}},
 		},
-		unsettled: map[eventID]answer{}, updates: map[updateKey]*updateQueue{},
-		waiting: map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
-		settled: make(chan struct{}), extending: map[uint64][]extension{}, onConfirmed: map[eventID][]func(){},
+		answers: newAnswerSet(), updates: map[updateKey]*updateQueue{}, extending: map[uint64][]extension{},
 	}
 	ctx, stop := e.c.withTimeout(ctx)
 	defer stop()
@@ -333,14 +315,8 @@ func (s *Subscription) Ack(events ...*Event) error {
 		return err
 	}
 	for _, e := range events {
-		id := e.id()
-		a := s.newAnswer(e, nil)
-		if was, ok := s.unsettled[id]; !ok || was.nack != nil {
-			s.setAnswer(id, a)
-			s.waiting[id.ackKey] = append(s.waiting[id.ackKey], id.position)
-		}
+		s.answer(e, nil)
 	}
-	s.wakeSender()
 	return nil
 }
 
@@ -360,7 +336,7 @@ func (s *Subscription) endedErr() error {
 func (s *Subscription) Flush(ctx context.Context) error {
 	for {
 		s.mu.Lock()
-		left, settled, err := len(s.unsettled), s.settled, s.err
+		left, settled, err := len(s.answers.unconfirmed), s.answers.emptied, s.err
 		s.mu.Unlock()
 		if left == 0 {
 			return nil
@@ -404,12 +380,12 @@ func (s *Subscription) failure() *Error {
 func (s *Subscription) unconfirmed() *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.unsettled) == 0 {
+	if s.answers.empty() {
 		return nil
 	}
 	e := &Error{
 		Reason:  ReasonUnknownOutcome,
-		Message: fmt.Sprintf("%d acks were not confirmed", len(s.unsettled)),
+		Message: fmt.Sprintf("%d acks were not confirmed", len(s.answers.unconfirmed)),
 		Remedy:  "expect the cluster to redeliver any event whose ack was not committed",
 	}
 	// Close itself cancels the stream, which explains nothing.

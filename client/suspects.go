@@ -51,13 +51,14 @@ func awaitSuspectSnoozes() {
 // awaitAnswer waits until the cluster has confirmed the ack or nack of an event.
 func (s *Subscription) awaitAnswer(e *Event) {
 	s.mu.Lock()
-	if _, unconfirmed := s.unsettled[e.id()]; !unconfirmed {
+	a := s.answers.unconfirmed[e.id()]
+	if a == nil {
 		s.mu.Unlock()
 		return
 	}
 	waiting, confirm := context.WithTimeout(s.life, confirmationTimeout)
 	defer confirm()
-	s.onConfirmed[e.id()] = append(s.onConfirmed[e.id()], confirm)
+	a.onConfirmed = append(a.onConfirmed, confirm)
 	s.mu.Unlock()
 	<-waiting.Done()
 }

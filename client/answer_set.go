@@ -1,0 +1,169 @@
+package client
+
+import (
+	"slices"
+	"time"
+)
+
+const (
+	// maxAckPositions is the maximum number of positions in one ack.
+	maxAckPositions = 5000
+	// maxUnconfirmedNacks is the number of nacks from which the subscription asks for no further
+	// events. Handlers can fail much faster than the cluster commits.
+	maxUnconfirmedNacks = 2000
+)
+
+// answerState only ever increases.
+type answerState uint8
+
+const (
+	answerFresh answerState = iota // only the stream sends it
+	answerLate                     // its range may be unreachable from this node, so it also goes through the others
+	answerEnded                    // it is confirmed or replaced, and every queue skips it
+)
+
+// answer is the ack or nack of one delivery. Its content never changes, so any outcome for it is
+// valid, whichever connection reports that.
+type answer struct {
+	eventID
+	receipt
+	nack  *NackOptions // nil for an ack
+	dueBy time.Time    // shortly before the event's ack deadline; zero if that is unknown
+
+	state       answerState
+	waited      time.Duration // approximately
+	onConfirmed []func()
+}
+
+func (a *answer) ended() bool { return a.state == answerEnded }
+
+// answerSet keeps the latest answer of each event until the cluster has confirmed it. Each one is
+// either in a queue or in flight on the stream. The mutex of the Subscription protects the set.
+type answerSet struct {
+	unconfirmed map[eventID]*answer
+	emptied     chan struct{} // closed and replaced when the last answer is confirmed
+	// freshNacks counts against maxUnconfirmedNacks. Late nacks do not, because an unavailable
+	// range must not stop the others.
+	freshNacks int
+
+	queuedAcks  map[ackKey][]*answer
+	queuedNacks []*answer
+	inFlight    map[uint64][]*answer // by ack ID
+	busy        map[ackKey]bool      // a batch of these acks is in flight
+}
+
+func newAnswerSet() answerSet {
+	return answerSet{
+		unconfirmed: map[eventID]*answer{},
+		emptied:     make(chan struct{}),
+		queuedAcks:  map[ackKey][]*answer{},
+		inFlight:    map[uint64][]*answer{},
+		busy:        map[ackKey]bool{},
+	}
+}
+
+func (s *answerSet) empty() bool { return len(s.unconfirmed) == 0 }
+
+// add queues an answer, in place of any earlier one for its event.
+func (s *answerSet) add(a *answer) {
+	if earlier := s.unconfirmed[a.eventID]; earlier != nil {
+		a.onConfirmed = earlier.onConfirmed
+		s.advance(earlier, answerEnded)
+	}
+	s.unconfirmed[a.eventID] = a
+	if a.nack == nil {
+		s.queuedAcks[a.ackKey] = append(s.queuedAcks[a.ackKey], a)
+		return
+	}
+	s.freshNacks++
+	s.queuedNacks = append(s.queuedNacks, a)
+}
+
+func (s *answerSet) advance(a *answer, to answerState) {
+	if a.state == answerFresh && a.nack != nil {
+		s.freshNacks--
+	}
+	a.state = to
+}
+
+// confirm ends an answer that has an outcome.
+func (s *answerSet) confirm(a *answer) {
+	if a.ended() {
+		return
+	}
+	s.advance(a, answerEnded)
+	delete(s.unconfirmed, a.eventID)
+	for _, notify := range a.onConfirmed {
+		notify()
+	}
+	if s.empty() {
+		close(s.emptied)
+		s.emptied = make(chan struct{})
+	}
+}
+
+// takeAcks dequeues the acks to send now. Each partition has at most one batch in flight, so the
+// batches grow when commits are slow.
+func (s *answerSet) takeAcks() (batches [][]*answer) {
+	for key, queue := range s.queuedAcks {
+		if s.busy[key] {
+			continue
+		}
+		delete(s.queuedAcks, key)
+		batch := slices.DeleteFunc(queue, (*answer).ended)
+		if len(batch) > maxAckPositions {
+			s.queuedAcks[key] = batch[maxAckPositions:]
+			batch = batch[:maxAckPositions]
+		}
+		if len(batch) > 0 {
+			s.busy[key] = true
+			batches = append(batches, batch)
+		}
+	}
+	return batches
+}
+
+// takeNacks dequeues all nacks, in batches with the same partition and options.
+func (s *answerSet) takeNacks() (batches [][]*answer) {
+	type kind struct {
+		ackKey
+		options NackOptions
+	}
+	open := map[kind]int{} // index in batches
+	for _, a := range slices.DeleteFunc(s.queuedNacks, (*answer).ended) {
+		k := kind{a.ackKey, *a.nack}
+		i, found := open[k]
+		if !found || len(batches[i]) == maxAckPositions {
+			i = len(batches)
+			open[k] = i
+			batches = append(batches, nil)
+		}
+		batches[i] = append(batches[i], a)
+	}
+	s.queuedNacks = nil
+	return batches
+}
+
+// endFlight queues the unconfirmed answers of a batch again, and reports whether there were any.
+func (s *answerSet) endFlight(ackID uint64) (requeued bool) {
+	batch := s.inFlight[ackID]
+	delete(s.inFlight, ackID)
+	first := batch[0]
+	left := slices.DeleteFunc(batch, (*answer).ended)
+	if first.nack != nil {
+		s.queuedNacks = append(s.queuedNacks, left...)
+		return len(left) > 0
+	}
+	delete(s.busy, first.ackKey)
+	if len(left) > 0 {
+		s.queuedAcks[first.ackKey] = slices.Concat(left, s.queuedAcks[first.ackKey])
+	}
+	return len(left) > 0
+}
+
+// restart queues the answers that were in flight on a stream that has ended.
+func (s *answerSet) restart() {
+	for ackID := range s.inFlight {
+		s.endFlight(ackID)
+	}
+}
