@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"strings"
 	"sync"
@@ -25,6 +26,7 @@ type slowEvents struct {
 	level6                   bool
 	frozen                   atomic.Bool
 	lacksLeader              atomic.Bool // it sends other data in place of pongs
+	left                     atomic.Bool // the client has ended a stream normally
 	extendsOnStream          bool
 	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
@@ -70,6 +72,7 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 		m, err := stream.Recv()
 		switch {
 		case err != nil:
+			f.left.CompareAndSwap(false, errors.Is(err, io.EOF))
 			return nil
 		case m.GetOpen() != nil:
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
@@ -241,19 +244,17 @@ func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
 	})
 }
 
-func TestCloseReleasesEventsBesideASilentStream(t *testing.T) {
-	neverEnds := grpc.StreamInterceptor(
-		func(server any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-			err := handle(server, stream)
-			<-stream.Context().Done()
-			return err
+func TestCloseLeavesThroughANewStreamIfItsOwnIsSilent(t *testing.T) {
+	for pause := time.Duration(0); pause < membertime.Session; pause += 200 * time.Millisecond {
+		f := &slowEvents{level6: true}
+		f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+			f.forgotten.Store(f.dials.Load())
+			<-time.After(pause)
+			if err := s.Close(t.Context()); err != nil || !f.left.Load() {
+				t.Errorf("after %v of silence, Close has returned %v, and left is %v", pause, err, f.left.Load())
+			}
 		})
-	f := &slowEvents{level6: true, options: []grpc.ServerOption{neverEnds}}
-	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
-		if err := s.Close(t.Context()); err != nil || f.updated.Load() == 0 {
-			t.Errorf("Close has made %d calls, and returned %v", f.updated.Load(), err)
-		}
-	})
+	}
 }
 
 func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {

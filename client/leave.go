@@ -4,17 +4,22 @@ import (
 	"context"
 	"time"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
-// closeTimeout is how long Close waits for the server to confirm that the unacked events have
-// returned to the group.
-const closeTimeout = 250 * time.Millisecond
+// A member leaves by ending a stream, which returns its events to the group. If that stream fails,
+// the member opens another one as usual, and ends that.
+
+const (
+	// leaveTimeout is how long Close waits for the end of a stream. It allows for two silent nodes.
+	leaveTimeout = 3 * membertime.NodeSilence
+	// closeTimeout replaces leaveTimeout if no event depends on that end.
+	closeTimeout = 250 * time.Millisecond
+)
 
 // Close leaves the group. Unacked events return to the group without a failure. Close waits until
 // every ack is committed, and fails if ctx ends first. If no node confirms the return of the
-// unacked events within about 2 s, they wait for their ack deadlines.
+// unacked events within 6 s, they wait for their ack deadlines.
 func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Lock()
 	if !s.closing {
@@ -27,19 +32,11 @@ func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Unlock()
 	// Ignore the result, because unconfirmed acks are reported below.
 	_ = s.Flush(ctx)
-	s.mu.Lock()
-	connected := s.streamErr == nil
-	s.mu.Unlock()
-	if connected && ctx.Err() == nil {
-		t := time.NewTimer(closeTimeout)
-		select {
-		case <-s.done:
-		case <-t.C:
-		case <-ctx.Done():
-		}
-		t.Stop()
+	select {
+	case <-s.done:
+	case <-time.After(s.closeDelay()):
+	case <-ctx.Done():
 	}
-	s.releaseElsewhere(ctx)
 	s.cancel()
 	<-s.done
 	if e := s.unconfirmed(); e != nil {
@@ -49,43 +46,6 @@ func (s *Subscription) Close(ctx context.Context) error {
 		return e
 	}
 	return nil
-}
-
-// releaseElsewhere gives the unacked events back through other nodes, unless the stream has ended.
-// Its node may be frozen.
-func (s *Subscription) releaseElsewhere(ctx context.Context) {
-	if s.life.Err() != nil {
-		return
-	}
-	ctx, finish := context.WithTimeout(ctx, membertime.NodeSilence)
-	defer finish()
-	s.mu.Lock()
-	left := 0
-	for id, d := range s.inbox.held {
-		if d.deliveryID == "" {
-			continue
-		}
-		left++
-		s.queueUpdate(id.partition, &update{
-			message: &almanacv1.DeliveryUpdate{
-				Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE,
-			},
-			wanted: func() bool { return true },
-			confirm: func(almanacv1.AckOutcome) {
-				if left--; left == 0 {
-					finish()
-				}
-			},
-		})
-	}
-	if left == 0 {
-		finish()
-	}
-	s.mu.Unlock()
-	select {
-	case <-ctx.Done():
-	case <-s.done:
-	}
 }
 
 // releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
@@ -100,10 +60,30 @@ func (s *Subscription) releaseIfCloseWaits() {
 	}
 }
 
-// finished reports whether the caller has closed the subscription and the server has confirmed all
-// acks.
-func (s *Subscription) finished() bool {
+// mustLeave reports whether events may wait for their deadlines unless a stream ends normally. The
+// inbox cannot tell, because it lacks those that were lost with a stream. The caller must hold
+// s.mu.
+func (s *Subscription) mustLeave() bool { return s.started && s.keepsUntilDeadline }
+
+// closeDelay returns how long Close waits for the end of the stream.
+func (s *Subscription) closeDelay() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	switch {
+	case s.mustLeave():
+		return leaveTimeout
+	case s.streamErr == nil:
+		return closeTimeout
+	}
+	return 0
+}
+
+// finished reports whether the subscription is closed, and needs no further stream.
+func (s *Subscription) finished(streamFailed bool) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if streamFailed && s.mustLeave() {
+		return false
+	}
 	return s.closing && s.answers.empty()
 }

@@ -28,10 +28,12 @@ func (s *Subscription) run(ctx context.Context) {
 	for n := 0; ; n++ {
 		server, e := a.reach(ctx, a.server())
 		began := time.Now()
+		streamFailed := false // Close does not wait for a cluster that refuses all connections.
 		if e == nil {
 			e = s.session(ctx, server)
+			streamFailed = e != nil
 		}
-		if s.finished() {
+		if s.finished(streamFailed) {
 			return
 		}
 		if e == nil {

@@ -55,8 +55,12 @@ func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOption
 	}
 	closing, cancel := c.withTimeout(context.WithoutCancel(ctx))
 	defer cancel()
-	for _, s := range subs {
-		err = cmp.Or(err, s.Close(closing))
+	closed := make(chan error)
+	for _, s := range subs { // Each one may wait for a silent node.
+		go func() { closed <- s.Close(closing) }()
+	}
+	for range subs {
+		err = cmp.Or(err, <-closed)
 	}
 	return err
 }

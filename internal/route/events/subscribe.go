@@ -402,7 +402,9 @@ func (s *Subscription) end(release bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
-	if m := s.Member(); first && release && m.Roams() && s.passed > 0 {
+	m := s.Member()
+	mayHoldEvents := s.passed > 0 || m.Reconnects > 0
+	if first && release && m.Roams() && mayHoldEvents {
 		for _, l := range s.ranges {
 			s.gateway.background.start(l.ensureReleased)
 		}
