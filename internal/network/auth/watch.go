@@ -7,8 +7,6 @@ import (
 	"slices"
 	"sync"
 
-	"google.golang.org/grpc/peer"
-
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
@@ -108,11 +106,6 @@ func (w *watch) denied() error {
 // Lapsed reports whether the node has ended a stream because the client's credentials have expired,
 // or because the node can no longer verify them. The client may then continue on a new stream.
 func Lapsed(stream context.Context) bool {
-	if p, ok := peer.FromContext(stream); ok {
-		if c, ok := p.Addr.(interface{ CertificateExpired() bool }); ok && c.CertificateExpired() {
-			return true
-		}
-	}
 	kind := fault.KindOf(context.Cause(stream))
 	return kind == fault.Unauthenticated || kind == fault.Unavailable
 }

@@ -105,13 +105,6 @@ func (r *remote) CommonName() string { return r.name }
 // CertificateMade returns the time at which the other end's certificate was issued.
 func (r *remote) CertificateMade() time.Time { return r.issued }
 
-// CertificateExpired reports whether the node has closed the connection because the other end's
-// certificate has expired.
-func (r *remote) CertificateExpired() bool {
-	c, ok := r.conn.Conn.(*tlsconn.Conn)
-	return ok && c.Expired()
-}
-
 // Encrypted reports whether the connection uses TLS.
 func (r *remote) Encrypted() bool {
 	_, ok := r.conn.Conn.(*tlsconn.Conn)
@@ -137,5 +130,11 @@ func (r *remote) Cut(reason string) {
 	_ = r.conn.Close()
 }
 
-// WasCut reports whether Cut has closed the connection.
-func (r *remote) WasCut() bool { return r.cut.Load() }
+// WasCut reports whether the node has closed the connection, with Cut or because the other end's
+// certificate is no longer valid.
+func (r *remote) WasCut() bool {
+	if c, ok := r.conn.Conn.(*tlsconn.Conn); ok && c.Rejected() {
+		return true
+	}
+	return r.cut.Load()
+}

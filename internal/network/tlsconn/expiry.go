@@ -32,10 +32,6 @@ func (s *Layer) CloseExpired() {
 	}
 	s.mu.Unlock()
 	for _, c := range expired {
-		c.expired.Store(true)
-		_ = c.NetConn().Close()
+		c.reject()
 	}
 }
-
-// Expired reports whether CloseExpired has closed the connection.
-func (c *Conn) Expired() bool { return c.expired.Load() }

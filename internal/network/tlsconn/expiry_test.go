@@ -43,7 +43,7 @@ func TestCloseExpiredClosesOnlyExpiredConnections(t *testing.T) {
 		accepted = append(accepted, c)
 	}
 	server.mu.Unlock()
-	if server.CloseExpired(); len(accepted) != 2 || accepted[0].Expired() == accepted[1].Expired() {
+	if server.CloseExpired(); len(accepted) != 2 || accepted[0].Rejected() == accepted[1].Rejected() {
 		t.Error("the connections do not show which of them has expired")
 	}
 	if err := echoes(expiring); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {

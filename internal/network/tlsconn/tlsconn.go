@@ -76,8 +76,8 @@ type Conn struct {
 	layer        *Layer
 	verifiedWith *certs.Set // the CAs that last verified the peer's certificate; guarded by layer.mu
 	// expires is when the other end's certificate chain expires; zero if it presented none.
-	expires time.Time
-	expired atomic.Bool // see Expired
+	expires  time.Time
+	rejected atomic.Bool
 }
 
 // Close implements net.Conn.
@@ -87,6 +87,15 @@ func (c *Conn) Close() error {
 	c.layer.mu.Unlock()
 	return c.Conn.Close()
 }
+
+// reject closes a connection whose peer certificate is no longer valid.
+func (c *Conn) reject() {
+	c.rejected.Store(true)
+	_ = c.NetConn().Close()
+}
+
+// Rejected reports whether CloseExpired or Reload has closed the connection.
+func (c *Conn) Rejected() bool { return c.rejected.Load() }
 
 // Credential returns the common name in the other end's verified certificate, and the time at which
 // the certificate was issued. It returns zero values if there is no certificate.
@@ -267,7 +276,7 @@ func (s *Layer) Reload() error {
 	}
 	s.mu.Unlock()
 	for _, c := range untrusted {
-		_ = c.NetConn().Close()
+		c.reject()
 	}
 	return err
 }

@@ -184,6 +184,9 @@ func TestReloadRotatesCAsWithoutDowntime(t *testing.T) {
 	if err := echoes(old); err == nil {
 		t.Error("a connection outlives its CA")
 	}
+	if !old.(*Conn).Rejected() {
+		t.Error("the connection does not show that the node has closed it")
+	}
 	c, err := s.Dial(t.Context(), serve(t, s))
 	if err != nil {
 		t.Fatal(err)
