@@ -393,7 +393,7 @@ func (a *attempts) publish(
 		response := new(almanacv1.PublishResponse)
 		return response, a.unaryWriteAttempt(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
 	}
-	m, err := s.openStream()
+	m, err := s.openStream(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -527,7 +527,7 @@ func (c *Client) unaryWriteWithRetries(
 func (a *attempts) unaryWriteAttempt(
 	ctx context.Context, s *server, method string, request, response proto.Message,
 ) *Error {
-	m, err := s.openStream()
+	m, err := s.openStream(ctx)
 	if err != nil {
 		return err
 	}

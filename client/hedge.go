@@ -139,7 +139,7 @@ func (s *server) call(
 			return nil, e
 		}
 		var e *Error
-		if m, e = s.openStream(); e != nil {
+		if m, e = s.openStream(ctx); e != nil {
 			return nil, e
 		}
 	}

@@ -224,7 +224,7 @@ func (kv *KV) roundTrip(
 		}
 		if m == nil {
 			if s, e = a.reach(ctx, s); e == nil {
-				m, e = s.openStream()
+				m, e = s.openStream(ctx)
 			}
 			c.followSoon()
 			if e == nil {

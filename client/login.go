@@ -27,7 +27,14 @@ type authenticator struct {
 	// instead of logging in again, because nodes throttle password guessing.
 	loginErr   error
 	rejectedAt time.Time
+	// logins holds a context for the latest login that is in progress on each connection. It ends
+	// when other calls should stop waiting for that login.
+	logins map[*grpc.ClientConn]context.Context
 }
+
+// loginPatience is how long calls wait for another call's login. Their connection may have been
+// replaced meanwhile, because its node is frozen.
+const loginPatience = 2 * time.Second
 
 // attachToken adds the bearer token to the context of a call. It logs in through conn if necessary.
 func (p *authenticator) attachToken(
@@ -52,18 +59,46 @@ func (p *authenticator) attachToken(
 }
 
 // loginToken returns the current login token. It logs in if there is no token, or if the token is
-// due for renewal.
+// due for renewal. The calls of one connection share a login, but never wait for that of another.
 func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.login != "" && time.Now().Before(p.renewAt) {
-		return p.login, nil
+	for ctx.Err() == nil {
+		if p.login != "" && time.Now().Before(p.renewAt) {
+			return p.login, nil
+		}
+		if p.loginErr != nil && time.Since(p.rejectedAt) < time.Second {
+			return "", p.loginErr
+		}
+		pending := p.logins[conn]
+		if pending == nil || pending.Err() != nil {
+			return p.logIn(ctx, conn)
+		}
+		p.mu.Unlock()
+		select {
+		case <-pending.Done():
+		case <-ctx.Done():
+		}
+		p.mu.Lock()
 	}
-	if p.loginErr != nil && time.Since(p.rejectedAt) < time.Second {
-		return "", p.loginErr
+	return "", status.FromContextError(ctx.Err()).Err()
+}
+
+// logIn obtains a new token. The caller must hold p.mu, which logIn releases during the call.
+func (p *authenticator) logIn(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+	pending, finish := context.WithTimeout(ctx, loginPatience)
+	defer finish()
+	if p.logins == nil {
+		p.logins = map[*grpc.ClientConn]context.Context{}
 	}
+	p.logins[conn] = pending
 	began := time.Now()
+	p.mu.Unlock()
 	r, err := almanacv1.NewAccessClient(conn).Login(ctx, &almanacv1.LoginRequest{User: p.user, Password: p.password})
+	p.mu.Lock()
+	if p.logins[conn] == pending {
+		delete(p.logins, conn)
+	}
 	if code := status.Code(err); code == codes.Unauthenticated || code == codes.ResourceExhausted && p.loginErr != nil {
 		if code == codes.Unauthenticated {
 			p.loginErr = err

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -92,4 +93,26 @@ func TestIdleClientDoesNotRepeatWrongPassword(t *testing.T) {
 	if d.logins != 1 {
 		t.Errorf("%d logins, want only that of the call", d.logins)
 	}
+}
+
+func TestHungLoginBlocksOnlyItsOwnCall(t *testing.T) {
+	var logins atomic.Int64
+	firstLoginHangs := grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); method != almanacv1.Access_Login_FullMethodName {
+			return status.Error(codes.Unimplemented, method)
+		}
+		if logins.Add(1) == 1 {
+			<-stream.Context().Done()
+		}
+		return stream.SendMsg(&almanacv1.LoginResponse{Token: "token", LastsMs: time.Hour.Milliseconds()})
+	})
+	f := &slowEvents{level6: true, options: []grpc.ServerOption{firstLoginHangs}}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		s.c.opts.auth.user = "ann"
+		time.AfterFunc(time.Millisecond, func() { _ = s.Extend(time.Hour, e) })
+		_, err := s.c.KV.Get(within(t, time.Second), []byte("k"))
+		if ReasonOf(err) != ReasonDeadline || f.updated.Load() == 0 {
+			t.Errorf("Get has returned %v, after %d extensions", err, f.updated.Load())
+		}
+	})
 }

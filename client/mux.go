@@ -477,7 +477,14 @@ func (s *server) live() *mux {
 
 // openStream returns the shared stream, and opens it if necessary. The caller must already have
 // connected to the server.
-func (s *server) openStream() (*mux, *Error) {
+func (s *server) openStream(ctx context.Context) (*mux, *Error) {
+	if m := s.live(); m != nil {
+		return m, nil
+	}
+	// The stream outlives the call, so its own login would not end with ctx.
+	if _, err := s.auth.attachToken(ctx, almanacv1.KV_Stream_FullMethodName, s.conn); err != nil {
+		return nil, fromStatus(err).with(notSent)
+	}
 	s.opening.Lock()
 	defer s.opening.Unlock()
 	if m := s.live(); m != nil {
