@@ -220,7 +220,7 @@ func outage(err error) bool {
 		// fails, the subscription ends.
 		return true
 	}
-	return transient(e)
+	return transient(e) || e.fromProxy()
 }
 
 // clusterDown reports whether err indicates a cluster outage. Use it for errors of calls that the

@@ -28,6 +28,8 @@ func (c *Client) persist(ctx context.Context, wait time.Duration, call func(cont
 			return errClosed("the client")
 		case ctx.Err() != nil:
 			return fromContext(ctx.Err())
+		case e.fromProxy() && s.proxied.Load():
+			c.failOver(s)
 		case !transient(e) && !clusterDown(e) && !e.brokenStream() && !c.opts.auth.shouldRelogin(e, n):
 			return e
 		case e.shouldFailOver() || e.Reason == ReasonDeadline:

@@ -55,9 +55,18 @@ func (s *server) callUnary(
 	return nil, nil, false
 }
 
-// explainProxyLimit rewrites the error for HTTP status 413, which gRPC reports only as text.
+// httpStatusText precedes an HTTP status, which gRPC reports only as text.
+const httpStatusText = "HTTP status code received from server: "
+
+// fromProxy reports whether a proxy has responded in place of a node. Where a node has responded
+// before, that is an outage, whatever the status.
+func (e *Error) fromProxy() bool {
+	return e.cause != nil && strings.Contains(e.Message, httpStatusText)
+}
+
+// explainProxyLimit rewrites the error for HTTP status 413.
 func (e *Error) explainProxyLimit() {
-	if !strings.Contains(e.Message, "HTTP status code received from server: 413") {
+	if !strings.Contains(e.Message, httpStatusText+"413") {
 		return
 	}
 	e.Reason, e.outcome = ReasonTooLarge, rejected

@@ -72,7 +72,7 @@ func (s *Subscription) joinedBefore() bool {
 // resume decides whether to reconnect after a stream failed with the error e. If so, it waits for
 // the backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
-	broken := e.brokenStream()
+	broken := e.brokenStream() || e.fromProxy()
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
