@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 )
 
 // ConsumeOptions are the settings of [Events.ConsumeWith].
@@ -43,7 +44,8 @@ type ConsumeFailure struct {
 // A transient error of the cluster, such as a range without a quorum or a full disk, does not count
 // as a failure of an event. Consume keeps the batch and retries it until ctx ends. If the range of
 // one of its events does not respond for up to 20 s, Consume gives the batch back instead, and
-// continues with the events of other ranges.
+// continues with the events of other ranges. It never calls f after the confirmed ack deadline. To
+// stop a call that is already running, use [Subscription.Hold] in f.
 //
 // Options.Timeout limits each call to the cluster, and does not limit f. If f sets a timeout of its
 // own, there are two cases:
@@ -132,6 +134,10 @@ func (k *consumer) step(ctx context.Context) error {
 	}()
 	var own, readErr error
 	_, err = k.c.update(attempt, func(tx *Tx) error {
+		if k.s.mayHaveLost(events) {
+			giveUp()
+			return attempt.Err()
+		}
 		committing.Store(false)
 		defer committing.Store(true)
 		if own = tx.Ack(k.s, events...); own == nil {
@@ -300,6 +306,17 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
 		return s.inbox.deliveryOf(e) == nil
 	}), s.endedErr()
+}
+
+// mayHaveLost reports whether another member may have received one of the events.
+func (s *Subscription) mayHaveLost(events []*Event) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	return slices.ContainsFunc(events, func(e *Event) bool {
+		d := s.inbox.deliveryOf(e)
+		return d == nil || !now.Before(d.confirmedUntil) || s.sessionTimesOut(d)
+	})
 }
 
 // keepUnfinished saves unprocessed batches, so that the next call of Consume can continue with

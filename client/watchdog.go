@@ -153,17 +153,23 @@ func (s *Subscription) supervise(ctx context.Context) {
 	}
 }
 
-// checkSessionTimeout signals the handlers whose events a cluster below feature level 6 is about to
-// give to other members. An open stream proves nothing, because its node may not reach an event's
-// leader. The caller must hold s.mu.
+// checkSessionTimeout signals the handlers whose sessions are about to time out. The caller must
+// hold s.mu.
 func (s *Subscription) checkSessionTimeout() {
-	const limit = membertime.Session - membertime.Contact - membertime.Ping
-	if s.keepsUntilDeadline || !s.keepsEvents || time.Since(s.reachedAllAt) < limit {
-		return
-	}
 	for _, d := range s.inbox.held {
-		if time.Since(d.reachedAt) >= limit {
+		if s.sessionTimesOut(d) {
 			d.notifyLost()
 		}
 	}
+}
+
+// sessionTimesOut reports whether a cluster below feature level 6 is about to give an event to
+// another member. An open stream proves nothing, because its node may not reach the event's leader.
+// The caller must hold s.mu.
+func (s *Subscription) sessionTimesOut(d *delivery) bool {
+	const limit = membertime.Session - membertime.Contact - membertime.Ping
+	if s.keepsUntilDeadline || !s.keepsEvents {
+		return false
+	}
+	return time.Since(s.reachedAllAt) >= limit && time.Since(d.reachedAt) >= limit
 }
