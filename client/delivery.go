@@ -67,9 +67,9 @@ func (d *delivery) expired(now time.Time) bool {
 	return d.state == deliveryTaken && !now.Before(d.deadline)
 }
 
-// supersedes reports whether the application has taken d after it lost the delivery e.
+// supersedes reports whether d has arrived after the application lost the delivery e.
 func (d *delivery) supersedes(e *Event) bool {
-	return d.state == deliveryTaken && d.event.Attempt > e.Attempt
+	return e.Attempt != 0 && d.event.Attempt > e.Attempt
 }
 
 // unreachable reports whether the range of a delivery has ignored its extensions for longer than a

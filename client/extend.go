@@ -26,7 +26,7 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	for _, e := range events {
 		// An ack deadline can be extended only once it is running. It starts when the application
 		// receives the event.
-		if d := s.inbox.held[e.id()]; d != nil && d.state == deliveryTaken {
+		if d := s.inbox.held[e.id()]; d != nil && d.state == deliveryTaken && !d.supersedes(e) {
 			s.extend(d, now, by)
 			if len(d.holders) > 0 {
 				d.holdTimer.Reset(s.firstHoldDelay(d, now))

@@ -167,3 +167,41 @@ func TestExtendWorksAfterAReconnectShortlyBeforeTheDeadline(t *testing.T) {
 		}
 	})
 }
+
+func TestConsumeStartsNothingAfterItsDeadline(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+		began := time.Now()
+		f.frozen.Store(true)
+		calls := 0
+		_ = s.c.Events.Consume(within(t, 2*defaultAckTimeout), s, 1, func(*Tx, []*Event) error {
+			calls++
+			if late := time.Since(began); late >= defaultAckTimeout {
+				t.Errorf("the function has started after %v", late)
+			}
+			<-time.After(defaultAckTimeout / 4)
+			return silentNode()
+		})
+		if calls < 2 {
+			t.Errorf("the function has run %d times", calls)
+		}
+	})
+}
+
+func TestLostDeliveryDoesNotAffectItsSuccessor(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, lost *Event) {
+		must[*Event](t)(s.Next(t.Context()))
+		<-time.After(defaultAckTimeout - time.Second)
+		s.mu.Lock()
+		s.deliver([]*almanacv1.Delivery{{Position: lost.Position.proto(), Attempt: 2, Id: "id"}})
+		s.mu.Unlock()
+		_ = s.Nack(NackOptions{}, lost)
+		next := must[*Event](t)(s.Next(t.Context()))
+		_ = s.Extend(time.Second, lost)
+		<-time.After(time.Second)
+		if next.Attempt != 2 || f.updated.Load() != 0 {
+			t.Errorf("the application has attempt %d, after %d updates", next.Attempt, f.updated.Load())
+		}
+	})
+}

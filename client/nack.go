@@ -7,7 +7,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// maxNackDelay is the cluster's limit. A nack with a longer delay ends its subscription.
+// maxNackDelay is the cluster's limit. A nack with a longer delay would end its subscription.
 const maxNackDelay = 365 * 24 * time.Hour
 
 // maxErrorBytes is how much of a nack's error text the cluster keeps.
@@ -26,7 +26,7 @@ type NackOptions struct {
 // Nack reports that the application could not process the events. They are redelivered to the group
 // after a delay, or move to its dead-letter queue if they have failed too often. Nack is
 // asynchronous: [Subscription.Flush] and [Subscription.Close] wait until it is committed. It
-// ignores an event of which the application has already taken a later delivery.
+// ignores an event of which a later delivery has already arrived.
 func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if o.Delay < 0 {
 		return &Error{
@@ -34,6 +34,9 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 			Message: "the delay of a nack must not be negative",
 			Remedy:  "use a positive delay, or 0 for the backoff of the group's policy",
 		}
+	}
+	if o.Delay > maxNackDelay {
+		return errInvalid("the delay of a nack must be at most 365 days")
 	}
 	if o.GiveUp && o.Snooze {
 		return &Error{Reason: ReasonInvalid, Message: "a nack must not both give up and snooze"}

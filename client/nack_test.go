@@ -140,3 +140,11 @@ func TestNackWithAHugeErrorKeepsItsSubscription(t *testing.T) {
 		}
 	})
 }
+
+func TestNackRejectsADelayThatWouldEndItsSubscription(t *testing.T) {
+	new(slowEvents).run(t, func(t *testing.T, s *Subscription, e *Event) {
+		if err := s.Nack(NackOptions{Delay: maxNackDelay + 1}, e); ReasonOf(err) != ReasonInvalid {
+			t.Errorf("got %v", err)
+		}
+	})
+}
