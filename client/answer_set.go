@@ -30,9 +30,9 @@ type answer struct {
 	nack  *NackOptions // nil for an ack
 	dueBy time.Time    // shortly before the event's ack deadline; zero if that is unknown
 
-	state       answerState
-	waited      time.Duration // approximately
-	onConfirmed []func()
+	state     answerState
+	waited    time.Duration // approximately
+	confirmed chan struct{} // see answerSet.confirmation; nil until somebody waits
 }
 
 func (a *answer) ended() bool { return a.state == answerEnded }
@@ -41,7 +41,6 @@ func (a *answer) ended() bool { return a.state == answerEnded }
 // either in a queue or in flight on the stream. The mutex of the Subscription protects the set.
 type answerSet struct {
 	unconfirmed map[eventID]*answer
-	emptied     chan struct{} // closed and replaced when the last answer is confirmed
 	// freshNacks counts against maxUnconfirmedNacks. Late nacks do not, because an unavailable
 	// range must not stop the others.
 	freshNacks int
@@ -55,7 +54,6 @@ type answerSet struct {
 func newAnswerSet() answerSet {
 	return answerSet{
 		unconfirmed: map[eventID]*answer{},
-		emptied:     make(chan struct{}),
 		queuedAcks:  map[ackKey][]*answer{},
 		inFlight:    map[uint64][]*answer{},
 		busy:        map[ackKey]bool{},
@@ -67,7 +65,7 @@ func (s *answerSet) empty() bool { return len(s.unconfirmed) == 0 }
 // add queues an answer, in place of any earlier one for its event.
 func (s *answerSet) add(a *answer) {
 	if earlier := s.unconfirmed[a.eventID]; earlier != nil {
-		a.onConfirmed = earlier.onConfirmed
+		a.confirmed = earlier.confirmed
 		s.advance(earlier, answerEnded)
 	}
 	s.unconfirmed[a.eventID] = a
@@ -93,13 +91,22 @@ func (s *answerSet) confirm(a *answer) {
 	}
 	s.advance(a, answerEnded)
 	delete(s.unconfirmed, a.eventID)
-	for _, notify := range a.onConfirmed {
-		notify()
+	if a.confirmed != nil {
+		close(a.confirmed)
 	}
-	if s.empty() {
-		close(s.emptied)
-		s.emptied = make(chan struct{})
+}
+
+// confirmation returns a channel that is closed when an event's answer is confirmed, or nil if the
+// event has no unconfirmed answer.
+func (s *answerSet) confirmation(id eventID) <-chan struct{} {
+	a := s.unconfirmed[id]
+	if a == nil {
+		return nil
 	}
+	if a.confirmed == nil {
+		a.confirmed = make(chan struct{})
+	}
+	return a.confirmed
 }
 
 // takeAcks dequeues the acks to send now. Each partition has at most one batch in flight, so the

@@ -271,3 +271,13 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 		}
 	})
 }
+
+func TestFlushDoesNotWaitForLaterAnswers(t *testing.T) {
+	new(slowEvents).run(t, func(t *testing.T, s *Subscription, first *Event) {
+		second := must[*Event](t)(s.Next(t.Context()))
+		time.AfterFunc(slowCommit/2, func() { _ = s.Ack(second) })
+		if err := errors.Join(s.Nack(NackOptions{}, first), s.Flush(within(t, 2*slowCommit))); err != nil {
+			t.Error(err)
+		}
+	})
+}

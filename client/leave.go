@@ -30,8 +30,11 @@ func (s *Subscription) Close(ctx context.Context) error {
 	}
 	s.wakeSender()
 	s.mu.Unlock()
-	// Ignore the result, because unconfirmed acks are reported below.
-	_ = s.Flush(ctx)
+	for s.unconfirmed() != nil { // releaseIfCloseWaits can add answers during a flush.
+		if s.Flush(ctx) != nil {
+			break // The unconfirmed acks are reported below.
+		}
+	}
 	select {
 	case <-s.done:
 	case <-time.After(s.closeDelay()):

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -334,28 +336,38 @@ func (s *Subscription) endedErr() error {
 
 // Flush waits until all acks so far are committed.
 func (s *Subscription) Flush(ctx context.Context) error {
-	for {
-		s.mu.Lock()
-		left, settled, err := len(s.answers.unconfirmed), s.answers.emptied, s.err
-		s.mu.Unlock()
-		if left == 0 {
-			return nil
-		}
-		if err != nil {
+	s.mu.Lock()
+	pending := slices.Collect(maps.Keys(s.answers.unconfirmed))
+	s.mu.Unlock()
+	for _, id := range pending {
+		if err := s.flushOne(ctx, id); err != nil {
 			return err
 		}
-		select {
-		case <-settled:
-		case <-s.done:
-			if err := s.unconfirmed(); err != nil {
-				return err
-			}
-		case <-ctx.Done():
-			if e := s.unconfirmed(); e != nil {
-				return unknownOutcome(e, contextError(ctx.Err(), e))
-			}
+	}
+	return nil
+}
+
+// flushOne waits until the cluster has confirmed the ack or nack of one event.
+func (s *Subscription) flushOne(ctx context.Context, id eventID) *Error {
+	s.mu.Lock()
+	confirmed, err := s.answers.confirmation(id), s.err
+	s.mu.Unlock()
+	if confirmed == nil {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	select {
+	case <-confirmed:
+	case <-s.done:
+		return s.unconfirmed()
+	case <-ctx.Done():
+		if e := s.unconfirmed(); e != nil {
+			return unknownOutcome(e, contextError(ctx.Err(), e))
 		}
 	}
+	return nil
 }
 
 // wakeSender signals the sender goroutine without blocking.

@@ -48,17 +48,9 @@ func awaitSuspectSnoozes() {
 	defer suspectSnoozes.Unlock()
 }
 
-// awaitAnswer waits until the cluster has confirmed the ack or nack of an event.
+// awaitAnswer waits for a while until the cluster has confirmed the ack or nack of an event.
 func (s *Subscription) awaitAnswer(e *Event) {
-	s.mu.Lock()
-	a := s.answers.unconfirmed[e.id()]
-	if a == nil {
-		s.mu.Unlock()
-		return
-	}
-	waiting, confirm := context.WithTimeout(s.life, confirmationTimeout)
-	defer confirm()
-	a.onConfirmed = append(a.onConfirmed, confirm)
-	s.mu.Unlock()
-	<-waiting.Done()
+	ctx, cancel := context.WithTimeout(s.life, confirmationTimeout)
+	defer cancel()
+	_ = s.flushOne(ctx, e.id())
 }
