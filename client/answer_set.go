@@ -32,7 +32,7 @@ type answer struct {
 
 	state     answerState
 	waited    time.Duration // approximately
-	confirmed chan struct{} // see answerSet.confirmation; nil until somebody waits
+	confirmed chan struct{} // see answerSet.confirmation; nil until a caller waits
 }
 
 func (a *answer) ended() bool { return a.state == answerEnded }
