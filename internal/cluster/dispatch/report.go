@@ -36,6 +36,10 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 	mayStillRun := s.state == sessionAbandoned && s.member.ID != 0 && !s.member.Polls()
 	lastDelivery := taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries
 	recorded := it.owner.ordered() || mayStillRun || lastDelivery
+	if recorded && it.assigned && s.member.Roams() {
+		// The assignment loses its member, so that AfterRecording also covers this loss.
+		d.changed = append(d.changed, it.ref())
+	}
 	switch {
 	case recorded && taken:
 		d.fail(it, timeline.FailureLost)

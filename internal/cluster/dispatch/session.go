@@ -198,12 +198,15 @@ func giveBackFrom(s *session, list *[]*delivery, numbers []wire.Numbers) {
 //
 // The deliveries listed in `returned` never reached the subscriber, so they do not count as
 // delivery attempts. Of the others, those numbered below `taken` reached the application, so they
-// do count.
-func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
-	if s := d.session(id); s != nil {
-		s.giveBack(returned)
-		d.drop(s, taken)
+// do count. Close reports whether the session was open.
+func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) bool {
+	s := d.session(id)
+	if s == nil {
+		return false
 	}
+	s.giveBack(returned)
+	d.drop(s, taken)
+	return true
 }
 
 // drop closes a session, and returns its events to the group. The application has taken the

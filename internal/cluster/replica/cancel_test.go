@@ -39,7 +39,7 @@ func TestE8CancelDistinguishesWithdrawnFromDelivered(t *testing.T) {
 		t.Errorf("handed out %v", ids)
 	}
 	want("later", timeline.ResultDelivered)
-	g.turn(SessionClose{Session: dispatch.SessionID{Gateway: 2, ID: 1}})
+	g.turn(&SessionClose{Session: dispatch.SessionID{Gateway: 2, ID: 1}})
 	g.open(2, 1)
 	if ids := g.deliveries(); len(ids) != 1 || ids[0] != "e" {
 		t.Errorf("handed out %v, and the rest was cancelled", ids)

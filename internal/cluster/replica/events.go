@@ -288,21 +288,43 @@ func (s SessionReturn) deliver(r *Replica, _ clock.Mono) {
 
 // SessionClose closes a delivery session.
 type SessionClose struct {
-	notice
 	Session  dispatch.SessionID
 	Returned []wire.Numbers // deliveries that never reached the group member
 	Taken    uint64         // the application has received every delivery numbered below this value
 	Keep     bool           // the member keeps its events, because it may open another session
+	Until    clock.Mono     // deadline; 0 means none
+	// Done, if set, is called once and must not block. Without Keep, it receives nil only when no
+	// later leader can restore the member's deliveries.
+	Done func(error)
 }
 
-func (s SessionClose) deliver(r *Replica, now clock.Mono) {
-	if l := r.leader; l != nil && l.events != nil {
-		if s.Keep {
-			l.events.Detach(now, s.Session, s.Returned, s.Taken)
-		} else {
-			l.events.Close(s.Session, s.Returned, s.Taken)
-		}
-		// a group in ordered mode is blocked until its failed deliveries are recorded in the log
-		l.proposeDispatchReports(now)
+// Reject implements Item.
+func (s *SessionClose) Reject(cause error) { s.respond(cause) }
+
+// Deadline implements Item.
+func (s *SessionClose) Deadline() clock.Mono { return s.Until }
+
+func (s *SessionClose) respond(err error) {
+	if s.Done != nil {
+		s.Done(err)
 	}
+}
+
+func (s *SessionClose) deliver(r *Replica, now clock.Mono) {
+	l := r.leader
+	if l == nil || l.events == nil {
+		s.Reject(r.notLeader())
+		return
+	}
+	if s.Keep {
+		l.events.Detach(now, s.Session, s.Returned, s.Taken)
+		s.respond(nil)
+	} else if l.events.Close(s.Session, s.Returned, s.Taken) {
+		l.afterRecording(s, func() { s.respond(nil) })
+	} else {
+		s.Reject(fault.New(fault.NotFound,
+			"cannot close the consumer's session: it is not open on the leader of range %d", r.id).OnRange(r.id))
+	}
+	// a group in ordered mode is blocked until its failed deliveries are recorded in the log
+	l.proposeDispatchReports(now)
 }

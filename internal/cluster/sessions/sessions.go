@@ -110,7 +110,7 @@ func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 		case sink == nil:
 			// The gateway no longer has this session, so tell the leader to close it. The gateway
 			// has already asked the leader to do so, but that request may have been lost.
-			return replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}, Keep: true}
+			return &replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}, Keep: true}
 		case out.Deliveries == nil:
 			sink.End(out.End)
 		default:

@@ -57,7 +57,7 @@ func TestDeliveriesReachSinkOrReturnToLeader(t *testing.T) {
 		out.to = nil
 		var returned wire.Numbers
 		switch back := orderer.Send(4, batch).(type) {
-		case replica.SessionClose:
+		case *replica.SessionClose:
 			returned = back.Returned[0]
 		case replica.SessionReturn:
 			returned = back.Numbers

@@ -291,17 +291,20 @@ func (h handlers) openSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 
 func (h handlers) closeSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.SessionClose
-	err := m.Decode(c.Body)
-	if err == nil {
-		if m.Left && m.Taken == wire.AllTaken {
-			m.Taken = 0
-		}
-		err = h.store.Post(c.Range, replica.SessionClose{
-			Session: dispatch.SessionID{Gateway: from, ID: m.Session}, Returned: m.Returned, Taken: m.Taken,
-			Keep: m.Keep,
-		})
+	if err := m.Decode(c.Body); err != nil {
+		done(nil, err)
+		return
 	}
-	done(nil, err)
+	if m.Left && m.Taken == wire.AllTaken {
+		m.Taken = 0
+	}
+	item := &replica.SessionClose{
+		Session: dispatch.SessionID{Gateway: from, ID: m.Session}, Returned: m.Returned, Taken: m.Taken,
+		Keep: m.Keep, Until: h.peers.Deadline(c), Done: func(err error) { done(nil, err) },
+	}
+	if err := h.store.Post(c.Range, item); err != nil {
+		item.Reject(err)
+	}
 }
 
 func (h handlers) extend(_ base.NodeID, c *wire.Call, done rpc.Done) {

@@ -243,7 +243,6 @@ func (l *rangeSubscription) run(ctx context.Context) {
 		if err == nil {
 			continue
 		}
-		l.released = nil // No leader knows that session.
 		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound &&
 			gone != err {
 			l.sub.fail(gone)
@@ -383,25 +382,44 @@ func (l *rangeSubscription) close() {
 	l.sub.gateway.store.Sessions().Close(m.Session)
 }
 
-// ensureReleased tells the next leader that the member has left, unless the last one has confirmed
-// that. The member's jobs would otherwise wait for their deadlines. The caller must wait until
-// rangeSubscription.run has returned.
+// releaseTimeout is longer than a failover.
+const releaseTimeout = 10 * time.Second
+
+// ensureReleased repeats that the member has left, until a leader has committed that. If none does
+// in time, the member's jobs wait for their deadlines. It must not run beside
+// rangeSubscription.run.
 func (l *rangeSubscription) ensureReleased(ctx context.Context) {
-	if l.released != nil {
+	ctx, cancel := context.WithTimeout(ctx, releaseTimeout)
+	defer cancel()
+	for !l.releaseConfirmed(ctx) {
 		select {
 		case <-ctx.Done():
 			return
-		case err := <-l.released:
-			if err == nil {
-				return
-			}
+		case <-time.After(reopenDelay):
+		}
+		l.sub.mu.Lock()
+		l.unusedCredit = 0
+		l.sub.mu.Unlock()
+		err := l.openSession(ctx) // The session takes over the member's jobs.
+		l.close()
+		if fault.KindOf(err) == fault.NotFound {
+			return
 		}
 	}
-	l.sub.mu.Lock()
-	l.unusedCredit = 0
-	l.sub.mu.Unlock()
-	_ = l.openSession(ctx) // The session takes over the member's jobs. If it fails, their deadlines apply.
-	l.close()
+}
+
+// releaseConfirmed waits for the response in l.released, if one is due.
+func (l *rangeSubscription) releaseConfirmed(ctx context.Context) bool {
+	if l.released == nil {
+		return false
+	}
+	select {
+	case <-ctx.Done():
+		return false
+	case err := <-l.released:
+		l.released = nil
+		return err == nil
+	}
 }
 
 func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {

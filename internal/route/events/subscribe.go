@@ -39,6 +39,7 @@ type Subscription struct {
 	taken         uint64               // how many of those its application has started to process
 	reportDue     bool                 // a timer will make the ranges report what has been taken
 	released      bool                 // the member has left, so its events return to the group
+	releasing     bool                 // each range runs ensureReleased, in place of its session
 	limited       bool                 // see Limited
 	limitsChanged bool                 // Next has yet to report that
 	sending       int                  // bytes reserved for the deliveries that Next last returned
@@ -196,6 +197,10 @@ func (g *Gateway) subscribe(
 func (s *Subscription) startRange(l *rangeSubscription) {
 	l.startedAt = s.gateway.store.Clock().Mono()
 	s.ranges = append(s.ranges, l)
+	if s.releasing {
+		s.gateway.background.start(l.ensureReleased)
+		return
+	}
 	s.done.Go(func() { l.run(s.running) })
 }
 
@@ -405,6 +410,7 @@ func (s *Subscription) end(release bool) {
 	m := s.Member()
 	mayHoldEvents := s.passed > 0 || m.Reconnects > 0
 	if first && release && m.Roams() && mayHoldEvents {
+		s.releasing = true
 		for _, l := range s.ranges {
 			s.gateway.background.start(l.ensureReleased)
 		}
