@@ -312,6 +312,8 @@ func (w *World) settle() {
 	}
 	w.tracef("faults end")
 	w.load.stop()
+	// Nothing would heal the fault of a trap that strikes from now on.
+	w.traps = slices.DeleteFunc(w.traps, func(t *trap) bool { return t.strike != nil })
 	w.healNetwork()
 	w.partition(nil)
 	for _, n := range w.nodes {
