@@ -105,3 +105,17 @@ func TestHotKeyBlocksOtherKeys(t *testing.T) {
 	must(t, f.d.Changed(f.e, &command.GroupChange{Partition: modelParts[0], Group: 1}))
 	sent(ps[5])
 }
+
+func TestEventWaitsForTheRetryOfItsKey(t *testing.T) {
+	f := newOrderedFixture(t, timeline.Policy{BackoffMS: 60_000, BackoffMaxMS: 60_000})
+	first := f.keyed("a")[0]
+	f.pump()
+	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
+		Partition: modelParts[0], Group: 1, Generation: 1,
+		Failures: []timeline.Failure{{Position: first, Kind: timeline.FailureNack, Attempt: 1}},
+	}}})
+	later := f.keyed("a", "b")
+	if got := positions(f.pump()[1]); len(got) != 1 || got[0] != later[1] {
+		t.Errorf("the member has received %v, instead of only %v", got, later[1])
+	}
+}
