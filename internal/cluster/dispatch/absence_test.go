@@ -175,3 +175,20 @@ func TestShortDeadlineCountsAsAFailureOnlyWhileTheGatewayRefreshes(t *testing.T)
 		}
 	}
 }
+
+func TestSilentGatewayDoesNotProveAStall(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{Mode: timeline.Ordered, AckDeadlineMS: 1000})
+	f.keyed("a")
+	f.openAs(1, roaming, 1)
+	f.openGroup()
+	f.send()
+	f.commitAssignments(f.nowMS)
+	f.openAs(2, wire.Member{ID: 6}, 1)
+	if f.expire(5 * time.Second); f.inFlight() != 1 {
+		t.Error("the member has lost an event that it may have taken")
+	}
+	f.tell(1, SessionUpdate{})
+	if f.expire(0); f.inFlight() != 0 {
+		t.Error("the member keeps an event that it has left alone")
+	}
+}

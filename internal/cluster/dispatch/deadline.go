@@ -94,12 +94,13 @@ func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
 
 // reassignStalled takes prefetched deliveries away from a stalled session, so that another group
 // member can process them. A session is stalled if its application has made no progress for longer
-// than the ack deadline. Nothing is reassigned unless another member has flow-control credits.
+// than the ack deadline. Only a refresh can show that, because silence proves nothing. Nothing is
+// reassigned unless another member has flow-control credits.
 //
 // The stalled application still has those events in its buffer, and may process them later. Each
 // reassignment is therefore recorded in the log, so that the redelivery gets a different attempt
 // number.
-func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
+func (d *Dispatcher) reassignStalled(s *session) {
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
 		if !del.heldBy(s) {
 			return true
@@ -109,8 +110,8 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 		}
 		l := del.item.owner
 		idle := func(o *session) bool { return o != s && o.idle() }
-		if d.opts.deadline(s.lastProgress, del.terms.AllowedMS).Add(d.opts.SessionTimeout/2) >= now ||
-			!slices.ContainsFunc(l.sessions, idle) {
+		stallsAt := d.opts.deadline(s.lastProgress, del.terms.AllowedMS).Add(d.opts.SessionTimeout / 2)
+		if s.lastSeen <= stallsAt || !slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}
 		if s.state == sessionActive {
@@ -182,7 +183,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		if s.emitted < s.sent { // the application cannot take deliveries that wait to be recorded
 			s.lastProgress = now
 		}
-		d.reassignStalled(now, s)
+		d.reassignStalled(s)
 		var cause *fault.Error
 		switch {
 		case s.state == sessionOrphaned:
