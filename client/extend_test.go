@@ -205,3 +205,33 @@ func TestLostDeliveryDoesNotAffectItsSuccessor(t *testing.T) {
 		}
 	})
 }
+
+func TestManyJobsOutlastSlowCommits(t *testing.T) {
+	const jobs = 5000
+	slow := grpc.UnaryInterceptor(
+		func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+			select {
+			case <-ctx.Done():
+			case <-time.After(slowCommit):
+			}
+			extended := []*almanacv1.Settled{{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED}}
+			n := len(request.(*almanacv1.UpdateDeliveriesRequest).Updates)
+			return &almanacv1.UpdateDeliveriesResponse{Results: slices.Repeat(extended, n)}, nil
+		})
+	f := &slowEvents{level6: true, options: []grpc.ServerOption{slow}}
+	f.run(t, func(t *testing.T, first *Subscription, _ *Event) {
+		o := SubscribeOptions{Topic: "t", Group: "g", Prefetch: jobs}
+		s := must[*Subscription](t)(first.c.Events.Subscribe(t.Context(), o))
+		defer s.cancel()
+		var holds []context.Context
+		for range jobs {
+			ctx, stop := s.Hold(t.Context(), must[*Event](t)(s.Next(t.Context())))
+			defer stop()
+			holds = append(holds, ctx)
+		}
+		<-time.After(2 * defaultAckTimeout)
+		if slices.ContainsFunc(holds, func(ctx context.Context) bool { return ctx.Err() != nil }) {
+			t.Error("a job is lost")
+		}
+	})
+}

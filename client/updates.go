@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
@@ -15,8 +17,12 @@ import (
 // UpdateDeliveries on a second connection. They then wait neither behind deliveries, nor for a node
 // that cannot reach their range.
 
-// maxUpdates limits the updates of one call, so that it stays below 1 MiB even with error texts.
-const maxUpdates = 500
+// A partition makes one call per commit, so a call must cover as many of its jobs as possible.
+const (
+	maxUpdates = 10_000 // the cluster's limit
+	// maxUpdateBytes keeps a call below a proxy's usual limit of 1 MiB, with its framing.
+	maxUpdateBytes = 960 << 10
+)
 
 // update is a change to one delivery. Its functions are called with Subscription.mu held.
 type update struct {
@@ -120,7 +126,14 @@ func (s *Subscription) wantedUpdates(q *updateQueue, limit int) []*update {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	q.list = slices.DeleteFunc(q.list, func(u *update) bool { return u.done || !u.wanted() })
-	return slices.Clone(q.list[:min(len(q.list), limit)])
+	batch, size := q.list[:min(len(q.list), limit)], 0
+	for i, u := range batch {
+		size += proto.Size(u.message)
+		if size > maxUpdateBytes {
+			return slices.Clone(batch[:i])
+		}
+	}
+	return slices.Clone(batch)
 }
 
 func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finished chan<- *updateCall) {
