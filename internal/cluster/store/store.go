@@ -297,7 +297,8 @@ type Cluster struct {
 // learned is the latest heartbeat response.
 type learned struct {
 	Cluster
-	at clock.Mono
+	at       clock.Mono
+	steadyAt clock.Mono // see inSteadyContact
 }
 
 // Learn applies the cluster settings from a heartbeat response. It is called at least once a
@@ -306,7 +307,7 @@ func (s *Store) Learn(c Cluster) {
 	if s.features.Raise(c.Level); c.Level > 0 {
 		s.informed.Store(true)
 	}
-	s.learned.Store(&learned{c, s.opts.Clock.Mono()})
+	s.noteContact(c)
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
 	s.backups.Tidy()
@@ -327,6 +328,27 @@ const contactTimeout = 3 * time.Second
 func (s *Store) InContact() bool {
 	last := s.learned.Load()
 	return last != nil && s.opts.Clock.Coarse().Sub(last.at) < contactTimeout
+}
+
+// recoveryPeriod is long enough for every leader to tick.
+const recoveryPeriod = 500 * time.Millisecond
+
+func (s *Store) noteContact(c Cluster) {
+	next := &learned{Cluster: c, at: s.opts.Clock.Mono()}
+	if last := s.learned.Load(); last != nil {
+		next.steadyAt = last.steadyAt
+		if next.at.Sub(last.at) >= contactTimeout {
+			next.steadyAt = next.at.Add(recoveryPeriod)
+		}
+	}
+	s.learned.Store(next)
+}
+
+// inSteadyContact is like InContact, but stays false for recoveryPeriod after an outage. Otherwise
+// the leaders would not notice a pause of this process if a heartbeat preceded their next tick.
+func (s *Store) inSteadyContact() bool {
+	last, now := s.learned.Load(), s.opts.Clock.Mono() // The coarse clock lags after a pause.
+	return last != nil && now >= last.steadyAt && now.Sub(last.at) < contactTimeout
 }
 
 // Silent reports whether the placement service has said that another node sends no heartbeats.
