@@ -72,6 +72,8 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		del.record = recordedTaken
 		if a.AtMS != 0 {
 			d.resumedDeadlines = append(d.resumedDeadlines, x)
+		} else {
+			d.undated = true
 		}
 	}
 	return nil
@@ -95,6 +97,22 @@ func (d *Dispatcher) CorrectDeadlines(now clock.Mono, nowMS int64) {
 		}
 	}
 	d.resumedDeadlines = nil
+	if d.undated {
+		d.dateDeadlines()
+	}
+}
+
+// dateDeadlines records the running deadlines again. One that lacks the oracle's time would start
+// again under each leader.
+func (d *Dispatcher) dateDeadlines() {
+	d.undated = false
+	for _, s := range slices.Concat(d.sessions, d.absent) {
+		for _, del := range s.held() {
+			if del.record >= recordingTaken {
+				d.changed = append(d.changed, del.item.ref())
+			}
+		}
+	}
 }
 
 // unfinished returns the item of an event that the group has not finished with, or nil. It starts

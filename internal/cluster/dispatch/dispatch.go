@@ -71,6 +71,7 @@ type Dispatcher struct {
 	absent           []*session        // the absent and the abandoned ones
 	resumed          bool              // Resume has read the assignments of earlier leaders
 	resumedDeadlines []resumedDeadline // until CorrectDeadlines is called
+	undated          bool              // the log has a deadline without the oracle's time
 	// one dispatcher per consumer group, in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher
 	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver

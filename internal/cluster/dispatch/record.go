@@ -169,6 +169,7 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		if del.timed() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)
+			d.undated = d.undated || nowMS == 0
 		}
 	}
 	if d.changed = d.changed[n:]; len(d.changed) == 0 {
