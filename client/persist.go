@@ -28,15 +28,21 @@ func (c *Client) persist(ctx context.Context, wait time.Duration, call func(cont
 			return errClosed("the client")
 		case ctx.Err() != nil:
 			return fromContext(ctx.Err())
-		case e.fromProxy() && s.proxied.Load():
-			c.failOver(s)
-		case !transient(e) && !clusterDown(e) && !e.brokenStream() && !c.opts.auth.shouldRelogin(e, n):
+		case !s.mayRecover(e) && !c.opts.auth.shouldRelogin(e, n):
 			return e
-		case e.shouldFailOver() || e.Reason == ReasonDeadline:
+		case e.shouldFailOver() || e.fromProxy() || e.Reason == ReasonDeadline:
 			c.failOver(s)
 		}
 		if ended := sleep(ctx, c.opts.pause(n)+e.RetryAfter, e); ended != nil {
 			return ended
 		}
 	}
+}
+
+// mayRecover reports whether an error from this server indicates an outage.
+func (s *server) mayRecover(e *Error) bool {
+	if e.fromProxy() { // If no node has ever responded there, the endpoint is probably wrong.
+		return transient(e) || s.proxied.Load()
+	}
+	return transient(e) || clusterDown(e) || e.brokenStream()
 }

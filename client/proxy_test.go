@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -79,12 +80,28 @@ func TestWorkerOutlastsAnyStatusOfAProxy(t *testing.T) {
 	must[*Event](t)(s.Next(ctx))
 
 	failures.Store(int64(len(statuses)))
-	err := c.persist(ctx, 0, func(ctx context.Context, s *server) *Error {
-		request := &almanacv1.UpdateDeliveriesRequest{Updates: []*almanacv1.DeliveryUpdate{{}}}
-		response := new(almanacv1.UpdateDeliveriesResponse)
-		return s.unary(ctx, almanacv1.Events_UpdateDeliveries_FullMethodName, request, response)
-	})
-	if err != nil {
+	if err := c.persist(ctx, 0, sendEmptyUpdate); err != nil {
 		t.Error(err)
 	}
+}
+
+func TestWaitAtAWrongEndpointFailsAtOnce(t *testing.T) {
+	web := httptest.NewUnstartedServer(http.NotFoundHandler())
+	web.Config.Protocols = new(http.Protocols)
+	web.Config.Protocols.SetUnencryptedHTTP2(true)
+	web.Start()
+	defer web.Close()
+	ctx := within(t, 20*time.Second)
+	c := must[*Client](t)(Open(ctx, Options{Endpoints: []string{web.Listener.Addr().String()}}))
+	defer c.Close()
+	err := c.persist(ctx, 0, sendEmptyUpdate)
+	if err == nil || !strings.Contains(err.Error(), "404") || ctx.Err() != nil {
+		t.Errorf("got %v", err)
+	}
+}
+
+func sendEmptyUpdate(ctx context.Context, s *server) *Error {
+	request := &almanacv1.UpdateDeliveriesRequest{Updates: []*almanacv1.DeliveryUpdate{{}}}
+	response := new(almanacv1.UpdateDeliveriesResponse)
+	return s.unary(ctx, almanacv1.Events_UpdateDeliveries_FullMethodName, request, response)
 }
