@@ -64,7 +64,11 @@ func (s *answerSet) empty() bool { return len(s.unconfirmed) == 0 }
 
 // add queues an answer, in place of any earlier one for its event.
 func (s *answerSet) add(a *answer) {
-	if earlier := s.unconfirmed[a.eventID]; earlier != nil {
+	switch earlier := s.unconfirmed[a.eventID]; {
+	case earlier == nil:
+	case earlier.attempt < a.attempt: // The redelivery shows that the cluster has ended that delivery.
+		s.confirm(earlier)
+	default:
 		a.confirmed = earlier.confirmed
 		s.advance(earlier, answerEnded)
 	}

@@ -272,6 +272,17 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 	})
 }
 
+func TestFlushDoesNotWaitForTheNackOfALaterDelivery(t *testing.T) {
+	new(slowEvents).run(t, func(t *testing.T, s *Subscription, first *Event) {
+		again := *first
+		again.Attempt++
+		time.AfterFunc(slowCommit/2, func() { _ = s.Nack(NackOptions{}, &again) })
+		if err := errors.Join(s.Nack(NackOptions{}, first), s.Flush(within(t, slowCommit*5/4))); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestFlushDoesNotWaitForLaterAnswers(t *testing.T) {
 	new(slowEvents).run(t, func(t *testing.T, s *Subscription, first *Event) {
 		second := must[*Event](t)(s.Next(t.Context()))
