@@ -125,8 +125,8 @@ func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
 		s.confirmStart(ctx, e)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if d.allowed != defaultAckTimeout {
-			t.Errorf("the member has asked for a deadline of %v", d.allowed)
+		if d.extensions == 0 || d.allowed != defaultAckTimeout {
+			t.Errorf("the member has asked %d times for a deadline of %v", d.extensions, d.allowed)
 		}
 	})
 }
