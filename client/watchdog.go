@@ -156,6 +156,9 @@ func (s *Subscription) supervise(ctx context.Context) {
 // checkSessionTimeout signals the handlers whose sessions are about to time out. The caller must
 // hold s.mu.
 func (s *Subscription) checkSessionTimeout() {
+	if s.keepsUntilDeadline {
+		return
+	}
 	for _, d := range s.inbox.held {
 		if s.sessionTimesOut(d) {
 			d.notifyLost()
