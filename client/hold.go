@@ -77,7 +77,9 @@ func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 			h.notify()
 			continue
 		}
-		if d.holders, held = append(d.holders, h), append(held, d); len(d.holders) == 1 {
+		held = append(held, d)
+		d.holders = append(d.holders, h)
+		if len(d.holders) == 1 {
 			d.holdTimer = time.AfterFunc(s.firstHoldDelay(d, now), func() { s.keepHolding(d) })
 		}
 	}
@@ -85,7 +87,8 @@ func (s *Subscription) hold(events []*Event, h *holder) (stop func()) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		for _, d := range held {
-			if d.holders = slices.DeleteFunc(d.holders, func(o *holder) bool { return o == h }); len(d.holders) == 0 {
+			d.holders = slices.DeleteFunc(d.holders, func(o *holder) bool { return o == h })
+			if len(d.holders) == 0 {
 				d.holdTimer.Stop()
 			}
 		}

@@ -44,7 +44,9 @@ func (b *inbox) restart(now time.Time, kept bool) {
 	}
 	clear(b.queue)
 	b.queue = b.queue[:0]
-	b.granted, b.taken, b.reported = 0, 0, 0
+	b.granted = 0
+	b.taken = 0
+	b.reported = 0
 	b.demand.wanted, b.demand.reported = 0, nil
 	for _, d := range b.held {
 		d.usesCredit = d.usesCredit && kept
