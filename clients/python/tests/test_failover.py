@@ -134,6 +134,17 @@ def test_update_passes_each_frozen_node_once(almanac, node, proxy, second_proxy,
     assert sum(request.updates[0].action == api.DELIVERY_ACTION_ACK for request in requests) <= 1
 
 
+def test_polls_start_at_the_node_that_the_setup_has_reached(almanac, node, proxy, topic, until, monkeypatch):
+    almanac.create_group(topic, "g")
+    almanac.publish(topic)
+    proxy.faults["Level"] = lambda *_: None
+    monkeypatch.setattr("random.choice", lambda nodes: nodes[0])
+    ran = []
+    with Almanac([proxy.endpoint, node.endpoint]) as client, client.start_worker(topic, "g", ran.append, results=True):
+        until(lambda: ran)
+    assert not proxy.bodies("Receive")
+
+
 def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, logged):
     almanac.create_group(topic, "g", ack_deadline=timedelta(seconds=1))
     almanac.publish(topic, "the payload")

@@ -36,8 +36,7 @@ export const maxCallTimeout = 30_000;
 
 /** Makes the calls for a worker's deliveries. Concurrent jobs share their requests. */
 export class Updater {
-  /** A worker fails over on its own, because a node may have lost only its topic's leaders. */
-  readonly nodes: Rotation;
+  #nodes: Rotation | undefined;
   readonly resends: Resends;
   readonly #fallbacks: Map<number, Updater>;
   /** The part of the ack deadline for which a first attempt waits. */
@@ -68,10 +67,19 @@ export class Updater {
     readonly group: string,
     parent?: Updater,
   ) {
-    this.nodes = (parent ?? connection).nodes.fork();
+    this.#nodes = parent?.nodes.fork();
     this.resends = parent?.resends ?? new Resends();
     this.#fallbacks = parent ? parent.#fallbacks : new Map();
     this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
+  }
+
+  /**
+   * A worker fails over on its own, because a node may have lost only its topic's leaders. It starts
+   * at the node that its setup has reached.
+   */
+  get nodes(): Rotation {
+    this.#nodes ??= this.connection.nodes.fork();
+    return this.#nodes;
   }
 
   /**

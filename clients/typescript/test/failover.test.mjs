@@ -208,6 +208,23 @@ test("an update that fails on its own moves to another node, but the polls stay"
   assert.equal(polled.size, 1);
 });
 
+test("the polls start at the node that the setup has reached", async (t) => {
+  let failing;
+  const polled = deferred();
+  const start = (name) =>
+    proxy(t, node, ({ method, forward }) => {
+      failing ??= name;
+      if (method === "Receive") polled.resolve(name);
+      return name === failing ? new Response("", { status: 503 }) : forward();
+    });
+  const client = new Almanac({ endpoints: [await start("a"), await start("b")] });
+  await node.client.createTopic("setup");
+  client.work("setup", "g", () => {}, { results: true });
+  const first = await polled.promise;
+  await client.close();
+  assert.notEqual(first, failing);
+});
+
 test("the extensions of different partitions share no request", async (t) => {
   const jobs = 16;
   await node.client.createTopic("apart", { partitions: 4 });

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from typing import Any
 
@@ -77,7 +77,11 @@ class Consumer:
         self._background: set[asyncio.Task[None]] = set()
         self._suspects = _suspects.of_process()
         self._polled = False
-        self._updater = Updater(session, source.topic, source.group)
+
+    @cached_property
+    def _updater(self) -> Updater:
+        """The first poll creates this, so it starts at the node that the setup has reached."""
+        return Updater(self._session, self._source.topic, self._source.group)
 
     async def run(self) -> None:
         """Run jobs until the pool stops. An error stops the pool."""
