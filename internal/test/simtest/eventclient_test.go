@@ -559,6 +559,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 			case o == timeline.Expired:
 				// No client resets the first group, so there only a later delivery makes a refusal
 				// expire, and the event is not settled.
+				w.load.jobs.rejected(m.group, d, false)
 				m.expired(d, again && m.group != groups[0])
 			default:
 				w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
@@ -570,7 +571,6 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 // generation, or a later delivery. Then the event comes again, unless an earlier try settled it.
 func (m *member) expired(d *wire.Delivery, again bool) {
 	m.w.count.Expired++
-	m.w.load.jobs.rejected(m.group, d)
 	if again {
 		m.w.load.events.settled(d.Event.MessageID, m.group)
 	}
@@ -612,6 +612,7 @@ func (m *member) ack(id string, d *wire.Delivery, again bool) {
 				if m.group == groups[0] {
 					w.violated("an ack of %s for group %d is expired, and nobody reset the group", id, m.group)
 				}
+				w.load.jobs.rejected(m.group, d, again)
 				m.expired(d, again)
 			default:
 				w.violated("an ack of %s for group %d, which was delivered, was answered %d",

@@ -48,6 +48,7 @@ type job struct {
 	ended        bool       // the worker has answered
 	heardAtStart bool       // otherwise a real client would have discarded it
 	kept         bool       // it has outlasted a leader, or a split
+	mustBeAcked  bool       // see jobBook.rejected
 }
 
 func (j *job) event() eventFor { return eventFor{j.Event.MessageID, j.worker.group} }
@@ -133,6 +134,11 @@ func (b *jobBook) youngAtCrash(j *job) bool {
 
 // received notes that an event has reached a worker's buffer.
 func (b *jobBook) received(j *job) {
+	for _, o := range b.history[j.event()] {
+		if o.mustBeAcked && j.Generation > o.Generation {
+			b.w.violated("E13: the answer to %v did not count, although it was within its deadline", o)
+		}
+	}
 	b.history[j.event()] = append(b.history[j.event()], j)
 	b.orphans = slices.DeleteFunc(b.orphans, func(o orphan) bool {
 		if o.event() == j.event() {
@@ -222,10 +228,17 @@ func (b *jobBook) extended(j *job, outcome timeline.Outcome, deadline clock.Mono
 	}
 }
 
-// rejected checks that the holder of a delivery whose ack or nack has expired had lost it.
-func (b *jobBook) rejected(g base.GroupID, d *wire.Delivery) {
-	for _, j := range b.history[eventFor{d.Event.MessageID, g}] {
-		if j.Delivery == d && b.guaranteed(j) && !b.changed[d.Event.MessageID] {
+// rejected checks that the holder of a delivery whose ack or nack has expired had lost it. A
+// repeated ack can also expire because the first took effect, and the next leader of an ordered
+// group then began a new generation. The event must not return in that case.
+func (b *jobBook) rejected(g base.GroupID, d *wire.Delivery, repeatedAck bool) {
+	all := b.history[eventFor{d.Event.MessageID, g}]
+	for _, j := range all {
+		switch {
+		case j.Delivery != d || !b.guaranteed(j) || b.changed[d.Event.MessageID]:
+		case repeatedAck && g == orderedGroup && j == all[len(all)-1]:
+			j.mustBeAcked = true
+		default:
 			b.w.violated("E13: the answer to %v does not count, although it is within its deadline", j)
 		}
 	}
