@@ -28,6 +28,7 @@ type slowEvents struct {
 	lacksLeader              atomic.Bool // it sends other data in place of pongs
 	left                     atomic.Bool // the client has ended a stream normally
 	extendsOnStream          bool
+	failsUpdates             bool
 	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
 	dials, pings             atomic.Int64
@@ -116,7 +117,7 @@ func (f *slowEvents) UpdateDeliveries(
 	if r.Updates[0].Action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND {
 		result.Outcome = almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED
 	}
-	if f.updated.Add(1) == 1 || f.frozen.Load() {
+	if f.updated.Add(1) == 1 || f.frozen.Load() || f.failsUpdates {
 		result = &almanacv1.Settled{Error: &almanacv1.Error{Message: "no quorum"}}
 	}
 	return &almanacv1.UpdateDeliveriesResponse{Results: []*almanacv1.Settled{result}}, nil

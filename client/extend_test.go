@@ -131,6 +131,33 @@ func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
 	})
 }
 
+func TestUnconfirmedStartFreesItsSlot(t *testing.T) {
+	f := &slowEvents{level6: true, failsUpdates: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		s.mu.Lock()
+		s.heartbeat.sentAt = time.Now().Add(-time.Minute) // The stream lags.
+		s.mu.Unlock()
+		const lag = 8 * time.Second
+		time.AfterFunc(lag, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.heartbeat.sentAt = time.Now()
+		})
+		began := time.Now()
+		w := &worker{plan: func(*Event) jobPlan {
+			return jobPlan{run: func(*job) ([]byte, error) {
+				t.Error("the job has started")
+				return nil, nil
+			}}
+		}}
+		w.run(t.Context(), s, e)
+		synctest.Wait()
+		if took := time.Since(began); took < lag || took > lag+confirmationTimeout || f.nacked.Load() != 1 {
+			t.Errorf("the worker has returned %d jobs after %v", f.nacked.Load(), took)
+		}
+	})
+}
+
 func TestHoldEndsWithItsSubscription(t *testing.T) {
 	for name, end := range map[string]func(*Subscription) error{
 		"subscription": func(s *Subscription) error { return s.Close(context.Background()) },

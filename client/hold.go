@@ -29,7 +29,7 @@ func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, s
 }
 
 // confirmStart extends the deadline of a held event, and waits for the outcome, if the event must
-// not start without that. The context `job` ends if the event is lost.
+// not start without that. The context `job` ends if the event is lost, or must return.
 func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	s.mu.Lock()
 	s.inbox.pruneSuspects()
@@ -44,14 +44,23 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	}
 	waiting, confirm := context.WithCancel(job)
 	defer confirm()
-	if !mayBeLost {
-		timeout := time.AfterFunc(confirmationTimeout, confirm)
-		defer timeout.Stop()
-	}
 	d.onExtension = confirm
 	s.renew(d, time.Now())
 	s.mu.Unlock()
-	<-waiting.Done()
+	for sleep(waiting, confirmationTimeout, nil) == nil && mayBeLost {
+		s.giveUpStart(d)
+	}
+}
+
+// giveUpStart signals the holders of a delivery whose range does not respond, so that the events of
+// other ranges get its slot. While the stream lags, the link may be the cause, and a redelivery
+// would be no faster.
+func (s *Subscription) giveUpStart(d *delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.lagging() {
+		d.notifyLost()
+	}
 }
 
 // holder is one reason to keep extending the deadlines of events.
