@@ -228,7 +228,9 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 		if err != nil {
 			return err
 		}
-		if del != nil && !del.session.newerThan(s) {
+		if del == nil {
+			s.refused = uint64(i) + 1
+		} else if !del.session.newerThan(s) {
 			del.terms.AllowedMS = cmp.Or(claims[i].ExtendMS, del.terms.AllowedMS)
 			del.moveTo(s, uint64(i))
 			s.untaken = append(s.untaken, del)
@@ -260,6 +262,12 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 		}
 	}
 	return nil
+}
+
+// Stale reports whether a roaming member has prefetched a delivery that Adopt has refused it.
+func (d *Dispatcher) Stale(id SessionID) bool {
+	s := d.session(id)
+	return s != nil && s.member.Roams() && s.refused > s.taken
 }
 
 func (del *delivery) moveTo(s *session, number uint64) {

@@ -30,6 +30,7 @@ type session struct {
 	sent       uint64 // number of deliveries since the session opened
 	emitted    uint64 // like `sent`, but without the deliveries that still wait to be recorded
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
+	refused    uint64 // every claim that has failed is numbered below this
 	unsettled  int    // deliveries that are in flight
 	window     window
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.

@@ -210,6 +210,7 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 	return wire.SessionOpened{
 		Next: next, Pause: l.events.Pause(id), Answers: l.events.Answers(id), Recorded: l.events.Recorded(id),
 		Limited: l.events.Limited(id),
+		Stale:   l.events.Stale(id),
 		More:    l.r.opts.Features.Level() >= command.SupplyLevel && l.events.More(id, l.times(now).OracleMS),
 	}, nil
 }

@@ -34,7 +34,7 @@ var level5 = []string{
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
 	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes", "Group.RecordBytes",
 	"EventRead.Records", "EventReadReply.Records",
-	"Delivery.Unanswered", "Claim.Sequence", "SessionOpened.More",
+	"Delivery.Unanswered", "Claim.Sequence", "SessionOpened.More", "SessionOpened.Stale",
 }
 
 // flow are the fields that feature level 5 added for flow limits.
@@ -108,6 +108,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
 		"SessionOpened.Limited":      &SessionOpened{Next: 2, Limited: true},
 		"SessionOpened.More":         &SessionOpened{Next: 2, More: true},
+		"SessionOpened.Stale":        &SessionOpened{Next: 2, Stale: true},
 		"SessionEvents.Unanswered":   &SessionEvents{Deliveries: []Delivery{{}, {Unanswered: 2}}},
 		"Claim.Sequence":             &Extend{Claims: []Claim{{}, {Sequence: 300}}},
 		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},

@@ -158,6 +158,9 @@ type SessionOpened struct {
 	// More is set if the leader expects to use more of the session's credits without waiting for a
 	// new event. It needs command.SupplyLevel.
 	More bool
+	// Stale is set if the claim of a prefetched delivery has failed, so that the client must not
+	// start it. It needs command.RoamingLevel.
+	Stale bool
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -193,7 +196,7 @@ func (p Pause) String() string {
 // Append implements Body.
 func (x *SessionOpened) Append(b []byte) []byte {
 	b = append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
-	flagged := x.Limited || x.More
+	flagged := x.Limited || x.More || x.Stale
 	if x.Answers > 0 || x.Recorded > 0 || flagged {
 		b = binary.AppendUvarint(b, x.Answers)
 	}
@@ -203,7 +206,10 @@ func (x *SessionOpened) Append(b []byte) []byte {
 	if flagged {
 		b = codec.AppendBool(b, x.Limited)
 	}
-	if x.More {
+	if x.More || x.Stale {
+		b = codec.AppendBool(b, x.More)
+	}
+	if x.Stale {
 		b = codec.AppendBool(b, true)
 	}
 	return b
@@ -220,7 +226,7 @@ func (x *SessionOpened) Decode(b []byte) error {
 			lastIsZero = *number == 0
 		}
 	}
-	for _, flag := range [...]*bool{&x.Limited, &x.More} {
+	for _, flag := range [...]*bool{&x.Limited, &x.More, &x.Stale} {
 		if d.Len() > 0 {
 			*flag = d.Bool()
 			lastIsZero = !*flag

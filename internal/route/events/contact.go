@@ -33,14 +33,25 @@ func (s *Subscription) Ping(active bool) (pong bool, err error) {
 	if err := s.takeCongestion(); err != nil {
 		return false, err
 	}
-	for _, l := range s.ranges {
-		// The end of its stream makes a client discard its prefetched events. The next stream has
-		// none from this range, so it lasts.
-		if l.unreachable(now) && l.prefetched() {
-			return false, s.unreachable("the leader of prefetched events")
-		}
+	if err := s.checkPrefetched(now); err != nil {
+		return false, err
 	}
 	return inContact > 0, s.checkLeaders(now)
+}
+
+// checkPrefetched returns an error if other members may get the client's prefetched events. The end
+// of its stream makes a client discard those, so its next stream lasts. The caller must hold mu.
+func (s *Subscription) checkPrefetched(now clock.Mono) error {
+	if s.stale {
+		return fault.New(fault.Unavailable, "a leader of topic %q has taken prefetched events back", s.topic.Name).
+			WithRemedy("discard the prefetched events, and open another stream")
+	}
+	for _, l := range s.ranges {
+		if l.unreachable(now) && l.prefetched() {
+			return s.unreachable("the leader of prefetched events")
+		}
+	}
+	return nil
 }
 
 // checkLeaders returns an error if the member is better off on another node. The caller must hold

@@ -1,6 +1,8 @@
 package events_test
 
 import (
+	"context"
+	"slices"
 	"testing"
 	"time"
 
@@ -66,6 +68,54 @@ func TestMemberThatLeavesDuringAnElectionFreesItsJob(t *testing.T) {
 		closed := time.Now()
 		if _, err := subs[1].Next(t.Context()); err != nil || time.Since(closed) > 10*time.Second {
 			t.Errorf("the job has returned after %v: %v", time.Since(closed), err)
+		}
+	})
+}
+
+// The next leader knows nothing of a prefetched event, and hears from another member first.
+func TestMemberDiscardsAPrefetchedEventWhoseClaimFails(t *testing.T) {
+	inWorld(t, 5, 1, func(t *testing.T, w *world) {
+		w.well()
+		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1}).Topic
+		must(failed(w.at(1).events.Publish(t.Context(), events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 2)})))
+		<-time.After(30 * time.Second) // The leaders settle.
+		d, err := w.at(1).router.RangeAt(t.Context(), keys.Partition(base.PartitionID{Topic: topic.ID}))
+		must(err)
+		gateways := slices.DeleteFunc([]base.NodeID{1, 2, 3, 4, 5}, func(n base.NodeID) bool {
+			_, hasReplica := d.ReplicaOn(n)
+			return hasReplica
+		})
+		ports, stopServing := w.serveClients()
+		defer stopServing()
+		var subs [2]*client.Subscription
+		for i := range subs {
+			c := new(link).connect(t, ports, gateways[i])
+			defer c.Close()
+			subs[i], err = c.Events.Subscribe(t.Context(), client.SubscribeOptions{Topic: "t", Group: "g"})
+			must(err)
+			defer subs[i].Close(t.Context())
+		}
+		_, err = subs[0].Next(t.Context())
+		must(err)
+		<-time.After(3200 * time.Millisecond) // The leader records the first delivery.
+
+		w.lose(func(from, _ base.NodeID, m *wire.Message) bool {
+			return from == gateways[0] && m.Call != nil && m.Call.Method == wire.MethodSessionOpen
+		})
+		leader := w.nodes[w.leader(d.Range)-1]
+		leader.kill()
+		leader.start()
+		_, err = subs[1].Next(t.Context())
+		must(err)
+		w.lose(nil)
+		for _, r := range d.Replicas {
+			w.at(gateways[0]).peers.Lost(r.Node) // ends the calls that were lost
+		}
+		<-time.After(5 * time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if e, err := subs[0].Next(ctx); err == nil {
+			t.Errorf("both members have taken the event at %v", e.Position)
 		}
 	})
 }

@@ -540,6 +540,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 		} else {
 			l.forgetRecorded(m.Recorded)
 		}
+		l.sub.stale = l.sub.stale || m.Stale
 		l.missed(m.Next)
 		if request.Granted > m.Next {
 			// An older leader does not say whether deliveries follow, so its next response decides.

@@ -47,6 +47,7 @@ type Subscription struct {
 	latestSize    int                  // the average in the latest batch alone, or 0
 	err           error                // set once the subscription has ended
 	congested     error                // see takeCongestion
+	stale         bool                 // a leader has reported wire.SessionOpened.Stale
 	pause         wire.Pause           // the pause state that Next last reported
 	assumeTaken   bool                 // the client never reports when its application starts to process an event
 	heartbeat     uint64               // increases when the application takes an event, extends a deadline or is idle
