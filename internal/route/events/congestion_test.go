@@ -134,3 +134,31 @@ func TestPauseDoesNotThrottleALink(t *testing.T) {
 		}
 	})
 }
+
+func TestMemberLearnsThatOthersFillTheMemoryForDeliveries(t *testing.T) {
+	inWorld(t, 1, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
+		const size = 1 << 20
+		pool := admission.NewPool(size)
+		pool.Take(size)
+		g := events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: pool})
+		defer g.Close()
+		must(failed(g.Publish(t.Context(), events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 1)})))
+		as := events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}}
+		sub, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{})
+		must(err)
+		defer sub.Close()
+		sub.Grant(1)
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		if _, err := sub.Next(ctx); err != nil || sub.Pause() != wire.MemoryFull {
+			t.Errorf("the member's state is %v: %v", sub.Pause(), err)
+		}
+		pool.Put(size)
+		if got, err := sub.Next(ctx); len(got) != 1 {
+			t.Errorf("the member gets no event afterwards: %v", err)
+		}
+	})
+}

@@ -254,8 +254,8 @@ func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	}
 }
 
-// Pause reports whether any partition has paused the delivery of new events to the group. It
-// returns the reason for the pause, or wire.NotPaused.
+// Pause reports whether any partition has paused the delivery of new events to the group, or this
+// node lacks the memory for them. It returns the reason for the pause, or wire.NotPaused.
 func (s *Subscription) Pause() wire.Pause {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -268,6 +268,9 @@ func (s *Subscription) pauseChanged() bool {
 	now := wire.NotPaused
 	for _, l := range s.ranges {
 		now = max(now, l.pause)
+		if l.memory != memoryAvailable {
+			now = max(now, wire.MemoryFull)
+		}
 	}
 	changed := now != s.pause || s.limitsChanged
 	s.pause, s.limitsChanged = now, false
