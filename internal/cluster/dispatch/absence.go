@@ -69,7 +69,7 @@ func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	}
 	for _, del := range s.held() {
 		switch {
-		case del.taken():
+		case del.timed():
 			d.ensureRecorded(del)
 		case s.presumesTaken(del):
 			del.become(deliveryPresumed)

@@ -43,8 +43,7 @@ func TestSilentMemberKeepsWhatItMayBeProcessing(t *testing.T) {
 		if f.inFlight() != c.kept {
 			t.Errorf("%s: the member keeps %d events, want %d", name, f.inFlight(), c.kept)
 		}
-		f.d = New(f.d.opts)
-		must(t, f.d.Resume(f.times(), f.e, modelParts))
+		f.changeLeader()
 		if f.expire(22 * time.Second); f.inFlight() != c.kept {
 			t.Errorf("%s: under the next leader, the member keeps %d events, want %d", name, f.inFlight(), c.kept)
 		}
@@ -65,6 +64,62 @@ func TestReturningMemberFreesTheEventsThatItNeverTook(t *testing.T) {
 	if f.openAs(2, roaming, 0); f.inFlight() != 1 {
 		t.Errorf("%d events are in flight, but the application has taken one", f.inFlight())
 	}
+}
+
+func TestReturningMemberFreesAPresumedEventUnderTheNextLeader(t *testing.T) {
+	for _, wait := range []time.Duration{0, 7 * time.Second} {
+		f := silentMember(t, roaming, timeline.Policy{Mode: timeline.Ordered})
+		f.changeLeader()
+		f.expire(wait)
+		f.openAs(2, roaming, 0)
+		if f.inFlight() != 1 {
+			t.Errorf("after %v, %d events are in flight, but the application has taken one", wait, f.inFlight())
+		}
+	}
+}
+
+func TestEarlierStreamFreesNothingUnderTheNextLeader(t *testing.T) {
+	moved := roaming
+	moved.Reconnects++
+	f := silentMember(t, moved, timeline.Policy{Mode: timeline.Ordered})
+	f.keyed("c")
+	f.openAs(2, moved, 1)
+	f.send()
+	f.commitAssignments(f.nowMS)
+	f.changeLeader()
+	held := f.inFlight()
+	f.openAs(3, roaming, 0)
+	if f.inFlight() != held {
+		t.Errorf("the earlier stream has left %d of %d events in flight", f.inFlight(), held)
+	}
+	f.openAs(4, moved, 0)
+	if f.inFlight() != held-1 {
+		t.Errorf("the stream that claims nothing has left %d of %d events in flight", f.inFlight(), held)
+	}
+}
+
+// The next leader would end the delivery if its gateway did not claim it.
+func TestPresumedRecordDoesNotReplaceAClaim(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{KeyInFlight: 1})
+	f.keyed("a")
+	f.openAs(1, roaming, 1)
+	d := f.send()[1][0].Deliveries[0]
+	f.expire(7 * time.Second)
+	presumed := f.d.Recording(f.now, f.nowMS)
+	id := SessionID{Gateway: 2, ID: 2}
+	must(t, f.d.Open(f.now, f.e, id, modelParts, 1))
+	claim := wire.Claim{Position: d.Event.Position, Generation: d.Generation, Attempt: d.Attempt}
+	must(t, f.d.Adopt(f.times(), f.e, id, roaming, []wire.Claim{claim}))
+	f.d.Refresh(f.now, id, SessionUpdate{Taken: 1})
+	f.d.RecordingDone(presumed, true)
+	if f.d.Recorded(id) != 0 {
+		t.Error("the gateway may forget a delivery that the log does not show as taken")
+	}
+}
+
+func (f *fixture) changeLeader() {
+	f.d = New(f.d.opts)
+	must(f.t, f.d.Resume(f.times(), f.e, modelParts))
 }
 
 func TestExtensionAfterCloseTakesNoEventBack(t *testing.T) {

@@ -57,7 +57,8 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return nil
 	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
-	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Kind: a.Kind}), a.Attempt, a.SinceMS)
+	member := wire.Member{ID: a.Member, Kind: a.Kind, Reconnects: a.Reconnects}
+	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, a.SinceMS)
 	it.assigned = true
 	del.member = a.Name
 	del.terms = cmp.Or(a.Terms, del.terms)
@@ -68,8 +69,13 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		x.earliest = d.opts.deadline(now, (d.opts.SessionTimeout + del.failoverTime()).Milliseconds())
 		x.setTo = max(d.opts.deadline(now, min(x.dueMS-nowMS, a.LeftMS)), x.earliest)
 		d.expiry.add(x.setTo, del)
-		del.become(deliveryHeld)
-		del.record = recordedTaken
+		if a.Presumed {
+			del.become(deliveryPresumed)
+			del.record = recordingTaken
+		} else {
+			del.become(deliveryHeld)
+			del.record = recordedTaken
+		}
 		if a.AtMS != 0 {
 			d.resumedDeadlines = append(d.resumedDeadlines, x)
 		} else {
@@ -161,7 +167,7 @@ func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinc
 // absentSession returns a session that stands for a member until that opens one of its own.
 func (d *Dispatcher) absentSession(now clock.Mono, l *partitionDispatcher, m wire.Member) *session {
 	i := slices.IndexFunc(d.absent, func(s *session) bool {
-		return s.is(m, l) && s.member.Kind == m.Kind && s.lastSeen == now
+		return s.is(m, l) && s.member == m && s.lastSeen == now
 	})
 	if i < 0 {
 		i = len(d.absent)

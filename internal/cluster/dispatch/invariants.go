@@ -77,8 +77,8 @@ func (it *item) brokenInvariant() string {
 		return "its ack deadline does not match the state of its delivery"
 	case del.state == deliverySent && del.session.state == sessionAbandoned:
 		return "no timeout would end its delivery"
-	case del.state == deliveryPresumed && del.session.state != sessionAbandoned:
-		return "its delivery is presumed to be taken, although its session is not abandoned"
+	case del.state == deliveryPresumed && del.session.open():
+		return "its delivery is presumed to be taken, although its session is open"
 	case it.owner.keyed(it) && !it.hasSlot:
 		return "it has no slot of its key"
 	}

@@ -26,7 +26,7 @@ type recordState uint8
 const (
 	unrecorded       recordState = iota
 	recordingUntaken             // an assignment without a deadline is queued or committed
-	recordingTaken               // an assignment with a deadline is queued
+	recordingTaken               // an assignment with a deadline is queued, or is only presumed
 	recordedTaken
 )
 
@@ -40,7 +40,7 @@ type eventRef struct {
 // Recording is one command that brings assignments up to date.
 type Recording struct {
 	timeline.Assign
-	taken   []*delivery // the deliveries that the command records with their deadlines
+	taken   []*delivery // the deliveries that the command records as taken
 	waiting []func()
 }
 
@@ -166,9 +166,14 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		if d.RecordsTerms || del.terms.Sequence != 0 { // A gateway may know the level before this node.
 			a.Terms = del.terms
 		}
+		if m := del.session.member; m.Roams() {
+			a.Roaming = timeline.Roaming{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
+		}
+		if del.taken() {
+			c.taken = append(c.taken, del)
+		}
 		if del.timed() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
-			c.taken = append(c.taken, del)
 			d.undated = d.undated || nowMS == 0
 		}
 	}
@@ -194,9 +199,7 @@ func (d *Dispatcher) RecordingDone(c *Recording, committed bool) {
 		return
 	}
 	for _, del := range c.taken {
-		if del.state != deliverySent { // Its member may have claimed a presumed delivery meanwhile.
-			del.record = recordedTaken
-		}
+		del.record = recordedTaken
 	}
 	for _, f := range c.waiting {
 		f()

@@ -229,22 +229,18 @@ func TestAssignmentsHaveNoTermsBeforeTheirLevel(t *testing.T) {
 func TestDeadlineWithoutADateDoesNotStartAgainUnderEachLeader(t *testing.T) {
 	for _, datedBySuccessor := range []bool{false, true} {
 		f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
-		changeLeader := func() {
-			f.d = New(Options{})
-			must(t, f.d.Resume(f.times(), f.e, modelParts))
-		}
 		f.due(0, 1)
 		f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
 		f.pump()
 		f.d.Yield(f.now)
 		f.commitAssignments(0)
 		if datedBySuccessor {
-			changeLeader()
+			f.changeLeader()
 		}
 		f.d.CorrectDeadlines(f.now, f.nowMS)
 		f.commitAssignments(f.nowMS)
 		f.nowMS += 40_000
-		changeLeader()
+		f.changeLeader()
 		if f.expire(19 * time.Second); f.inFlight() != 1 {
 			t.Fatal("the delivery has ended before its deadline")
 		}

@@ -28,6 +28,14 @@ type Assignment struct {
 	// event.
 	LeftMS int64
 	Terms
+	Roaming
+}
+
+// Roaming tells the next leader whether a stream that does not claim a delivery thereby ends it. It
+// is zero unless the member is a RoamingMember.
+type Roaming struct {
+	Reconnects uint32 // of the stream that has the delivery; earlier streams know nothing of it
+	Presumed   bool   // the deadline runs, although the event may never have reached the application
 }
 
 // Terms are what a member and a leader have agreed about a delivery's ack deadline, and what later
@@ -56,8 +64,9 @@ type Assign struct{ List []Assignment }
 
 const (
 	assignmentFormat = 1
-	// termsFollow is a flag in the byte of an assignment's MemberKind.
-	termsFollow = 0x80
+	// These are flags in the byte of an assignment's MemberKind.
+	termsFollow    = 0x80
+	roamingFollows = 0x40
 )
 
 func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
@@ -145,11 +154,16 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		return b
 	}
 	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
-	if a.Terms == (Terms{}) {
-		b = append(b, byte(a.Kind))
-	} else {
-		b = append(b, byte(a.Kind)|termsFollow)
+	kindAt := len(b)
+	b = append(b, byte(a.Kind))
+	if a.Terms != (Terms{}) {
+		b[kindAt] |= termsFollow
 		b = codec.AppendNumbers(b, uint64(a.AllowedMS), a.Sequence)
+	}
+	if a.Roaming != (Roaming{}) {
+		b[kindAt] |= roamingFollows
+		b = codec.AppendNumbers(b, uint64(a.Reconnects))
+		b = codec.AppendBool(b, a.Presumed)
 	}
 	return codec.AppendBytes(b, a.Name)
 }
@@ -162,11 +176,17 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
 	kind := r.Byte()
-	a.Kind = MemberKind(kind &^ termsFollow)
+	a.Kind = MemberKind(kind &^ (termsFollow | roamingFollows))
 	if kind&termsFollow != 0 {
 		a.Terms = Terms{AllowedMS: int64(r.Uvarint()), Sequence: r.Uvarint()}
 		if a.Terms == (Terms{}) {
 			r.Fail("the terms of an assignment are empty")
+		}
+	}
+	if kind&roamingFollows != 0 {
+		a.Roaming = Roaming{Reconnects: r.Uint32(), Presumed: r.Bool()}
+		if a.Roaming == (Roaming{}) {
+			r.Fail("the roaming state of an assignment is empty")
 		}
 	}
 	a.Name = r.Text()
