@@ -77,6 +77,12 @@ func TestCatchUpGivesUp(t *testing.T) {
 		"many entries on the node": func(t *testing.T) *rig {
 			return sentSnapshot(t, true, func(o *Options) { o.Backlog = admission.NewPool(5) })
 		},
+		"recipient serves behind another predecessor": func(t *testing.T) *rig {
+			g := sentSnapshot(t, true)
+			g.writeFor(time.Second)
+			g.r.state.Descriptor.Replicas[1].Role = base.RoleServing
+			return g
+		},
 		"log much larger than the range": func(t *testing.T) *rig {
 			g := sentSnapshot(t, true)
 			g.r.trunc.bytes += 2 * minBacklogBytes

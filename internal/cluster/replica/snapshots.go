@@ -68,7 +68,7 @@ func (r *Replica) beginSnapshot(out replication.Outgoing) bool {
 		return false
 	}
 	r.snap.sending = true
-	r.catchUp.snapshotBegan(out.Message.To, r.opts.Log.First(), out.Message.Body == nil)
+	r.catchUp.snapshotBegan(r, out.Message.To, out.Message.Body == nil)
 	return true
 }
 
