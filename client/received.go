@@ -5,7 +5,9 @@ import (
 	"net"
 	"sync/atomic"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
 )
 
 // gRPC reports only whole messages, and a large one can take many seconds on a slow link. The
@@ -13,13 +15,25 @@ import (
 
 type countingConn struct {
 	net.Conn
-	received *atomic.Uint64
+	server *server
+	local  *countingAddr
 }
+
+// countingAddr is a local address with the counter of its connection. gRPC tells a stream nothing
+// else by which it could find that.
+type countingAddr struct {
+	net.Addr
+	received atomic.Uint64
+}
+
+// LocalAddr implements net.Conn.
+func (c countingConn) LocalAddr() net.Addr { return c.local }
 
 // Read implements net.Conn.
 func (c countingConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.received.Add(uint64(n))
+	c.local.received.Add(uint64(n))
+	c.server.received.Add(uint64(n))
 	return n, err
 }
 
@@ -28,7 +42,32 @@ func (s *server) counting(conn net.Conn) net.Conn {
 	if _, counted := conn.(countingConn); counted {
 		return conn
 	}
-	return countingConn{conn, &s.received}
+	return countingConn{conn, s, &countingAddr{Addr: conn.LocalAddr()}}
+}
+
+// byteMeter watches the connection of one stream. Behind a load balancer, a later connection to the
+// same address says nothing about the stream's node. The zero value sees no bytes.
+type byteMeter struct {
+	connection *countingAddr
+	last       uint64
+}
+
+func meterOf(stream grpc.ClientStream) (m byteMeter) {
+	if p, ok := peer.FromContext(stream.Context()); ok {
+		m.connection, _ = p.LocalAddr.(*countingAddr)
+	}
+	m.read()
+	return m
+}
+
+// read returns the number of bytes since the previous call.
+func (m *byteMeter) read() uint64 {
+	if m.connection == nil {
+		return 0
+	}
+	before := m.last
+	m.last = m.connection.received.Load()
+	return m.last - before
 }
 
 // countingCredentials counts the bytes of a server's connections. If the dialer did that, gRPC

@@ -112,7 +112,7 @@ func (s *Subscription) session(ctx context.Context, node *server) *Error {
 		ended <- e
 	}()
 	// The patience grows, so that a slow cluster is reached in the end.
-	silent := s.watch(ctx, via, time.Duration(s.silentOpenings)*membertime.Ping)
+	silent := s.watch(ctx, time.Duration(s.silentOpenings)*membertime.Ping)
 	cancel()
 	e := <-ended
 
@@ -141,6 +141,9 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 	if err != nil {
 		return fromStatus(err).with(notSent)
 	}
+	s.mu.Lock()
+	s.heartbeat.received = meterOf(stream)
+	s.mu.Unlock()
 	if err := stream.Send(open); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)
 	}

@@ -26,7 +26,8 @@ func silentNode() *Error {
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
-	via       *server   // the stream's connection, which may be its own
+	via       *server // the stream's connection, which may be its own
+	received  byteMeter
 	opened    bool      // the node has confirmed the stream
 	responded bool      // it has done that, or has sent a pong, since the last ping
 	token     uint64    // of the latest pong
@@ -71,9 +72,8 @@ func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
 
 // watch pings the node of the current stream. It returns true when the node is silent, and false
 // when ctx ends. The node may take `patience` longer to open the stream.
-func (s *Subscription) watch(ctx context.Context, node *server, patience time.Duration) (silent bool) {
+func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silent bool) {
 	s.c.followSoon() // discovers the other nodes
-	received := node.received.Load()
 	// Counting intervals, not time, keeps a pause of this process from condemning the node.
 	for silence := -patience; !silent; {
 		select {
@@ -82,11 +82,9 @@ func (s *Subscription) watch(ctx context.Context, node *server, patience time.Du
 		case <-time.After(membertime.Ping):
 		}
 		silence += membertime.Ping
-		before := received
-		received = node.received.Load()
 
 		s.mu.Lock()
-		if s.showsLife(received - before) {
+		if s.showsLife(s.heartbeat.received.read()) {
 			silence = min(silence, 0)
 			if s.heartbeat.opened {
 				silence = 0

@@ -2,6 +2,7 @@ package client
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -165,5 +166,22 @@ func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
 		s.setLimited(true)
 		s.mu.Unlock()
 		must[*Event](t)(s.Next(within(t, 10*time.Second)))
+	})
+}
+
+// Behind a load balancer, the two connections lead to different nodes.
+func TestBytesOfAnotherConnectionDoNotKeepAStreamAlive(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+		<-time.After(minConnectionAge)
+		f.forgotten.Store(f.dials.Load())
+		s.c.reconnect(s.c.current())
+		synctest.Wait()
+		other := must[*Subscription](t)(s.c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"}))
+		defer other.cancel()
+		<-time.After(5 * time.Second)
+		if n := f.streams.Load(); n != 3 {
+			t.Errorf("the client has opened %d streams, but exactly one of two was silent", n)
+		}
 	})
 }
