@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -75,6 +76,29 @@ func TestReturningMemberFreesAPresumedEventUnderTheNextLeader(t *testing.T) {
 		if f.inFlight() != 1 {
 			t.Errorf("after %v, %d events are in flight, but the application has taken one", wait, f.inFlight())
 		}
+	}
+}
+
+func TestPresumedPollDoesNotFailUnderALaterLeader(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 30_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
+	f.send()
+	f.d.Yield(f.now)
+	for range 2 {
+		f.d.RecordsTerms = true
+		f.commitAssignments(f.nowMS)
+		f.changeLeader()
+		f.expire(7 * time.Second)
+	}
+	f.expire(time.Minute)
+	var failures []uint32
+	must(t, timeline.ScanRetries(f.e, modelParts[0], 1, func(e timeline.Retry) bool {
+		failures = append(failures, e.Failures)
+		return true
+	}))
+	if f.inFlight() != 0 || slices.Contains(failures, 1) {
+		t.Errorf("%d events are in flight, and the failures are %v", f.inFlight(), failures)
 	}
 }
 

@@ -63,7 +63,7 @@ type Dispatcher struct {
 	// SendsUnanswered is set if all gateways can decode wire.Delivery.Unanswered. The replica
 	// updates it like Marked.
 	SendsUnanswered bool
-	// RecordsTerms is set if all nodes can read timeline.Terms.
+	// RecordsTerms is set if all nodes can read timeline.Terms and timeline.Custody.
 	RecordsTerms bool
 
 	opts             Options

@@ -161,13 +161,12 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		if del == nil {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number
 		}
-		a.Member, a.Kind = del.session.member.ID, del.session.member.Kind
+		m := del.session.member
+		a.Member, a.Kind = m.ID, m.Kind
 		a.Name, a.SinceMS = del.member, del.sinceMS
-		if d.RecordsTerms || del.terms.Sequence != 0 { // A gateway may know the level before this node.
+		if d.RecordsTerms || m.Roams() || del.terms.Sequence != 0 { // A gateway may know the level before this node.
 			a.Terms = del.terms
-		}
-		if m := del.session.member; m.Roams() {
-			a.Roaming = timeline.Roaming{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
+			a.Custody = timeline.Custody{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
 		}
 		if del.taken() {
 			c.taken = append(c.taken, del)

@@ -281,7 +281,7 @@ func drawBody(t *rapid.T, k Kind) any {
 				a.Kind = timeline.MemberKind(rapid.IntRange(0, 2).Draw(t, "kind"))
 				a.LeftMS = rapid.Int64().Draw(t, "left")
 				a.Terms = rapid.Make[timeline.Terms]().Draw(t, "terms")
-				a.Roaming = rapid.Make[timeline.Roaming]().Draw(t, "roaming")
+				a.Custody = rapid.Make[timeline.Custody]().Draw(t, "custody")
 			}
 			return a
 		})}

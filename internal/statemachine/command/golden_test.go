@@ -41,7 +41,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs", "Item.Record",
-				"Assignment.Terms", "Assignment.Roaming")...)
+				"Assignment.Terms", "Assignment.Custody")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -83,8 +83,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		&timeline.Item{Cancel: &part.Events[0], IfPending: true, IfUnfinished: true})
 	encodings["assignment with terms"] = timeline.AppendAssignment(nil,
 		&timeline.Assignment{Attempt: 1, Terms: timeline.Terms{AllowedMS: 2, Sequence: 300}})
-	encodings["Assignment.Roaming"] = timeline.AppendAssignment(nil,
-		&timeline.Assignment{Attempt: 1, Roaming: timeline.Roaming{Reconnects: 300, Presumed: true}})
+	encodings["assignment with custody"] = timeline.AppendAssignment(nil,
+		&timeline.Assignment{Attempt: 1, Custody: timeline.Custody{Reconnects: 300, Presumed: true}})
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put)
 	put.Op = timeline.PutSchedule

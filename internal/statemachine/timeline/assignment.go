@@ -28,12 +28,12 @@ type Assignment struct {
 	// event.
 	LeftMS int64
 	Terms
-	Roaming
+	Custody
 }
 
-// Roaming tells the next leader whether a stream that does not claim a delivery thereby ends it. It
-// is zero unless the member is a RoamingMember.
-type Roaming struct {
+// Custody tells the next leader whether a session that does not claim a delivery thereby ends it.
+// It is zero in the log below feature level 6.
+type Custody struct {
 	Reconnects uint32 // of the stream that has the delivery; earlier streams know nothing of it
 	Presumed   bool   // the deadline runs, although the event may never have reached the application
 }
@@ -66,7 +66,7 @@ const (
 	assignmentFormat = 1
 	// These are flags in the byte of an assignment's MemberKind.
 	termsFollow    = 0x80
-	roamingFollows = 0x40
+	custodyFollows = 0x40
 )
 
 func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
@@ -160,8 +160,8 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		b[kindAt] |= termsFollow
 		b = codec.AppendNumbers(b, uint64(a.AllowedMS), a.Sequence)
 	}
-	if a.Roaming != (Roaming{}) {
-		b[kindAt] |= roamingFollows
+	if a.Custody != (Custody{}) {
+		b[kindAt] |= custodyFollows
 		b = codec.AppendNumbers(b, uint64(a.Reconnects))
 		b = codec.AppendBool(b, a.Presumed)
 	}
@@ -176,17 +176,17 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
 	kind := r.Byte()
-	a.Kind = MemberKind(kind &^ (termsFollow | roamingFollows))
+	a.Kind = MemberKind(kind &^ (termsFollow | custodyFollows))
 	if kind&termsFollow != 0 {
 		a.Terms = Terms{AllowedMS: int64(r.Uvarint()), Sequence: r.Uvarint()}
 		if a.Terms == (Terms{}) {
 			r.Fail("the terms of an assignment are empty")
 		}
 	}
-	if kind&roamingFollows != 0 {
-		a.Roaming = Roaming{Reconnects: r.Uint32(), Presumed: r.Bool()}
-		if a.Roaming == (Roaming{}) {
-			r.Fail("the roaming state of an assignment is empty")
+	if kind&custodyFollows != 0 {
+		a.Custody = Custody{Reconnects: r.Uint32(), Presumed: r.Bool()}
+		if a.Custody == (Custody{}) {
+			r.Fail("the custody of an assignment is empty")
 		}
 	}
 	a.Name = r.Text()
