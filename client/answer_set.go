@@ -66,7 +66,7 @@ func (s *answerSet) empty() bool { return len(s.unconfirmed) == 0 }
 func (s *answerSet) add(a *answer) {
 	switch earlier := s.unconfirmed[a.eventID]; {
 	case earlier == nil:
-	case earlier.attempt < a.attempt: // The redelivery shows that the cluster has ended that delivery.
+	case earlier.nack != nil && earlier.attempt < a.attempt: // A redelivery fulfils a nack, but not an ack.
 		s.confirm(earlier)
 	default:
 		a.confirmed = earlier.confirmed

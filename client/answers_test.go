@@ -284,6 +284,22 @@ func TestFlushDoesNotWaitForTheNackOfALaterDelivery(t *testing.T) {
 	})
 }
 
+func TestFlushWaitsForAnAckWhoseEventIsRedelivered(t *testing.T) {
+	new(slowEvents).run(t, func(t *testing.T, s *Subscription, e *Event) {
+		time.AfterFunc(time.Second, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.deliver([]*almanacv1.Delivery{{Attempt: e.Attempt + 1, Position: e.Position.proto()}})
+		})
+		if err := s.Ack(e); err != nil {
+			t.Fatal(err)
+		}
+		if err := s.Flush(within(t, slowCommit)); ReasonOf(err) != ReasonUnknownOutcome {
+			t.Errorf("no ack is committed, but Flush has returned %v", err)
+		}
+	})
+}
+
 func TestFlushDoesNotWaitForLaterAnswers(t *testing.T) {
 	new(slowEvents).run(t, func(t *testing.T, s *Subscription, first *Event) {
 		second := must[*Event](t)(s.Next(t.Context()))
