@@ -331,7 +331,7 @@ type server struct {
 	auth  *authenticator
 
 	load       readLoad
-	received   atomic.Uint64 // number of bytes
+	latest     atomic.Pointer[countingConn]
 	proxied    atomic.Bool   // a response has come through an HTTP proxy
 	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
 	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds

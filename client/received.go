@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"net"
+	"reflect"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -15,48 +16,48 @@ import (
 
 type countingConn struct {
 	net.Conn
-	server *server
-	local  *countingAddr
-}
-
-// countingAddr is a local address with the counter of its connection. gRPC tells a stream nothing
-// else by which it could find that.
-type countingAddr struct {
-	net.Addr
 	received atomic.Uint64
 }
 
-// LocalAddr implements net.Conn.
-func (c countingConn) LocalAddr() net.Addr { return c.local }
-
 // Read implements net.Conn.
-func (c countingConn) Read(b []byte) (int, error) {
+func (c *countingConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.local.received.Add(uint64(n))
-	c.server.received.Add(uint64(n))
+	c.received.Add(uint64(n))
 	return n, err
 }
 
-// counting returns a connection that adds the bytes that it reads to s.received.
+// counting makes a new connection the server's latest one, and counts its bytes.
 func (s *server) counting(conn net.Conn) net.Conn {
-	if _, counted := conn.(countingConn); counted {
-		return conn
+	counted, ok := conn.(*countingConn)
+	if !ok {
+		counted = &countingConn{Conn: conn}
 	}
-	return countingConn{conn, s, &countingAddr{Addr: conn.LocalAddr()}}
+	s.latest.Store(counted)
+	return counted
 }
 
-// byteMeter watches the connection of one stream. Behind a load balancer, a later connection to the
-// same address says nothing about the stream's node. The zero value sees no bytes.
+// byteMeter watches the connection of one stream or call. Behind a load balancer, another
+// connection to the same address says nothing about its node. The zero value sees no bytes.
 type byteMeter struct {
-	connection *countingAddr
+	connection *countingConn
 	last       uint64
 }
 
-func meterOf(stream grpc.ClientStream) (m byteMeter) {
-	if p, ok := peer.FromContext(stream.Context()); ok {
-		m.connection, _ = p.LocalAddr.(*countingAddr)
-	}
+// meter watches the connection that new calls use.
+func (s *server) meter() byteMeter {
+	m := byteMeter{connection: s.latest.Load()}
 	m.read()
+	return m
+}
+
+// meterOf watches the connection of a stream that has just been created, unless that connection has
+// already been replaced.
+func (s *server) meterOf(stream grpc.ClientStream) byteMeter {
+	m := s.meter()
+	p, ok := peer.FromContext(stream.Context())
+	if !ok || m.connection == nil || !reflect.DeepEqual(p.LocalAddr, m.connection.LocalAddr()) {
+		return byteMeter{}
+	}
 	return m
 }
 

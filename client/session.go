@@ -142,7 +142,7 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 		return fromStatus(err).with(notSent)
 	}
 	s.mu.Lock()
-	s.heartbeat.received = meterOf(stream)
+	s.heartbeat.received = node.meterOf(stream)
 	s.mu.Unlock()
 	if err := stream.Send(open); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)

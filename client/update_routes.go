@@ -16,7 +16,7 @@ type updateRoute struct {
 	via          *server   // normally the node's second connection
 	besideStream bool      // `via` is the stream's connection instead
 	checkedAt    time.Time // when the call began, or was last found to be slow
-	received     uint64    // via.received at that time
+	received     byteMeter // last read at that time
 }
 
 // routeUpdates returns a route to the first possible node, or nil. It skips busy connections.
@@ -25,7 +25,7 @@ func (s *Subscription) routeUpdates(ctx context.Context, first *server, busy map
 		route := s.routeTo(ctx, node)
 		if route != nil && busy[route.via] == nil {
 			route.checkedAt = time.Now()
-			route.received = route.via.received.Load()
+			route.received = route.via.meter()
 			return route
 		}
 	}
@@ -61,10 +61,8 @@ func (s *Subscription) renewRoute(route *updateRoute) bool {
 	if route.besideStream { // The stream replaces its connection itself.
 		return true
 	}
-	before := route.received
-	route.received = route.via.received.Load()
 	route.checkedAt = time.Now()
-	if route.received == before {
+	if route.received.read() == 0 {
 		return route.via.redial()
 	}
 	return s.c.reconnect(route.via)
