@@ -177,6 +177,10 @@ func (c *coordinator) complete() bool {
 	return n > 0 && n == c.limits.in.Partitions
 }
 
+// lacksCount reports whether the coordinator needs the number of events in flight, and does not
+// know it yet.
+func (c *coordinator) lacksCount() bool { return c.policy.MaxInFlight != 0 && !c.complete() }
+
 // available returns how many further permits each of the two limits allows.
 func (c *coordinator) available(now clock.Mono) (byRate, byCount, reserved int) {
 	complete, occupied := c.complete(), 0
@@ -227,9 +231,11 @@ func (c *coordinator) update(times Times, policy *timeline.Policy, leader Leader
 		if byCount > 0 {
 			c.scheduleGrant(now, byRate, reserved)
 		}
-		out = c.rollCall(now)
 	} else {
 		c.grantSpares(now, byRate, byCount)
+	}
+	if waiting() || c.lacksCount() {
+		out = c.rollCall(now)
 	}
 	for _, p := range c.strangers {
 		out = append(out, c.message(p))
@@ -329,7 +335,7 @@ func (c *coordinator) rollCall(now clock.Mono) (out []*wire.Permits) {
 // appendGrants appends a message for each grant that has changed or seems to be lost. It
 // refuses a request by repeating the last grant.
 func (c *coordinator) appendGrants(now clock.Mono, out []*wire.Permits) []*wire.Permits {
-	undecided := c.marking || c.policy.MaxInFlight != 0 && !c.complete()
+	undecided := c.marking || c.lacksCount()
 	for _, a := range c.accounts {
 		refused := !undecided && a.need(now) > 0 && a.answered != a.report.At
 		lost := a.report.Received < a.grant.Total && a.reportedAt.Sub(a.sentAt) >= repeatInterval/2

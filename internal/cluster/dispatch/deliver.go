@@ -58,6 +58,10 @@ func (d *Dispatcher) Pump(
 ) (bool, error) {
 	more, confirmed := false, false
 	for _, l := range d.busy {
+		if l.group.Policy.MaxInFlight != 0 {
+			// The range reports before it needs a permit, so that its outage stops no other.
+			d.openHolder(now, l.group.Group)
+		}
 		unprepared, err := l.prepare(r, clockMS, nowMS)
 		if more = more || unprepared; err != nil {
 			return false, err

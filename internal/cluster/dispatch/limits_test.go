@@ -330,6 +330,23 @@ func TestRateContinuesWithoutARangeThatIsCutOff(t *testing.T) {
 	}
 }
 
+func TestIdleGroupIsCountedBeforeARangeIsCutOff(t *testing.T) {
+	for _, elections := range []int{0, 1} {
+		s := newLimitSim(t, 1, timeline.Policy{MaxInFlight: 3}, 2, 1)
+		s.run(time.Second)
+		for range elections {
+			s.elect(s.leaderOf(0).in)
+			s.run(time.Second)
+		}
+		s.leaderOf(1).cutUntil = s.now.Add(time.Hour)
+		s.publish(0, 10)
+		s.run(time.Second)
+		if n := s.finished[0]; n != 10 {
+			t.Errorf("after %d elections, the healthy range has run %d of 10 jobs", elections, n)
+		}
+	}
+}
+
 func TestLoweredLimitVoidsSparePermits(t *testing.T) {
 	for _, c := range []struct{ from, to timeline.Policy }{
 		{timeline.Policy{MaxInFlight: 1000}, timeline.Policy{MaxInFlight: 1}},
