@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -155,6 +156,16 @@ func TestMemberLearnsThatOthersFillTheMemoryForDeliveries(t *testing.T) {
 		defer cancel()
 		if _, err := sub.Next(ctx); err != nil || sub.Pause() != wire.MemoryFull {
 			t.Errorf("the member's state is %v: %v", sub.Pause(), err)
+		}
+		for _, want := range []wire.Pause{wire.Paused, wire.MemoryFull} {
+			_, err := events.Groups{Gateway: g}.Alter(ctx, "t", "g", func(g *catalogue.Group) error {
+				g.Policy.Paused = want == wire.Paused
+				return nil
+			})
+			must(err)
+			if _, err := sub.Next(ctx); err != nil || sub.Pause() != want {
+				t.Errorf("the member's state is %v instead of %v: %v", sub.Pause(), want, err)
+			}
 		}
 		pool.Put(size)
 		if got, err := sub.Next(ctx); len(got) != 1 {

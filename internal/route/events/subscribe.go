@@ -1,6 +1,7 @@
 package events
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -265,13 +266,14 @@ func (s *Subscription) Pause() wire.Pause {
 func (s *Subscription) pauseChanged() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := wire.NotPaused
+	byLeaders, byGateway := wire.NotPaused, wire.NotPaused
 	for _, l := range s.ranges {
-		now = max(now, l.pause)
+		byLeaders = max(byLeaders, l.pause)
 		if l.memory != memoryAvailable {
-			now = max(now, wire.MemoryFull)
+			byGateway = wire.MemoryFull
 		}
 	}
+	now := cmp.Or(byLeaders, byGateway)
 	changed := now != s.pause || s.limitsChanged
 	s.pause, s.limitsChanged = now, false
 	return changed
