@@ -146,8 +146,8 @@ func readPEM(dir, name string) ([]byte, error) {
 
 // explainTLS rewrites e to explain why the TLS connection failed. It returns false, and leaves e
 // unchanged, if the failure is unrelated to TLS.
-func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
-	err := d.err
+func (e *Error) explainTLS(d *dialResult, s *server) bool {
+	err, address, certs := d.err, s.address, s.certs
 	var own *Error
 	var record tls.RecordHeaderError
 	var host x509.HostnameError
@@ -163,6 +163,9 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 		// A port without TLS resets the connection on every handshake. A node that crashes also
 		// causes a reset, but only one. Resets therefore indicate missing TLS only if two occur in
 		// a row.
+		if s.worked.Load() { // A load balancer does the same while it has no node.
+			return false
+		}
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "connect without certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):

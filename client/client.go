@@ -332,6 +332,7 @@ type server struct {
 
 	load       readLoad
 	latest     atomic.Pointer[countingConn]
+	worked     atomic.Bool   // a connection has been ready
 	proxied    atomic.Bool   // a response has come through an HTTP proxy
 	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
 	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds

@@ -33,10 +33,17 @@ type unreachable struct {
 // dials. The server that connects soonest becomes the default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
+		first.noteReady()
 		a.unreachable.since = time.Time{}
 		return first, nil
 	}
 	return a.dial(ctx, a.c.candidates(first))
+}
+
+func (s *server) noteReady() {
+	if !s.worked.Load() { // Every call comes here, and a read does not contend.
+		s.worked.Store(true)
+	}
 }
 
 // dial connects to one of the candidates, and prefers the earlier ones.
@@ -122,6 +129,7 @@ func (s *server) connected(ctx context.Context) *Error {
 		state := s.conn.GetState()
 		switch state {
 		case connectivity.Ready:
+			s.noteReady()
 			return nil
 		case connectivity.TransientFailure:
 			return s.unreachable(ctx)

@@ -115,7 +115,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 	d := s.lastDial.Load()
 	switch {
 	case d == nil: // no dial was recorded, because DialOptions replaced the client's dialer
-	case d.err != nil && e.explainTLS(d, s.address, s.certs):
+	case d.err != nil && e.explainTLS(d, s):
 	case d.err != nil:
 		e.Message += ": " + dialReason(d.err)
 		e.cause = d.err
@@ -136,7 +136,9 @@ func (s *server) unreachable(ctx context.Context) *Error {
 			e.Message = s.address + " accepts only encrypted connections"
 			e.Remedy = remedyCerts
 		default:
-			e.explainHTTPPort(s.address)
+			if !s.worked.Load() { // Otherwise a proxy is restarting, or has no node.
+				e.explainHTTPPort(s.address)
+			}
 		}
 	}
 	return e
