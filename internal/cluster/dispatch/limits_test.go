@@ -336,7 +336,12 @@ func TestIdleGroupIsCountedBeforeARangeIsCutOff(t *testing.T) {
 		s.run(time.Second)
 		for range elections {
 			s.elect(s.leaderOf(0).in)
+			first := s.leaderOf(0)
+			for _, busy := range first.sessions {
+				busy.granted = 0
+			}
 			s.run(time.Second)
+			first.join()
 		}
 		s.leaderOf(1).cutUntil = s.now.Add(time.Hour)
 		s.publish(0, 10)
