@@ -1,7 +1,9 @@
 package events_test
 
 import (
+	"context"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -39,6 +41,19 @@ func TestChangeThatMissesARangeHasUnknownOutcome(t *testing.T) {
 			if fault.KindOf(err) != fault.UnknownOutcome {
 				t.Errorf("%s: %s: %v", name, fault.KindOf(err), err)
 			}
+		}
+	})
+}
+
+func TestPollThatTimesOutIsNotCancelled(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		sub := newSpreadTopic(t, w, 1, 0).join("g", timeline.PollingMember, timeline.Policy{Paused: true})
+		defer sub.Close()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := sub.Poll(ctx, events.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
+		if fault.KindOf(err) != fault.Deadline {
+			t.Errorf("the poll has the result %v", err)
 		}
 	})
 }

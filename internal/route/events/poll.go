@@ -118,6 +118,10 @@ func (s *Subscription) awaitChange(ctx context.Context, limit time.Duration) err
 	defer s.mu.Lock()
 	select {
 	case <-ctx.Done():
+		if ctx.Err() == context.DeadlineExceeded {
+			return fault.Wrap(fault.Deadline, ctx.Err(), "the poll timed out before its wait had ended").
+				WithRemedy("allow the call more time than its wait")
+		}
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
 	case <-time.After(limit):
 	case <-s.changed:
