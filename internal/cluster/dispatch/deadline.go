@@ -122,9 +122,13 @@ func (d *Dispatcher) reassignStalled(s *session) {
 	})
 }
 
-// Excuse tells the dispatcher that the system range is unavailable. Members may need that range to
-// reconnect, to be authorized or to nack, so none loses an event until SessionTimeout from now.
-func (d *Dispatcher) Excuse(now clock.Mono) { d.excusedUntil = now.Add(d.opts.SessionTimeout) }
+// Excuse tells the dispatcher when an outage last kept members from reconnecting or from reporting
+// results; 0 means never. No member loses an event for SessionTimeout after that.
+func (d *Dispatcher) Excuse(outage clock.Mono) {
+	if outage != 0 {
+		d.excusedUntil = max(d.excusedUntil, outage.Add(d.opts.SessionTimeout))
+	}
+}
 
 // failoverTime returns how much longer than SessionTimeout a delivery outlasts an outage, because
 // its member may be waiting for a frozen node.

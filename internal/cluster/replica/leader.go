@@ -235,7 +235,10 @@ func (l *leaderState) tick(now clock.Mono) {
 	l.reservations.Expire(now)
 	l.resumeLockWaiters(now)
 	if l.events != nil {
-		if inContact := l.r.opts.InContact; inContact != nil && !inContact() {
+		if lastOutage := l.r.opts.LastOutage; lastOutage != nil {
+			l.events.Excuse(lastOutage(now))
+		}
+		if stalled := l.watchTimestamps(now); stalled { // Nacks and results need the oracle's time.
 			l.events.Excuse(now)
 		}
 		l.events.Expire(now, l.r.emit)

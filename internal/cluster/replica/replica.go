@@ -188,6 +188,9 @@ type Options struct {
 	// InContact reports whether the node's heartbeats reach placement, and thus the system range.
 	// It is nil if the node sends none; the range then never sleeps.
 	InContact func() bool
+	// LastOutage returns the latest time at which the node was out of contact or its disk was
+	// stalled, or 0. It may be nil.
+	LastOutage func(now clock.Mono) clock.Mono
 	// Silent reports whether placement receives no heartbeats from a node. It may be nil.
 	Silent func(base.NodeID) bool
 	// TimeJumps is set on a development node; see command.Local.

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -8,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // TimestampGrant is the response to Env.Timestamps. On success, it grants the requested number of
@@ -47,10 +49,22 @@ func (a *timestampFetch) size() int {
 // timestampFetches holds the in-flight fetches, oldest first, and the backoff state after a
 // failure.
 type timestampFetches struct {
-	inFlight []timestampFetch
-	retryAt  clock.Mono // earliest time for the next fetch after a failure; otherwise 0
-	backoff  time.Duration
-	lastErr  error
+	inFlight     []timestampFetch
+	retryAt      clock.Mono // earliest time for the next fetch after a failure; otherwise 0
+	backoff      time.Duration
+	lastErr      error
+	waitingSince clock.Mono // the first tick after the latest success at which a write waited, or 0
+}
+
+// watchTimestamps runs on every tick. It reports whether writes are waiting, and none has received
+// a timestamp for seconds. The cause may be the oracle, a slow disk or a pause of the range.
+func (l *leaderState) watchTimestamps(now clock.Mono) (stalled bool) {
+	s := &l.fetches
+	if len(l.awaitingTimestamp)+len(s.inFlight) == 0 {
+		return false // The writes may have timed out, so their retries continue the wait.
+	}
+	s.waitingSince = cmp.Or(s.waitingSince, now)
+	return now.Sub(s.waitingSince) >= membertime.LeaderSilence
 }
 
 const (
@@ -137,6 +151,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		return
 	}
 	l.fetches.backoff, l.fetches.lastErr = 0, nil
+	l.fetches.waitingSince = 0
 	next := g.First
 	if len(a.reads) > 0 || a.advance {
 		for _, b := range a.reads {

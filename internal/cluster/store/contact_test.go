@@ -10,14 +10,15 @@ import (
 func TestHeartbeatDoesNotHideAPauseFromTheLeaders(t *testing.T) {
 	now := clock.NewManual(1)
 	s := &Store{opts: Options{Clock: now}}
-	for _, step := range []struct {
-		gap    time.Duration
-		steady bool
-	}{{0, true}, {time.Second, true}, {contactTimeout, false}, {time.Millisecond, false}, {time.Second, true}} {
-		now.Advance(step.gap)
+	var want clock.Mono
+	for _, gap := range []time.Duration{0, time.Second, contactTimeout, time.Millisecond, time.Second} {
+		now.Advance(gap)
+		if gap == contactTimeout {
+			want = now.Mono()
+		}
 		s.noteContact(Cluster{})
-		if s.inSteadyContact() != step.steady || !s.InContact() {
-			t.Errorf("after %v, steady is %v, and in contact is %v", step.gap, s.inSteadyContact(), s.InContact())
+		if got := s.lastOutage(now.Mono()); got != want || !s.InContact() {
+			t.Errorf("after %v, the last outage is %v instead of %v; in contact: %v", gap, got, want, s.InContact())
 		}
 	}
 }

@@ -93,6 +93,9 @@ func (s *Store) WatchDisk() {
 		blockedFor = max(blockedFor, w.Watch(now, 2*timeout))
 	}
 	unfinished, last := s.commits.Delays(now)
+	if max(unfinished, blockedFor) >= contactTimeout || s.Stalled() != nil {
+		s.outageAt.Store(int64(now.Add(time.Second))) // The stall may last until the next call.
+	}
 	d := &s.speed
 	d.mu.Lock()
 	defer d.mu.Unlock()

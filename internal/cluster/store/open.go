@@ -60,7 +60,8 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
 	}
 	if s.opts.Supervised {
-		o.InContact, o.Silent = s.inSteadyContact, s.Silent
+		o.InContact, o.Silent = s.InContact, s.Silent
+		o.LastOutage = s.lastOutage
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)

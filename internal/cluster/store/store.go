@@ -193,6 +193,7 @@ type Store struct {
 	features replica.Features
 	informed atomic.Bool             // a heartbeat response has named the feature level
 	learned  atomic.Pointer[learned] // nil until the first heartbeat response
+	outageAt atomic.Int64            // a clock.Mono; see lastOutage
 	lease    nodeLease
 	reads    reads
 	scans    *semaphore.Weighted
@@ -297,8 +298,7 @@ type Cluster struct {
 // learned is the latest heartbeat response.
 type learned struct {
 	Cluster
-	at       clock.Mono
-	steadyAt clock.Mono // see inSteadyContact
+	at clock.Mono
 }
 
 // Learn applies the cluster settings from a heartbeat response. It is called at least once a
@@ -330,25 +330,21 @@ func (s *Store) InContact() bool {
 	return last != nil && s.opts.Clock.Coarse().Sub(last.at) < contactTimeout
 }
 
-// recoveryPeriod is long enough for every leader to tick.
-const recoveryPeriod = 500 * time.Millisecond
-
 func (s *Store) noteContact(c Cluster) {
-	next := &learned{Cluster: c, at: s.opts.Clock.Mono()}
-	if last := s.learned.Load(); last != nil {
-		next.steadyAt = last.steadyAt
-		if next.at.Sub(last.at) >= contactTimeout {
-			next.steadyAt = next.at.Add(recoveryPeriod)
-		}
+	now := s.opts.Clock.Mono()
+	if last := s.learned.Load(); last != nil && now.Sub(last.at) >= contactTimeout {
+		s.outageAt.Store(int64(now))
 	}
-	s.learned.Store(next)
+	s.learned.Store(&learned{Cluster: c, at: now})
 }
 
-// inSteadyContact is like InContact, but stays false for recoveryPeriod after an outage. Otherwise
-// the leaders would not notice a pause of this process if a heartbeat preceded their next tick.
-func (s *Store) inSteadyContact() bool {
-	last, now := s.learned.Load(), s.opts.Clock.Mono() // The coarse clock lags after a pause.
-	return last != nil && now >= last.steadyAt && now.Sub(last.at) < contactTimeout
+// lastOutage implements replica.Options.LastOutage. It remembers an outage, because the leaders may
+// have been paused or blocked throughout.
+func (s *Store) lastOutage(now clock.Mono) clock.Mono {
+	if last := s.learned.Load(); last == nil || now.Sub(last.at) >= contactTimeout {
+		return now
+	}
+	return clock.Mono(s.outageAt.Load())
 }
 
 // Silent reports whether the placement service has said that another node sends no heartbeats.

@@ -48,13 +48,14 @@ func (m *member) createTopic(ctx context.Context, req wire.CreateTopic) (*wire.P
 // when nothing else is to be done, so a minute takes seconds and a duration is exact. The
 // order of goroutines within an instant is Go's, and differs between runs.
 type world struct {
-	t         testing.TB
-	bootstrap catalogue.Bootstrap
-	nodes     []*node // by id, from 1
-	ended     chan struct{}
-	work      sync.WaitGroup // the links
-	latency   atomic.Int64   // is added to every message between two nodes, in nanoseconds
-	syncDelay atomic.Int64   // of every sync of a log store, in nanoseconds
+	t          testing.TB
+	bootstrap  catalogue.Bootstrap
+	nodes      []*node // by id, from 1
+	ended      chan struct{}
+	work       sync.WaitGroup // the links
+	latency    atomic.Int64   // is added to every message between two nodes, in nanoseconds
+	syncDelay  atomic.Int64   // of every sync of a log store, in nanoseconds
+	supervised atomic.Bool    // applies to the nodes that start later
 
 	mu        sync.Mutex
 	rand      *rand.Rand
@@ -167,6 +168,7 @@ func (n *node) start() {
 			},
 		},
 		Node: n.id, Clock: now, Peers: m.peers, Log: logs, Engine: n.state, Transport: m, Logger: quiet,
+		Supervised:  w.supervised.Load(),
 		Fatal:       func(err error) { w.t.Errorf("node %d calls itself broken: %v", n.id, err) },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1, 2, 3}[:min(3, len(w.nodes))] },
 	})
@@ -335,6 +337,9 @@ func (m *member) heartbeats(ctx context.Context) {
 		Capacity: func() allocator.Capacity { return allocator.Capacity{} },
 	}
 	for ctx.Err() == nil {
+		if m.node.world.supervised.Load() {
+			m.store.WatchDisk()
+		}
 		m.heartbeat(ctx, r)
 		select {
 		case <-ctx.Done():
