@@ -2,12 +2,15 @@
 
 import functools
 import ipaddress
+import math
 import os
 import ssl
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import httpx
 
@@ -61,6 +64,11 @@ def tls_context(tls: TLS, *, needs_certificate: bool = False) -> ssl.SSLContext:
     return context
 
 
+class _Idle(NamedTuple):
+    connection: httpx.AsyncHTTPTransport
+    since: float
+
+
 class Connections:
     """A pool of connections, each in a transport of its own.
 
@@ -72,7 +80,7 @@ class Connections:
         self._tls = tls
         self._context: ssl.SSLContext | None = None
         self._has_certificate = False
-        self._idle: defaultdict[httpx.URL, list[httpx.AsyncHTTPTransport]] = defaultdict(list)
+        self._idle: defaultdict[httpx.URL, list[_Idle]] = defaultdict(list)
         self._closed = False
 
     @asynccontextmanager
@@ -85,18 +93,22 @@ class Connections:
             "POST", _url(node, path), headers=headers, content=body, extensions={"timeout": timeouts}
         )
         idle = self._idle[node]
-        connection = idle.pop() if idle else self._connect(node)
+        connection = idle.pop().connection if idle else self._connect(node)
+        began = time.monotonic()
         reusable = False
         try:
             response = await connection.handle_async_request(request)
             yield response
             reusable = response.is_closed
         except (httpx.RequestError, ssl.SSLError) as error:
-            await _close_all(idle)  # They may be dead too, as after a NAT has lost its state.
+            # The others may be dead too, as after a NAT has lost its state. Behind a load balancer,
+            # though, one that has worked meanwhile is a better choice than a new one.
+            halfway = (began + time.monotonic()) / 2
+            await _close_idle(idle, before=halfway)
             raise _explain(error, node) from error
         finally:
             if reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._closed:
-                idle.append(connection)
+                idle.append(_Idle(connection, time.monotonic()))
             else:
                 await connection.aclose()
 
@@ -122,12 +134,12 @@ class Connections:
     async def close(self) -> None:
         self._closed = True
         for idle in list(self._idle.values()):
-            await _close_all(idle)
+            await _close_idle(idle)
 
 
-async def _close_all(idle: list[httpx.AsyncHTTPTransport]) -> None:
-    while idle:
-        await idle.pop().aclose()
+async def _close_idle(idle: list[_Idle], before: float = math.inf) -> None:
+    while idle and idle[0].since <= before:
+        await idle.pop(0).connection.aclose()
 
 
 async def read_error(response: httpx.Response, node: httpx.URL) -> AlmanacError:

@@ -26,6 +26,7 @@ _MAX_STOP_MARGIN = 1
 _EXTENSION_BATCHERS = 16
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
+_MIN_HEDGE_DELAY = 1
 # A larger result may itself be why its report has failed, on a slow link.
 _MAX_OVERDUE_BYTES = 64 * 1024
 
@@ -199,7 +200,7 @@ class Lease:
             while True:
                 await asyncio.sleep(next_attempt - time.monotonic())
                 next_attempt = time.monotonic() + interval
-                extended = await self._extend()
+                extended = await self._extend_hedged(max(interval / 3, _MIN_HEDGE_DELAY))
                 if extended is None:
                     next_attempt = time.monotonic() + min(backoff(failures), interval)
                     failures += 1
@@ -224,6 +225,19 @@ class Lease:
     def _current_lag(self) -> float:
         return self._lag + max(time.monotonic() - self._watch_at, 0)
 
+    async def _extend_hedged(self, delay: float) -> bool | None:
+        """Repeat an extension while it is slow, because a proxy may have chosen a frozen node."""
+        attempts: list[asyncio.Task[bool | None]] = []
+        done: set[asyncio.Task[bool | None]] = set()
+        try:
+            while not done:
+                attempts.append(asyncio.create_task(self._extend()))
+                done, _ = await asyncio.wait(attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+
     async def _extend(self) -> bool | None:
         """Report whether the cluster has extended the deadline. None means no outcome."""
         sent, delivery = time.monotonic(), self.delivery
@@ -233,7 +247,7 @@ class Lease:
         except AlmanacError:
             return None
         if outcome == api.ACK_OUTCOME_EXTENDED:
-            self._confirmed_at = sent
+            self._confirmed_at = max(self._confirmed_at, sent)
             self._lag = 0
             self._watch_at = max(self._watch_at, time.monotonic())
         return outcome == api.ACK_OUTCOME_EXTENDED
