@@ -93,6 +93,7 @@ class Consumer:
                 await self._prepare(self._source.prepare)
             if self._source.apply_rules:
                 await self._apply_rules(self._source.apply_rules)
+            pool.end_setup()
             while not self._stopping.done():
                 if len(pool.abandoned) == pool.size:
                     raise AlmanacError(

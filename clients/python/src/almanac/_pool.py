@@ -36,6 +36,10 @@ class Pool:
         self._demands = [_Demand() for _ in range(groups)]
         self._last = groups - 1
 
+    def end_setup(self) -> None:
+        """Learn that a group can poll. It waits only briefly for the setup of the earlier ones."""
+        self._assign()
+
     def stop(self) -> None:
         if not self.stopping.done():
             self.stopping.set_result(None)
