@@ -287,7 +287,8 @@ def test_blocked_event_loop_does_not_lose_a_response(node, topic):
     asyncio.run(main())
 
 
-def test_request_after_a_silent_connection_uses_a_new_one():
+@pytest.mark.parametrize("one_works", [False, True])
+def test_request_after_a_silent_connection_uses_a_new_or_a_proven_one(one_works):
     accepted, silent = [], set()
 
     async def serve(reader, writer):
@@ -309,11 +310,51 @@ def test_request_after_a_silent_connection_uses_a_new_one():
             try:
                 await asyncio.gather(post(5), post(5), post(5))
                 silent.update(accepted)
+                silent_request = asyncio.create_task(post(5))
+                await asyncio.sleep(2.6)
+                if one_works:
+                    silent.clear()
+                    await post(5)
                 with pytest.raises(AlmanacError):
-                    await post(0.05)
+                    await silent_request
                 await post(5)
             finally:
                 await connections.close()
 
     asyncio.run(main())
-    assert len(accepted) == 4
+    assert len(accepted) == (3 if one_works else 4)
+
+
+def test_job_survives_a_proxy_that_swallows_three_extensions(almanac, proxy, proxied, topic, until):
+    almanac.create_group(topic, "g", ack_deadline=12)
+    almanac.publish(topic)
+    extended, lost = threading.Event(), []
+
+    def swallow(_, forward):
+        if len(proxy.bodies("UpdateDeliveries")) > 3:
+            extended.set()
+            return forward()
+        extended.wait(60)
+        return None
+
+    def handle(job):
+        extended.wait(60)
+        lost.append(job.lost)
+
+    proxy.faults["UpdateDeliveries"] = swallow
+    with proxied.start_worker(topic, "g", handle, concurrency=1):
+        until(lambda: lost)
+    assert not lost[0]
+
+
+def test_queue_whose_setup_fails_does_not_block_a_later_one(proxy, proxied, topic, until):
+    queues, runs = [proxied.queue(f"{topic}-down"), proxied.queue(topic)], []
+
+    def count():
+        runs.append(1)
+
+    tasks = [queue.task(name="count")(count) for queue in queues]
+    tasks[1].enqueue()
+    proxy.faults["DescribeTopic"] = lambda body, forward: None if b"-down" in body else forward()
+    with proxied.start_serving(queues, concurrency=1):
+        until(lambda: runs)
