@@ -75,6 +75,7 @@ type jobBook struct {
 	refreshedAt map[*member]clock.Mono
 	orphans     []orphan
 	reigns      [partitions]reign
+	atLimit     func(*job) // see nemesis.crashAtLimit; may be nil
 }
 
 // orphan is a job of a dead stream whose event has not come back yet.
@@ -109,8 +110,11 @@ func (b *jobBook) guaranteed(j *job) bool {
 		recorded := j.worker.group == orderedGroup || j.extendedAt != 0 && !b.repeated(j)
 		return recorded && (j.holder.Polls() || b.heard(j) || (j.holder.Roams() && j.heardAtStart))
 	}
+	if j.worker.group == orderedGroup || b.w.cfg.Limited { // groupSlots allows no spare permits.
+		return true // The leader has recorded the delivery before sending it.
+	}
 	// After a crash, two deliveries can have the same number, and a nack of one ends the other.
-	return j.worker.group == orderedGroup || !slices.ContainsFunc(b.history[j.event()], func(o *job) bool {
+	return !slices.ContainsFunc(b.history[j.event()], func(o *job) bool {
 		return o.Attempt >= j.Attempt && b.youngAtCrash(o)
 	})
 }
@@ -188,6 +192,9 @@ func (b *jobBook) checkLimits(j *job) {
 	})
 	if len(running) == groupSlots {
 		w.count.JobsAtLimit++
+		if b.atLimit != nil {
+			b.atLimit(j)
+		}
 	} else if len(running) > groupSlots {
 		w.violated("limits: the group has too many events in flight: %v", running)
 	}

@@ -94,6 +94,9 @@ func (m *nemesis) changeLater() {
 		if w.cfg.Jobs == changesAndCrashes {
 			changes = append(changes, m.powerLoss, m.crashEventLeader, m.crashEventLeader, m.crashWithWorkers)
 		}
+		if w.cfg.Jobs == changesAndCrashes && w.cfg.Limited {
+			changes = append(changes, m.crashAtLimit, m.crashAtLimit, m.crashAtLimit)
+		}
 		if w.load.events.started {
 			changes[w.rng.IntN(len(changes))](w.anyNode())
 		}
@@ -226,6 +229,20 @@ func (m *nemesis) killWorker(*node) {
 func (m *nemesis) crashEventLeader(*node) {
 	if n := m.w.orderer(m.w.eventRange().Range); n != nil {
 		m.powerLoss(n)
+	}
+}
+
+// crashAtLimit waits until a job takes its group's last slot, and then crashes a leader and the
+// job's gateway. Only the log can then tell the next leader of that job.
+func (m *nemesis) crashAtLimit(*node) {
+	m.w.load.jobs.atLimit = func(j *job) {
+		m.w.load.jobs.atLimit = nil
+		m.later(20*time.Millisecond, 200*time.Millisecond, func() {
+			m.crashEventLeader(nil)
+			if gateway := j.worker.gw; gateway != nil {
+				m.powerLoss(gateway)
+			}
+		})
 	}
 }
 
