@@ -88,7 +88,11 @@ func (s *Store) neededLowDisk(r base.RangeID) (node base.NodeID) {
 	gone := make(map[base.ReplicaID]bool)
 	for _, member := range v.Descriptor.Replicas {
 		low := slices.Contains(peers.LowDisk, member.Node)
-		if gone[member.Replica] = low || slices.Contains(peers.Silent, member.Node); low {
+		if member.Node == s.Node() && s.disk.Scarce(r) == nil {
+			low = false // Placement's report is older than this node's own measurement.
+		}
+		gone[member.Replica] = low || s.Silent(member.Node)
+		if low {
 			node = member.Node
 		}
 	}

@@ -48,6 +48,32 @@ func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 	leader.wants("b", "2")
 }
 
+// A heartbeat response can describe a state that the node has already left.
+func TestLeaderIgnoresOutdatedReportsAboutItself(t *testing.T) {
+	c := newCluster(t, 3, nil)
+	c.found()
+	c.put("a", "1")
+	leader := c.leader(base.DefaultRange)
+	self := leader.store.Node()
+	second := self%3 + 1
+	third := second%3 + 1
+	for _, step := range []struct {
+		report   Cluster
+		rejected bool
+	}{
+		{Cluster{LowDisk: []base.NodeID{self, second}}, false},
+		{Cluster{LowDisk: []base.NodeID{second}, Silent: []base.NodeID{self}}, false},
+		{Cluster{LowDisk: []base.NodeID{second, third}}, true},
+		{Cluster{LowDisk: []base.NodeID{second}, Silent: []base.NodeID{third}}, true},
+	} {
+		leader.store.Learn(step.report)
+		err := leader.store.noRoom(base.DefaultRange)
+		if rejected := err != nil; rejected != step.rejected {
+			t.Errorf("after the report %+v, node %d answers new data with %v", step.report, self, err)
+		}
+	}
+}
+
 // After a change of protocol, the first replica campaigns and queues the writes that it receives.
 // It must reject them when it has won the election.
 func TestCandidateWithoutSpaceTakesNoNewData(t *testing.T) {
