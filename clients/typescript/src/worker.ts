@@ -211,10 +211,15 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #prepare(source: ActiveSource<T>): Promise<void> {
-    await source.prepare?.(this.#stopping.signal);
-    const applied = this.#applyRules(source);
-    if (await settlesWithin(applied, rangePatience)) await applied;
-    else applied.catch((error) => this.#reportError(error));
+    const timer = startTimer(rangePatience, () => this.#pool.passOver(source.rank));
+    try {
+      await source.prepare?.(this.#stopping.signal);
+      const applied = this.#applyRules(source);
+      if (await settlesWithin(applied, rangePatience)) await applied;
+      else applied.catch((error) => this.#reportError(error));
+    } finally {
+      stopTimer(timer);
+    }
   }
 
   async #applyRules(source: ActiveSource<T>): Promise<void> {

@@ -164,6 +164,20 @@ test("a worker runs tasks while its cron rules and its earlier results wait", as
   await worker.stop();
 });
 
+test("a worker serves later queues while the setup of an earlier one waits", async (t) => {
+  let healed = false;
+  const intercept = ({ body, forward }) =>
+    !healed && Buffer.from(body).includes("stalled") ? rejection("unavailable") : forward();
+  const client = await clientThrough(t, node, intercept, { timeout: "10m" });
+  const queues = [client.queue("stalled"), client.queue("healthy")];
+  const [first, second] = queues.map((queue) => queue.task("name", () => queue.name));
+  const worker = client.serve(queues, { onError: () => {} });
+  assert.equal(await (await second.enqueue()).result({ timeout: "30s" }), "healthy");
+  healed = true;
+  assert.equal(await (await first.enqueue()).result({ timeout: "30s" }), "stalled");
+  await worker.stop();
+});
+
 test("large results are sent again one at a time", async (t) => {
   const ids = [..."abcd"];
   await node.client.createTopic("large");
