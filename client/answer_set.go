@@ -46,17 +46,22 @@ type answerSet struct {
 	freshNacks int
 
 	queuedAcks  map[ackKey][]*answer
-	queuedNacks []*answer
-	inFlight    map[uint64][]*answer // by ack ID
-	busy        map[ackKey]bool      // a batch of these acks is in flight
+	queuedNacks map[ackKey][]*answer
+	inFlight    map[uint64][]*answer  // by ack ID
+	busy        map[ackKey]bool       // a batch of these acks is in flight
+	sentNacks   map[uint32]int        // the number in flight, by partition
+	windows     map[uint32]sendWindow // by partition
 }
 
 func newAnswerSet() answerSet {
 	return answerSet{
 		unconfirmed: map[eventID]*answer{},
 		queuedAcks:  map[ackKey][]*answer{},
+		queuedNacks: map[ackKey][]*answer{},
 		inFlight:    map[uint64][]*answer{},
 		busy:        map[ackKey]bool{},
+		sentNacks:   map[uint32]int{},
+		windows:     map[uint32]sendWindow{},
 	}
 }
 
@@ -78,7 +83,7 @@ func (s *answerSet) add(a *answer) {
 		return
 	}
 	s.freshNacks++
-	s.queuedNacks = append(s.queuedNacks, a)
+	s.queuedNacks[a.ackKey] = append(s.queuedNacks[a.ackKey], a)
 }
 
 func (s *answerSet) advance(a *answer, to answerState) {
@@ -113,19 +118,25 @@ func (s *answerSet) confirmation(id eventID) <-chan struct{} {
 	return a.confirmed
 }
 
+// dequeue removes up to `limit` unconfirmed answers from the front of a queue.
+func dequeue(queues map[ackKey][]*answer, key ackKey, limit int) []*answer {
+	queue := slices.DeleteFunc(queues[key], (*answer).ended)
+	if len(queue) <= limit {
+		delete(queues, key)
+		return queue
+	}
+	queues[key] = queue[limit:]
+	return queue[:limit]
+}
+
 // takeAcks dequeues the acks to send now. Each partition has at most one batch in flight, so the
 // batches grow when commits are slow.
 func (s *answerSet) takeAcks() (batches [][]*answer) {
-	for key, queue := range s.queuedAcks {
+	for key := range s.queuedAcks {
 		if s.busy[key] {
 			continue
 		}
-		delete(s.queuedAcks, key)
-		batch := slices.DeleteFunc(queue, (*answer).ended)
-		if len(batch) > maxAckPositions {
-			s.queuedAcks[key] = batch[maxAckPositions:]
-			batch = batch[:maxAckPositions]
-		}
+		batch := dequeue(s.queuedAcks, key, min(s.windows[key.partition].size(), maxAckPositions))
 		if len(batch) > 0 {
 			s.busy[key] = true
 			batches = append(batches, batch)
@@ -134,40 +145,46 @@ func (s *answerSet) takeAcks() (batches [][]*answer) {
 	return batches
 }
 
-// takeNacks dequeues all nacks, in batches with the same partition and options.
+// takeNacks dequeues the nacks to send now, in batches with the same partition and options.
 func (s *answerSet) takeNacks() (batches [][]*answer) {
-	type kind struct {
-		ackKey
-		options NackOptions
-	}
-	open := map[kind]int{} // index in batches
-	for _, a := range slices.DeleteFunc(s.queuedNacks, (*answer).ended) {
-		k := kind{a.ackKey, *a.nack}
-		i, found := open[k]
-		if !found || len(batches[i]) == maxAckPositions {
-			i = len(batches)
-			open[k] = i
-			batches = append(batches, nil)
+	for key := range s.queuedNacks {
+		room := s.windows[key.partition].size() - s.sentNacks[key.partition]
+		if room <= 0 {
+			continue
 		}
-		batches[i] = append(batches[i], a)
+		nacks := dequeue(s.queuedNacks, key, room)
+		s.sentNacks[key.partition] += len(nacks)
+		open := map[NackOptions]int{} // index in batches
+		for _, a := range nacks {
+			i, found := open[*a.nack]
+			if !found || len(batches[i]) == maxAckPositions {
+				i = len(batches)
+				open[*a.nack] = i
+				batches = append(batches, nil)
+			}
+			batches[i] = append(batches[i], a)
+		}
 	}
-	s.queuedNacks = nil
 	return batches
 }
 
 // endFlight queues the unconfirmed answers of a batch again, and reports whether there were any.
-func (s *answerSet) endFlight(ackID uint64) (requeued bool) {
+// They go to the back, so that an event that a transaction has locked cannot block the others.
+func (s *answerSet) endFlight(ackID uint64, failed bool) (requeued bool) {
 	batch := s.inFlight[ackID]
 	delete(s.inFlight, ackID)
-	first := batch[0]
-	left := slices.DeleteFunc(batch, (*answer).ended)
-	if first.nack != nil {
-		s.queuedNacks = append(s.queuedNacks, left...)
-		return len(left) > 0
+	key := batch[0].ackKey
+	s.windows[key.partition] = s.windows[key.partition].after(len(batch), failed)
+	queues := s.queuedAcks
+	if batch[0].nack == nil {
+		delete(s.busy, key)
+	} else {
+		queues = s.queuedNacks
+		s.sentNacks[key.partition] -= len(batch)
 	}
-	delete(s.busy, first.ackKey)
+	left := slices.DeleteFunc(batch, (*answer).ended)
 	if len(left) > 0 {
-		s.queuedAcks[first.ackKey] = slices.Concat(left, s.queuedAcks[first.ackKey])
+		queues[key] = append(queues[key], left...)
 	}
 	return len(left) > 0
 }
@@ -175,6 +192,6 @@ func (s *answerSet) endFlight(ackID uint64) (requeued bool) {
 // restart queues the answers that were in flight on a stream that has ended.
 func (s *answerSet) restart() {
 	for ackID := range s.inFlight {
-		s.endFlight(ackID)
+		s.endFlight(ackID, true)
 	}
 }

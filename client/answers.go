@@ -139,7 +139,7 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	default:
 		s.confirm(batch, outcomes)
 	}
-	if requeued := s.answers.endFlight(result.GetAckId()); requeued {
+	if requeued := s.answers.endFlight(result.GetAckId(), result.GetError() != nil); requeued {
 		s.holdAcks()
 	} else {
 		s.pauses = 0

@@ -1,10 +1,12 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
 	"net"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,6 +25,7 @@ import (
 type slowEvents struct {
 	almanacv1.UnimplementedEventsServer
 	options                  []grpc.ServerOption
+	prefetch                 int // 2 by default
 	level6                   bool
 	frozen                   atomic.Bool
 	lacksLeader              atomic.Bool // it sends other data in place of pongs
@@ -99,7 +102,7 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 		for range m.GetCredit().GetCredits() {
 			d := &almanacv1.Delivery{Attempt: 1, Position: &almanacv1.Position{Sequence: next}}
 			if f.level6 {
-				d.Id = "id"
+				d.Id = strconv.FormatUint(next, 10)
 			}
 			next++
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
@@ -123,7 +126,7 @@ func (f *slowEvents) UpdateDeliveries(
 	return &almanacv1.UpdateDeliveriesResponse{Results: []*almanacv1.Settled{result}}, nil
 }
 
-// run runs a test in simulated time, once the application has taken the first of two events.
+// run runs a test in simulated time, once the application has taken the first event.
 func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Event)) {
 	synctest.Test(t, func(t *testing.T) {
 		port, server := bufconn.Listen(1<<20), grpc.NewServer(append(f.options, grpc.WaitForHandlers(true))...)
@@ -141,7 +144,8 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 			}),
 		}}))
 		defer c.Close()
-		s := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g", Prefetch: 2}))
+		o := SubscribeOptions{Topic: "t", Group: "g", Prefetch: cmp.Or(f.prefetch, 2)}
+		s := must[*Subscription](t)(c.Events.Subscribe(t.Context(), o))
 		defer s.cancel()
 		first := must[*Event](t)(s.Next(t.Context()))
 		synctest.Wait()

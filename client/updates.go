@@ -32,6 +32,10 @@ type update struct {
 	done    bool
 }
 
+func (u *update) extends() bool {
+	return u.message.Action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND
+}
+
 // updateKey separates the updates that must not wait for each other.
 type updateKey struct {
 	partition uint32 // its range may be unavailable
@@ -42,6 +46,16 @@ type updateKey struct {
 type updateQueue struct {
 	list []*update // a goroutine runs sendUpdates while this is not empty
 	node *server   // where the last call succeeded, if it was during the current stream
+	// window stays open for extensions, which are urgent, and are dropped at their deadlines.
+	window sendWindow
+}
+
+// adaptWindow learns from a call with n acks or nacks. After a failure, the others go first.
+func (q *updateQueue) adaptWindow(n int, failed bool) {
+	q.window = q.window.after(n, failed)
+	if failed && n < len(q.list) {
+		q.list = slices.Concat(q.list[n:], q.list[:n])
+	}
 }
 
 // updateCall is one call of UpdateDeliveries.
@@ -55,7 +69,7 @@ type updateCall struct {
 // queueUpdate sends an update until it has an outcome or is no longer wanted. The caller must hold
 // s.mu.
 func (s *Subscription) queueUpdate(partition uint32, u *update) {
-	key := updateKey{partition, u.message.Action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND}
+	key := updateKey{partition, u.extends()}
 	q := s.updates[key]
 	if q == nil {
 		q = &updateQueue{}
@@ -126,7 +140,7 @@ func (s *Subscription) wantedUpdates(q *updateQueue, limit int) []*update {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	q.list = slices.DeleteFunc(q.list, func(u *update) bool { return u.done || !u.wanted() })
-	batch, size := q.list[:min(len(q.list), limit)], 0
+	batch, size := q.list[:min(len(q.list), limit, q.window.size())], 0
 	for i, u := range batch {
 		size += proto.Size(u.message)
 		if size > maxUpdateBytes {
@@ -150,15 +164,24 @@ func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finishe
 	}
 }
 
-// confirmUpdates passes on the outcomes of a call, and reports whether every update has one.
+// confirmUpdates handles the end of a call, and reports whether every update has an outcome.
 func (s *Subscription) confirmUpdates(q *updateQueue, call *updateCall) (complete bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	defer s.signal()
+	complete = q.confirm(call)
+	if !call.updates[0].extends() {
+		q.adaptWindow(len(call.updates), !complete)
+	}
+	return complete
+}
+
+// confirm passes on the outcomes of a call, and reports whether every update has one.
+func (q *updateQueue) confirm(call *updateCall) (complete bool) {
 	results := call.response.GetResults()
 	if len(results) != len(call.updates) {
 		return false
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	defer s.signal()
 	complete = true
 	for i, u := range call.updates {
 		if results[i].GetError() != nil {

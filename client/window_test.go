@@ -1,0 +1,130 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// overload makes slowEvents time out on large batches of answers, and on those with a locked event.
+type overload struct {
+	onStream bool   // only the stream confirms answers; otherwise, only UpdateDeliveries does
+	locked   uint64 // an event's sequence number
+}
+
+func (o overload) commit(sequences []uint64) *almanacv1.Error {
+	if len(sequences) <= 5*minWindow && !slices.Contains(sequences, o.locked) {
+		return nil
+	}
+	return &almanacv1.Error{Detail: &almanacv1.ErrorDetail{Reason: string(ReasonDeadline)}}
+}
+
+func (o overload) unary(ctx context.Context, m any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	request, ok := m.(*almanacv1.UpdateDeliveriesRequest)
+	if !ok {
+		return next(ctx, m)
+	}
+	var sequences []uint64
+	for _, u := range request.Updates {
+		n, _ := strconv.ParseUint(u.Id, 10, 64)
+		sequences = append(sequences, n)
+	}
+	results := []*almanacv1.Settled{{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE, Error: o.commit(sequences)}}
+	return &almanacv1.UpdateDeliveriesResponse{Results: slices.Repeat(results, len(sequences))}, nil
+}
+
+func (o overload) stream(server any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	return next(server, overloadedStream{s, o})
+}
+
+type overloadedStream struct {
+	grpc.ServerStream
+	overload
+}
+
+// RecvMsg handles acks and nacks itself, and passes them on as empty messages.
+func (s overloadedStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	var batch interface {
+		GetAckId() uint64
+		GetPositions() []*almanacv1.Position
+	}
+	request := m.(*almanacv1.SubscribeRequest)
+	switch r := request.Request.(type) {
+	case *almanacv1.SubscribeRequest_Acks:
+		batch = r.Acks.Acks[0]
+	case *almanacv1.SubscribeRequest_Nacks:
+		batch = r.Nacks.Nacks[0]
+	default:
+		return nil
+	}
+	request.Reset()
+	if !s.onStream {
+		return nil
+	}
+	var sequences []uint64
+	for _, p := range batch.GetPositions() {
+		sequences = append(sequences, p.Sequence)
+	}
+	result := &almanacv1.AckResult{
+		AckId:    batch.GetAckId(),
+		Outcomes: []almanacv1.AckOutcome{almanacv1.AckOutcome_ACK_OUTCOME_DONE},
+		Error:    s.commit(sequences),
+	}
+	return s.SendMsg(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
+		AckResults: &almanacv1.AckResults{Results: []*almanacv1.AckResult{result}},
+	}})
+}
+
+// answerBacklog answers many events at once, and returns how many stay unconfirmed for a minute.
+func (o overload) answerBacklog(t *testing.T, nack bool) (unconfirmed int) {
+	f := &slowEvents{
+		prefetch: 15 * minWindow,
+		level6:   !o.onStream,
+		options:  []grpc.ServerOption{grpc.UnaryInterceptor(o.unary), grpc.StreamInterceptor(o.stream)},
+	}
+	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
+		events := []*Event{first}
+		for len(events) < f.prefetch {
+			events = append(events, must[*Event](t)(s.Next(t.Context())))
+		}
+		var err error
+		if nack {
+			err = s.Nack(NackOptions{}, events...)
+		} else {
+			err = s.Ack(events...)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		<-time.After(time.Minute)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		unconfirmed = len(s.answers.unconfirmed)
+	})
+	return unconfirmed
+}
+
+func TestBatchThatTimesOutIsResentInParts(t *testing.T) {
+	for _, onStream := range []bool{true, false} {
+		for _, nack := range []bool{true, false} {
+			t.Run(fmt.Sprintf("stream=%v,nack=%v", onStream, nack), func(t *testing.T) {
+				if n := (overload{onStream: onStream}).answerBacklog(t, nack); n > 0 {
+					t.Errorf("%d answers are unconfirmed", n)
+				}
+				if n := (overload{onStream: onStream, locked: 1}).answerBacklog(t, nack); n > minWindow {
+					t.Errorf("a locked event blocks %d answers", n)
+				}
+			})
+		}
+	}
+}
