@@ -85,7 +85,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 			return Expired, err
 		}
 	}
-	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
+	value, ok, err := s.failedEvent(entry.Position, listed)
 	if err != nil {
 		return 0, err
 	}
@@ -120,6 +120,16 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Full, nil
 	}
 	return Retrying, s.putRetry(&entry, listed)
+}
+
+// failedEvent reads an event from the timeline. One that is not listed is above the cursor, so the
+// walk has already moved s.events to it.
+func (s *settler) failedEvent(pos base.Position, listed bool) (value []byte, ok bool, err error) {
+	if listed {
+		return s.v.Get(s.p.eventKey(pos))
+	}
+	value, err = s.events.value()
+	return value, err == nil, err
 }
 
 // removeObsolete removes the entry, if any, of an event that cannot be delivered any more. An event
