@@ -427,6 +427,14 @@ func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Opt
 func (l *partitionDispatcher) pickWaiting(
 	r storage.Reader, nowMS int64, n, maxBytes int,
 ) (picked []pick, bytes int, err error) {
+	if n <= 0 || l.waiting.readyBy(nowMS) == 0 {
+		return nil, 0, nil
+	}
+	events, err := timeline.NewEventReader(r, l.partition)
+	if err != nil {
+		return nil, 0, err
+	}
+	defer events.Close() // Each lookup has already reported its own error.
 	taken := 0
 	var gone, slotless []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
@@ -435,7 +443,7 @@ func (l *partitionDispatcher) pickWaiting(
 			slotless = append(slotless, it)
 			continue
 		}
-		ev, ok, err := timeline.RetriedEvent(r, l.partition, l.group.Group, it.pos)
+		ev, ok, err := timeline.RetriedEvent(events, l.partition, l.group.Group, it.pos)
 		if err != nil {
 			return nil, 0, err
 		}
