@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -96,7 +97,12 @@ func TestReservationReportsStaleReads(t *testing.T) {
 // If the lock wait queue of a range is full, further writes are retried until the transaction
 // finishes, or fail with an error that states the length of the queue.
 func TestWritesRetryWhenLockWaitQueueIsFull(t *testing.T) {
-	t.Parallel()
+	// A write reports the error of its last attempt. In real time, a pause could let that attempt
+	// find the queue empty, after the other writes have timed out.
+	synctest.Test(t, overfillLockWaitQueue)
+}
+
+func overfillLockWaitQueue(t *testing.T) {
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt
 	if !c.Routers[0].AssignRequestID(&by.Request) {
