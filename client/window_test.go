@@ -15,12 +15,17 @@ import (
 
 // overload makes slowEvents time out on large batches of answers, and on those with a locked event.
 type overload struct {
-	onStream bool   // only the stream confirms answers; otherwise, only UpdateDeliveries does
-	locked   uint64 // an event's sequence number
+	onStream bool     // only the stream confirms answers; otherwise, only UpdateDeliveries does
+	locked   uint64   // an event's sequence number
+	sizes    chan int // receives the size of each committed batch, unless it is nil or full
 }
 
 func (o overload) commit(sequences []uint64) *almanacv1.Error {
 	if len(sequences) <= 5*minWindow && !slices.Contains(sequences, o.locked) {
+		select {
+		case o.sizes <- len(sequences):
+		default:
+		}
 		return nil
 	}
 	return &almanacv1.Error{Detail: &almanacv1.ErrorDetail{Reason: string(ReasonDeadline)}}
@@ -125,6 +130,21 @@ func TestBatchThatTimesOutIsResentInParts(t *testing.T) {
 					t.Errorf("a locked event blocks %d answers", n)
 				}
 			})
+		}
+	}
+}
+
+func TestWindowDoublesAfterEachSuccess(t *testing.T) {
+	want := []int{minWindow, 2 * minWindow, 4 * minWindow}
+	for _, onStream := range []bool{true, false} {
+		o := overload{onStream: onStream, sizes: make(chan int, len(want))}
+		o.answerBacklog(t, false)
+		var got []int
+		for len(o.sizes) > 0 {
+			got = append(got, <-o.sizes)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("with stream=%v, the first committed batches have the sizes %v, want %v", onStream, got, want)
 		}
 	}
 }
