@@ -84,5 +84,5 @@ func (p *Pebble) newFilteredIter(lower, upper []byte, f pebble.BlockPropertyFilt
 	if err != nil {
 		return nil, MapError(err)
 	}
-	return &pebbleIter{Iterator: it}, nil
+	return p.countReader(&pebbleIter{Iterator: it}), nil
 }

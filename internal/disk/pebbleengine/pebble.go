@@ -57,6 +57,8 @@ type Pebble struct {
 	// not block other operations.
 	mu     sync.RWMutex
 	closed bool
+	// readers counts the open snapshots and iterators, except for the iterators of batches.
+	readers atomic.Int64
 
 	failOnce sync.Once
 	failed   chan struct{} // closed once the field `failure` has been set
@@ -278,7 +280,7 @@ func (p *Pebble) NewIter(lower, upper []byte) (storage.Iterator, error) {
 		return nil, err
 	}
 	defer p.release()
-	return readIter(p.db, lower, upper)
+	return p.readIter(p.db, lower, upper)
 }
 
 // Scan implements Engine.
@@ -292,18 +294,25 @@ func (p *Pebble) NewSnapshot() engine.Snapshot {
 		return closedSnapshot{}
 	}
 	defer p.release()
-	return &pebbleSnapshot{p.db.NewSnapshot()}
+	p.readers.Add(1)
+	return &pebbleSnapshot{p, p.db.NewSnapshot()}
 }
 
-type pebbleSnapshot struct{ s *pebble.Snapshot }
+type pebbleSnapshot struct {
+	p *Pebble
+	s *pebble.Snapshot
+}
 
 func (s *pebbleSnapshot) Get(key []byte) ([]byte, bool, error) { return get(s.s, key) }
 
 func (s *pebbleSnapshot) NewIter(lower, upper []byte) (storage.Iterator, error) {
-	return readIter(s.s, lower, upper)
+	return s.p.readIter(s.s, lower, upper)
 }
 
-func (s *pebbleSnapshot) Close() error { return MapError(s.s.Close()) }
+func (s *pebbleSnapshot) Close() error {
+	defer s.p.readers.Add(-1)
+	return MapError(s.s.Close())
+}
 
 type closedSnapshot struct{}
 
@@ -455,19 +464,37 @@ func (p *Pebble) MemtableBytes() int64 {
 	return int64(p.db.Metrics().MemTable.Size)
 }
 
-// Close implements Engine. Close all batches, iterators and snapshots first.
-func (p *Pebble) Close() error {
-	p.closeOnce.Do(func() { close(p.closing) })
+// readerGrace is how long Close waits for readers. It keeps a leaked one from blocking a shutdown.
+const readerGrace = 5 * time.Second
+
+// Close implements Engine. Close all batches first. It rejects new reads and waits for the open
+// iterators and snapshots, because Pebble panics if they outlive it.
+func (p *Pebble) Close() (err error) {
+	p.closeOnce.Do(func() { err = p.close() })
+	return err
+}
+
+func (p *Pebble) close() error {
+	close(p.closing)
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.closed {
-		return nil
-	}
 	p.closed = true
+	p.mu.Unlock()
+	p.awaitReaders()
 	if p.ids.release != nil {
 		p.ids.release()
 	}
 	err := p.db.Close()
 	p.closeFS()
 	return MapError(err)
+}
+
+func (p *Pebble) awaitReaders() {
+	expired := time.After(readerGrace)
+	for p.readers.Load() > 0 {
+		select {
+		case <-expired:
+			return
+		case <-time.After(time.Millisecond):
+		}
+	}
 }

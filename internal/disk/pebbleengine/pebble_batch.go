@@ -20,6 +20,7 @@ type iterSource interface {
 // belongs to a batch, Close returns it to the batch for reuse by the next NewIter call.
 type pebbleIter struct {
 	*pebble.Iterator
+	countedBy   *Pebble      // if not nil, the iterator is one of that engine's readers
 	b           *pebbleBatch // if not nil, Close gives the iterator back to this batch for reuse
 	version     uint64       // the value of Pebble.version when the iterator was created
 	flushedOnly bool         // the iterator reads only SSTables, not the memtables or the batch
@@ -38,12 +39,19 @@ func newIter(r iterSource, lower, upper []byte) (*pebbleIter, error) {
 	return &pebbleIter{Iterator: it}, nil
 }
 
-func readIter(r iterSource, lower, upper []byte) (storage.Iterator, error) {
+func (p *Pebble) readIter(r iterSource, lower, upper []byte) (storage.Iterator, error) {
 	it, err := newIter(r, lower, upper)
 	if err != nil {
 		return nil, err
 	}
-	return it, nil
+	return p.countReader(it), nil
+}
+
+// countReader makes Close wait for an iterator.
+func (p *Pebble) countReader(it *pebbleIter) *pebbleIter {
+	p.readers.Add(1)
+	it.countedBy = p
+	return it
 }
 
 func (it *pebbleIter) Value() ([]byte, error) {
@@ -66,6 +74,9 @@ func (it *pebbleIter) Close() error {
 	}
 	err := it.Iterator.Close()
 	it.Iterator = nil
+	if it.countedBy != nil {
+		it.countedBy.readers.Add(-1)
+	}
 	return MapError(err)
 }
 
