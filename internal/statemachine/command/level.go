@@ -9,7 +9,7 @@ import (
 //
 // If a release adds a kind of command or changes a command's semantics, it must increment Level. It
 // must also record the new level for that command in the table `kinds`.
-const Level = 6
+const Level = 7
 
 // AutomaticLevel is the highest feature level that a cluster reaches as soon as all its nodes
 // support it. Every later level waits until an upgrade is finalized.
@@ -178,6 +178,12 @@ const GrowthLevel = 6
 // ReplaceLevel is the feature level from which an empty range can replace a lost one. See
 // ReplacementEpoch.
 const ReplaceLevel = 6
+
+// NoOverlapLevel is the feature level that introduced schedules whose runs do not overlap.
+const NoOverlapLevel = 7
+
+// EndedJobsLevel is the feature level from which leaders name the jobs that have ended.
+const EndedJobsLevel = 7
 
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
