@@ -37,6 +37,14 @@ func (e *Events) SendSignal(
 	return signalOutcomes[outcome], err
 }
 
+// SendSignalBytes is like [Tx.SendSignal] for a value that is already encoded. It stores the bytes
+// unchanged, and no bytes stand for a signal without a value.
+func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value []byte) error {
+	r := &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: value}
+	return tx.addEventOp(1, checkText(r),
+		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
+}
+
 // SendSignal does what [Events.SendSignal] does, when the transaction commits. If the event does
 // not exist, Update fails with ReasonItemRefused. A duplicate or late signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
