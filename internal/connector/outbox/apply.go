@@ -75,11 +75,12 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 		refused := b.calls[e.Refused.Call]
 		changesEvent := refused.operation == opReschedule || refused.operation == opCancel
 		reason = e.Refused.Reason
+		missingOrFull := reason == client.ReasonNotFound || reason == client.ReasonTooLarge
 		switch {
 		case reason == "" && changesEvent:
 			refused.result = skipped
 			return rows, nil
-		case reason == client.ReasonInvalid:
+		case reason == client.ReasonInvalid, refused.operation == opSignal && missingOrFull:
 			refused.fail(err)
 			return rows, nil
 		}

@@ -65,6 +65,8 @@ func (r *row) call(tx *client.Tx, topic string) error {
 		return tx.CancelIfUnfinished(topic, ref)
 	case opReschedule:
 		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
+	case opSignal:
+		return tx.SendSignalBytes(topic, ref, r.signalName(), r.event.Payload)
 	}
 	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
 }

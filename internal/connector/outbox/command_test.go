@@ -117,9 +117,7 @@ func TestCommandHoldsOnlyTheAffectedTopic(t *testing.T) {
 func TestCommandInstallsStopsAndAdopts(t *testing.T) {
 	d := newDeployment(t)
 	d.exec("DROP SCHEMA almanac CASCADE")
-	psql := exec.CommandContext(d.ctx, "psql", "-X", "-v", "ON_ERROR_STOP=1", d.url("owner"))
-	psql.Stdin = strings.NewReader(d.almanac("outbox", "schema"))
-	output(t, psql)
+	d.psql(d.almanac("outbox", "schema"))
 	d.exec(example(t, "sql", "GRANT"))
 	d.relayJob("goes to the fixture's own node")
 	d.exec("SELECT almanac.publish('jobs', 'kept')")

@@ -19,6 +19,7 @@ const (
 	opReplace    operation = "replace"
 	opCancel     operation = "cancel"
 	opReschedule operation = "reschedule"
+	opSignal     operation = "signal"
 )
 
 // result is the fate of a row. It is also a label of the metrics.
@@ -41,6 +42,16 @@ type row struct {
 
 	result  result // takes effect when the row's batch commits
 	failure string // the error of a failed row
+}
+
+// signalName returns the name of a signal, which its row stores as a header.
+func (r *row) signalName() string {
+	for _, h := range r.event.Headers {
+		if h.Name == "name" {
+			return string(h.Value)
+		}
+	}
+	return ""
 }
 
 // maxBatchBytes ends a batch. The row that crosses the limit is still part of the batch.

@@ -1,6 +1,10 @@
 -- Almanac's transactional outbox, version 1, for PostgreSQL 14 and later.
 -- This is one statement, so it is atomic both inside and outside a migration's transaction.
 DO $schema$
+DECLARE
+    outbox_owner regrole;
+    lacks_signal boolean;
+    command      text;
 BEGIN
 
 IF current_setting('server_version_num')::integer < 140000 THEN
@@ -9,12 +13,11 @@ END IF;
 
 -- Concurrent migrations take turns. The number is "almanac" in ASCII.
 PERFORM pg_advisory_xact_lock(27422289782792547);
-IF EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-           WHERE n.nspname = 'almanac' AND p.proname = 'outbox_version') THEN
-    -- A dump without data has no ID.
-    INSERT INTO almanac.outbox_identity DEFAULT VALUES ON CONFLICT DO NOTHING;
-    RETURN;
-END IF;
+
+-- Part 1 runs once for each database. Additions belong in part 2, which also reaches older outboxes.
+<<install>> BEGIN
+EXIT install WHEN EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
+                          WHERE n.nspname = 'almanac' AND p.proname = 'outbox_version');
 
 -- CREATE SCHEMA IF NOT EXISTS would need a privilege on the database even if the schema exists.
 IF to_regnamespace('almanac') IS NULL THEN
@@ -29,7 +32,6 @@ CREATE TABLE almanac.outbox_identity (
     singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton),
     id        uuid NOT NULL DEFAULT gen_random_uuid()
 );
-INSERT INTO almanac.outbox_identity DEFAULT VALUES;
 
 -- The operations that wait for the relay. The column seq orders them, and row_id identifies them,
 -- because a sequence can repeat its numbers after a failover. Vacuum does not truncate the table,
@@ -167,14 +169,73 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     ORDER BY 3 NULLS FIRST LIMIT 1
 $$;
 
--- A caller acts with the relay's permissions in Almanac, so each role needs an explicit grant.
-REVOKE EXECUTE ON FUNCTION
-    almanac.publish(text, text, text, text, timestamptz, interval, boolean, jsonb),
-    almanac.publish(text, json, text, text, timestamptz, interval, boolean, jsonb),
-    almanac.publish(text, jsonb, text, text, timestamptz, interval, boolean, jsonb),
-    almanac.publish_bytes, almanac.cancel, almanac.reschedule, almanac.find_task, almanac.outbox_insert
-FROM PUBLIC;
 -- The relay needs this one, even where the default privileges of functions are revoked.
 GRANT EXECUTE ON FUNCTION almanac.outbox_version TO PUBLIC;
+
+END install;
+
+-- Part 2 runs every time, and changes only what is missing. An application's migrations may run it
+-- under any role, so a lack of privileges is no error.
+
+-- Neither a new outbox nor a dump without data has an ID.
+BEGIN
+    INSERT INTO almanac.outbox_identity DEFAULT VALUES ON CONFLICT DO NOTHING;
+EXCEPTION WHEN insufficient_privilege THEN
+    NULL; -- The relay reports a missing ID.
+END;
+
+SELECT relowner INTO outbox_owner FROM pg_class WHERE relnamespace = 'almanac'::regnamespace AND relname = 'outbox';
+IF NOT pg_has_role(outbox_owner, 'USAGE') THEN
+    RAISE NOTICE USING MESSAGE = 'almanac: only the role ' || outbox_owner || ' can update the installed outbox';
+    RETURN;
+END IF;
+IF almanac.outbox_version() <> 1 THEN
+    RETURN; -- A later release has installed it.
+END IF;
+
+lacks_signal := NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = 'almanac'::regnamespace AND proname = 'signal');
+IF lacks_signal THEN
+    -- The name is a header, because the relay of 0.2.0 depends on the tables' exact columns.
+    CREATE FUNCTION almanac.signal(
+        topic text, id text, name text, value json = NULL, key text = NULL
+    ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+    DECLARE
+        payload bytea := convert_to(coalesce(value::text, ''), 'UTF8');
+    BEGIN
+        IF name IS NULL OR octet_length(convert_to(name, 'UTF8')) NOT BETWEEN 1 AND 256 THEN
+            RAISE invalid_parameter_value USING MESSAGE = 'almanac: name must have 1 to 256 bytes';
+        END IF;
+        IF octet_length(payload) > 256 * 1024 THEN
+            RAISE invalid_parameter_value USING MESSAGE = 'almanac: value must not exceed 256 KiB';
+        END IF;
+        PERFORM almanac.outbox_insert('signal', topic, payload, id, key, NULL, NULL, jsonb_build_object('name', name));
+    END $$;
+    -- It runs with its owner's privileges, which must not be those of a superuser who added it.
+    EXECUTE 'ALTER FUNCTION almanac.signal OWNER TO ' || outbox_owner;
+END IF;
+
+-- A caller acts with the relay's permissions in Almanac, so each role needs an explicit grant. But
+-- PUBLIC can execute a function that is new, or that was restored without its ACL. That default is
+-- an ACL's first entry, whereas an explicit grant to PUBLIC is appended, and so stays.
+FOR command IN
+    SELECT 'REVOKE EXECUTE ON FUNCTION ' || oid::regprocedure || ' FROM PUBLIC' FROM pg_proc
+    WHERE pronamespace = 'almanac'::regnamespace
+        AND proname IN ('publish', 'publish_bytes', 'cancel', 'reschedule', 'signal', 'find_task', 'outbox_insert')
+        AND (proacl IS NULL OR starts_with(proacl[1]::text, '='))
+LOOP
+    EXECUTE command;
+END LOOP;
+
+-- GRANT ON ALL FUNCTIONS does not cover later ones, so the roles that can cancel get the new function.
+IF lacks_signal THEN
+    FOR command IN
+        SELECT concat('GRANT EXECUTE ON FUNCTION almanac.signal TO ',
+            CASE WHEN grantee = 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)
+        FROM pg_proc, aclexplode(proacl) WHERE oid = 'almanac.cancel(text, text, text)'::regprocedure
+    LOOP
+        EXECUTE command;
+    END LOOP;
+END IF;
 
 END $schema$;

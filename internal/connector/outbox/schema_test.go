@@ -1,7 +1,9 @@
 package outbox
 
 import (
+	"os/exec"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -54,6 +56,67 @@ func TestSchemaIsVersionedAndRepeatable(t *testing.T) {
 	wantError(t, err, "schema version 2")
 }
 
+// wantFunctions checks which of the outbox's functions a role can execute.
+func (f *fixture) wantFunctions(role string, want ...string) {
+	f.t.Helper()
+	got := f.column(`SELECT DISTINCT proname::text FROM pg_proc WHERE pronamespace = 'almanac'::regnamespace
+		AND has_function_privilege('` + role + `', oid, 'EXECUTE') ORDER BY 1`)
+	if !slices.Equal(got, want) {
+		f.t.Errorf("the role %s can execute %q, want %q", role, got, want)
+	}
+}
+
+func TestSchemaAddsSignalForRolesThatCanCancel(t *testing.T) {
+	f := newFixture(t)
+	check(t, f.execAs("postgres", `CREATE ROLE "Help Desk"; CREATE ROLE deploy LOGIN IN ROLE owner`))
+	f.exec(`GRANT EXECUTE ON FUNCTION almanac.cancel TO "Help Desk"`)
+	for _, role := range []string{"owner", "deploy", "postgres"} {
+		f.exec("DROP FUNCTION almanac.signal") // as in 0.2.0
+		check(t, f.execAs(role, Schema))
+		check(t, f.execAs("shop", "SELECT almanac.signal('jobs', 'a', 'paid')"))
+		f.await("SELECT proowner::regrole::text FROM pg_proc WHERE proname = 'signal'", "owner")
+		f.wantFunctions("Help Desk", "cancel", "outbox_version", "signal")
+		f.wantFunctions("relay", "outbox_version")
+	}
+
+	f.exec(`REVOKE EXECUTE ON FUNCTION almanac.signal FROM "Help Desk"`)
+	f.exec(Schema)
+	f.wantFunctions("Help Desk", "cancel", "outbox_version")
+
+	f.exec("DROP FUNCTION almanac.signal; GRANT EXECUTE ON FUNCTION almanac.cancel TO PUBLIC")
+	f.exec(Schema + Schema)
+	f.wantFunctions("public", "cancel", "outbox_version", "signal")
+}
+
+func TestSchemaCanBeAppliedAgainByAnyRole(t *testing.T) {
+	f := newFixture(t)
+	check(t, f.execAs("postgres", "CREATE ROLE stranger LOGIN"))
+	f.exec("DROP FUNCTION almanac.signal")
+	for _, role := range []string{"shop", "relay", "stranger"} {
+		check(t, f.execAs(role, Schema))
+	}
+}
+
+// psql runs a script as the owner.
+func (f *fixture) psql(script string) {
+	psql := exec.CommandContext(f.ctx, "psql", "-X", "-v", "ON_ERROR_STOP=1", f.url("owner"))
+	psql.Stdin = strings.NewReader(script)
+	output(f.t, psql)
+}
+
+func TestSchemaClosesFunctionsAfterRestoreWithoutACLs(t *testing.T) {
+	f := newFixture(t)
+	dump := output(t, exec.CommandContext(f.ctx, "pg_dump",
+		"--no-acl", "--no-owner", "--schema=almanac", f.url("owner")))
+	grants := example(t, "sql", "GRANT")
+	for _, repair := range []string{Schema + grants, grants + Schema, "DROP FUNCTION almanac.signal;" + grants + Schema} {
+		f.psql("DROP SCHEMA almanac CASCADE;\n" + dump)
+		f.exec(repair)
+		f.wantFunctions("public", "outbox_version")
+		check(t, f.execAs("shop", "SELECT almanac.publish('jobs', ''), almanac.signal('jobs', 'a', 'paid')"))
+	}
+}
+
 func TestFunctionsRejectBadCalls(t *testing.T) {
 	f := newFixture(t)
 	for call, want := range map[string]string{
@@ -72,6 +135,10 @@ func TestFunctionsRejectBadCalls(t *testing.T) {
 		`publish('t', 'x', headers => '{"a": 1}')`:         "must be strings",
 		"cancel('t', NULL)":                                "cancel requires an id",
 		"reschedule('t', 'a')":                             "requires at or delay",
+		"signal('t', NULL, 'n')":                           "signal requires an id",
+		"signal('t', 'a', NULL)":                           "name must have",
+		"signal('t', 'a', repeat('é', 129))":               "name must have",
+		"signal('t', 'a', 'n', repeat('1', 262145)::json)": "256 KiB",
 
 		"publish('t', 'x', headers => (SELECT jsonb_object_agg(n, ''::text) FROM generate_series(0, 1024) n))": "1024 headers",
 		"outbox_insert('publish', 't', '', NULL, NULL, NULL, NULL, NULL)":                                      "permission denied",
@@ -79,9 +146,7 @@ func TestFunctionsRejectBadCalls(t *testing.T) {
 		wantError(t, f.execAs("shop", "SELECT almanac."+call), want)
 	}
 	wantError(t, f.execAs("shop", "SELECT * FROM almanac.outbox"), "permission denied")
-	f.await(`SELECT proname::text FROM pg_proc
-		WHERE pronamespace = 'almanac'::regnamespace AND has_function_privilege('relay', oid, 'EXECUTE')`,
-		"outbox_version")
+	f.wantFunctions("relay", "outbox_version")
 	f.await(waitingTopics)
 }
 

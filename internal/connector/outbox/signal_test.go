@@ -1,0 +1,87 @@
+package outbox
+
+import (
+	"errors"
+	"maps"
+	"testing"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+)
+
+// wantSignals checks the names and values of the signals of a job with the ordering key "k".
+func (f *fixture) wantSignals(topic, id string, want map[string]string) {
+	f.t.Helper()
+	subscription, err := f.client.Events.Subscribe(f.ctx, client.SubscribeOptions{Topic: topic, Group: "workers"})
+	check(f.t, err)
+	defer subscription.Close(f.ctx)
+	record, err := f.client.Records.Describe(f.ctx, &almanacv1.RecordsDescribeRequest{
+		Topic: topic, Group: "workers", Steps: true,
+		Event: &almanacv1.EventRef{MessageId: id, OrderingKey: []byte("k")},
+	})
+	check(f.t, err)
+	got := make(map[string]string)
+	for _, signal := range record.Signals {
+		got[signal.Name] = string(signal.Value)
+	}
+	if !maps.Equal(got, want) {
+		f.t.Errorf("the job %s has the signals %q, want %q", id, got, want)
+	}
+}
+
+func TestSignalsFollowTheirPublish(t *testing.T) {
+	f := newFixture(t)
+	f.createTopic("orders", client.TopicOptions{Partitions: 8})
+	check(t, f.execAs("shop", `BEGIN;
+		SELECT almanac.publish('orders', '', id => 'due', key => 'k');
+		SELECT almanac.publish('orders', '', id => 'pending', key => 'k', delay => '1 hour');
+		SELECT almanac.signal('orders', 'due', 'paid', '{"b":  "<é\u0000", "a": 1.0}', 'k');
+		SELECT almanac.signal('orders', 'due', 'paid', '"second"', 'k');
+		SELECT almanac.signal('orders', 'due', 'empty', key => 'k');
+		SELECT almanac.signal('orders', 'pending', 'null', 'null', 'k');
+		COMMIT;
+		BEGIN; SELECT almanac.signal('orders', 'due', 'rolled back', key => 'k'); ROLLBACK`))
+	f.drain("orders")
+	f.wantSignals("orders", "due", map[string]string{"paid": `{"b":  "<é\u0000", "a": 1.0}`, "empty": ""})
+	f.wantSignals("orders", "pending", map[string]string{"null": "null"})
+	f.await("SELECT error FROM almanac.outbox_failures")
+}
+
+// A job ignores a repeated signal, so the test gives the ID to a new job, which would accept it.
+func TestSignalIsAppliedOnce(t *testing.T) {
+	f := newFixture(t)
+	const publish = "SELECT almanac.publish('jobs', '', id => 'a', key => 'k', replace => true)"
+	f.exec(publish)
+	f.drain("jobs")
+	f.exec("SELECT almanac.signal('jobs', 'a', 'paid', '1', 'k')")
+	err := f.interruptBatch(func() {
+		f.drain("jobs")
+		f.wantSignals("jobs", "a", map[string]string{"paid": "1"})
+		f.exec(publish)
+		f.drain("jobs")
+	})
+	if !errors.Is(err, errSuperseded) {
+		t.Errorf("the frozen relay got %v", err)
+	}
+	f.wantSignals("jobs", "a", nil)
+}
+
+func TestRefusedSignalsBlockNothingAndCanBeResubmitted(t *testing.T) {
+	f := newFixture(t)
+	f.createTopic("reminders", client.TopicOptions{})
+	f.exec(`
+		SELECT almanac.signal('reminders', 'early', 'paid', '"é"', 'k');
+		SELECT almanac.signal('reminders', 'early', 'empty', key => 'k');
+		SELECT almanac.publish('reminders', '', id, 'k') FROM unnest(ARRAY['early', 'cancelled', 'full']) id;
+		SELECT almanac.cancel('reminders', 'cancelled', 'k');
+		SELECT almanac.signal('reminders', 'cancelled', 'late', key => 'k');
+		SELECT almanac.signal('reminders', 'full', n::text, repeat('1', 260000)::json, 'k') FROM generate_series(1, 17) n`)
+	f.drain("reminders")
+	const failures = "SELECT id FROM almanac.outbox_failures ORDER BY seq"
+	f.await(failures, "early", "early", "full")
+
+	f.exec(example(t, "sql", "operation = 'signal'"))
+	f.drain("reminders")
+	f.await(failures, "full")
+	f.wantSignals("reminders", "early", map[string]string{"paid": `"é"`, "empty": ""})
+}
