@@ -1,6 +1,5 @@
 """Creates topics and groups, and compares the settings of those that exist."""
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,11 +9,7 @@ from almanac import api
 from almanac._errors import AlmanacError
 from almanac._retry import Effect
 from almanac._session import Session
-
-logger = logging.getLogger("almanac")
-
-_MAX_WARNINGS = 1000
-_warned: set[str] = set()
+from almanac._warnings import warn_once
 
 
 async def create_topic(
@@ -39,7 +34,7 @@ async def create_group(session: Session, request: api.GroupsCreateRequest, *, up
     fixed = ["ordered False instead of True"] if lacks_order else []
     name = f"group {request.group!r} of topic {request.topic!r}"
     if response.other_start and request.start.rule != api.START_RULE_EARLIEST:  # That is the default.
-        _warn_once(f"{name} exists with another start; to move it, use `almanac group reset`")
+        warn_once(f"The {name} exists with another start; to move it, use `almanac group reset`")
     if _needs_update(name, fixed, _differences(settings, existing), update=update):
         alter = api.GroupsAlterRequest(topic=request.topic, group=request.group, policy=api.GroupPolicy(**settings))
         await session.call(api.Groups.Alter, alter, Effect.IDEMPOTENT_WRITE)
@@ -64,14 +59,7 @@ def _needs_update(name: str, fixed: list[str], changeable: list[str], *, update:
         )
         if update:
             raise AlmanacError("invalid_argument", message, remedy)
-        _warn_once(f"{message}; {remedy}")
+        warn_once(f"The {message}; {remedy}")
     if changeable and not update:
-        _warn_once(f"{name} exists with {', '.join(changeable)}; to apply the new settings, pass update=True")
+        warn_once(f"The {name} exists with {', '.join(changeable)}; to apply the new settings, pass update=True")
     return bool(changeable) and update
-
-
-def _warn_once(message: str) -> None:
-    # A filter can turn the module `warnings` into errors, which would break a working program.
-    if message not in _warned and len(_warned) < _MAX_WARNINGS:
-        _warned.add(message)
-        logger.warning("The %s", message)
