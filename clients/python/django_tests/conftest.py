@@ -7,11 +7,10 @@ import subprocess
 import sys
 import tempfile
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-import django
 import pytest
-from django.core.management import call_command
 
 from almanac.testing import DevNode, _program
 
@@ -56,14 +55,19 @@ def node():
         yield node
 
 
-@pytest.fixture(scope="session", autouse=True)
-def tasks(node, postgres, dsn):
+@pytest.fixture(scope="session")
+def relay(node, dsn):
+    return partial(running, _program(), "outbox", "relay", "--endpoints", node.grpc_endpoint, "--database", dsn)
+
+
+@pytest.fixture(scope="module")
+def tasks(node, postgres, relay):
+    import django  # The oldest Python, which tests the database libraries, has no Django 6.
+    from django.core.management import call_command
+
     os.environ.update(DJANGO_SETTINGS_MODULE="shop.settings", SHOP_ALMANAC=node.endpoint, SHOP_POSTGRES=postgres)
     django.setup()
     for _ in range(2):  # Every deploy repeats it.
         call_command("migrate")
-    with (
-        running(_program(), "outbox", "relay", "--endpoints", node.grpc_endpoint, "--database", dsn),
-        running(sys.executable, "-m", "django", "almanac_worker", "--concurrency=1", "--processes=1"),
-    ):
+    with relay(), running(sys.executable, "-m", "django", "almanac_worker", "--concurrency=1", "--processes=1"):
         yield importlib.import_module("shop.tasks")

@@ -2,14 +2,17 @@ import asyncio
 import re
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from datetime import timedelta
 from importlib import resources
 from pathlib import Path
 
 import psycopg
 import pytest
+from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
@@ -25,6 +28,8 @@ from almanac.django._discovery import find_task
 from almanac.testing import _program
 
 TIMEOUT = 60
+
+pytestmark = pytest.mark.usefixtures("tasks")
 
 
 def until(condition):
@@ -219,6 +224,25 @@ def test_job_whose_arguments_do_not_decode_has_failed(node, tasks):
     node.client.publish("default", "{", headers={"task": "shop.tasks.add"}, id="garbled")
     result = finished(tasks.add.get_result("default:garbled"))
     assert (result.status, result.args) == ("FAILED", [])
+
+
+def test_concurrent_jobs_have_their_own_cache_clients_and_inherit_the_rest(node):
+    queue = node.client.queue("caches", attempts=1)
+    together = threading.Barrier(2)
+    tenant = ContextVar("tenant")
+    tenant.set("acme")
+    clients = {caches["default"]}
+
+    @queue.task()
+    def use_cache():
+        clients.add(caches["default"])
+        together.wait(TIMEOUT)
+        return tenant.get(), timezone.get_current_timezone_name()
+
+    with timezone.override("Asia/Tokyo"), node.client.start_serving([queue], concurrency=2):
+        for handle in queue.enqueue_many([use_cache.prepare()] * 6):
+            assert handle.result(TIMEOUT) == ["acme", "Asia/Tokyo"]
+    assert len(clients) == 3  # One belongs to this thread, and one to each slot.
 
 
 def test_threads_share_one_client():

@@ -14,10 +14,12 @@ from almanac._answer import HandlerFailure
 from almanac._blocking_job import BlockingJob, Transaction
 from almanac._blocking_tasks import Handle, Queue
 from almanac._bridge import Wrapper, blocking, iterating, run, run_with_callback
-from almanac._callbacks import call_blocking, check_handler, mark_transactional
+from almanac._callbacks import check_handler, mark_transactional
 from almanac._client import AsyncAlmanac
+from almanac._consumer import Source
 from almanac._encoding import Duration
 from almanac._events import NewEvent, Published
+from almanac._frameworks import Frameworks
 from almanac._http import TLS
 from almanac._job import Job, JobLost, Snooze, Suspended
 from almanac._queues import QueueOptions
@@ -174,9 +176,8 @@ class Almanac(Wrapper[AsyncAlmanac]):
         check_handler(handler, blocking=True, results=results)
 
         def start(on_threads: _OnThreads) -> AsyncWorker:
-            return self._async.start_worker(
-                topic, group, on_threads(handler), concurrency=concurrency, name=name, timeout=timeout, results=results
-            )
+            source = Source.of_group(topic, group, on_threads(handler), timeout, results)
+            return self._async._start_worker([source], concurrency, name)
 
         # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
         return run(_start(start, ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)))
@@ -218,11 +219,14 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
 async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool) -> Worker:
     """Call `start` with a function that moves a blocking handler to the threads."""
+    frameworks = Frameworks()
 
     async def handle(handler: Callable[[BlockingJob], object], job: AsyncJob) -> object:
         try:
             job._suspend_delay = 0.1  # Unlike a task, a thread needs time to reach its next step.
-            thread = threads.submit(contextvars.copy_context().run, _call_handler, handler, BlockingJob(job))
+            thread = threads.submit(
+                contextvars.copy_context().run, _call_handler, frameworks, handler, BlockingJob(job)
+            )
         except RuntimeError:  # The interpreter is exiting, which is not the job's failure.
             worker._request_stop()
             raise JobLost from None
@@ -253,9 +257,9 @@ def _stop_workers() -> None:
         run(stop())
 
 
-def _call_handler(handler: Callable[[BlockingJob], object], job: BlockingJob) -> object:
+def _call_handler(frameworks: Frameworks, handler: Callable[[BlockingJob], object], job: BlockingJob) -> object:
     try:
-        return call_blocking(handler, job)
+        return frameworks.call_blocking(handler, job)
     except (Snooze, JobLost, Suspended, HandlerFailure):
         raise
     except BaseException as error:  # SystemExit would otherwise end the event loop of all clients.

@@ -27,7 +27,6 @@ from almanac._encoding import (
     encode_key,
     encode_value,
     optional_ms,
-    time_limit,
     time_ms,
 )
 from almanac._errors import AlmanacError, UnknownOutcomeError
@@ -41,9 +40,9 @@ from almanac._events import (
     RescheduleOutcome,
     Schedule,
 )
+from almanac._frameworks import Frameworks
 from almanac._job import Job
 from almanac._keys import Change, Entry
-from almanac._limits import Limits
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._queues import QueueOptions, QueueSpec
 from almanac._records import JobInfo, SignalOutcome
@@ -185,7 +184,8 @@ class AsyncAlmanac:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
         specs = [queue._spec for queue in queues]
         _serving.check_queues(self, specs)
-        sources = [_serving.source(spec, partial(_serving.run_async, spec)) for spec in specs]
+        isolated = Frameworks().call_async
+        sources = [_serving.source(spec, partial(isolated, partial(_serving.run_async, spec))) for spec in specs]
         return self._start_worker(sources, concurrency, name)
 
     # Keys
@@ -574,8 +574,8 @@ class AsyncAlmanac:
         With `results`, the handler's value is stored as JSON, for `result`.
         """
         check_handler(handler, blocking=False, results=results)
-        limits = Limits(timeout=time_limit(timeout))
-        return self._start_worker([Source(topic, group, handler, lambda _: limits, results)], concurrency, name)
+        source = Source.of_group(topic, group, partial(Frameworks().call_async, handler), timeout, results)
+        return self._start_worker([source], concurrency, name)
 
     # Any other method of the API
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from almanac import _suspects, api
 from almanac._answer import HandlerFailure, answer, answer_error, encode_result
-from almanac._callbacks import call_async
+from almanac._encoding import Duration, time_limit
 from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import Job, JobLost
 from almanac._lease import Lease, Updater
@@ -58,6 +58,11 @@ class Source:
     """It must succeed before the first poll."""
     apply_rules: Callable[[], Awaitable[None]] | None = None
     """It needs all ranges, so the polls wait only briefly for it."""
+
+    @classmethod
+    def of_group(cls, topic: str, group: str, handler: _Handler, timeout: Duration | None, results: bool) -> "Source":
+        limits = Limits(timeout=time_limit(timeout))
+        return cls(topic, group, handler, lambda _: limits, results)
 
 
 class Consumer:
@@ -273,7 +278,7 @@ class Consumer:
             job._choose_ack("record")
         job._lost_by_blocking = job._lease.lost_by_blocking
         try:
-            value = await call_async(handler, job)
+            value = await handler(job)
             return encode_result(value) if self._source.results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
