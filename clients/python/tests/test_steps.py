@@ -494,3 +494,33 @@ def test_run_all_stores_no_outcomes_from_the_wrong_topic(run, almanac, topic):
     almanac.create_group(original, "g")
     with pytest.raises(JobError, match="were published to topic"):
         run(lambda job: job.run_all("all", original if job.attempt == 1 else topic, "g", [NewEvent()]))
+
+
+def wake_with_children(run, topic, first, later):
+    """With one slot, the parent must sleep before its children run. Each returns its index."""
+
+    def handle(job):
+        if job.id != "j":
+            return int(job.id.rpartition("-")[2])
+        return job.run_all("all", topic, "g", first if job.attempt == 1 else later)
+
+    return run(handle)
+
+
+def test_run_all_matches_a_reordered_list(run, topic, logged):
+    plain, keyed, named = NewEvent(b"\xff"), NewEvent(b"\xff", key="k"), NewEvent(b"\xff", headers={"task": "t"})
+    first = [NewEvent({"a": 1, "b": 2}), plain, keyed, named, plain]
+    later = [named, keyed, plain, plain, NewEvent({"b": 2, "a": 1}, delay=1, headers={"traceparent": "x"})]
+    assert wake_with_children(run, topic, first, later) == [3, 2, 1, 4, 0]
+    assert "other children" not in logged()
+
+
+@pytest.mark.parametrize("later", ["b", "ba!", "bb"])
+def test_run_all_warns_about_a_changed_list_and_keeps_its_order(run, topic, logged, later):
+    assert wake_with_children(run, topic, [*map(NewEvent, "ab")], [*map(NewEvent, later)]) == [0, 1]
+    assert logged().count("compute the list in a step") == 1
+
+
+def test_run_all_omits_hashes_that_do_not_fit(run, topic):
+    children = [NewEvent(key=b"\1" * 240)] * 181  # JSON needs six bytes for each of these.
+    assert wake_with_children(run, topic, children, children) == list(range(181))

@@ -1,25 +1,37 @@
 """Publishes the children of `run_all`, and collects their outcomes."""
 
+import base64
 import dataclasses
+import hashlib
+import json
 import secrets
+from collections import defaultdict, deque
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypedDict
 
 from almanac import _records, api
 from almanac._attempt import WAITING, Attempt
-from almanac._encoding import encode_json, encode_key
+from almanac._encoding import encode_json, encode_key, encode_value
 from almanac._events import NewEvent
+from almanac._job import Job
 from almanac._records import JobError
 from almanac._session import Session
 from almanac._transaction import AsyncTransaction
+from almanac._warnings import warn_once
 
 _MAX_CHILDREN = 1000
+_HASH_BYTES = 6  # Two of 1,000 children collide in one of 500 million calls.
 _MIN_PAUSE_MS = 100
 _MAX_PAUSE_MS = 60_000
 
 
-class Children(TypedDict):
+class _Identities(TypedDict, total=False):
+    hashes: list[str]  # They are missing if 0.2.0 has stored the step, or if the keys fill it.
+
+
+class Children(_Identities):
     """The value of the publishing step. Later attempts may name another topic or group."""
 
     original_topic: str
@@ -44,6 +56,9 @@ async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) 
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
     children = Children(original_topic=topic, prefix=prefix, keys=keys)
+    with_hashes = encode_json("the children", {**children, "hashes": [_hash(event) for event in events]})
+    if len(with_hashes) <= _records.MAX_VALUE_BYTES:
+        return with_hashes
     return _records.encode("the list of the children's ordering keys, which run_all stores,", children)
 
 
@@ -71,9 +86,38 @@ async def collect(session: Session, attempt: Attempt, name: str, topic: str, gro
     return [outcome["result"] if "result" in outcome else JobError(**outcome) for outcome in outcomes]
 
 
+def in_order(job: Job, name: str, events: Sequence[NewEvent], children: Children, outcomes: list[Any]) -> list[Any]:
+    """Arrange the outcomes like this attempt's events. Equal children pair in order."""
+    current = [_hash(event) for event in events]
+    stored = children.get("hashes", current)
+    if len(events) != len(outcomes) or sorted(current) != sorted(stored):
+        warn_once(
+            f"{job!r} has passed other children to run_all({name!r}) than it has published, and gets the outcomes "
+            "of the published ones, in their order; compute the list in a step",
+            cause=("children", job.topic, job.group, job.task),
+        )
+        return outcomes
+    by_hash: defaultdict[str, deque[Any]] = defaultdict(deque)
+    for child, outcome in zip(stored, outcomes, strict=True):
+        by_hash[child].append(outcome)
+    return [by_hash[child].popleft() for child in current]
+
+
 def pause_ms(elapsed_ms: int) -> int:
     """Return the time until the next check of children that were published `elapsed_ms` ago."""
     return min(max(elapsed_ms // 2, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
+
+
+def _hash(event: NewEvent) -> str:
+    """Identify a child. Its due time and its other headers may differ between attempts."""
+    payload = encode_value(event.payload)
+    with suppress(ValueError, RecursionError):  # A payload need not be JSON.
+        payload = json.dumps(json.loads(payload), sort_keys=True).encode()
+    task = (event.headers or {}).get("task", "")
+    digest = hashlib.sha256()
+    for part in encode_key(task), encode_key(event.key or b""), payload:
+        digest.update(b"%d:%b" % (len(part), part))
+    return base64.b64encode(digest.digest()[:_HASH_BYTES]).decode()
 
 
 def _chunk_name(name: str, number: int) -> str:

@@ -125,12 +125,13 @@ class AsyncJob(Job):
                 await attempt.persist(create)
             publish = partial(_children.publish, topic, events)
             published = stored.value if stored else await self._commit(attempt, name, publish)
-            check = partial(_children.collect, self._session, attempt, name, topic, group, _records.decode(published))
+            children = _records.decode(published)
+            check = partial(_children.collect, self._session, attempt, name, topic, group, children)
             outcomes = await check()
         if outcomes is WAITING:
             elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
             outcomes = await attempt.block(name, check, _children.pause_ms(elapsed_ms))
-        return cast(list[Any], outcomes)
+        return _children.in_order(self, name, events, children, cast(list[Any], outcomes))
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
         step_index = None  # among the items of the commit
