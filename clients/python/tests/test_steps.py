@@ -524,3 +524,10 @@ def test_run_all_warns_about_a_changed_list_and_keeps_its_order(run, topic, logg
 def test_run_all_omits_hashes_that_do_not_fit(run, topic):
     children = [NewEvent(key=b"\1" * 240)] * 181  # JSON needs six bytes for each of these.
     assert wake_with_children(run, topic, children, children) == list(range(181))
+
+
+def test_new_step_resets_the_count_of_failures(run):
+    def handle(job):
+        return job.step("a", lambda: job.failures or fail()), job.step("b", lambda: job.failures)
+
+    assert run(handle, attempts=2) == [1, 0]

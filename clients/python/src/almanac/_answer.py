@@ -89,7 +89,7 @@ def _leaves(error: BaseException | None) -> list[BaseException]:
 
 
 def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:
-    failures = job._failures + 1
+    failures = job.failures + 1
     if action == api.DELIVERY_ACTION_GIVE_UP or job._limits.exhausted(failures):
         return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
     return api.DeliveryUpdate(

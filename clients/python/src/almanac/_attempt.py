@@ -89,7 +89,7 @@ class Attempt:
             stored = self.stored(name, kind)
             yield stored
             if not stored:
-                self._job._failures = 0
+                self._job.failures = 0
         except Exception as error:
             self._halt(error)
             raise
@@ -130,6 +130,7 @@ class Attempt:
     async def store(self, name: str, value: bytes) -> bytes:
         """Write a step, and return the value that has won."""
         if await self.write(api.RECORD_ACTION_STEP, name=name, value=value) == api.RECORD_OUTCOME_DONE:
+            self._job.failures = 0  # The outcomes of children are new steps within a stored call.
             return value
         await self.load()
         step = self.stored(name, "step")

@@ -52,7 +52,7 @@ class Job(HasPayload):
         self.attempt = delivery.attempt
         """The number of this delivery, from 1."""
         self.failures = delivery.failures
-        """The number of earlier deliveries that failed or missed their deadline."""
+        """The number of deliveries that failed or missed their deadline, since the last new step."""
         self.unanswered = delivery.unanswered
         """The number of earlier deliveries whose worker went away or missed the deadline."""
         self._lost = False
@@ -60,7 +60,6 @@ class Job(HasPayload):
         self._lost_by_blocking: Callable[[], bool] | None = None  # set while the handler runs
         self._delivery = delivery
         self._limits = NO_LIMITS
-        self._failures = delivery.failures  # A new step resets it.
         self._acked = False
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit

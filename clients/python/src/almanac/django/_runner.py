@@ -146,5 +146,5 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
     result.errors.append(_results.describe(error))
-    if isinstance(error, GiveUp) or job._limits.exhausted(job._failures + 1):
+    if isinstance(error, GiveUp) or job._limits.exhausted(job.failures + 1):
         _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
