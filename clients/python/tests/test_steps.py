@@ -3,7 +3,8 @@ import gc
 import json
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
 from datetime import timedelta
 
@@ -531,3 +532,15 @@ def test_new_step_resets_the_count_of_failures(run):
         return job.step("a", lambda: job.failures or fail()), job.step("b", lambda: job.failures)
 
     assert run(handle, attempts=2) == [1, 0]
+
+
+def test_error_of_a_blocking_step_keeps_its_identity(run):
+    def handle(job):
+        outcome = Future()
+        outcome.set_exception(FutureTimeoutError())
+        try:
+            job.step("a", outcome.result)
+        except Exception as error:
+            return error is outcome.exception()
+
+    assert run(handle) is True

@@ -13,7 +13,7 @@ import queue  # gevent may patch this module after the import.
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -118,45 +118,72 @@ if hasattr(os, "register_at_fork"):
     )
 
 
-def _submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-    if isinstance(threading.current_thread(), _IOThread):  # For example, a finalizer is running.
-        coroutine.close()
-        raise RuntimeError("a blocking call on Almanac's own I/O thread would never return")
-    return asyncio.run_coroutine_threadsafe(coroutine, _loop())
+class _Call(Generic[T]):
+    """A coroutine on the I/O thread.
+
+    `asyncio.run_coroutine_threadsafe` is slower, and some versions of it replace a TimeoutError
+    with a copy that has no traceback.
+    """
+
+    _task: asyncio.Task[T]
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[None], object]) -> None:
+        if isinstance(threading.current_thread(), _IOThread):  # For example, a finalizer is running.
+            coroutine.close()
+            raise RuntimeError("a blocking call on Almanac's own I/O thread would never return")
+        _loop().call_soon_threadsafe(self._start, coroutine, on_end)
+
+    def _start(self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[None], object]) -> None:
+        self._task = asyncio.create_task(coroutine)
+        self._task.add_done_callback(lambda _: on_end(None))
+
+    def cancel(self) -> None:
+        _loop().call_soon_threadsafe(lambda: self._task.cancel())  # The task may not exist yet.
+
+    def result(self) -> T:
+        if self._task.cancelled():
+            raise CancelledError
+        return self._task.result()
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Wait for a coroutine's result. An interruption, such as Ctrl-C, cancels the coroutine."""
-    future = _submit(coroutine)
+    ended: Future[None] = Future()
+    call = _Call(coroutine, ended.set_result)
     try:
-        return future.result()
-    finally:
-        future.cancel()
+        ended.result()
+    except BaseException:
+        call.cancel()
+        raise
+    return call.result()
 
 
 def run_with_callback(
     start: Callable[[Callable[[A], Awaitable[Any]]], Coroutine[Any, Any, T]], callback: Callable[[A], object]
 ) -> T:
     """Like `run`, but give the coroutine a function that calls `callback` on the calling thread."""
-    calls: queue.SimpleQueue[tuple[A, Future[object]] | None] = queue.SimpleQueue()
+    requests: queue.SimpleQueue[tuple[A, Future[object]] | None] = queue.SimpleQueue()
 
-    def call_back(argument: A) -> Awaitable[object]:
+    async def call_back(argument: A) -> object:
+        ended = asyncio.Event()
         result: Future[object] = Future()
-        calls.put((argument, result))
-        return asyncio.wrap_future(result)
+        result.add_done_callback(lambda _: _loop().call_soon_threadsafe(ended.set))
+        requests.put((argument, result))
+        await ended.wait()
+        return result.result()
 
-    future = _submit(start(call_back))
-    future.add_done_callback(lambda _: calls.put(None))
+    call = _Call(start(call_back), requests.put)
     try:
-        while call := calls.get():
-            argument, result = call
+        while request := requests.get():
+            argument, result = request
             try:
                 result.set_result(call_blocking(callback, argument))
             except Exception as error:
                 result.set_exception(error)
-        return future.result()
-    finally:
-        future.cancel()
+    except BaseException:
+        call.cancel()
+        raise
+    return call.result()
 
 
 class Wrapper(Generic[A]):
