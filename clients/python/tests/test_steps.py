@@ -544,3 +544,37 @@ def test_error_of_a_blocking_step_keeps_its_identity(run):
             return error is outcome.exception()
 
     assert run(handle) is True
+
+
+def fill_record(job):
+    for n in range(16):
+        job.step(f"fill {n}", lambda: "x" * 262_000)
+
+
+def replace_error(job):
+    with suppress(AlmanacError):
+        MISUSES["too_large"](job)
+    fail()
+
+
+EXCESSES = {
+    "record": MISUSES["too_large"],
+    "record, with another error": replace_error,
+    "record, in a transaction": lambda job: (fill_record(job), job.transaction("t", lambda _: "x" * 100_000)),
+    "progress": MISUSES["the limit is 4096"],
+    "name": lambda job: job.step("n" * 257, int),
+    "sleep": MISUSES["invalid_argument"],
+    "children": lambda job: job.run_all("all", job.topic, "g", [NewEvent()] * 1001),
+    "keys of children": MISUSES["ordering keys"],
+    "size of a child": lambda job: job.run_all("all", job.topic, "g", [NewEvent("x" * 5_000_000)]),
+}
+
+
+@pytest.mark.parametrize("limit", EXCESSES)
+def test_exceeded_limit_makes_a_dead_letter_at_once(run, limit):
+    with pytest.raises(JobError, match="dead"):
+        run(lambda job: job.attempt > 1 or EXCESSES[limit](job), attempts=2)
+
+
+def test_limit_of_a_call_inside_a_step_is_an_ordinary_failure(run, almanac):
+    assert run(lambda job: job.attempt > 1 or job.step("a", almanac.put, "k" * 100_000, ""), attempts=2) is True

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from almanac import _records, api
+from almanac._failure import gives_up
 from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
 from almanac._lease import Update
 from almanac._steps import AsyncJob
@@ -102,8 +103,9 @@ class HandlerFailure(Exception):
 
     def __init__(self, job: Job, error: BaseException) -> None:
         logger.error("%r failed", job, exc_info=error)
-        self.action, summary = api.DELIVERY_ACTION_NACK, "".join(traceback.format_exception_only(error)).strip()
+        self.action = api.DELIVERY_ACTION_GIVE_UP if gives_up(job, error) else api.DELIVERY_ACTION_NACK
+        summary = "".join(traceback.format_exception_only(error)).strip()
         if isinstance(error, GiveUp):
-            self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
+            summary = str(error) or summary
         # The text may contain lone surrogates, which protobuf rejects.
         self.summary = summary.encode(errors="replace")[:MAX_ERROR_BYTES].decode(errors="ignore")

@@ -91,11 +91,11 @@ class Attempt:
             if not stored:
                 self._job.failures = 0
         except Exception as error:
-            self._halt(error)
+            self._fail(name, error)
             raise
         except asyncio.CancelledError:
             if kind == "step":  # Like an error, a timeout around a step is not stored.
-                self._halt(RuntimeError(f"the step {name!r} was cancelled"))
+                self._fail(name, RuntimeError(f"the step {name!r} was cancelled"))
             raise
         finally:
             self._in_flight -= 1
@@ -163,7 +163,7 @@ class Attempt:
         self._waiting[name] = duration_ms
         suspending = asyncio.create_task(self._suspend_when_idle())
         # A check does not count as in flight, or several waits could keep each other awake.
-        checking = asyncio.create_task(self._check_until_over(check))
+        checking = asyncio.create_task(self._check_until_over(name, check))
         try:
             await asyncio.wait([checking, self._halted], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -204,6 +204,10 @@ class Attempt:
             raise ValueError(f"the name {name!r} is used twice in one attempt; in a loop, add the index to it")
         self._names.add(name)
 
+    def _fail(self, name: str, error: Exception) -> None:
+        self._job._failed_steps.append((name, error))
+        self._halt(error)
+
     def _halt(self, failure: Exception | None = None) -> None:
         """Refuse further calls, after a failure, a suspension or the handler's end."""
         if self._halted.done():
@@ -230,14 +234,14 @@ class Attempt:
             self.suspension.duration_ms = min(self.suspension.duration_ms or _SKIP_RETRY_MS, _SKIP_RETRY_MS)
         report_skip(self._job, name, self)
 
-    async def _check_until_over(self, check: Callable[[], Awaitable[object]]) -> object:
+    async def _check_until_over(self, name: str, check: Callable[[], Awaitable[object]]) -> object:
         value = WAITING
         try:
             while value is WAITING:
                 await asyncio.sleep(_CHECK_INTERVAL)
                 value = await check()
         except Exception as error:
-            self._halt(error)
+            self._fail(name, error)
         return value
 
     async def _suspend_when_idle(self) -> None:

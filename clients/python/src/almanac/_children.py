@@ -41,8 +41,6 @@ class Children(_Identities):
 
 def check(name: str, events: Sequence[NewEvent]) -> None:
     _records.check_name(_chunk_name(name, _MAX_CHILDREN))
-    if len(events) > _MAX_CHILDREN:
-        raise ValueError(f"run_all takes at most {_MAX_CHILDREN} children, but got {len(events)}")
     for event in events:
         if not isinstance(event, NewEvent):
             raise TypeError(f"a child must be a NewEvent, but is {event!r}")
@@ -51,6 +49,8 @@ def check(name: str, events: Sequence[NewEvent]) -> None:
 
 
 async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
+    if len(events) > _MAX_CHILDREN:
+        raise _records.over_limit(ValueError(f"run_all takes at most {_MAX_CHILDREN} children, but got {len(events)}"))
     prefix = secrets.token_hex(16)
     for index, event in enumerate(events):
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))

@@ -60,6 +60,7 @@ class Job(HasPayload):
         self._lost_by_blocking: Callable[[], bool] | None = None  # set while the handler runs
         self._delivery = delivery
         self._limits = NO_LIMITS
+        self._failed_steps: list[tuple[str, BaseException]] = []
         self._acked = False
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit

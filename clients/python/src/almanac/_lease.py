@@ -13,6 +13,7 @@ from almanac import _errors, api
 from almanac._batch import Batcher
 from almanac._errors import AlmanacError
 from almanac._method import Method
+from almanac._records import marking_limits
 from almanac._resends import Resends
 from almanac._retry import Effect, backoff, is_outage
 from almanac._rotation import Rotation
@@ -176,7 +177,7 @@ class Lease:
             return await self._await_call(self.updater.submit(update, self.delivery.partition))
         resent_bytes = len(update.value) if update.name in self._failed_writes else 0
         try:
-            with self.updater.resends.admit(resent_bytes):
+            with self.updater.resends.admit(resent_bytes), marking_limits():
                 return await self._await_call(self.updater.submit(update, self.delivery.partition))
         except AlmanacError:
             self._failed_writes.add(update.name)

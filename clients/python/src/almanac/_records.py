@@ -1,15 +1,19 @@
 """The values and the status that a job's record holds, and their conversion."""
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from almanac import api
 from almanac._encoding import decode_time, encode_json
 from almanac._errors import AlmanacError
 from almanac._events import enum_names
 from almanac._job import GiveUp
+
+E = TypeVar("E", bound=Exception)
 
 JobStatus = Literal[
     "pending", "ready", "running", "backoff", "snoozed", "succeeded", "dead", "cancelled", "finished", "unknown"
@@ -18,6 +22,7 @@ SignalOutcome = Literal["sent", "duplicate", "late"]
 
 MAX_VALUE_BYTES = 256 * 1024
 _MAX_NAME_BYTES = 256
+_OVER_LIMIT = "_almanac_over_limit"
 
 STATUSES: dict[int, JobStatus] = enum_names("JOB_STATUS_")
 SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
@@ -62,15 +67,36 @@ class JobInfo:
     ended: datetime | None
 
 
+def over_limit(error: E) -> E:
+    """Mark an error that no retry of the job can cure. It keeps the type that handlers catch."""
+    setattr(error, _OVER_LIMIT, True)
+    return error
+
+
+def is_over_limit(error: BaseException) -> bool:
+    return _OVER_LIMIT in vars(error)
+
+
+@contextmanager
+def marking_limits() -> Iterator[None]:
+    """Mark the error with which the cluster rejects a size, a count or a duration."""
+    try:
+        yield
+    except AlmanacError as error:
+        if (error.refused or error).reason in ("too_large", "invalid_argument"):
+            over_limit(error)
+        raise
+
+
 def check_name(name: str) -> None:
     if not isinstance(name, str) or not 0 < len(name.encode()) <= _MAX_NAME_BYTES:
-        raise ValueError(f"a name must be text of 1 to {_MAX_NAME_BYTES} bytes, but is {name!r}")
+        raise over_limit(ValueError(f"a name must be text of 1 to {_MAX_NAME_BYTES} bytes, but is {name!r}"))
 
 
 def encode(what: str, value: object, limit: int = MAX_VALUE_BYTES) -> bytes:
     encoded = encode_json(what, value)
     if len(encoded) > limit:
-        raise ValueError(f"{what} has {len(encoded)} bytes, but the limit is {limit}")
+        raise over_limit(ValueError(f"{what} has {len(encoded)} bytes, but the limit is {limit}"))
     return encoded
 
 
@@ -79,7 +105,7 @@ def encode_step(name: str, value: object) -> bytes:
     try:
         return encode(f"the value of the step {name!r}", value)
     except Exception as error:
-        raise GiveUp(str(error)) from error
+        raise over_limit(GiveUp(str(error))) from error
 
 
 def decode(value: bytes) -> Any:

@@ -124,7 +124,8 @@ class AsyncJob(Job):
             if create and not stored:
                 await attempt.persist(create)
             publish = partial(_children.publish, topic, events)
-            published = stored.value if stored else await self._commit(attempt, name, publish)
+            with _records.marking_limits():
+                published = stored.value if stored else await self._commit(attempt, name, publish)
             children = _records.decode(published)
             check = partial(_children.collect, self._session, attempt, name, topic, group, children)
             outcomes = await check()
@@ -155,8 +156,11 @@ class AsyncJob(Job):
                 return await _transaction.run(self._session, self._keyspace, with_step)
             except Exception as error:
                 refused = error.refused if isinstance(error, AlmanacError) else None
-                if refused and refused.index == step_index and refused.outcome == "late":
-                    attempt.lose()
+                if refused and refused.index == step_index:
+                    if refused.outcome == "late":
+                        attempt.lose()
+                    if refused.reason == "too_large":
+                        _records.over_limit(error)
                 # Any error can be the effect of an earlier commit of this step, whose writes the
                 # function has then read.
                 await attempt.load()

@@ -13,6 +13,7 @@ from django.utils.json import normalize_json
 
 from almanac import BlockingJob, GiveUp, Job, JobLost, Queue, Snooze, Suspended
 from almanac._answer import HandlerFailure, storing_result, unwrap
+from almanac._failure import gives_up
 from almanac._serving import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
@@ -146,5 +147,5 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
     result.errors.append(_results.describe(error))
-    if isinstance(error, GiveUp) or job._limits.exhausted(job.failures + 1):
+    if gives_up(job, error) or job._limits.exhausted(job.failures + 1):
         _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
