@@ -104,6 +104,7 @@ def test_step_is_refused_inside_atomic(tasks):
 
 def test_signal_reports_a_failure_that_the_task_has_swallowed(tasks):
     result = finished(tasks.swallow_failed_steps.enqueue())
+    assert result.errors[0].traceback.splitlines()[0].endswith(' (in step "a")')
     assert finished(tasks.signals_of.enqueue(result.id)).return_value[-1] == ["FAILED", True]
 
 

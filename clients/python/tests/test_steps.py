@@ -578,3 +578,25 @@ def test_exceeded_limit_makes_a_dead_letter_at_once(run, limit):
 
 def test_limit_of_a_call_inside_a_step_is_an_ordinary_failure(run, almanac):
     assert run(lambda job: job.attempt > 1 or job.step("a", almanac.put, "k" * 100_000, ""), attempts=2) is True
+
+
+def test_error_after_a_caught_failure_names_no_step(run):
+    def handle(job):
+        with suppress(OSError):
+            job.step("optional", fail)
+        fail()
+
+    with pytest.raises(JobError, match="smtp\n"):
+        run(handle)
+
+
+def test_time_limit_names_the_running_step(node, topic):
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client:
+            await client.create_group(topic, "g", max_attempts=1)
+            await client.publish(topic, id="j")
+            client.start_worker(topic, "g", lambda job: job.step("slow", asyncio.Event().wait), timeout=0.05)
+            await client.result(topic, "g", id="j", timeout=TIMEOUT)
+
+    with pytest.raises(JobError, match=r'0.05 s \(in step "slow"\)'):
+        asyncio.run(main())

@@ -123,7 +123,7 @@ def test_each_task_has_its_own_attempts_backoff_and_time_limit(almanac_node, unt
         start = almanac_node.now()
         almanac_node.advance_job("q", "workers", id=handle.id)
         assert (almanac_node.now() - start) / timedelta(days=1) == pytest.approx(days, rel=0.21)
-    assert error_of(handle) == "ValueError: 4"
+    assert error_of(handle).startswith("ValueError: 4\n  File ")
 
 
 def test_unusable_jobs_die_and_unknown_tasks_wait(almanac, name, until, logged):
@@ -418,3 +418,25 @@ def test_step_whose_value_cannot_be_stored_runs_once(almanac, name):
     with almanac.start_serving([queue]), pytest.raises(JobError, match="the step 's'"):
         task.enqueue().result(60)
     assert calls == [1]
+
+
+@pytest.mark.parametrize("key", ["zip", "é" * 2000], ids=["short", "long"])
+def test_failure_names_its_task_job_step_and_line(almanac, name, logged, key):
+    queue = almanac.queue(name, attempts=1)
+
+    def look_up():
+        return {}[key]
+
+    task = queue.task(name="order")(lambda: almanac.current_job().step("label", look_up))
+    almanac.start_serving([queue])
+    handle = task.enqueue()
+    with pytest.raises(JobError, match=f"job {handle}"):
+        handle.result(TIMEOUT)
+    error = error_of(handle)
+    first, *frames = error.splitlines()
+    assert first.startswith(f"KeyError: '{key[:100]}")
+    assert first.endswith(' (in step "label")')
+    assert frames[-1] == "    return {}[key]"
+    assert all(__file__ in frame for frame in frames[::2])
+    assert error == error_of(task.enqueue())
+    assert f"""'{handle.id}' (order) of {name}/workers, attempt 1> failed (in step "label")""" in logged()

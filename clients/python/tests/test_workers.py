@@ -42,7 +42,7 @@ def test_handler_decides_the_result(proxy, proxied, topic, until):
     with proxied.start_worker(topic, "g", handle):
         until(lambda: states(proxied, topic) == ["dead"])
     assert seen == [0, 0, 1, 2, 3]
-    assert {"ValueError: bad ?", "hopeless"} <= {update.error for update in updates(proxy)}
+    assert {"ValueError: bad ?", "hopeless"} <= {update.error.partition("\n")[0] for update in updates(proxy)}
 
 
 def test_worker_takes_only_what_it_can_start_and_stops_gracefully(almanac, topic):

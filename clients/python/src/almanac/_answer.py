@@ -3,20 +3,17 @@
 import asyncio
 import logging
 import sys
-import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
 from almanac import _records, api
-from almanac._failure import gives_up
+from almanac._failure import describe, gives_up, place_of
 from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
 from almanac._lease import Update
 from almanac._steps import AsyncJob
 
 logger = logging.getLogger("almanac")
-
-MAX_ERROR_BYTES = 1024
 
 
 def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
@@ -102,10 +99,7 @@ class HandlerFailure(Exception):
     """Logs and describes a handler's error. That runs application code on the calling thread."""
 
     def __init__(self, job: Job, error: BaseException) -> None:
-        logger.error("%r failed", job, exc_info=error)
+        self.place = place_of(job, error)
+        logger.error("%r failed%s", job, self.place, exc_info=error)
         self.action = api.DELIVERY_ACTION_GIVE_UP if gives_up(job, error) else api.DELIVERY_ACTION_NACK
-        summary = "".join(traceback.format_exception_only(error)).strip()
-        if isinstance(error, GiveUp):
-            summary = str(error) or summary
-        # The text may contain lone surrogates, which protobuf rejects.
-        self.summary = summary.encode(errors="replace")[:MAX_ERROR_BYTES].decode(errors="ignore")
+        self.summary = describe(error, self.place)

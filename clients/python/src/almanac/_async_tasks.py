@@ -77,6 +77,7 @@ class AsyncHandle(Generic[R]):
                 return result
             except JobError as error:
                 if error.status != "unknown":
+                    error.job = str(self)
                     raise
             except AlmanacError as error:
                 if error.reason != "not_found":  # The first worker creates the queue.

@@ -55,6 +55,7 @@ class Attempt:
         self.refusal: Exception | None = None
         """Why the job must not succeed: a failure has refused a call, or one was not awaited."""
         self.failure: Exception | None = None
+        self.in_flight: list[str] = []
         self._halted = asyncio.get_running_loop().create_future()
         self._session = session
         self._job = job
@@ -64,7 +65,6 @@ class Attempt:
         self._key = ""
         self._loading = asyncio.Lock()
         self._names: set[str] = set()
-        self._in_flight = 0
         self._idle = asyncio.Event()
         self._idle.set()
         self._waiting: dict[str, int | None] = {}  # with the duration, unless the server knows it
@@ -79,7 +79,7 @@ class Attempt:
             self._note_skip(name)
             self._refuse()
         self._job.raise_if_lost()
-        self._in_flight += 1
+        self.in_flight.append(name)
         self._idle.clear()
         try:
             self._claim(name)
@@ -93,13 +93,14 @@ class Attempt:
         except Exception as error:
             self._fail(name, error)
             raise
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancellation:
+            self._job._failed_steps.append((name, cancellation))  # It may cause a TimeoutError.
             if kind == "step":  # Like an error, a timeout around a step is not stored.
                 self._fail(name, RuntimeError(f"the step {name!r} was cancelled"))
             raise
         finally:
-            self._in_flight -= 1
-            if not self._in_flight:
+            self.in_flight.remove(name)
+            if not self.in_flight:
                 self._idle.set()
 
     def stored(self, name: str, kind: str) -> api.JobStep | None:
@@ -186,7 +187,7 @@ class Attempt:
         """Wait until the steps in flight and the last progress are stored."""
         self._closed.set_result(None)
         self._halt()
-        if self.refusal is None and (self._in_flight or self._waiting):
+        if self.refusal is None and (self.in_flight or self._waiting):
             self.refusal = RuntimeError(
                 "the handler has returned while a step, sleep or wait was in flight; await every step"
             )
@@ -259,7 +260,7 @@ class Attempt:
 
     async def _wait_until_idle(self) -> None:
         before = None
-        while self._in_flight or before != (len(self._names), len(self._waiting)):
+        while self.in_flight or before != (len(self._names), len(self._waiting)):
             await self._idle.wait()
             before = len(self._names), len(self._waiting)
             await asyncio.sleep(self._suspend_delay)

@@ -14,6 +14,7 @@ from almanac import _suspects, api
 from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._encoding import Duration, time_limit
 from almanac._errors import AlmanacError, EndpointError, ProxyError
+from almanac._failure import in_step
 from almanac._job import Job, JobLost
 from almanac._lease import Lease, Updater
 from almanac._limits import Limits
@@ -364,7 +365,8 @@ class Consumer:
             await asyncio.wait([handler], timeout=job._limits.timeout)
         if handler.done():
             return
-        job._timeout_error = f"the job exceeded its time limit of {job._limits.timeout:g} s"
+        place = in_step(job._attempt.in_flight[0]) if job._attempt and job._attempt.in_flight else ""
+        job._timeout_error = f"the job exceeded its time limit of {job._limits.timeout:g} s{place}"
         job.lost = True
         logger.error("%r failed: %s", job, job._timeout_error)
         handler.cancel()

@@ -66,6 +66,15 @@ def unknown_outcome(message: str) -> UnknownOutcomeError:
     return UnknownOutcomeError("unknown_outcome", message, remedy)
 
 
+def causes_of(error: BaseException | None) -> list[BaseException]:
+    """Return an error and those that have led to it, the earliest last."""
+    chain: dict[int, BaseException] = {}
+    while error is not None and id(error) not in chain:
+        chain[id(error)] = error
+        error = error.__cause__ or error.__context__
+    return list(chain.values())
+
+
 def from_json(body: Mapping[str, Any]) -> AlmanacError:
     """Convert the body of a failed response, or the last line of a failed stream."""
     error = _new(body["reason"], body.get("error", ""), body.get("remedy", ""), body.get("retry_after_ms", 0))

@@ -7,14 +7,14 @@ import os
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import httpx
 
-from almanac._errors import AlmanacError, EndpointError, NotSentError, ProxyError, from_json, unknown_outcome
+from almanac._errors import AlmanacError, EndpointError, NotSentError, ProxyError, causes_of, from_json, unknown_outcome
 
 TLS = str | os.PathLike[str] | ssl.SSLContext
 
@@ -184,7 +184,7 @@ def _url(node: httpx.URL, path: str) -> httpx.URL:
 
 
 def _explain(error: Exception, node: httpx.URL) -> AlmanacError:
-    causes = list(_causes(error))
+    causes = causes_of(error)
     cause = next((str(cause) for cause in reversed(causes) if str(cause) and isinstance(cause, OSError)), "")
     cause = "timed out" if isinstance(error, httpx.TimeoutException) else cause or str(error) or "the connection broke"
     if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
@@ -194,9 +194,3 @@ def _explain(error: Exception, node: httpx.URL) -> AlmanacError:
         remedy = "check that the node uses TLS, and that `tls` has the certificates of its cluster"
         return EndpointError("unavailable", f"cannot connect to {node}: {cause}", remedy)
     return NotSentError("unavailable", f"cannot connect to {node}: {cause}", ADDRESS_REMEDY)
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__

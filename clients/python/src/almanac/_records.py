@@ -49,6 +49,12 @@ class JobError(AlmanacError):
         """`dead`, `cancelled`, `finished`, `unknown`, or for an oversized child, `succeeded`."""
         self.error = error
         """The last error of a dead job."""
+        self.job = ""
+        """The string of the job's handle, if that has raised the error."""
+
+    def __str__(self) -> str:
+        first, newline, rest = super().__str__().partition("\n")
+        return first + (f" (job {self.job})" if self.job else "") + newline + rest
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
 from almanac import EventRef, Job, JobInfo, _records
-from almanac._answer import MAX_ERROR_BYTES
 from almanac._encoding import decode_time, encode_json
+from almanac._failure import MAX_ERROR_BYTES, with_place
 from almanac._task_format import Address, decode_arguments, encode_arguments
 from almanac.django._discovery import find_task
 
@@ -153,10 +153,11 @@ def describe(error: BaseException) -> TaskError:
     return TaskError(exception_class_path=path, traceback="".join(traceback.format_exception(error)))
 
 
-def encode_error(error: BaseException) -> str:
+def encode_error(error: BaseException, place: str) -> str:
     """Return the class and the message, and then as much of the traceback's end as fits."""
     described = describe(error)
-    head = f"{described.exception_class_path}: {error}".encode(errors="replace")[: MAX_ERROR_BYTES // 4] + b"\n"
+    message = f"{described.exception_class_path}: {error}"
+    head = with_place(message, place, MAX_ERROR_BYTES // 4 + len(place.encode())).encode() + b"\n"
     tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
     return (head + tail).decode(errors="ignore")
 

@@ -83,7 +83,7 @@ def _like_a_request(job: BlockingJob, call_next: Callable[[], object]) -> object
         raise
     except BaseException as error:
         failure = HandlerFailure(job, error)
-        failure.summary = _results.encode_error(error)
+        failure.summary = _results.encode_error(error, failure.place)
         raise failure from None
     finally:
         db.close_old_connections()
