@@ -1,6 +1,8 @@
 import asyncio
 import gc
+import inspect
 import json
+import runpy
 import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -10,7 +12,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac, EventRef, JobError, JobLost, NewEvent, api
+from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, JobLost, NewEvent, api
 
 TIMEOUT = 60
 
@@ -600,3 +602,13 @@ def test_time_limit_names_the_running_step(node, topic):
 
     with pytest.raises(JobError, match=r'0.05 s \(in step "slow"\)'):
         asyncio.run(main())
+
+
+def test_give_up_and_snooze_work_from_a_second_copy_of_the_package(run):
+    copy = runpy.run_path(inspect.getfile(GiveUp))
+
+    def handle(job):
+        raise copy["Snooze"](0) if job.attempt == 1 else copy["GiveUp"](f"{job.failures} failures")
+
+    with pytest.raises(JobError, match="dead: 0 failures"):
+        run(handle, attempts=5)

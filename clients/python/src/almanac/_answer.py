@@ -9,7 +9,7 @@ from functools import partial
 
 from almanac import _records, api
 from almanac._failure import describe, gives_up, place_of
-from almanac._job import GiveUp, Job, JobLost, Snooze, Suspended
+from almanac._job import GiveUp, Job, JobLost, Suspended, is_snooze
 from almanac._lease import Update
 from almanac._steps import AsyncJob
 
@@ -42,7 +42,7 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
 
 def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     update = partial(api.DeliveryUpdate, id=job._delivery.id)
-    if isinstance(error, Snooze):
+    if is_snooze(error):
         return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
     if job._blocked:  # That is a failure, or it could repeat forever.
         if isinstance(error, JobLost | asyncio.CancelledError):

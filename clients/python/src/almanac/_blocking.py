@@ -21,7 +21,7 @@ from almanac._encoding import Duration
 from almanac._events import NewEvent, Published
 from almanac._frameworks import Frameworks
 from almanac._http import TLS
-from almanac._job import Job, JobLost, Snooze, Suspended
+from almanac._job import Job, JobLost, is_interruption
 from almanac._queues import QueueOptions
 from almanac._steps import AsyncJob
 from almanac._threads import ThreadPool
@@ -260,7 +260,7 @@ def _stop_workers() -> None:
 def _call_handler(frameworks: Frameworks, handler: Callable[[BlockingJob], object], job: BlockingJob) -> object:
     try:
         return frameworks.call_blocking(handler, job)
-    except (Snooze, JobLost, Suspended, HandlerFailure):
-        raise
     except BaseException as error:  # SystemExit would otherwise end the event loop of all clients.
+        if is_interruption(error) or isinstance(error, HandlerFailure):
+            raise
         raise HandlerFailure(job, error) from None

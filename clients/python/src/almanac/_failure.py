@@ -4,7 +4,7 @@ import linecache
 import traceback
 
 from almanac._errors import causes_of
-from almanac._job import GiveUp, Job
+from almanac._job import Job, is_give_up
 from almanac._records import is_over_limit
 
 MAX_ERROR_BYTES = 1024
@@ -21,7 +21,7 @@ def gives_up(job: Job, error: BaseException) -> bool:
     A step that has exceeded a limit counts even if the handler has replaced its error.
     """
     errors = [error, *(failure for _, failure in job._failed_steps)]
-    return isinstance(error, GiveUp) or any(map(is_over_limit, errors))
+    return is_give_up(error) or any(map(is_over_limit, errors))
 
 
 def place_of(job: Job, error: BaseException) -> str:
@@ -40,7 +40,7 @@ def in_step(name: str) -> str:
 def describe(error: BaseException, place: str) -> str:
     """Return the error to store. It omits the job's ID, so that equal failures stay equal."""
     message = "".join(traceback.format_exception_only(error)).strip()
-    if isinstance(error, GiveUp):  # It is a decision, and has its own explanation.
+    if is_give_up(error):  # It is a decision, and has its own explanation.
         return with_place(str(error) or message, place, MAX_ERROR_BYTES)
     room = MAX_ERROR_BYTES - _size(message + place)
     frames = _innermost_frames(error, max(room, _MIN_FRAME_BYTES))

@@ -11,9 +11,10 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import BlockingJob, GiveUp, Job, JobLost, Queue, Snooze, Suspended
+from almanac import BlockingJob, GiveUp, Job, Queue
 from almanac._answer import HandlerFailure, storing_result, unwrap
 from almanac._failure import gives_up
+from almanac._job import is_interruption
 from almanac._serving import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
@@ -79,9 +80,9 @@ def _like_a_request(job: BlockingJob, call_next: Callable[[], object]) -> object
     db.close_old_connections()
     try:
         return call_next()
-    except (Snooze, Suspended, JobLost):
-        raise
     except BaseException as error:
+        if is_interruption(error):
+            raise
         failure = HandlerFailure(job, error)
         failure.summary = _results.encode_error(error, failure.place)
         raise failure from None
@@ -112,7 +113,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
             outcome = _results.encode_outcome(result, value)
     except BaseException as error:
         _results.update(result, status=TaskResultStatus.READY)
-        if job._timeout_error or not isinstance(error, Snooze | Suspended | JobLost):
+        if job._timeout_error or not is_interruption(error):
             _record_error(job, result, error)
             # Its receivers read the exception from `sys.exc_info`.
             task_finished.send_robust(type(backend), task_result=_results.snapshot(result))
