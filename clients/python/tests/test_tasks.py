@@ -440,3 +440,16 @@ def test_failure_names_its_task_job_step_and_line(almanac, name, logged, key):
     assert all(__file__ in frame for frame in frames[::2])
     assert error == error_of(task.enqueue())
     assert f"""'{handle.id}' (order) of {name}/workers, attempt 1> failed (in step "label")""" in logged()
+
+
+def test_handle_says_whether_its_job_was_dropped(proxy, proxied, name):
+    queue = proxied.queue(name)
+    task = queue.reference("t").using(id=17, delay=3600)
+    proxy.script("Publish", lambda _, forward: forward() and None)
+    assert task.enqueue().duplicate is False
+    assert len(proxy.bodies("Publish")) == 2
+    assert task.enqueue().duplicate is True
+    assert task.using(replace=True).enqueue().duplicate is False
+    handles = queue.enqueue_many([task.using(id=18).prepare(), task.prepare()])
+    assert [handle.duplicate for handle in handles] == [False, True]
+    assert proxied.transaction(lambda tx: task.using(transaction=tx).enqueue()).duplicate is None

@@ -31,8 +31,11 @@ R = TypeVar("R")
 class AsyncHandle(Generic[R]):
     """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
 
-    def __init__(self, client: "AsyncAlmanac", job: Address) -> None:
+    def __init__(self, client: "AsyncAlmanac", job: Address, duplicate: bool | None = None) -> None:
         self.id = job.id
+        self.duplicate = duplicate
+        """Whether the job was dropped, because its ID was taken. The handle then refers to the
+        earlier job. It is None if that is not known, as in a transaction."""
         self._client = client
         self._job = job
 
@@ -100,11 +103,12 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
         """Create a job with these arguments, which are stored as JSON."""
         event = self._event(args, kwargs)
         job = assign_id(self._queue, event)
+        duplicate = None
         if self._database:
             await _outbox.execute_async(self._database, _outbox.publish(job.queue, event))
         else:
-            await publish(self._queue, event, self._transaction)
-        return AsyncHandle(self._queue.client, job)
+            duplicate = await publish(self._queue, event, self._transaction)
+        return AsyncHandle(self._queue.client, job, duplicate)
 
 
 class AsyncQueue:
@@ -139,8 +143,11 @@ class AsyncQueue:
             raise ValueError("several jobs cannot share one id")
         await self._spec.create()
         with self._spec.noting_failure():
-            await self._spec.client.publish_many(self.name, events)
-        return [AsyncHandle(self._spec.client, job) for job in jobs]
+            results = await self._spec.client.publish_many(self.name, events)
+        return [
+            AsyncHandle(self._spec.client, job, result.outcome == "duplicate")
+            for job, result in zip(jobs, results, strict=True)
+        ]
 
     async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
         """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does."""
@@ -155,11 +162,13 @@ class AsyncQueue:
             return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
 
 
-async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> None:
+async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:
+    """Report whether the event is a duplicate, if that is known."""
     await queue.create()
     if transaction:
         transaction._publish(queue.name, event)
         transaction._on_failed_commit.add(queue.note_failure)
-    else:
-        with queue.noting_failure():
-            await queue.client._publish(queue.name, event)
+        return None
+    with queue.noting_failure():
+        published = await queue.client._publish(queue.name, event)
+    return published.outcome == "duplicate"

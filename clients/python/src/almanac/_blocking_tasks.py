@@ -27,6 +27,9 @@ class Handle(Wrapper[AsyncHandle[R]]):
 
     def __init__(self, handle: AsyncHandle[R]) -> None:
         self.id = handle.id
+        self.duplicate = handle.duplicate
+        """Whether the job was dropped, because its ID was taken. The handle then refers to the
+        earlier job. It is None if that is not known, as in a transaction."""
         self._async = handle
 
     info = blocking(AsyncHandle[Any].info)
@@ -64,11 +67,13 @@ class Task(BaseTask[P, R, Transaction]):
         """Create a job with these arguments, which are stored as JSON."""
         event = self._event(args, kwargs)
         job = assign_id(self._queue, event)
+        duplicate = None
         if self._database:
             _outbox.execute(self._database, _outbox.publish(job.queue, event))
         else:
-            run(_async_tasks.publish(self._queue, event, self._transaction._async if self._transaction else None))
-        return Handle(AsyncHandle(self._queue.client, job))
+            transaction = self._transaction._async if self._transaction else None
+            duplicate = run(_async_tasks.publish(self._queue, event, transaction))
+        return Handle(AsyncHandle(self._queue.client, job, duplicate))
 
 
 class Queue(Wrapper[AsyncQueue]):
