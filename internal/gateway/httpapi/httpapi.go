@@ -55,6 +55,8 @@ type Options struct {
 	// connection until it ends, so the limit keeps some connections free for other requests.
 	// Watches may use three quarters of it.
 	Streams int
+	// OnStreamRejected, if set, is called for each poll or stream that exceeds that limit.
+	OnStreamRejected func()
 	// RequestBytes is the maximum size of a request, and PayloadBytes is the maximum size of an
 	// event's payload. They match the limits that the services enforce. The server discards an
 	// oversized body instead of buffering it. 0 means maxBody.
