@@ -32,6 +32,9 @@ const (
 	// not resume after a disconnect. Flow control hides slow reading from the node for minutes, so
 	// Waits disconnects such a client only while memory is scarce.
 	PacedStream
+	// PollStream is the kind of streams that end within a minute. They use none of the budget,
+	// because their handlers reserve memory as calls do. SendMsg waits as for a WatchStream.
+	PollStream
 )
 
 // maxWatchStreams leaves half of a connection's concurrent calls to other methods.
@@ -78,7 +81,7 @@ type connStreams struct {
 // enterStream admits a stream, or returns a Busy error. On success, the caller must call the
 // returned function when the stream ends.
 func (in *MemoryLimiter) enterStream(ctx context.Context, kind StreamKind) (leave func(), err error) {
-	if in.Streams == nil {
+	if in.Streams == nil || kind == PollStream {
 		return func() {}, nil
 	}
 	key := connStreams{kind: kind}

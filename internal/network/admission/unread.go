@@ -312,7 +312,7 @@ func (s *limitedStream) RecvMsg(m any) error {
 func (s *watchedStream) SendMsg(m any) error {
 	if s.queues {
 		size := messageBytes(m)
-		if s.kind == WatchStream && size >= 2*largeReply {
+		if (s.kind == WatchStream || s.kind == PollStream) && size >= 2*largeReply {
 			return s.waits.sendReply(s.ServerStream, m)
 		}
 		if size >= 2*replyPiece { // The next send waits for this message, however slow the link is.
