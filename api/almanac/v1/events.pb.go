@@ -3706,6 +3706,254 @@ func (x *ReceiveResponse) GetEvents() []*Delivery {
 	return nil
 }
 
+// ReceiveAnyRequest asks for the next due events of several consumer groups.
+type ReceiveAnyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 1,000 different groups, the most urgent first.
+	Sources []*ReceiveSource `protobuf:"bytes,1,rep,name=sources,proto3" json:"sources,omitempty"`
+	// Maximum number of events to return from all groups together, up to 1,000; 0 means 1.
+	Max uint32 `protobuf:"varint,2,opt,name=max,proto3" json:"max,omitempty"`
+	// How long to wait for the first event, in milliseconds, up to 60,000. If absent, it is 20,000.
+	WaitMs *int64 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
+	// The member's name, as in ReceiveRequest.
+	Member        string `protobuf:"bytes,4,opt,name=member,proto3" json:"member,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReceiveAnyRequest) Reset() {
+	*x = ReceiveAnyRequest{}
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReceiveAnyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReceiveAnyRequest) ProtoMessage() {}
+
+func (x *ReceiveAnyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReceiveAnyRequest.ProtoReflect.Descriptor instead.
+func (*ReceiveAnyRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ReceiveAnyRequest) GetSources() []*ReceiveSource {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
+func (x *ReceiveAnyRequest) GetMax() uint32 {
+	if x != nil {
+		return x.Max
+	}
+	return 0
+}
+
+func (x *ReceiveAnyRequest) GetWaitMs() int64 {
+	if x != nil && x.WaitMs != nil {
+		return *x.WaitMs
+	}
+	return 0
+}
+
+func (x *ReceiveAnyRequest) GetMember() string {
+	if x != nil {
+		return x.Member
+	}
+	return ""
+}
+
+// ReceiveSource is one group of a ReceiveAnyRequest.
+type ReceiveSource struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of the group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Report `not_found` instead of creating a missing group, as in ReceiveRequest.
+	MustExist     bool `protobuf:"varint,3,opt,name=must_exist,json=mustExist,proto3" json:"must_exist,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReceiveSource) Reset() {
+	*x = ReceiveSource{}
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReceiveSource) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReceiveSource) ProtoMessage() {}
+
+func (x *ReceiveSource) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReceiveSource.ProtoReflect.Descriptor instead.
+func (*ReceiveSource) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *ReceiveSource) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ReceiveSource) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ReceiveSource) GetMustExist() bool {
+	if x != nil {
+		return x.MustExist
+	}
+	return false
+}
+
+// ReceiveAnyResponse is the response to ReceiveAnyRequest.
+type ReceiveAnyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The groups that have events or an error, in the order of the request. If all groups have an
+	// error, the node responds without waiting, so the client must back off.
+	Results       []*ReceiveResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReceiveAnyResponse) Reset() {
+	*x = ReceiveAnyResponse{}
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReceiveAnyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReceiveAnyResponse) ProtoMessage() {}
+
+func (x *ReceiveAnyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReceiveAnyResponse.ProtoReflect.Descriptor instead.
+func (*ReceiveAnyResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ReceiveAnyResponse) GetResults() []*ReceiveResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+// ReceiveResult has either the events or the error of one group.
+type ReceiveResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The group's index in the request.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// The events.
+	Events []*Delivery `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	// The error with which Receive would have failed for this group.
+	Error         *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReceiveResult) Reset() {
+	*x = ReceiveResult{}
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReceiveResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReceiveResult) ProtoMessage() {}
+
+func (x *ReceiveResult) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReceiveResult.ProtoReflect.Descriptor instead.
+func (*ReceiveResult) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *ReceiveResult) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *ReceiveResult) GetEvents() []*Delivery {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+func (x *ReceiveResult) GetError() *Error {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
 // UpdateDeliveriesRequest reports on deliveries.
 type UpdateDeliveriesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3721,7 +3969,7 @@ type UpdateDeliveriesRequest struct {
 
 func (x *UpdateDeliveriesRequest) Reset() {
 	*x = UpdateDeliveriesRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3733,7 +3981,7 @@ func (x *UpdateDeliveriesRequest) String() string {
 func (*UpdateDeliveriesRequest) ProtoMessage() {}
 
 func (x *UpdateDeliveriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3746,7 +3994,7 @@ func (x *UpdateDeliveriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateDeliveriesRequest.ProtoReflect.Descriptor instead.
 func (*UpdateDeliveriesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *UpdateDeliveriesRequest) GetTopic() string {
@@ -3793,7 +4041,7 @@ type DeliveryUpdate struct {
 
 func (x *DeliveryUpdate) Reset() {
 	*x = DeliveryUpdate{}
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3805,7 +4053,7 @@ func (x *DeliveryUpdate) String() string {
 func (*DeliveryUpdate) ProtoMessage() {}
 
 func (x *DeliveryUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3818,7 +4066,7 @@ func (x *DeliveryUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryUpdate.ProtoReflect.Descriptor instead.
 func (*DeliveryUpdate) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DeliveryUpdate) GetId() string {
@@ -3867,7 +4115,7 @@ type UpdateDeliveriesResponse struct {
 
 func (x *UpdateDeliveriesResponse) Reset() {
 	*x = UpdateDeliveriesResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3879,7 +4127,7 @@ func (x *UpdateDeliveriesResponse) String() string {
 func (*UpdateDeliveriesResponse) ProtoMessage() {}
 
 func (x *UpdateDeliveriesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3892,7 +4140,7 @@ func (x *UpdateDeliveriesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateDeliveriesResponse.ProtoReflect.Descriptor instead.
 func (*UpdateDeliveriesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UpdateDeliveriesResponse) GetResults() []*Settled {
@@ -3917,7 +4165,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3929,7 +4177,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3942,7 +4190,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SettleRequest) GetTopic() string {
@@ -3983,7 +4231,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4243,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4256,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Settlement) GetId() string {
@@ -4043,7 +4291,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4055,7 +4303,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4068,7 +4316,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SettleResponse) GetResults() []*Settled {
@@ -4091,7 +4339,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4103,7 +4351,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4116,7 +4364,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Settled) GetOutcome() AckOutcome {
@@ -4144,7 +4392,7 @@ type AckResults struct {
 
 func (x *AckResults) Reset() {
 	*x = AckResults{}
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4156,7 +4404,7 @@ func (x *AckResults) String() string {
 func (*AckResults) ProtoMessage() {}
 
 func (x *AckResults) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4169,7 +4417,7 @@ func (x *AckResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResults.ProtoReflect.Descriptor instead.
 func (*AckResults) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *AckResults) GetResults() []*AckResult {
@@ -4198,7 +4446,7 @@ type EventRef struct {
 
 func (x *EventRef) Reset() {
 	*x = EventRef{}
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4210,7 +4458,7 @@ func (x *EventRef) String() string {
 func (*EventRef) ProtoMessage() {}
 
 func (x *EventRef) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4223,7 +4471,7 @@ func (x *EventRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRef.ProtoReflect.Descriptor instead.
 func (*EventRef) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EventRef) GetPartition() uint32 {
@@ -4288,7 +4536,7 @@ type StoredEvent struct {
 
 func (x *StoredEvent) Reset() {
 	*x = StoredEvent{}
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4300,7 +4548,7 @@ func (x *StoredEvent) String() string {
 func (*StoredEvent) ProtoMessage() {}
 
 func (x *StoredEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4313,7 +4561,7 @@ func (x *StoredEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredEvent.ProtoReflect.Descriptor instead.
 func (*StoredEvent) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *StoredEvent) GetPartition() uint32 {
@@ -4406,7 +4654,7 @@ type EventsGetRequest struct {
 
 func (x *EventsGetRequest) Reset() {
 	*x = EventsGetRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4418,7 +4666,7 @@ func (x *EventsGetRequest) String() string {
 func (*EventsGetRequest) ProtoMessage() {}
 
 func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4431,7 +4679,7 @@ func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetRequest.ProtoReflect.Descriptor instead.
 func (*EventsGetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EventsGetRequest) GetTopic() string {
@@ -4461,7 +4709,7 @@ type EventsGetResponse struct {
 
 func (x *EventsGetResponse) Reset() {
 	*x = EventsGetResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4473,7 +4721,7 @@ func (x *EventsGetResponse) String() string {
 func (*EventsGetResponse) ProtoMessage() {}
 
 func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4486,7 +4734,7 @@ func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetResponse.ProtoReflect.Descriptor instead.
 func (*EventsGetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *EventsGetResponse) GetEvent() *StoredEvent {
@@ -4527,7 +4775,7 @@ type EventGroup struct {
 
 func (x *EventGroup) Reset() {
 	*x = EventGroup{}
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4539,7 +4787,7 @@ func (x *EventGroup) String() string {
 func (*EventGroup) ProtoMessage() {}
 
 func (x *EventGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4552,7 +4800,7 @@ func (x *EventGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventGroup.ProtoReflect.Descriptor instead.
 func (*EventGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EventGroup) GetGroup() string {
@@ -4619,7 +4867,7 @@ type EventFilter struct {
 
 func (x *EventFilter) Reset() {
 	*x = EventFilter{}
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4631,7 +4879,7 @@ func (x *EventFilter) String() string {
 func (*EventFilter) ProtoMessage() {}
 
 func (x *EventFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4644,7 +4892,7 @@ func (x *EventFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventFilter.ProtoReflect.Descriptor instead.
 func (*EventFilter) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *EventFilter) GetStates() EventStates {
@@ -4707,7 +4955,7 @@ type EventsListRequest struct {
 
 func (x *EventsListRequest) Reset() {
 	*x = EventsListRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4719,7 +4967,7 @@ func (x *EventsListRequest) String() string {
 func (*EventsListRequest) ProtoMessage() {}
 
 func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4732,7 +4980,7 @@ func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListRequest.ProtoReflect.Descriptor instead.
 func (*EventsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EventsListRequest) GetTopic() string {
@@ -4779,7 +5027,7 @@ type EventsListResponse struct {
 
 func (x *EventsListResponse) Reset() {
 	*x = EventsListResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4791,7 +5039,7 @@ func (x *EventsListResponse) String() string {
 func (*EventsListResponse) ProtoMessage() {}
 
 func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4804,7 +5052,7 @@ func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListResponse.ProtoReflect.Descriptor instead.
 func (*EventsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *EventsListResponse) GetEvents() []*StoredEvent {
@@ -4845,7 +5093,7 @@ type EventsCancelRequest struct {
 
 func (x *EventsCancelRequest) Reset() {
 	*x = EventsCancelRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4857,7 +5105,7 @@ func (x *EventsCancelRequest) String() string {
 func (*EventsCancelRequest) ProtoMessage() {}
 
 func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4870,7 +5118,7 @@ func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EventsCancelRequest) GetTopic() string {
@@ -4905,7 +5153,7 @@ type EventsCancelResponse struct {
 
 func (x *EventsCancelResponse) Reset() {
 	*x = EventsCancelResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4917,7 +5165,7 @@ func (x *EventsCancelResponse) String() string {
 func (*EventsCancelResponse) ProtoMessage() {}
 
 func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4930,7 +5178,7 @@ func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EventsCancelResponse) GetResults() []*EventChange {
@@ -4956,7 +5204,7 @@ type EventChange struct {
 
 func (x *EventChange) Reset() {
 	*x = EventChange{}
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4968,7 +5216,7 @@ func (x *EventChange) String() string {
 func (*EventChange) ProtoMessage() {}
 
 func (x *EventChange) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4981,7 +5229,7 @@ func (x *EventChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventChange.ProtoReflect.Descriptor instead.
 func (*EventChange) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *EventChange) GetAnswer() EventAnswer {
@@ -5028,7 +5276,7 @@ type EventsRescheduleRequest struct {
 
 func (x *EventsRescheduleRequest) Reset() {
 	*x = EventsRescheduleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5040,7 +5288,7 @@ func (x *EventsRescheduleRequest) String() string {
 func (*EventsRescheduleRequest) ProtoMessage() {}
 
 func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5053,7 +5301,7 @@ func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleRequest.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *EventsRescheduleRequest) GetTopic() string {
@@ -5109,7 +5357,7 @@ type EventsRescheduleResponse struct {
 
 func (x *EventsRescheduleResponse) Reset() {
 	*x = EventsRescheduleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5121,7 +5369,7 @@ func (x *EventsRescheduleResponse) String() string {
 func (*EventsRescheduleResponse) ProtoMessage() {}
 
 func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5134,7 +5382,7 @@ func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleResponse.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EventsRescheduleResponse) GetResult() *EventChange {
@@ -5171,7 +5419,7 @@ type EventsCountRequest struct {
 
 func (x *EventsCountRequest) Reset() {
 	*x = EventsCountRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5183,7 +5431,7 @@ func (x *EventsCountRequest) String() string {
 func (*EventsCountRequest) ProtoMessage() {}
 
 func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5196,7 +5444,7 @@ func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountRequest.ProtoReflect.Descriptor instead.
 func (*EventsCountRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EventsCountRequest) GetTopic() string {
@@ -5260,7 +5508,7 @@ type EventsCountResponse struct {
 
 func (x *EventsCountResponse) Reset() {
 	*x = EventsCountResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5272,7 +5520,7 @@ func (x *EventsCountResponse) String() string {
 func (*EventsCountResponse) ProtoMessage() {}
 
 func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5285,7 +5533,7 @@ func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountResponse.ProtoReflect.Descriptor instead.
 func (*EventsCountResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EventsCountResponse) GetCounts() []*EventCount {
@@ -5318,7 +5566,7 @@ type EventCount struct {
 
 func (x *EventCount) Reset() {
 	*x = EventCount{}
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5330,7 +5578,7 @@ func (x *EventCount) String() string {
 func (*EventCount) ProtoMessage() {}
 
 func (x *EventCount) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5343,7 +5591,7 @@ func (x *EventCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventCount.ProtoReflect.Descriptor instead.
 func (*EventCount) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *EventCount) GetStartMs() int64 {
@@ -5409,7 +5657,7 @@ type EventsCancelWhereRequest struct {
 
 func (x *EventsCancelWhereRequest) Reset() {
 	*x = EventsCancelWhereRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5421,7 +5669,7 @@ func (x *EventsCancelWhereRequest) String() string {
 func (*EventsCancelWhereRequest) ProtoMessage() {}
 
 func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5434,7 +5682,7 @@ func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *EventsCancelWhereRequest) GetTopic() string {
@@ -5491,7 +5739,7 @@ type EventsCancelWhereResponse struct {
 
 func (x *EventsCancelWhereResponse) Reset() {
 	*x = EventsCancelWhereResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5503,7 +5751,7 @@ func (x *EventsCancelWhereResponse) String() string {
 func (*EventsCancelWhereResponse) ProtoMessage() {}
 
 func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5516,7 +5764,7 @@ func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *EventsCancelWhereResponse) GetCancelled() uint64 {
@@ -5587,7 +5835,7 @@ type EventsReplayRequest struct {
 
 func (x *EventsReplayRequest) Reset() {
 	*x = EventsReplayRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5599,7 +5847,7 @@ func (x *EventsReplayRequest) String() string {
 func (*EventsReplayRequest) ProtoMessage() {}
 
 func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5612,7 +5860,7 @@ func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayRequest.ProtoReflect.Descriptor instead.
 func (*EventsReplayRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *EventsReplayRequest) GetTopic() string {
@@ -5708,7 +5956,7 @@ type EventsReplayResponse struct {
 
 func (x *EventsReplayResponse) Reset() {
 	*x = EventsReplayResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[61]
+	mi := &file_almanac_v1_events_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5720,7 +5968,7 @@ func (x *EventsReplayResponse) String() string {
 func (*EventsReplayResponse) ProtoMessage() {}
 
 func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[61]
+	mi := &file_almanac_v1_events_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5733,7 +5981,7 @@ func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayResponse.ProtoReflect.Descriptor instead.
 func (*EventsReplayResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{61}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *EventsReplayResponse) GetEvents() []*StoredEvent {
@@ -6063,7 +6311,25 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"\b_wait_ms\"?\n" +
 	"\x0fReceiveResponse\x12,\n" +
-	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"{\n" +
+	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"\x9c\x01\n" +
+	"\x11ReceiveAnyRequest\x123\n" +
+	"\asources\x18\x01 \x03(\v2\x19.almanac.v1.ReceiveSourceR\asources\x12\x10\n" +
+	"\x03max\x18\x02 \x01(\rR\x03max\x12\x1c\n" +
+	"\await_ms\x18\x03 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12\x16\n" +
+	"\x06member\x18\x04 \x01(\tR\x06memberB\n" +
+	"\n" +
+	"\b_wait_ms\"Z\n" +
+	"\rReceiveSource\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
+	"\n" +
+	"must_exist\x18\x03 \x01(\bR\tmustExist\"I\n" +
+	"\x12ReceiveAnyResponse\x123\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.almanac.v1.ReceiveResultR\aresults\"|\n" +
+	"\rReceiveResult\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12,\n" +
+	"\x06events\x18\x02 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\x12'\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"{\n" +
 	"\x17UpdateDeliveriesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x124\n" +
@@ -6281,8 +6547,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x16EVENT_STEP_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11EVENT_STEP_MINUTE\x10\x01\x12\x13\n" +
 	"\x0fEVENT_STEP_HOUR\x10\x02\x12\x12\n" +
-	"\x0eEVENT_STEP_DAY\x10\x032\xb8\n" +
-	"\n" +
+	"\x0eEVENT_STEP_DAY\x10\x032\x85\v\n" +
 	"\x06Events\x12N\n" +
 	"\vCreateTopic\x12\x1e.almanac.v1.CreateTopicRequest\x1a\x1f.almanac.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -6301,7 +6566,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"Reschedule\x12#.almanac.v1.EventsRescheduleRequest\x1a$.almanac.v1.EventsRescheduleResponse\x12M\n" +
 	"\x06Replay\x12\x1f.almanac.v1.EventsReplayRequest\x1a .almanac.v1.EventsReplayResponse0\x01\x12L\n" +
 	"\tSubscribe\x12\x1c.almanac.v1.SubscribeRequest\x1a\x1d.almanac.v1.SubscribeResponse(\x010\x01\x12B\n" +
-	"\aReceive\x12\x1a.almanac.v1.ReceiveRequest\x1a\x1b.almanac.v1.ReceiveResponse\x12]\n" +
+	"\aReceive\x12\x1a.almanac.v1.ReceiveRequest\x1a\x1b.almanac.v1.ReceiveResponse\x12K\n" +
+	"\n" +
+	"ReceiveAny\x12\x1d.almanac.v1.ReceiveAnyRequest\x1a\x1e.almanac.v1.ReceiveAnyResponse\x12]\n" +
 	"\x10UpdateDeliveries\x12#.almanac.v1.UpdateDeliveriesRequest\x1a$.almanac.v1.UpdateDeliveriesResponse\x12?\n" +
 	"\x06Settle\x12\x19.almanac.v1.SettleRequest\x1a\x1a.almanac.v1.SettleResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
@@ -6318,7 +6585,7 @@ func file_almanac_v1_events_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
 var file_almanac_v1_events_proto_goTypes = []any{
 	(PublishOutcome)(0),               // 0: almanac.v1.PublishOutcome
 	(StartRule)(0),                    // 1: almanac.v1.StartRule
@@ -6363,158 +6630,168 @@ var file_almanac_v1_events_proto_goTypes = []any{
 	(*Delivery)(nil),                  // 40: almanac.v1.Delivery
 	(*ReceiveRequest)(nil),            // 41: almanac.v1.ReceiveRequest
 	(*ReceiveResponse)(nil),           // 42: almanac.v1.ReceiveResponse
-	(*UpdateDeliveriesRequest)(nil),   // 43: almanac.v1.UpdateDeliveriesRequest
-	(*DeliveryUpdate)(nil),            // 44: almanac.v1.DeliveryUpdate
-	(*UpdateDeliveriesResponse)(nil),  // 45: almanac.v1.UpdateDeliveriesResponse
-	(*SettleRequest)(nil),             // 46: almanac.v1.SettleRequest
-	(*Settlement)(nil),                // 47: almanac.v1.Settlement
-	(*SettleResponse)(nil),            // 48: almanac.v1.SettleResponse
-	(*Settled)(nil),                   // 49: almanac.v1.Settled
-	(*AckResults)(nil),                // 50: almanac.v1.AckResults
-	(*EventRef)(nil),                  // 51: almanac.v1.EventRef
-	(*StoredEvent)(nil),               // 52: almanac.v1.StoredEvent
-	(*EventsGetRequest)(nil),          // 53: almanac.v1.EventsGetRequest
-	(*EventsGetResponse)(nil),         // 54: almanac.v1.EventsGetResponse
-	(*EventGroup)(nil),                // 55: almanac.v1.EventGroup
-	(*EventFilter)(nil),               // 56: almanac.v1.EventFilter
-	(*EventsListRequest)(nil),         // 57: almanac.v1.EventsListRequest
-	(*EventsListResponse)(nil),        // 58: almanac.v1.EventsListResponse
-	(*EventsCancelRequest)(nil),       // 59: almanac.v1.EventsCancelRequest
-	(*EventsCancelResponse)(nil),      // 60: almanac.v1.EventsCancelResponse
-	(*EventChange)(nil),               // 61: almanac.v1.EventChange
-	(*EventsRescheduleRequest)(nil),   // 62: almanac.v1.EventsRescheduleRequest
-	(*EventsRescheduleResponse)(nil),  // 63: almanac.v1.EventsRescheduleResponse
-	(*EventsCountRequest)(nil),        // 64: almanac.v1.EventsCountRequest
-	(*EventsCountResponse)(nil),       // 65: almanac.v1.EventsCountResponse
-	(*EventCount)(nil),                // 66: almanac.v1.EventCount
-	(*EventsCancelWhereRequest)(nil),  // 67: almanac.v1.EventsCancelWhereRequest
-	(*EventsCancelWhereResponse)(nil), // 68: almanac.v1.EventsCancelWhereResponse
-	(*EventsReplayRequest)(nil),       // 69: almanac.v1.EventsReplayRequest
-	(*EventsReplayResponse)(nil),      // 70: almanac.v1.EventsReplayResponse
-	(*Guard)(nil),                     // 71: almanac.v1.Guard
-	(*RequestId)(nil),                 // 72: almanac.v1.RequestId
-	(*Error)(nil),                     // 73: almanac.v1.Error
-	(*GroupPolicy)(nil),               // 74: almanac.v1.GroupPolicy
-	(GroupMode)(0),                    // 75: almanac.v1.GroupMode
+	(*ReceiveAnyRequest)(nil),         // 43: almanac.v1.ReceiveAnyRequest
+	(*ReceiveSource)(nil),             // 44: almanac.v1.ReceiveSource
+	(*ReceiveAnyResponse)(nil),        // 45: almanac.v1.ReceiveAnyResponse
+	(*ReceiveResult)(nil),             // 46: almanac.v1.ReceiveResult
+	(*UpdateDeliveriesRequest)(nil),   // 47: almanac.v1.UpdateDeliveriesRequest
+	(*DeliveryUpdate)(nil),            // 48: almanac.v1.DeliveryUpdate
+	(*UpdateDeliveriesResponse)(nil),  // 49: almanac.v1.UpdateDeliveriesResponse
+	(*SettleRequest)(nil),             // 50: almanac.v1.SettleRequest
+	(*Settlement)(nil),                // 51: almanac.v1.Settlement
+	(*SettleResponse)(nil),            // 52: almanac.v1.SettleResponse
+	(*Settled)(nil),                   // 53: almanac.v1.Settled
+	(*AckResults)(nil),                // 54: almanac.v1.AckResults
+	(*EventRef)(nil),                  // 55: almanac.v1.EventRef
+	(*StoredEvent)(nil),               // 56: almanac.v1.StoredEvent
+	(*EventsGetRequest)(nil),          // 57: almanac.v1.EventsGetRequest
+	(*EventsGetResponse)(nil),         // 58: almanac.v1.EventsGetResponse
+	(*EventGroup)(nil),                // 59: almanac.v1.EventGroup
+	(*EventFilter)(nil),               // 60: almanac.v1.EventFilter
+	(*EventsListRequest)(nil),         // 61: almanac.v1.EventsListRequest
+	(*EventsListResponse)(nil),        // 62: almanac.v1.EventsListResponse
+	(*EventsCancelRequest)(nil),       // 63: almanac.v1.EventsCancelRequest
+	(*EventsCancelResponse)(nil),      // 64: almanac.v1.EventsCancelResponse
+	(*EventChange)(nil),               // 65: almanac.v1.EventChange
+	(*EventsRescheduleRequest)(nil),   // 66: almanac.v1.EventsRescheduleRequest
+	(*EventsRescheduleResponse)(nil),  // 67: almanac.v1.EventsRescheduleResponse
+	(*EventsCountRequest)(nil),        // 68: almanac.v1.EventsCountRequest
+	(*EventsCountResponse)(nil),       // 69: almanac.v1.EventsCountResponse
+	(*EventCount)(nil),                // 70: almanac.v1.EventCount
+	(*EventsCancelWhereRequest)(nil),  // 71: almanac.v1.EventsCancelWhereRequest
+	(*EventsCancelWhereResponse)(nil), // 72: almanac.v1.EventsCancelWhereResponse
+	(*EventsReplayRequest)(nil),       // 73: almanac.v1.EventsReplayRequest
+	(*EventsReplayResponse)(nil),      // 74: almanac.v1.EventsReplayResponse
+	(*Guard)(nil),                     // 75: almanac.v1.Guard
+	(*RequestId)(nil),                 // 76: almanac.v1.RequestId
+	(*Error)(nil),                     // 77: almanac.v1.Error
+	(*GroupPolicy)(nil),               // 78: almanac.v1.GroupPolicy
+	(GroupMode)(0),                    // 79: almanac.v1.GroupMode
 }
 var file_almanac_v1_events_proto_depIdxs = []int32{
-	9,  // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
-	9,  // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
-	9,  // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
-	9,  // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
-	21, // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
-	71, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
-	22, // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
-	72, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
-	25, // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
-	20, // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
-	73, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
-	0,  // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
-	20, // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
-	28, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
-	30, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
-	31, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
-	33, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
-	35, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
-	27, // 18: almanac.v1.SubscribeRequest.ping:type_name -> almanac.v1.SubscribePing
-	1,  // 19: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
-	74, // 20: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
-	75, // 21: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
-	29, // 22: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
-	20, // 23: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
-	32, // 24: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
-	20, // 25: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
-	20, // 26: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
-	34, // 27: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
-	20, // 28: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
-	20, // 29: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
-	2,  // 30: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
-	73, // 31: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
-	38, // 32: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
-	39, // 33: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
-	50, // 34: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
-	73, // 35: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
-	27, // 36: almanac.v1.SubscribeResponse.pong:type_name -> almanac.v1.SubscribePing
-	40, // 37: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
-	20, // 38: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
-	21, // 39: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
-	40, // 40: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
-	44, // 41: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
-	3,  // 42: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
-	49, // 43: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
-	47, // 44: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
-	49, // 45: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
-	2,  // 46: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
-	73, // 47: almanac.v1.Settled.error:type_name -> almanac.v1.Error
-	36, // 48: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
-	20, // 49: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
-	20, // 50: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
-	20, // 51: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
-	4,  // 52: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
-	21, // 53: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
-	71, // 54: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
-	51, // 55: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
-	52, // 56: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
-	55, // 57: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
-	5,  // 58: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
-	6,  // 59: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
-	21, // 60: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
-	56, // 61: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
-	52, // 62: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
-	51, // 63: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
-	72, // 64: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
-	61, // 65: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
-	7,  // 66: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
-	20, // 67: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
-	51, // 68: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
-	72, // 69: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
-	61, // 70: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
-	56, // 71: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
-	8,  // 72: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
-	66, // 73: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
-	56, // 74: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
-	56, // 75: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
-	20, // 76: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
-	52, // 77: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
-	10, // 78: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
-	12, // 79: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
-	14, // 80: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
-	16, // 81: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
-	18, // 82: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
-	23, // 83: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
-	53, // 84: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
-	57, // 85: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
-	64, // 86: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
-	59, // 87: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
-	67, // 88: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
-	62, // 89: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
-	69, // 90: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
-	26, // 91: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
-	41, // 92: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
-	43, // 93: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
-	46, // 94: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
-	11, // 95: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
-	13, // 96: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
-	15, // 97: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
-	17, // 98: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
-	19, // 99: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
-	24, // 100: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
-	54, // 101: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
-	58, // 102: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
-	65, // 103: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
-	60, // 104: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
-	68, // 105: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
-	63, // 106: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
-	70, // 107: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
-	37, // 108: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
-	42, // 109: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
-	45, // 110: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
-	48, // 111: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
-	95, // [95:112] is the sub-list for method output_type
-	78, // [78:95] is the sub-list for method input_type
-	78, // [78:78] is the sub-list for extension type_name
-	78, // [78:78] is the sub-list for extension extendee
-	0,  // [0:78] is the sub-list for field type_name
+	9,   // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,   // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
+	9,   // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,   // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
+	21,  // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
+	75,  // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
+	22,  // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
+	76,  // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
+	25,  // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
+	20,  // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
+	77,  // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
+	0,   // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
+	20,  // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
+	28,  // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
+	30,  // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
+	31,  // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
+	33,  // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
+	35,  // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
+	27,  // 18: almanac.v1.SubscribeRequest.ping:type_name -> almanac.v1.SubscribePing
+	1,   // 19: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
+	78,  // 20: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
+	79,  // 21: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
+	29,  // 22: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
+	20,  // 23: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
+	32,  // 24: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
+	20,  // 25: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
+	20,  // 26: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
+	34,  // 27: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
+	20,  // 28: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
+	20,  // 29: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
+	2,   // 30: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
+	77,  // 31: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
+	38,  // 32: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
+	39,  // 33: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
+	54,  // 34: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
+	77,  // 35: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
+	27,  // 36: almanac.v1.SubscribeResponse.pong:type_name -> almanac.v1.SubscribePing
+	40,  // 37: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
+	20,  // 38: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
+	21,  // 39: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
+	40,  // 40: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
+	44,  // 41: almanac.v1.ReceiveAnyRequest.sources:type_name -> almanac.v1.ReceiveSource
+	46,  // 42: almanac.v1.ReceiveAnyResponse.results:type_name -> almanac.v1.ReceiveResult
+	40,  // 43: almanac.v1.ReceiveResult.events:type_name -> almanac.v1.Delivery
+	77,  // 44: almanac.v1.ReceiveResult.error:type_name -> almanac.v1.Error
+	48,  // 45: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
+	3,   // 46: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
+	53,  // 47: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
+	51,  // 48: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
+	53,  // 49: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
+	2,   // 50: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
+	77,  // 51: almanac.v1.Settled.error:type_name -> almanac.v1.Error
+	36,  // 52: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
+	20,  // 53: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
+	20,  // 54: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
+	20,  // 55: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
+	4,   // 56: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
+	21,  // 57: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
+	75,  // 58: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
+	55,  // 59: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
+	56,  // 60: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
+	59,  // 61: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
+	5,   // 62: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
+	6,   // 63: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
+	21,  // 64: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
+	60,  // 65: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
+	56,  // 66: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
+	55,  // 67: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
+	76,  // 68: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
+	65,  // 69: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
+	7,   // 70: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
+	20,  // 71: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
+	55,  // 72: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
+	76,  // 73: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
+	65,  // 74: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
+	60,  // 75: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
+	8,   // 76: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
+	70,  // 77: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
+	60,  // 78: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
+	60,  // 79: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
+	20,  // 80: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
+	56,  // 81: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
+	10,  // 82: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
+	12,  // 83: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
+	14,  // 84: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
+	16,  // 85: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
+	18,  // 86: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
+	23,  // 87: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
+	57,  // 88: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
+	61,  // 89: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
+	68,  // 90: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
+	63,  // 91: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
+	71,  // 92: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
+	66,  // 93: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
+	73,  // 94: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
+	26,  // 95: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
+	41,  // 96: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
+	43,  // 97: almanac.v1.Events.ReceiveAny:input_type -> almanac.v1.ReceiveAnyRequest
+	47,  // 98: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
+	50,  // 99: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
+	11,  // 100: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
+	13,  // 101: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
+	15,  // 102: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
+	17,  // 103: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
+	19,  // 104: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
+	24,  // 105: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
+	58,  // 106: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
+	62,  // 107: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
+	69,  // 108: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
+	64,  // 109: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
+	72,  // 110: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
+	67,  // 111: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
+	74,  // 112: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
+	37,  // 113: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
+	42,  // 114: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
+	45,  // 115: almanac.v1.Events.ReceiveAny:output_type -> almanac.v1.ReceiveAnyResponse
+	49,  // 116: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
+	52,  // 117: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
+	100, // [100:118] is the sub-list for method output_type
+	82,  // [82:100] is the sub-list for method input_type
+	82,  // [82:82] is the sub-list for extension type_name
+	82,  // [82:82] is the sub-list for extension extendee
+	0,   // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_events_proto_init() }
@@ -6548,16 +6825,17 @@ func file_almanac_v1_events_proto_init() {
 		(*SubscribeResponse_Pong)(nil),
 	}
 	file_almanac_v1_events_proto_msgTypes[32].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[38].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[53].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[60].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[34].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[42].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[57].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[64].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_events_proto_rawDesc), len(file_almanac_v1_events_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   62,
+			NumMessages:   66,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -34,6 +34,7 @@ const (
 	Events_Replay_FullMethodName           = "/almanac.v1.Events/Replay"
 	Events_Subscribe_FullMethodName        = "/almanac.v1.Events/Subscribe"
 	Events_Receive_FullMethodName          = "/almanac.v1.Events/Receive"
+	Events_ReceiveAny_FullMethodName       = "/almanac.v1.Events/ReceiveAny"
 	Events_UpdateDeliveries_FullMethodName = "/almanac.v1.Events/UpdateDeliveries"
 	Events_Settle_FullMethodName           = "/almanac.v1.Events/Settle"
 )
@@ -106,6 +107,11 @@ type EventsClient interface {
 	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it,
 	// unless `must_exist` is set. The new group starts at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
+	// ReceiveAny is like Receive, but polls several groups in order of priority. A later group fills
+	// only what the earlier ones leave. A group's error does not end the wait for the others, and is
+	// part of the response. Only if all groups are "unavailable" does the call itself fail with that.
+	// Nodes up to 0.2.0 respond with "unimplemented".
+	ReceiveAny(ctx context.Context, in *ReceiveAnyRequest, opts ...grpc.CallOption) (*ReceiveAnyResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
 	UpdateDeliveries(ctx context.Context, in *UpdateDeliveriesRequest, opts ...grpc.CallOption) (*UpdateDeliveriesResponse, error)
@@ -301,6 +307,16 @@ func (c *eventsClient) Receive(ctx context.Context, in *ReceiveRequest, opts ...
 	return out, nil
 }
 
+func (c *eventsClient) ReceiveAny(ctx context.Context, in *ReceiveAnyRequest, opts ...grpc.CallOption) (*ReceiveAnyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReceiveAnyResponse)
+	err := c.cc.Invoke(ctx, Events_ReceiveAny_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *eventsClient) UpdateDeliveries(ctx context.Context, in *UpdateDeliveriesRequest, opts ...grpc.CallOption) (*UpdateDeliveriesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UpdateDeliveriesResponse)
@@ -389,6 +405,11 @@ type EventsServer interface {
 	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it,
 	// unless `must_exist` is set. The new group starts at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
+	// ReceiveAny is like Receive, but polls several groups in order of priority. A later group fills
+	// only what the earlier ones leave. A group's error does not end the wait for the others, and is
+	// part of the response. Only if all groups are "unavailable" does the call itself fail with that.
+	// Nodes up to 0.2.0 respond with "unimplemented".
+	ReceiveAny(context.Context, *ReceiveAnyRequest) (*ReceiveAnyResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
 	UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error)
@@ -448,6 +469,9 @@ func (UnimplementedEventsServer) Subscribe(grpc.BidiStreamingServer[SubscribeReq
 }
 func (UnimplementedEventsServer) Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Receive not implemented")
+}
+func (UnimplementedEventsServer) ReceiveAny(context.Context, *ReceiveAnyRequest) (*ReceiveAnyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReceiveAny not implemented")
 }
 func (UnimplementedEventsServer) UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method UpdateDeliveries not implemented")
@@ -714,6 +738,24 @@ func _Events_Receive_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Events_ReceiveAny_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReceiveAnyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventsServer).ReceiveAny(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Events_ReceiveAny_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventsServer).ReceiveAny(ctx, req.(*ReceiveAnyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Events_UpdateDeliveries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(UpdateDeliveriesRequest)
 	if err := dec(in); err != nil {
@@ -800,6 +842,10 @@ var Events_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Receive",
 			Handler:    _Events_Receive_Handler,
+		},
+		{
+			MethodName: "ReceiveAny",
+			Handler:    _Events_ReceiveAny_Handler,
 		},
 		{
 			MethodName: "UpdateDeliveries",

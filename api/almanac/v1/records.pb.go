@@ -1006,7 +1006,7 @@ type RecordsAwaitRequest struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The jobs' events, at most 1,000.
 	Events []*EventRef `protobuf:"bytes,3,rep,name=events,proto3" json:"events,omitempty"`
-	// How long to wait for the first end, in milliseconds, up to 60,000. If absent, it is 20,000.
+	// How long to wait, in milliseconds, up to 60,000. If absent, it is 20,000.
 	WaitMs        *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1496,11 +1496,12 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x10STEP_STATE_SLEPT\x10\x03\x12\x16\n" +
 	"\x12STEP_STATE_WAITING\x10\x04\x12\x18\n" +
 	"\x14STEP_STATE_SIGNALLED\x10\x05\x12\x18\n" +
-	"\x14STEP_STATE_TIMED_OUT\x10\x062\x8e\x03\n" +
+	"\x14STEP_STATE_TIMED_OUT\x10\x062\xdf\x03\n" +
 	"\aRecords\x12J\n" +
 	"\x05Write\x12\x1f.almanac.v1.RecordsWriteRequest\x1a .almanac.v1.RecordsWriteResponse\x12G\n" +
 	"\x04Load\x12\x1e.almanac.v1.RecordsLoadRequest\x1a\x1f.almanac.v1.RecordsLoadResponse\x12J\n" +
-	"\x05Await\x12\x1f.almanac.v1.RecordsAwaitRequest\x1a .almanac.v1.RecordsAwaitResponse\x12S\n" +
+	"\x05Await\x12\x1f.almanac.v1.RecordsAwaitRequest\x1a .almanac.v1.RecordsAwaitResponse\x12O\n" +
+	"\bAwaitAll\x12\x1f.almanac.v1.RecordsAwaitRequest\x1a .almanac.v1.RecordsAwaitResponse0\x01\x12S\n" +
 	"\bDescribe\x12\".almanac.v1.RecordsDescribeRequest\x1a#.almanac.v1.RecordsDescribeResponse\x12M\n" +
 	"\x06Signal\x12 .almanac.v1.RecordsSignalRequest\x1a!.almanac.v1.RecordsSignalResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
@@ -1564,15 +1565,17 @@ var file_almanac_v1_records_proto_depIdxs = []int32{
 	5,  // 18: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
 	11, // 19: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
 	13, // 20: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	15, // 21: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	17, // 22: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	6,  // 23: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	12, // 24: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	14, // 25: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	16, // 26: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	18, // 27: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	23, // [23:28] is the sub-list for method output_type
-	18, // [18:23] is the sub-list for method input_type
+	13, // 21: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	15, // 22: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	17, // 23: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	6,  // 24: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	12, // 25: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	14, // 26: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	14, // 27: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	16, // 28: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	18, // 29: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	24, // [24:30] is the sub-list for method output_type
+	18, // [18:24] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
 	18, // [18:18] is the sub-list for extension extendee
 	0,  // [0:18] is the sub-list for field type_name

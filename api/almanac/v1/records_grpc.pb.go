@@ -22,6 +22,7 @@ const (
 	Records_Write_FullMethodName    = "/almanac.v1.Records/Write"
 	Records_Load_FullMethodName     = "/almanac.v1.Records/Load"
 	Records_Await_FullMethodName    = "/almanac.v1.Records/Await"
+	Records_AwaitAll_FullMethodName = "/almanac.v1.Records/AwaitAll"
 	Records_Describe_FullMethodName = "/almanac.v1.Records/Describe"
 	Records_Signal_FullMethodName   = "/almanac.v1.Records/Signal"
 )
@@ -46,6 +47,10 @@ type RecordsClient interface {
 	// Await is a long poll that returns as soon as some of the jobs have ended. It needs the
 	// permission to publish. It also waits for a missing group, and then fails with "not_found".
 	Await(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (*RecordsAwaitResponse, error)
+	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
+	// stream ends when all jobs have ended or the wait is over. A message may be empty. Nodes up to
+	// 0.2.0 respond with "unimplemented".
+	AwaitAll(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsAwaitResponse], error)
 	// Describe returns the current state of one job. It needs the permission to publish, or with
 	// `steps` the permission to subscribe.
 	Describe(ctx context.Context, in *RecordsDescribeRequest, opts ...grpc.CallOption) (*RecordsDescribeResponse, error)
@@ -92,6 +97,25 @@ func (c *recordsClient) Await(ctx context.Context, in *RecordsAwaitRequest, opts
 	return out, nil
 }
 
+func (c *recordsClient) AwaitAll(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsAwaitResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Records_ServiceDesc.Streams[0], Records_AwaitAll_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[RecordsAwaitRequest, RecordsAwaitResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Records_AwaitAllClient = grpc.ServerStreamingClient[RecordsAwaitResponse]
+
 func (c *recordsClient) Describe(ctx context.Context, in *RecordsDescribeRequest, opts ...grpc.CallOption) (*RecordsDescribeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RecordsDescribeResponse)
@@ -132,6 +156,10 @@ type RecordsServer interface {
 	// Await is a long poll that returns as soon as some of the jobs have ended. It needs the
 	// permission to publish. It also waits for a missing group, and then fails with "not_found".
 	Await(context.Context, *RecordsAwaitRequest) (*RecordsAwaitResponse, error)
+	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
+	// stream ends when all jobs have ended or the wait is over. A message may be empty. Nodes up to
+	// 0.2.0 respond with "unimplemented".
+	AwaitAll(*RecordsAwaitRequest, grpc.ServerStreamingServer[RecordsAwaitResponse]) error
 	// Describe returns the current state of one job. It needs the permission to publish, or with
 	// `steps` the permission to subscribe.
 	Describe(context.Context, *RecordsDescribeRequest) (*RecordsDescribeResponse, error)
@@ -156,6 +184,9 @@ func (UnimplementedRecordsServer) Load(context.Context, *RecordsLoadRequest) (*R
 }
 func (UnimplementedRecordsServer) Await(context.Context, *RecordsAwaitRequest) (*RecordsAwaitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Await not implemented")
+}
+func (UnimplementedRecordsServer) AwaitAll(*RecordsAwaitRequest, grpc.ServerStreamingServer[RecordsAwaitResponse]) error {
+	return status.Error(codes.Unimplemented, "method AwaitAll not implemented")
 }
 func (UnimplementedRecordsServer) Describe(context.Context, *RecordsDescribeRequest) (*RecordsDescribeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
@@ -238,6 +269,17 @@ func _Records_Await_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Records_AwaitAll_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(RecordsAwaitRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(RecordsServer).AwaitAll(m, &grpc.GenericServerStream[RecordsAwaitRequest, RecordsAwaitResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Records_AwaitAllServer = grpc.ServerStreamingServer[RecordsAwaitResponse]
+
 func _Records_Describe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RecordsDescribeRequest)
 	if err := dec(in); err != nil {
@@ -302,6 +344,12 @@ var Records_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Records_Signal_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "AwaitAll",
+			Handler:       _Records_AwaitAll_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "almanac/v1/records.proto",
 }

@@ -37,7 +37,9 @@ type ScheduleDefinition struct {
 	// Headers that each run has in addition to "almanac-schedule" and "almanac-run".
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The payload of each run.
-	Payload       []byte `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
+	Payload []byte `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
+	// Skip a run while an earlier one is unfinished, so that runs neither overlap nor pile up.
+	NoOverlap     bool `protobuf:"varint,7,opt,name=no_overlap,json=noOverlap,proto3" json:"no_overlap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -114,6 +116,13 @@ func (x *ScheduleDefinition) GetPayload() []byte {
 	return nil
 }
 
+func (x *ScheduleDefinition) GetNoOverlap() bool {
+	if x != nil {
+		return x.NoOverlap
+	}
+	return false
+}
+
 // Schedule is a recurring schedule and its state.
 type Schedule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -126,8 +135,8 @@ type Schedule struct {
 	// When the next run is due, in milliseconds since 1970; 0 if the schedule is paused or has no
 	// further run.
 	NextMs int64 `protobuf:"varint,4,opt,name=next_ms,json=nextMs,proto3" json:"next_ms,omitempty"`
-	// Number of runs that were skipped after outages. For a cron rule, at most 1,000 runs are counted
-	// for each outage.
+	// Number of runs that were skipped after outages, or because of no_overlap. For a cron rule, at
+	// most 1,000 runs are counted for each outage.
 	Skipped       uint64 `protobuf:"varint,5,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -790,7 +799,7 @@ var File_almanac_v1_schedules_proto protoreflect.FileDescriptor
 const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"\n" +
 	"\x1aalmanac/v1/schedules.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x18almanac/v1/request.proto\"\xca\x01\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xf1\x01\n" +
 	"\x12ScheduleDefinition\x12\x12\n" +
 	"\x04cron\x18\x01 \x01(\tR\x04cron\x12\x1b\n" +
 	"\ttime_zone\x18\x02 \x01(\tR\btimeZone\x12\x19\n" +
@@ -798,7 +807,9 @@ const file_almanac_v1_schedules_proto_rawDesc = "" +
 	"\fcatch_up_all\x18\x04 \x01(\bR\n" +
 	"catchUpAll\x12,\n" +
 	"\aheaders\x18\x05 \x03(\v2\x12.almanac.v1.HeaderR\aheaders\x12\x18\n" +
-	"\apayload\x18\x06 \x01(\fR\apayload\"\xa9\x01\n" +
+	"\apayload\x18\x06 \x01(\fR\apayload\x12%\n" +
+	"\n" +
+	"no_overlap\x18\a \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\tnoOverlap\"\xa9\x01\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12>\n" +
 	"\n" +
@@ -917,6 +928,7 @@ func file_almanac_v1_schedules_proto_init() {
 		return
 	}
 	file_almanac_v1_events_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -17,7 +17,8 @@ const maxSlowLines = 10
 
 // longPolls are the methods that wait by design.
 var longPolls = []string{
-	almanacv1.Events_Receive_FullMethodName, almanacv1.Records_Await_FullMethodName,
+	almanacv1.Events_Receive_FullMethodName, almanacv1.Events_ReceiveAny_FullMethodName,
+	almanacv1.Records_Await_FullMethodName, almanacv1.Records_AwaitAll_FullMethodName,
 	almanacv1.Cluster_Merge_FullMethodName,
 }
 

@@ -38,7 +38,7 @@ type eventValidator struct {
 
 // eventsServer is the Events service.
 type eventsServer struct {
-	almanacv1.UnsafeEventsServer
+	almanacv1.UnimplementedEventsServer
 	*errorEncoder
 	*eventValidator
 	events      Events

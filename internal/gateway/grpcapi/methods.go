@@ -50,6 +50,8 @@ var Methods = auth.Methods{
 	almanacv1.Events_Receive_FullMethodName:          auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_Settle_FullMethodName:           auth.Unmetered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_UpdateDeliveries_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
+	// The handler authorizes each group, so that a missing permission does not stop the others.
+	almanacv1.Events_ReceiveAny_FullMethodName: auth.Metered(auth.Always()),
 	almanacv1.Events_Subscribe_FullMethodName: {
 		Rule: auth.Needs(subscribeGrants), Metering: auth.SelfPaced,
 	},
@@ -66,7 +68,7 @@ var Methods = auth.Methods{
 	// schedule.
 	almanacv1.Schedules_Put_FullMethodName: auth.Recorded(onTopic(rbac.Manage),
 		"topic", "name", "definition.cron", "definition.time_zone", "definition.every_ms",
-		"definition.catch_up_all"),
+		"definition.catch_up_all", "definition.no_overlap"),
 	almanacv1.Schedules_SetPaused_FullMethodName: auth.Recorded(onTopic(rbac.Manage),
 		"topic", "name", "paused"),
 	almanacv1.Schedules_Delete_FullMethodName: auth.Recorded(onTopic(rbac.Manage), "topic", "name"),
@@ -86,6 +88,7 @@ var Methods = auth.Methods{
 	almanacv1.Records_Write_FullMethodName:    auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Records_Await_FullMethodName:    auth.Metered(onTopic(rbac.Publish)),
+	almanacv1.Records_AwaitAll_FullMethodName: auth.Metered(onTopic(rbac.Publish)),
 	almanacv1.Records_Describe_FullMethodName: auth.Metered(auth.Needs(describeRecordGrants)),
 	almanacv1.Records_Signal_FullMethodName:   auth.Metered(onTopic(rbac.Publish)),
 

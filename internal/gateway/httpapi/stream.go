@@ -98,7 +98,7 @@ var watchMethods = map[string]bool{
 // acquireStreamSlot counts a long-running request against the limit Options.Streams. The caller
 // must call the returned function when the request ends.
 func (x *exchange) acquireStreamSlot(method string) (release func(), err error) {
-	if method == almanacv1.Records_Await_FullMethodName {
+	if method == almanacv1.Records_Await_FullMethodName || method == almanacv1.Records_AwaitAll_FullMethodName {
 		// Callers must not exclude the workers that they wait for.
 		return x.acquireSlot(&x.openAwaits, (x.opts.Streams+1)/2, "for the results of jobs")
 	}

@@ -729,6 +729,29 @@ class ReceiveResponse(Message):
     events: MutableSequence[Delivery]
     def __init__(self, *, events: Iterable[Delivery] | None = ...) -> None: ...
 
+class ReceiveAnyRequest(Message):
+    sources: MutableSequence[ReceiveSource]
+    max: b.int
+    wait_ms: b.int
+    member: b.str
+    def __init__(self, *, sources: Iterable[ReceiveSource] | None = ..., max: b.int | None = ..., wait_ms: b.int | None = ..., member: b.str | None = ...) -> None: ...
+
+class ReceiveSource(Message):
+    topic: b.str
+    group: b.str
+    must_exist: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., must_exist: b.bool | None = ...) -> None: ...
+
+class ReceiveAnyResponse(Message):
+    results: MutableSequence[ReceiveResult]
+    def __init__(self, *, results: Iterable[ReceiveResult] | None = ...) -> None: ...
+
+class ReceiveResult(Message):
+    index: b.int
+    events: MutableSequence[Delivery]
+    error: Error
+    def __init__(self, *, index: b.int | None = ..., events: Iterable[Delivery] | None = ..., error: Error | None = ...) -> None: ...
+
 class UpdateDeliveriesRequest(Message):
     topic: b.str
     group: b.str
@@ -937,6 +960,7 @@ class Events:
     Reschedule: _Method[EventsRescheduleRequest, EventsRescheduleResponse]
     Replay: _StreamMethod[EventsReplayRequest, EventsReplayResponse]
     Receive: _Method[ReceiveRequest, ReceiveResponse]
+    ReceiveAny: _Method[ReceiveAnyRequest, ReceiveAnyResponse]
     UpdateDeliveries: _Method[UpdateDeliveriesRequest, UpdateDeliveriesResponse]
     Settle: _Method[SettleRequest, SettleResponse]
 
@@ -2025,6 +2049,7 @@ class Records:
     Write: _Method[RecordsWriteRequest, RecordsWriteResponse]
     Load: _Method[RecordsLoadRequest, RecordsLoadResponse]
     Await: _Method[RecordsAwaitRequest, RecordsAwaitResponse]
+    AwaitAll: _StreamMethod[RecordsAwaitRequest, RecordsAwaitResponse]
     Describe: _Method[RecordsDescribeRequest, RecordsDescribeResponse]
     Signal: _Method[RecordsSignalRequest, RecordsSignalResponse]
 
@@ -2329,7 +2354,8 @@ class ScheduleDefinition(Message):
     catch_up_all: b.bool
     headers: MutableSequence[Header]
     payload: b.bytes
-    def __init__(self, *, cron: b.str | None = ..., time_zone: b.str | None = ..., every_ms: b.int | None = ..., catch_up_all: b.bool | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ...) -> None: ...
+    no_overlap: b.bool
+    def __init__(self, *, cron: b.str | None = ..., time_zone: b.str | None = ..., every_ms: b.int | None = ..., catch_up_all: b.bool | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ..., no_overlap: b.bool | None = ...) -> None: ...
 
 class Schedule(Message):
     name: b.str
