@@ -106,7 +106,7 @@ func TestStepFailureEndsBlockedWaitsAndKeepsStepsInFlight(t *testing.T) {
 	})
 	j.publish("j")
 	record := j.awaitStatus("j", backoff)
-	equal(t, record.Error, "smtp")
+	equal(t, record.Error, `smtp (in step "ask")`)
 	equal(t, len(record.Steps), 2)
 }
 

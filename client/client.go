@@ -47,6 +47,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strconv"
 	"sync"
@@ -94,9 +95,12 @@ type Options struct {
 	// receives the addresses that the client is dialing, and must not block.
 	Trying func(addresses []string)
 	// Warn receives each warning once, such as that a topic exists with other settings than those
-	// requested. By default, the client logs them with package slog.
+	// requested. By default, the client writes them to Logger.
 	// A step that a suspension has skipped is reported once per attempt.
 	Warn func(message string)
+	// Logger receives each failed attempt of a job, with its task, ID and step. If it is nil, the
+	// client uses [slog.Default].
+	Logger *slog.Logger
 	// Certs is a directory with the certificates for TLS. It must contain the cluster's CA
 	// certificate, ca.crt. For mutual TLS, it must also contain the client's certificate and key,
 	// tls.crt and tls.key. The command "almanac cert user" creates these files.
@@ -141,7 +145,7 @@ type Client struct {
 	end         context.CancelFunc
 	following   sync.Once
 	used        atomic.Pointer[server]
-	warned      sync.Map    // the set of warnings so far
+	warned      sync.Map    // the causes of the warnings so far
 	queues      sync.Map    // the names of the queues that Queue.ensure has handled
 	hedging     atomic.Bool // set while a hedged read is in flight
 

@@ -85,6 +85,9 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 	for n := 0; ; n++ {
 		result, err := Result[R](ctx, c, h.queue, QueueGroup, h.Event())
 		e, ok := errors.AsType[*JobError](err)
+		if ok {
+			e.Job = h.String()
+		}
 		unknownJob := ok && e.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN
 		if !unknownJob && ReasonOf(err) != ReasonNotFound {
 			return result, err

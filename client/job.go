@@ -1,9 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -86,12 +88,51 @@ func (j *job) answer(result []byte, handlerErr error) {
 		}
 	}
 	interrupted := j.held.Err() != nil
-	if err != nil && !interrupted && j.plan.afterFailure != nil {
-		err = j.plan.afterFailure(j.earlierFailures()+1, err)
+	if err != nil && !interrupted && !nackFor(err).Snooze {
+		err = j.noteFailure(err)
 	}
 	j.release()
 	j.cancel(nil)
 	j.sub.reportResult(j.event, err, interrupted)
+}
+
+// noteFailure logs the failure of the attempt, and returns the error with which to nack the event.
+func (j *job) noteFailure(err error) error {
+	if j.plan.afterFailure != nil {
+		err = j.plan.afterFailure(j.earlierFailures()+1, err)
+	}
+	e := j.event
+	log := j.sub.c.logger().With("topic", e.Topic, "error", err)
+	if task := e.Task(); task != "" {
+		log = log.With("task", task)
+	}
+	if step := j.calls.failedStep(); step != "" {
+		log = log.With("step", step)
+		err = &stepError{err, step}
+	}
+	log.ErrorContext(j, "almanac: a job has failed", "job", e.name(), "attempt", e.Attempt)
+	return err
+}
+
+// name identifies an event in messages.
+func (e *Event) name() string {
+	return cmp.Or(e.MessageID, fmt.Sprintf("%d/%v", e.Partition, e.Position))
+}
+
+// stepError adds the name of the failed step to the first line of a job's stored error.
+type stepError struct {
+	error
+	step string
+}
+
+func (e *stepError) Unwrap() error { return e.error }
+
+// Error shortens a long first line, because the cluster would cut off the name.
+func (e *stepError) Error() string {
+	text := strings.ToValidUTF8(e.error.Error(), "\uFFFD")
+	first, _, _ := strings.Cut(text, "\n")
+	suffix := fmt.Sprintf(" (in step %q)", e.step)
+	return truncate(first, max(maxErrorBytes-len(suffix), 0)) + suffix + text[len(first):]
 }
 
 // suspend is writeAnswer for a suspension, which overrides the handler's error.

@@ -13,6 +13,11 @@ const maxNackDelay = 365 * 24 * time.Hour
 // maxErrorBytes is how much of a nack's error text the cluster keeps.
 const maxErrorBytes = 1024
 
+// truncate shortens a text without splitting a character.
+func truncate(text string, maxBytes int) string {
+	return strings.ToValidUTF8(text[:min(len(text), maxBytes)], "")
+}
+
 // NackOptions control how nacked events are retried.
 type NackOptions struct {
 	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy
@@ -44,7 +49,7 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
 		return e
 	}
-	o.Error = strings.ToValidUTF8(o.Error[:min(len(o.Error), maxErrorBytes)], "")
+	o.Error = truncate(o.Error, maxErrorBytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.endedErr(); err != nil {

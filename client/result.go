@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -13,10 +14,18 @@ import (
 type JobError struct {
 	Status  almanacv1.JobStatus // dead, cancelled, finished or unknown
 	Message string              // the last error of a dead job
+	Job     string              // the string of the handle, if [Handle.Result] has returned the error
 }
 
 // Error implements error.
 func (e *JobError) Error() string {
+	if e.Job == "" {
+		return e.explanation()
+	}
+	return fmt.Sprintf("%s (job %s)", e.explanation(), e.Job)
+}
+
+func (e *JobError) explanation() string {
 	switch e.Status {
 	case almanacv1.JobStatus_JOB_STATUS_DEAD:
 		if e.Message == "" {

@@ -86,7 +86,7 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	returned := false
 	defer func() {
 		if !returned { // The handler may recover.
-			j.calls.fail(fmt.Errorf("the %s %q panicked", kind, name))
+			j.calls.fail(name, fmt.Errorf("the %s %q panicked", kind, name))
 		}
 	}()
 	s, err := j.openStep(ctx, kind, name)
@@ -97,7 +97,7 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 	if err != nil && j.held.Err() != nil {
 		j.calls.interrupt(context.Cause(j.held))
 	} else if err != nil {
-		j.calls.fail(err)
+		j.calls.fail(name, err)
 	}
 	return v, err
 }

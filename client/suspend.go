@@ -45,10 +45,11 @@ type callGate struct {
 	closed   bool                     // the handler has returned
 	changed  chan struct{}            // closed by the next change; nil if no goroutine waits for one
 
-	halt     error  // the error of all blocked and later calls
-	failed   bool   // halt is the failure of a call
-	cutShort bool   // a call was rejected or interrupted, so the job must not succeed
-	lateCall string // the name of the first call that started after the failure
+	halt       error  // the error of all blocked and later calls
+	failed     bool   // halt is the failure of a call
+	failedCall string // the name of that call, if it has one
+	cutShort   bool   // a call was rejected or interrupted, so the job must not succeed
+	lateCall   string // the name of the first call that started after the failure
 }
 
 // claim reserves a name for the rest of the attempt.
@@ -95,12 +96,13 @@ func (g *callGate) leave() {
 
 // fail halts the attempt with a call's error. Failures are not stored, so a handler that continued
 // could take one branch in this attempt, and another in the next.
-func (g *callGate) fail(err error) {
+func (g *callGate) fail(name string, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.halt == nil && !g.closed {
 		g.halt = err
 		g.failed = true
+		g.failedCall = name
 		g.notify()
 	}
 }
@@ -191,6 +193,13 @@ func (g *callGate) used() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return len(g.names) > 0
+}
+
+// failedStep returns the name of the call whose failure has halted the attempt, or "".
+func (g *callGate) failedStep() string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.failedCall
 }
 
 // outcome returns the error that ends the attempt, given that of its handler. Both may be nil.

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -9,6 +10,28 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
+
+// noClient reports the warnings of the calls that work without a client: those for the outbox.
+var noClient = new(Client)
+
+func (c *Client) logger() *slog.Logger { return cmp.Or(c.opts.Logger, slog.Default()) }
+
+func (c *Client) warn(message string) {
+	if c.opts.Warn != nil {
+		c.opts.Warn(message)
+	} else {
+		c.logger().Warn("almanac: " + message)
+	}
+}
+
+func (c *Client) warnOnce(message string) { c.warnOncePer(message, message) }
+
+// warnOncePer is for messages that differ although their cause is the same.
+func (c *Client) warnOncePer(cause, message string) {
+	if _, repeated := c.warned.LoadOrStore(cause, true); !repeated {
+		c.warn(message)
+	}
+}
 
 // warnIfDifferent warns once if a create with IfNotExists has found an object with other settings.
 // It compares the fields that the request sets with the object's fields of the same names.
@@ -20,20 +43,6 @@ func (c *Client) warnIfDifferent(object string, request, existing proto.Message)
 	slices.Sort(list)
 	c.warnOnce(fmt.Sprintf("%s exists with %s; alter or recreate it to apply the new settings",
 		object, strings.Join(list, ", ")))
-}
-
-func (c *Client) warnOnce(message string) {
-	if _, repeated := c.warned.LoadOrStore(message, true); !repeated {
-		c.warn(message)
-	}
-}
-
-func (c *Client) warn(message string) {
-	if c.opts.Warn != nil {
-		c.opts.Warn(message)
-	} else {
-		slog.Warn("almanac: " + message)
-	}
 }
 
 func differences(request, existing protoreflect.Message) (list []string) {

@@ -1,0 +1,30 @@
+package almanactest_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+func TestFailureNamesItsTaskJobAndStep(t *testing.T) {
+	k := startTasks(t)
+	var log bytes.Buffer
+	k.c = connect(t, k.Server, client.Options{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	task := client.NewTask[int, int](mail, "ship", client.TaskOptions{Attempts: 1})
+	stop := k.serve(task.Handler(func(ctx context.Context, length int) (int, error) {
+		own := errors.New(strings.Repeat("é", length) + "\nmore")
+		_, err := client.Step(ctx, "label", func(context.Context) (int, error) { return 0, own })
+		equal(t, err, own)
+		return 0, err
+	}))
+	h := k.enqueue(task.Using(client.EnqueueOptions{ID: "order-17"}), 1)
+	wantError(t, errorOf(h.Result(k.ctx)), "dead: é (in step \"label\")\nmore (job mail/order-17)")
+	wantError(t, errorOf(k.enqueue(task, 2000).Result(k.ctx)), `é (in step "label")`)
+	stop()
+	wantError(t, errors.New(log.String()), "task=ship step=label job=order-17")
+}
