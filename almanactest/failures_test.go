@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"testing"
@@ -27,4 +28,18 @@ func TestFailureNamesItsTaskJobAndStep(t *testing.T) {
 	wantError(t, errorOf(k.enqueue(task, 2000).Result(k.ctx)), `é (in step "label")`)
 	stop()
 	wantError(t, errors.New(log.String()), "task=ship step=label job=order-17")
+}
+
+func TestNewStepResetsTheFailuresOfItsEvent(t *testing.T) {
+	j := startJobs(t)
+	j.work(1, func(ctx context.Context, e *client.Event) (string, error) {
+		if e.Attempt == 1 {
+			return failingStep(ctx, "charge")
+		}
+		during, err := client.Step(ctx, "charge", func(context.Context) (uint32, error) { return e.Failures, nil })
+		return fmt.Sprint(during, e.Failures), err
+	})
+	j.publish("j")
+	j.advance("j")
+	j.wantResult("j", "1 0")
 }

@@ -27,8 +27,8 @@ type job struct {
 	calls    callGate
 	record   recordCache
 	progress progressWriter
-	advanced atomic.Bool // the attempt has stored a new name, which resets the count of failures
-	skipped  atomic.Bool // the suspension has kept a new step from running
+	failures atomic.Uint32 // number of failures since the job last stored a new name
+	skipped  atomic.Bool   // the suspension has kept a new step from running
 }
 
 // startJob holds an event until job.answer is called.
@@ -36,6 +36,7 @@ func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job
 	j := &job{sub: s, event: e, plan: plan}
 	j.held, j.cancel = context.WithCancelCause(ctx)
 	j.Context = j.held
+	j.failures.Store(e.Failures)
 	j.release = s.hold([]*Event{e}, &holder{lost: func() { j.cancel(ErrEventLost) }})
 	return j
 }
@@ -65,6 +66,13 @@ func EventOf(ctx context.Context) *Event {
 		return nil
 	}
 	return j.event
+}
+
+// showFailures updates Event.Failures. No step may be in flight, because it could read the field.
+func (j *job) showFailures() {
+	if n := j.failures.Load(); n != j.event.Failures {
+		j.event.Failures = n
+	}
 }
 
 // lose ends the handler's context, and returns the cause.
@@ -99,7 +107,7 @@ func (j *job) answer(result []byte, handlerErr error) {
 // noteFailure logs the failure of the attempt, and returns the error with which to nack the event.
 func (j *job) noteFailure(err error) error {
 	if j.plan.afterFailure != nil {
-		err = j.plan.afterFailure(j.earlierFailures()+1, err)
+		err = j.plan.afterFailure(j.failures.Load()+1, err)
 	}
 	e := j.event
 	log := j.sub.c.logger().With("topic", e.Topic, "error", err)
@@ -145,13 +153,6 @@ func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
 		w.DurationMs = &limit
 	}
 	return j.writeAnswer(w)
-}
-
-func (j *job) earlierFailures() uint32 {
-	if j.advanced.Load() {
-		return 0
-	}
-	return j.event.Failures
 }
 
 // writeAnswer finishes or suspends the job, and returns what to report on the stream.

@@ -82,7 +82,7 @@ func withStep[T any](ctx context.Context, kind stepKind, name string, body func(
 		}
 		return v, err
 	}
-	defer j.calls.leave()
+	defer j.calls.leave(j.showFailures)
 	returned := false
 	defer func() {
 		if !returned { // The handler may recover.
@@ -147,7 +147,7 @@ func (s *step) write(w *almanacv1.RecordWrite) (almanacv1.RecordOutcome, error) 
 	w.Name = s.name
 	outcome, err := s.job.write(s.job, w)
 	if err == nil && s.stored == nil {
-		s.job.advanced.Store(true)
+		s.job.failures.Store(0)
 	}
 	if outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE {
 		return outcome, err
@@ -238,7 +238,7 @@ func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (retry b
 		return clusterDown(err), err
 	}
 	s.stored = &almanacv1.JobStep{Value: item.Value}
-	j.advanced.Store(true)
+	j.failures.Store(0)
 	return false, nil
 }
 

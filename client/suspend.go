@@ -87,10 +87,14 @@ func (g *callGate) enter(name string) error {
 	return nil
 }
 
-func (g *callGate) leave() {
+// leave ends a call. If no other is in flight, it runs whenIdle before it admits the next.
+func (g *callGate) leave(whenIdle func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.inFlight--
+	if g.inFlight == 0 {
+		whenIdle()
+	}
 	g.notify()
 }
 
