@@ -6,10 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 func TestFailureNamesItsTaskJobAndStep(t *testing.T) {
@@ -42,4 +45,39 @@ func TestNewStepResetsTheFailuresOfItsEvent(t *testing.T) {
 	j.publish("j")
 	j.advance("j")
 	j.wantResult("j", "1 0")
+}
+
+func TestExceededLimitMakesADeadLetterAtOnce(t *testing.T) {
+	j := startJobs(t)
+	large := strings.Repeat("x", 250<<10)
+	fill := func(step func(name string) (string, error)) (err error) {
+		for i := 0; err == nil; i++ {
+			_, err = step(fmt.Sprint(i))
+		}
+		return errors.New(err.Error()) // A handler need not wrap the error.
+	}
+	runAll := func(ctx context.Context, n int, child client.NewEvent) error {
+		return errorOf(client.RunAll[int](ctx, "all", "jobs", "run", slices.Repeat([]client.NewEvent{child}, n)))
+	}
+	excesses := map[string]func(context.Context) error{
+		"steps": func(ctx context.Context) error {
+			return fill(func(name string) (string, error) { return client.Step(ctx, name, constant(large)) })
+		},
+		"transactions": func(ctx context.Context) error {
+			return fill(func(name string) (string, error) {
+				return client.TxStep(ctx, name, func(context.Context, *client.Tx) (string, error) { return large, nil })
+			})
+		},
+		"name":     func(ctx context.Context) error { return client.Sleep(ctx, large[:257], 0) },
+		"sleep":    func(ctx context.Context) error { return client.Sleep(ctx, "s", 400*24*time.Hour) },
+		"progress": func(ctx context.Context) error { return client.SetProgress(ctx, large) },
+		"children": func(ctx context.Context) error { return runAll(ctx, 1001, client.NewEvent{}) },
+		"payloads": func(ctx context.Context) error { return runAll(ctx, 70, client.NewEvent{Payload: []byte(large)}) },
+	}
+	j.ctx = poll.Context(t, time.Minute)
+	j.work(1, func(ctx context.Context, e *client.Event) (string, error) { return "", excesses[e.MessageID](ctx) })
+	for id := range excesses {
+		j.publish(id)
+		wantJobError(t, errorOf(j.result(id)), dead) // A retry would wait for an hour.
+	}
 }

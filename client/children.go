@@ -74,9 +74,9 @@ func checkChildren(name string, children []NewEvent) error {
 	maxNameBytes := maxStepNameBytes - len(chunkName("", maxJobsPerRequest))
 	switch {
 	case len(children) > maxJobsPerRequest:
-		return errInvalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest)
+		return unstorable(errInvalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
 	case len(name) > maxNameBytes:
-		return errInvalid("the name %q must have at most %d bytes", name, maxNameBytes)
+		return unstorable(errInvalid("the name %q must have at most %d bytes", name, maxNameBytes))
 	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
 		return errInvalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
 	}

@@ -91,9 +91,6 @@ func (j *job) answer(result []byte, handlerErr error) {
 		err = j.suspend(s.write, handlerErr)
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
-		if ReasonOf(err) == ReasonTooLarge { // as in encodeResult
-			err = GiveUp(err)
-		}
 	}
 	interrupted := j.held.Err() != nil
 	if err != nil && !interrupted && !nackFor(err).Snooze {

@@ -78,6 +78,9 @@ func (j *job) write(ctx context.Context, w *almanacv1.RecordWrite) (outcome alma
 	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
 		return 0, j.lose()
 	}
+	if reason := ReasonOf(err); reason == ReasonTooLarge || reason == ReasonInvalid {
+		return 0, unstorable(err)
+	}
 	return outcome, err
 }
 

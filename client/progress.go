@@ -22,7 +22,7 @@ func SetProgress(ctx context.Context, value any) error {
 	}
 	data, err := encodeValue("the progress", value, maxProgressBytes)
 	if err != nil {
-		return err
+		return unstorable(err)
 	}
 	if _, err := j.deliveryID(); err != nil {
 		return err

@@ -178,11 +178,11 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 	}
 	value, err = encodeValue(s.valueName(), &v, maxValueBytes)
 	if err != nil {
-		return nil, GiveUp(err) // as in encodeResult
+		return nil, unstorable(err)
 	}
 	// Once stored, a value that cannot be decoded would fail all later attempts too.
 	if _, err := decodeValue[T](s.valueName(), value); err != nil {
-		return nil, GiveUp(err)
+		return nil, unstorable(err)
 	}
 	return value, nil
 }
@@ -233,6 +233,9 @@ func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (retry b
 	}
 	if rejectedAsLate(err) {
 		return false, j.lose()
+	}
+	if rejectedFor(err) == ReasonTooLarge {
+		return false, unstorable(err)
 	}
 	if err != nil {
 		return clusterDown(err), err

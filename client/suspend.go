@@ -55,7 +55,7 @@ type callGate struct {
 // claim reserves a name for the rest of the attempt.
 func (g *callGate) claim(name string) error {
 	if name == "" || len(name) > maxStepNameBytes || !utf8.ValidString(name) {
-		return errInvalid("the name %q must have 1 to %d bytes of UTF-8", name, maxStepNameBytes)
+		return unstorable(errInvalid("the name %q must have 1 to %d bytes of UTF-8", name, maxStepNameBytes))
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -218,6 +218,9 @@ func (g *callGate) outcome(err error) error {
 	}
 	if err == nil && g.cutShort {
 		err = g.halt
+	}
+	if err != nil && errors.As(g.halt, new(*unstorableError)) {
+		err = GiveUp(err) // The handler may have replaced the error.
 	}
 	if g.lateCall != "" {
 		return fmt.Errorf("%w (%q has not run, because an earlier step had failed; "+

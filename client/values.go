@@ -33,12 +33,18 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 	return data, nil
 }
 
-// encodeResult gives up on a result that cannot be stored, because a retry would only repeat the
-// effects of a handler that has completed.
+// unstorableError says that the job's record cannot take a write. A retry would only repeat the
+// effects that precede the write, so the job becomes a dead letter.
+type unstorableError struct{ error }
+
+func unstorable(err error) error { return &unstorableError{GiveUp(err)} }
+
+func (e *unstorableError) Unwrap() error { return e.error }
+
 func encodeResult(v any) ([]byte, error) {
 	data, err := encodeValue("the job's result", v, maxValueBytes)
 	if err != nil {
-		return nil, GiveUp(err)
+		return nil, unstorable(err)
 	}
 	return data, nil
 }
