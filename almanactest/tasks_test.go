@@ -59,6 +59,17 @@ func (k *tasks) policy() *almanacv1.GroupPolicy {
 	return must(k.c.Groups.List(k.ctx, "mail"))(k.t)[0].Policy
 }
 
+// wantWarnings checks all warnings since its last call.
+func (k *tasks) wantWarnings(parts ...string) {
+	k.t.Helper()
+	if len(k.warnings) != len(parts) {
+		k.t.Fatalf("got %d warnings, want %q", len(k.warnings), parts)
+	}
+	for _, part := range parts {
+		wantError(k.t, <-k.warnings, part)
+	}
+}
+
 func zero(context.Context, int) (int, error) { return 0, nil }
 
 func TestEnqueueAloneInBulkAndInATransaction(t *testing.T) {
@@ -380,4 +391,22 @@ func TestTransactionsAndRunAllCreateADeletedQueueAgain(t *testing.T) {
 	}))
 	k.advance(k.enqueue(parent, 1)) // The first attempt notices the deletion.
 	must(k.c.Events.DescribeTopic(k.ctx, "mail"))(t)
+}
+
+func TestRunAllFollowsAReorderedListAndWarnsOfAChangedOne(t *testing.T) {
+	k := startTasks(t)
+	parent := client.NewTask[[]int, string](mail, "parent", client.TaskOptions{})
+	k.serve(doubler, parent.Handler(func(ctx context.Context, list []int) (string, error) {
+		if client.EventOf(ctx).Attempt == 1 { // The children need the only slot, so this attempt ends.
+			list = []int{1, 2}
+		}
+		results, err := double.RunAll(ctx, "all", list)
+		return fmt.Sprint(results), err
+	}))
+	run := func(list ...int) string { return must(must(parent.Enqueue(k.ctx, k.c, list))(t).Result(k.ctx))(t) }
+	equal(t, run(2, 1), "[{4 <nil>} {2 <nil>}]")
+	k.wantWarnings()
+	equal(t, run(2, 3), "[{2 <nil>} {4 <nil>}]")
+	equal(t, run(2), "[{2 <nil>} {4 <nil>}]")
+	k.wantWarnings("compute the list in a step")
 }

@@ -3,11 +3,13 @@ package client
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
+	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
@@ -27,6 +29,10 @@ type ChildResult[R any] struct {
 // RunAll publishes up to 1,000 child jobs in a [TxStep], and returns their outcomes in the group,
 // in order. Until all have ended, it suspends the job as [Sleep] does, for up to a minute at a
 // time. It assigns the children's message IDs. Cancelling the parent does not cancel them.
+//
+// A later attempt may pass the children in another order, and gets the outcomes in that order. It
+// recognizes a child by its payload, ordering key and task. After any other change, RunAll warns,
+// and returns the outcomes of the original children in their original order.
 //
 // The outcomes are stored in further steps, and count against the parent's limit of 4 MiB.
 func RunAll[R any](ctx context.Context, name, topic, group string, children []NewEvent) ([]ChildResult[R], error) {
@@ -51,7 +57,15 @@ func runAll[R any](
 			return nil, err
 		}
 		batch.group = group
-		return batch.outcomes(ctx, s)
+		outcomes, err := batch.outcomes(ctx, s)
+		if err != nil {
+			return nil, err
+		}
+		outcomes, matched := matchOutcomes(outcomes, batch.Hashes, children)
+		if !matched {
+			s.warnOfChangedChildren()
+		}
+		return outcomes, nil
 	})
 	if err != nil {
 		return nil, err
@@ -89,8 +103,10 @@ type childBatch struct {
 	Prefix string         `json:"prefix"`
 	Count  int            `json:"count"`
 	Keys   map[int][]byte `json:"keys,omitempty"`
+	// Hashes is the concatenation of each child's childHash. Release 0.2.0 neither writes nor reads it.
+	Hashes []byte `json:"hashes,omitempty"`
 
-	group groupName // that of this attempt, because a fix or a restore can change the names
+	group groupName `json:"-"` // that of this attempt, because a fix or a restore can change the names
 }
 
 // childOutcome is an element of a chunk: a step that stores the outcomes of consecutive children.
@@ -109,9 +125,14 @@ func publishChildren(tx *Tx, topic string, children []NewEvent) (childBatch, err
 	children = slices.Clone(children)
 	for i := range children {
 		children[i].MessageID = b.id(i)
+		hash := hashChild(&children[i])
+		b.Hashes = append(b.Hashes, hash[:]...)
 		if key := children[i].OrderingKey; len(key) > 0 {
 			b.Keys[i] = key
 		}
+	}
+	if _, err := encodeValue("the children", b, maxValueBytes); err != nil {
+		b.Hashes = nil // The keys may still fit.
 	}
 	return b, tx.Publish(topic, children...)
 }
@@ -217,4 +238,63 @@ func encodeChunk(records []*almanacv1.JobRecord) []byte {
 		elements = append(elements, element)
 	}
 	return fmt.Appendf(nil, "[%s]", bytes.Join(elements, []byte(",")))
+}
+
+// childHash identifies a child within its batch. Two of 1,000 collide once in 500 million batches.
+type childHash [6]byte
+
+// hashChild omits times and most headers, because those may differ in each attempt.
+func hashChild(e *NewEvent) childHash {
+	h := sha256.New()
+	fmt.Fprintf(h, "%q%q", headerValue(e.Headers, headerTask), e.OrderingKey)
+	h.Write(sortObjectKeys(e.Payload))
+	return childHash(h.Sum(nil))
+}
+
+// sortObjectKeys returns JSON in a canonical form, and any other payload as it is.
+func sortObjectKeys(payload []byte) []byte {
+	if !json.Valid(payload) || !utf8.Valid(payload) {
+		return payload
+	}
+	decoder := json.NewDecoder(bytes.NewReader(payload))
+	decoder.UseNumber() // Large integers would be rounded to the same float.
+	var value any
+	_ = decoder.Decode(&value) // Neither call can fail for valid JSON.
+	sorted, _ := json.Marshal(value)
+	return sorted
+}
+
+// matchOutcomes puts the outcomes of the published children into the order of this attempt's
+// children. If those are not the same ones, it keeps the stored order, and reports false.
+func matchOutcomes(stored []childOutcome, hashes []byte, children []NewEvent) ([]childOutcome, bool) {
+	const size = len(childHash{})
+	if len(children) != len(stored) {
+		return stored, false
+	}
+	if len(hashes) != size*len(stored) { // The batch has none.
+		return stored, true
+	}
+	unmatched := map[childHash][]childOutcome{}
+	for i, outcome := range stored {
+		hash := childHash(hashes[size*i:])
+		unmatched[hash] = append(unmatched[hash], outcome)
+	}
+	matched := make([]childOutcome, len(children))
+	for i := range children {
+		hash := hashChild(&children[i])
+		equal := unmatched[hash]
+		if len(equal) == 0 {
+			return stored, false
+		}
+		matched[i] = equal[0]
+		unmatched[hash] = equal[1:]
+	}
+	return matched, true
+}
+
+func (s *step) warnOfChangedChildren() {
+	e := s.job.event
+	cause := fmt.Sprintf("children of %q %q", e.Topic, e.Task())
+	s.job.sub.c.warnOncePer(cause, fmt.Sprintf("RunAll %q of job %q in topic %q has other children than in an earlier "+
+		"attempt, and returns the outcomes of the original ones; compute the list in a step", s.name, e.name(), e.Topic))
 }

@@ -2,7 +2,10 @@ package client
 
 import (
 	"bytes"
+	"fmt"
+	"slices"
 	"testing"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
@@ -19,4 +22,42 @@ func FuzzChunkOfOutcomes(f *testing.F) {
 			t.Errorf("a chunk of %d bytes has %d outcomes: %v", len(chunk), len(outcomes), err)
 		}
 	})
+}
+
+func TestMatchOutcomesRecognizesAChildByPayloadKeyAndTask(t *testing.T) {
+	published := []NewEvent{
+		{Payload: []byte(`{"a":1,"b":9007199254740992}`)}, {Payload: []byte(`{"a":1,"b":9007199254740993}`)},
+		{OrderingKey: []byte("k")}, {Headers: []Header{{headerTask, []byte("k")}}}, {}, {},
+	}
+	var stored []childOutcome
+	for i := range published {
+		stored = append(stored, childOutcome{Error: fmt.Sprint(i)})
+	}
+	want := func(hashes []byte, children []NewEvent, order string) {
+		t.Helper()
+		outcomes, matched := matchOutcomes(stored, hashes, children)
+		got := fmt.Sprint(matched, " ")
+		for _, o := range outcomes {
+			got += o.Error
+		}
+		if got != order {
+			t.Errorf("got %s, want %s", got, order)
+		}
+	}
+	hashes := must[childBatch](t)(publishChildren(&Tx{transaction: new(transaction)}, "t", published)).Hashes
+	later := slices.Clone(published)
+	slices.Reverse(later)
+	later[0] = NewEvent{Due: time.Now(), Headers: []Header{{"traceparent", []byte("other")}}}
+	later[5].Payload = []byte(`{"b": 9007199254740992, "a": 1}`)
+	want(hashes, later, "true 453210")
+	want(nil, later, "true 012345") // as stored by 0.2.0
+	want(nil, later[1:], "false 012345")
+	later[2] = NewEvent{}
+	want(hashes, later, "false 012345")
+}
+
+func TestChildBatchOmitsHashesThatDoNotFit(t *testing.T) {
+	children := slices.Repeat([]NewEvent{{OrderingKey: make([]byte, 189)}}, 1000)
+	batch := must[childBatch](t)(publishChildren(&Tx{transaction: new(transaction)}, "t", children))
+	must[[]byte](t)(encodeValue("the batch", batch, maxValueBytes))
 }
