@@ -72,3 +72,26 @@ func TestServeStartsWhileItsCronRulesAreUnavailable(t *testing.T) {
 		return err == nil
 	})
 }
+
+func TestHandleReportsATakenIDButNotAResend(t *testing.T) {
+	k := startTasks(t)
+	var lost atomic.Bool
+	loseResponse := grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, request, response any,
+		conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+	) error {
+		err := invoke(ctx, method, request, response, conn, options...)
+		if method == almanacv1.Events_Publish_FullMethodName && !lost.Swap(true) {
+			return status.Error(codes.Unavailable, "the response was lost")
+		}
+		return err
+	})
+	k.c = connect(t, k.Server, client.Options{DialOptions: []grpc.DialOption{loseResponse}})
+	o := client.EnqueueOptions{ID: "order-17"}
+	upload := client.NewTask[[]byte, int](mail, "upload", client.TaskOptions{}).Using(o)
+	first := must(upload.Enqueue(k.ctx, k.c, make([]byte, 64<<10)))(t) // A large job takes a unary call.
+	equal(t, lost.Load(), true)
+	equal(t, first.Duplicate(), false)
+	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), true)
+	o.Replace = true
+	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), false)
+}

@@ -8,6 +8,7 @@ import (
 // EnqueueOptions are the settings of [Task.Using].
 type EnqueueOptions struct {
 	// ID is the job's message ID, by which the queue ignores duplicates. By default, it is unique.
+	// All tasks of a queue share its IDs; see [Handle.Duplicate].
 	ID  string
 	Key string // the ordering key
 	// Due, Delay, Replace and Headers are those of [NewEvent]. Replace needs an ID.
@@ -49,7 +50,11 @@ func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([
 		}
 		handles[i] = Handle[R]{c: c, queue: t.queue.name, id: events[i].MessageID, key: t.using.Key}
 	}
-	return handles, t.using.publish(ctx, c, t.queue, events)
+	results, err := t.using.publish(ctx, c, t.queue, events)
+	for i := range results {
+		handles[i].duplicate = results[i].Duplicate
+	}
+	return handles, err
 }
 
 // RunAll runs one child job of this task for each argument, as the function [RunAll] does.
@@ -107,17 +112,18 @@ func (o *EnqueueOptions) check(jobs int) error {
 	return nil
 }
 
-func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, events []NewEvent) error {
+// publish returns no results in a transaction.
+func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, events []NewEvent) ([]Published, error) {
 	if o.Database != nil { // This must work while Almanac is down. The rows wait for their queue.
-		return o.Database.publish(ctx, q.name, events)
+		return nil, o.Database.publish(ctx, q.name, events)
 	}
 	if err := q.ensure(ctx, c); err != nil {
-		return err
+		return nil, err
 	}
 	if o.Tx != nil {
-		return o.Tx.Publish(q.name, events...)
+		return nil, o.Tx.Publish(q.name, events...)
 	}
-	_, err := c.Events.Publish(ctx, q.name, events...)
+	results, err := c.Events.Publish(ctx, q.name, events...)
 	c.forgetDeletedQueue(q.name, err)
-	return err
+	return results, err
 }

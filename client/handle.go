@@ -13,6 +13,7 @@ import (
 type Handle[R any] struct {
 	c              *Client
 	queue, id, key string
+	duplicate      bool
 }
 
 // ParseHandle rebuilds a handle from its string, which may come from a client in any language.
@@ -67,6 +68,11 @@ func (h Handle[R]) client(ctx context.Context) (*Client, error) {
 	}
 	return nil, errInvalid("the handle %q has no client; rebuild it with ParseHandle", h)
 }
+
+// Duplicate reports whether the queue has dropped the job because its ID was taken. The handle then
+// refers to the earlier job, which may be of another task. Only an enqueue outside a transaction
+// can tell; in an Almanac transaction, use [Tx.OnCommit]. A stored handle does not remember it.
+func (h Handle[R]) Duplicate() bool { return h.duplicate }
 
 // Queue returns the name of the job's queue, which is its topic.
 func (h Handle[R]) Queue() string { return h.queue }
