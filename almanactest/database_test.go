@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	_ "github.com/jackc/pgx/v5/stdlib"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -41,9 +42,17 @@ func TestEnqueueCommitsWithPostgreSQL(t *testing.T) {
 	handles := must(echo.Using(client.EnqueueOptions{Database: in, Due: time.Now()}).EnqueueAll(k.ctx, k.c, texts))(t)
 	later := k.enqueue(double.Using(client.EnqueueOptions{Database: in, Key: "k", Delay: time.Hour}), 0)
 	equal(t, later.CancelIn(k.ctx, in), nil)
+	waiter := client.NewTask[int, int](mail, "waiter", client.TaskOptions{})
+	signalled := k.enqueue(waiter.Using(client.EnqueueOptions{Database: in, Key: "k"}), 0)
+	equal(t, signalled.SendSignalIn(k.ctx, in, "paid", 7), nil)
 	equal(t, tx.Commit(), nil)
+	k.wantWarnings()
 
-	k.serve(doubler, echo.Handler(func(_ context.Context, s string) (string, error) { return s, nil }))
+	k.serve(doubler, echo.Handler(func(_ context.Context, s string) (string, error) { return s, nil }),
+		waiter.Handler(func(ctx context.Context, _ int) (int, error) {
+			n, _, err := client.WaitFor[int](ctx, "paid", 0)
+			return n, err
+		}))
 	source := must(outbox.Open(k.ctx, url))(t)
 	t.Cleanup(source.Close)
 	background(t, outbox.NewRelay(source, k.c, outbox.Options{}).Run)
@@ -52,4 +61,29 @@ func TestEnqueueCommitsWithPostgreSQL(t *testing.T) {
 	}
 	wantJobError(t, errorOf(later.Result(k.ctx)), cancelled)
 	equal(t, must(lost.Describe(k.ctx))(t).Status, almanacv1.JobStatus_JOB_STATUS_UNKNOWN)
+	k.wantResult(signalled, 7)
+
+	pool := must(pgxpool.New(k.ctx, url))(t)
+	defer pool.Close()
+	for range 2 {
+		k.enqueue(double.Using(client.EnqueueOptions{Database: client.SQL(db.ExecContext)}), 0)
+		equal(t, later.CancelIn(k.ctx, client.SQL(pool.Exec)), nil)
+	}
+	k.wantWarnings("the pool *sql.DB", "the pool *pgxpool.Pool")
+	must(double.Using(client.EnqueueOptions{Database: client.SQL(pool.Exec)}).Enqueue(k.ctx, nil, 0))(t)
+
+	must(conn.Exec(k.ctx, "DROP FUNCTION almanac.signal"))(t)
+	wantError(t, later.SendSignalIn(k.ctx, client.SQL(conn.Exec), "paid", nil), "almanac outbox schema")
+}
+
+func TestHandleOfAMissingJobNamesTheOutbox(t *testing.T) {
+	k := startTasks(t)
+	h := must(client.ParseHandle[int](k.c, "mail/missing"))(t)
+	wantError(t, errorOf(h.Cancel(k.ctx)), "outbox, where only CancelIn")
+	k.enqueue(double, 0) // This creates the queue.
+	for range 2 {
+		wantError(t, errorOf(h.SendSignal(k.ctx, "paid", nil)), "outbox, where only SendSignalIn")
+		equal(t, must(h.Cancel(k.ctx))(t), client.AnswerNotFound)
+	}
+	k.wantWarnings("outbox, where only CancelIn")
 }

@@ -1,8 +1,14 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"runtime"
+	"strings"
 	"unicode/utf8"
 )
 
@@ -11,11 +17,58 @@ import (
 type Database func(ctx context.Context, query string, args ...any) error
 
 // SQL makes a Database of a driver's method: tx.Exec of pgx, or tx.ExecContext of database/sql.
+// The client warns if the method belongs to a pool, which commits each statement at once.
 func SQL[T any](exec func(ctx context.Context, query string, args ...any) (T, error)) Database {
+	pool := poolOf(exec)
 	return func(ctx context.Context, query string, args ...any) error {
+		if c, ok := ctx.Value(clientKey{}).(*Client); ok && pool != "" {
+			c.warnOnce(fmt.Sprintf("the Database is the pool %s, so its jobs, signals and cancels survive a rollback; "+
+				"pass the method of a transaction to client.SQL, or wrap the pool's in a function if that is intended", pool))
+		}
 		_, err := exec(ctx, query, args...)
 		return err
 	}
+}
+
+// poolOf returns the type of a method value's receiver if that is a known pool, and otherwise "".
+func poolOf(method any) string {
+	name := runtime.FuncForPC(reflect.ValueOf(method).Pointer()).Name()
+	switch {
+	case strings.HasPrefix(name, "database/sql.(*DB)."):
+		return "*sql.DB"
+	case strings.Contains(name, "/pgxpool.(*Pool)."):
+		return "*pgxpool.Pool"
+	}
+	return ""
+}
+
+// clientKey passes the client to the function of SQL, which has no other way to warn.
+type clientKey struct{}
+
+// These are PostgreSQL's error codes for a missing function and a missing schema.
+const (
+	undefinedFunction = "42883"
+	invalidSchemaName = "3F000"
+)
+
+// sqlError is implemented by the errors of pgx and lib/pq.
+type sqlError interface {
+	error
+	SQLState() string
+}
+
+// exec calls a function of the outbox. The client may be nil.
+func (db Database) exec(ctx context.Context, c *Client, query string, args ...any) error {
+	if db == nil {
+		return errInvalid("the Database must not be nil")
+	}
+	err := db(context.WithValue(ctx, clientKey{}, cmp.Or(c, noClient)), query, args...)
+	if e, ok := errors.AsType[sqlError](err); ok {
+		if code := e.SQLState(); code == undefinedFunction || code == invalidSchemaName {
+			return fmt.Errorf("%w; apply the output of `almanac outbox schema` to the database again", err)
+		}
+	}
+	return err
 }
 
 // The parameters have only the types that every driver supports. Payloads are JSON strings within
@@ -27,8 +80,10 @@ FROM jsonb_array_elements($2::text::jsonb) AS job`
 
 const cancelSQL = `SELECT almanac.cancel($1::text, $2::text, key => nullif($3::text, ''))`
 
+const signalSQL = `SELECT almanac.signal($1::text, $2::text, $3::text, $4::text::json, key => nullif($5::text, ''))`
+
 // publish adds events that differ only in their IDs and payloads, with one statement.
-func (db Database) publish(ctx context.Context, topic string, events []NewEvent) error {
+func (db Database) publish(ctx context.Context, c *Client, topic string, events []NewEvent) error {
 	first := &events[0]
 	if !utf8.ValidString(first.MessageID) {
 		return errInvalid("the ID %q must be valid UTF-8", first.MessageID)
@@ -50,6 +105,6 @@ func (db Database) publish(ctx context.Context, topic string, events []NewEvent)
 	}
 	jobsJSON, _ := json.Marshal(jobs) // Strings can always be encoded.
 	headersJSON, _ := json.Marshal(headers)
-	return db(ctx, publishSQL, topic, string(jobsJSON), string(first.OrderingKey),
+	return db.exec(ctx, c, publishSQL, topic, string(jobsJSON), string(first.OrderingKey),
 		due, wholeMillis(max(first.Delay, 0)), first.Replace, string(headersJSON))
 }

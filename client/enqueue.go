@@ -115,7 +115,7 @@ func (o *EnqueueOptions) check(jobs int) error {
 // publish returns no results in a transaction.
 func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, events []NewEvent) ([]Published, error) {
 	if o.Database != nil { // This must work while Almanac is down. The rows wait for their queue.
-		return nil, o.Database.publish(ctx, q.name, events)
+		return nil, o.Database.publish(ctx, c, q.name, events)
 	}
 	if err := q.ensure(ctx, c); err != nil {
 		return nil, err

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/url"
 	"strings"
 
@@ -126,7 +127,19 @@ func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (Sign
 	if err != nil {
 		return "", err
 	}
-	return c.Events.SendSignal(ctx, h.queue, h.Event(), name, value)
+	outcome, err := c.Events.SendSignal(ctx, h.queue, h.Event(), name, value)
+	return outcome, explainMissingJob(err, "SendSignalIn")
+}
+
+// SendSignalIn signals the job when a PostgreSQL transaction commits. Unlike SendSignal, it also
+// reaches a job that is still in the outbox.
+func (h Handle[R]) SendSignalIn(ctx context.Context, db Database, name string, value any) error {
+	c, _ := h.client(ctx) // The outbox needs none.
+	r, err := signalRequest(h.queue, new(h.Event()), name, value)
+	if err != nil {
+		return err
+	}
+	return db.exec(ctx, c, signalSQL, h.queue, h.id, name, string(r.Value), h.key)
 }
 
 // Cancel is [Events.Cancel] for the job.
@@ -137,7 +150,10 @@ func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) {
 	}
 	changes, err := c.Events.Cancel(ctx, h.queue, h.Event())
 	if err != nil {
-		return "", err
+		return "", explainMissingJob(err, "CancelIn")
+	}
+	if changes[0].Answer == AnswerNotFound {
+		c.warnOnce(fmt.Sprintf("Cancel has found no job in queue %q; %s", h.queue, outboxHint("CancelIn")))
 	}
 	return changes[0].Answer, nil
 }
@@ -145,5 +161,17 @@ func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) {
 // CancelIn cancels the job when a PostgreSQL transaction commits. Unlike Cancel, it also reaches a
 // job that is still in the outbox.
 func (h Handle[R]) CancelIn(ctx context.Context, db Database) error {
-	return db(ctx, cancelSQL, h.queue, h.id, h.key)
+	c, _ := h.client(ctx) // The outbox needs none.
+	return db.exec(ctx, c, cancelSQL, h.queue, h.id, h.key)
+}
+
+func outboxHint(method string) string {
+	return "a job from a PostgreSQL transaction may still be in the outbox, where only " + method + " reaches it"
+}
+
+func explainMissingJob(err error, method string) error {
+	if e, ok := errors.AsType[*Error](err); ok && e.Reason == ReasonNotFound {
+		e.Message += "; " + outboxHint(method)
+	}
+	return err
 }
