@@ -410,3 +410,21 @@ func TestRunAllFollowsAReorderedListAndWarnsOfAChangedOne(t *testing.T) {
 	equal(t, run(2), "[{2 <nil>} {4 <nil>}]")
 	k.wantWarnings("compute the list in a step")
 }
+
+func TestTasksWarnOnceOfEachTypeThatJSONEmpties(t *testing.T) {
+	k := startTasks(t)
+	type argument struct{ n int }
+	type signal argument
+	type step argument
+	type result argument
+	task := client.NewTask[argument, any](mail, "t", client.TaskOptions{})
+	handles := must(task.EnqueueAll(k.ctx, k.c, []argument{{1}, {2}}))(t)
+	must(handles[0].SendSignal(k.ctx, "s", signal{}))(t)
+	k.serve(task.Handler(func(ctx context.Context, _ argument) (any, error) {
+		return result{}, errorOf(client.Step(ctx, "s", constant(step{})))
+	}))
+	for _, h := range handles {
+		must(h.Result(k.ctx))(t)
+	}
+	k.wantWarnings("argument.n", "signal.n", "step.n", "result.n")
+}

@@ -47,6 +47,7 @@ func runAll[R any](
 		return nil, err
 	}
 	outcomes, err := withStep(ctx, kindStep, name, func(s *step) ([]childOutcome, error) {
+		s.job.sub.c.warnIfLossy(new(R))
 		if err := prepare(); err != nil {
 			return nil, err
 		}

@@ -135,19 +135,20 @@ type Client struct {
 	Access      *Access
 	Backups     *Backups
 
-	opts        Options
-	explicit    retryLimits
-	requests    *requestIDs
-	routes      routes
-	partitioner partitioner
-	results     resultPolls
-	ctx         context.Context // cancelled when the client is closed
-	end         context.CancelFunc
-	following   sync.Once
-	used        atomic.Pointer[server]
-	warned      sync.Map    // the causes of the warnings so far
-	queues      sync.Map    // the names of the queues that Queue.ensure has handled
-	hedging     atomic.Bool // set while a hedged read is in flight
+	opts         Options
+	explicit     retryLimits
+	requests     *requestIDs
+	routes       routes
+	partitioner  partitioner
+	results      resultPolls
+	ctx          context.Context // cancelled when the client is closed
+	end          context.CancelFunc
+	following    sync.Once
+	used         atomic.Pointer[server]
+	warned       sync.Map    // the causes of the warnings so far
+	checkedTypes sync.Map    // the types that warnIfLossy has seen
+	queues       sync.Map    // the names of the queues that Queue.ensure has handled
+	hedging      atomic.Bool // set while a hedged read is in flight
 
 	mu        sync.Mutex
 	endpoints []*server          // the servers in Options.Endpoints

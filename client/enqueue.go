@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"time"
 )
@@ -39,7 +40,7 @@ func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[
 // EnqueueAll adds one job for each argument, within the limits of [Events.Publish]. Outside a
 // transaction, some jobs may exist despite an error, and so it returns the handles with the error.
 func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([]Handle[R], error) {
-	events, err := t.events(arguments)
+	events, err := t.events(cmp.Or(c, noClient), arguments)
 	if err != nil || len(events) == 0 {
 		return nil, err
 	}
@@ -66,7 +67,7 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 	if t.using.Tx != nil || t.using.Database != nil {
 		return nil, errInvalid("children must not set Tx or Database, because RunAll has its own transaction")
 	}
-	events, err := t.events(arguments)
+	events, err := t.events(j.sub.c, arguments)
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +76,7 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 }
 
 // events returns one event for each argument. They differ only in their payloads.
-func (t Task[A, R]) events(arguments []A) ([]NewEvent, error) {
+func (t Task[A, R]) events(c *Client, arguments []A) ([]NewEvent, error) {
 	o := &t.using
 	if err := t.check(); err != nil {
 		return nil, err
@@ -86,6 +87,7 @@ func (t Task[A, R]) events(arguments []A) ([]NewEvent, error) {
 	headers := append([]Header{{headerTask, []byte(t.name)}}, o.Headers...)
 	events := make([]NewEvent, len(arguments))
 	for i, argument := range arguments {
+		c.warnIfLossy(argument)
 		payload, err := encodeArgument(argument)
 		if err != nil {
 			return nil, err

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -135,7 +136,7 @@ func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (Sign
 // reaches a job that is still in the outbox.
 func (h Handle[R]) SendSignalIn(ctx context.Context, db Database, name string, value any) error {
 	c, _ := h.client(ctx) // The outbox needs none.
-	r, err := signalRequest(h.queue, new(h.Event()), name, value)
+	r, err := cmp.Or(c, noClient).signalRequest(h.queue, new(h.Event()), name, value)
 	if err != nil {
 		return err
 	}

@@ -20,6 +20,7 @@ func SetProgress(ctx context.Context, value any) error {
 	if err != nil {
 		return err
 	}
+	j.sub.c.warnIfLossy(value)
 	data, err := encodeValue("the progress", value, maxProgressBytes)
 	if err != nil {
 		return unstorable(err)

@@ -126,7 +126,8 @@ func (q *servedQueue) handlerOf(e *Event) TaskHandler {
 }
 
 // runUnknown handles a job whose task has no handler.
-func (q *servedQueue) runUnknown(_ context.Context, e *Event) ([]byte, error) {
+func (q *servedQueue) runUnknown(_ context.Context, j *job) ([]byte, error) {
+	e := j.event
 	name := e.Task()
 	if name == "" {
 		return nil, GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask))
@@ -137,7 +138,7 @@ func (q *servedQueue) runUnknown(_ context.Context, e *Event) ([]byte, error) {
 
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {
 	call := func(ctx context.Context) (err error) {
-		result, err = h.run(ctx, j.event)
+		result, err = h.run(ctx, j)
 		return err
 	}
 	for _, m := range slices.Backward(middleware) {

@@ -29,7 +29,7 @@ var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
 func (e *Events) SendSignal(
 	ctx context.Context, topic string, event EventRef, name string, value any,
 ) (SignalOutcome, error) {
-	request, err := signalRequest(topic, &event, name, value)
+	request, err := e.c.signalRequest(topic, &event, name, value)
 	if err != nil {
 		return "", err
 	}
@@ -48,12 +48,15 @@ func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value [
 // SendSignal does what [Events.SendSignal] does, when the transaction commits. If the event does
 // not exist, Update fails with ReasonItemRefused. A duplicate or late signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
-	r, err := signalRequest(topic, &event, name, value)
+	r, err := tx.c.signalRequest(topic, &event, name, value)
 	return tx.addEventOp(1, cmp.Or(fromStatus(err), checkText(r)),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
 }
 
-func signalRequest(topic string, event *EventRef, name string, value any) (*almanacv1.RecordsSignalRequest, error) {
+func (c *Client) signalRequest(
+	topic string, event *EventRef, name string, value any,
+) (*almanacv1.RecordsSignalRequest, error) {
+	c.warnIfLossy(value)
 	data, err := encodeValue(fmt.Sprintf("the value of signal %q", name), value, maxValueBytes)
 	return &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: data}, err
 }

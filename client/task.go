@@ -48,22 +48,24 @@ func NewTask[A, R any](q *Queue, name string, o TaskOptions) Task[A, R] {
 // TaskHandler is a task together with its code, for [Client.Serve].
 type TaskHandler struct {
 	declaration
-	run func(context.Context, *Event) (result []byte, err error)
+	run func(context.Context, *job) (result []byte, err error)
 }
 
 // Handler binds the task to a function. Its context and its error mean the same as in
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
-	return TaskHandler{t.declaration, func(ctx context.Context, e *Event) ([]byte, error) {
+	return TaskHandler{t.declaration, func(ctx context.Context, j *job) ([]byte, error) {
+		e := j.event
 		argument, err := decodeArgument[A](e.Payload, headerValue(e.Headers, headerCron) == "1")
 		if err != nil {
 			return nil, GiveUp(err)
 		}
+		j.sub.c.warnIfLossy(argument)
 		result, err := f(ctx, argument)
 		if err != nil {
 			return nil, err
 		}
-		return encodeResult(&result)
+		return encodeResult(j.sub.c, result)
 	}}
 }
 

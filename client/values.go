@@ -41,8 +41,9 @@ func unstorable(err error) error { return &unstorableError{GiveUp(err)} }
 
 func (e *unstorableError) Unwrap() error { return e.error }
 
-func encodeResult(v any) ([]byte, error) {
-	data, err := encodeValue("the job's result", v, maxValueBytes)
+func encodeResult[R any](c *Client, result R) ([]byte, error) {
+	c.warnIfLossy(result)
+	data, err := encodeValue("the job's result", &result, maxValueBytes)
 	if err != nil {
 		return nil, unstorable(err)
 	}

@@ -39,6 +39,7 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 			return zero, err
 		}
 		received = true
+		s.job.sub.c.warnIfLossy(zero)
 		return decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
 	})
 	return value, received, err

@@ -65,7 +65,7 @@ func WorkWithResults[R any](
 		if err != nil {
 			return nil, err
 		}
-		return encodeResult(&result)
+		return encodeResult(c, result)
 	})
 }
 
