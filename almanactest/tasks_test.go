@@ -428,3 +428,21 @@ func TestTasksWarnOnceOfEachTypeThatJSONEmpties(t *testing.T) {
 	}
 	k.wantWarnings("argument.n", "signal.n", "step.n", "result.n")
 }
+
+func TestServeWarnsOfAnUnlimitedRetentionUnlessItIsStated(t *testing.T) {
+	k := startTasks(t)
+	run := func(retention time.Duration) time.Duration {
+		q := client.NewQueue("mail", client.QueueOptions{Retention: retention})
+		task := client.NewTask[int, int](q, "t", client.TaskOptions{})
+		h := k.enqueue(task, 0)
+		defer k.serve(task.Handler(zero))()
+		k.wantResult(h, 0)
+		return must(k.c.Events.DescribeTopic(k.ctx, "mail"))(t).Retention
+	}
+	equal(t, run(client.Forever), 0)
+	equal(t, run(time.Hour), time.Hour)
+	equal(t, run(client.Forever), 0)
+	k.wantWarnings()
+	equal(t, run(0), 0)
+	k.wantWarnings("keeps its finished jobs forever")
+}

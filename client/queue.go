@@ -3,6 +3,8 @@ package client
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -28,6 +30,17 @@ const (
 )
 
 func deliveriesFor(attempts uint32) uint32 { return min(attempts+spareDeliveries, maxDeliveries) }
+
+// Forever, as a retention of [QueueOptions], keeps jobs without a limit.
+const Forever time.Duration = math.MaxInt64
+
+// statedRetention returns a retention as the cluster stores it, or nil if none is stated.
+func statedRetention(d time.Duration) *int64 {
+	if d == Forever {
+		return new(int64)
+	}
+	return unlessZero(wholeMillis(d))
+}
 
 // QueueOptions are the settings of a queue. A worker applies those that are not zero when it
 // starts, and leaves the others as they are.
@@ -62,7 +75,7 @@ func (q *Queue) statedPolicy() *almanacv1.GroupPolicy {
 	p := &almanacv1.GroupPolicy{
 		BackoffMs:       unlessZero(wholeMillis(o.Backoff)),
 		BackoffMaxMs:    unlessZero(wholeMillis(o.MaxBackoff)),
-		DeadRetentionMs: unlessZero(wholeMillis(o.DeadRetention)),
+		DeadRetentionMs: statedRetention(o.DeadRetention),
 		RateEvents:      unlessZero(o.Rate),
 		MaxInFlight:     unlessZero(o.MaxInFlight),
 		KeyInFlight:     unlessZero(o.KeyInFlight),
@@ -107,7 +120,8 @@ func backoffRange(first, limit, defaultFirst, defaultLimit time.Duration) (_, _ 
 func (q *Queue) open(ctx context.Context, c *Client) (Topic, *almanacv1.GroupPolicy, error) {
 	topic, err := c.Events.DescribeTopic(ctx, q.name)
 	if ReasonOf(err) == ReasonNotFound {
-		o := TopicOptions{Retention: cmp.Or(q.options.Retention, defaultQueueRetention), IfNotExists: true}
+		ms := statedRetention(cmp.Or(q.options.Retention, defaultQueueRetention))
+		o := TopicOptions{Retention: duration(*ms), IfNotExists: true}
 		topic, err = c.Events.CreateTopic(ctx, q.name, o)
 	}
 	if err != nil {
@@ -152,11 +166,8 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	if err != nil {
 		return nil, err
 	}
-	if ms := wholeMillis(q.options.Retention); ms != 0 && ms != wholeMillis(topic.Retention) {
-		_, err := c.Events.AlterTopic(ctx, &almanacv1.AlterTopicRequest{Name: q.name, RetentionMs: &ms})
-		if err != nil {
-			return nil, err
-		}
+	if err := q.applyRetention(ctx, c, &topic); err != nil {
+		return nil, err
 	}
 	wanted := q.statedPolicy()
 	if o := &q.options; o.Backoff != 0 || o.MaxBackoff != 0 {
@@ -179,4 +190,17 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	}
 	group, err := c.Groups.Alter(ctx, &almanacv1.GroupsAlterRequest{Topic: q.name, Group: QueueGroup, Policy: wanted})
 	return group.GetPolicy(), err
+}
+
+func (q *Queue) applyRetention(ctx context.Context, c *Client, topic *Topic) error {
+	ms := statedRetention(q.options.Retention)
+	if ms == nil && topic.Retention == 0 && topic.RetentionBytes == 0 {
+		c.warnOnce(fmt.Sprintf("queue %q has no retention, and keeps its finished jobs forever; "+
+			"set QueueOptions.Retention to a duration, or to client.Forever if that is intended", q.name))
+	}
+	if ms == nil || *ms == wholeMillis(topic.Retention) {
+		return nil
+	}
+	_, err := c.Events.AlterTopic(ctx, &almanacv1.AlterTopicRequest{Name: q.name, RetentionMs: ms})
+	return err
 }
