@@ -160,6 +160,13 @@ def test_task_commits_or_rolls_back_with_atomic(tasks):
         discarded.refresh()
 
 
+def test_signal_follows_its_job_through_the_outbox(tasks):
+    with transaction.atomic():
+        result = tasks.approve.using(backend="outbox").enqueue()
+        default_task_backend.handle(result.id).send_signal("approved", 7, database=connection)
+    assert finished(result).return_value == 7
+
+
 def test_row_that_the_relay_rejects_is_a_failed_result(node, tasks):
     call_command("almanac_sync")
     node.client.call(api.Events.AlterTopic, api.AlterTopicRequest(name="default", max_event_bytes=300_000))

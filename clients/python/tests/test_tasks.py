@@ -453,3 +453,24 @@ def test_handle_says_whether_its_job_was_dropped(proxy, proxied, name):
     handles = queue.enqueue_many([task.using(id=18).prepare(), task.prepare()])
     assert [handle.duplicate for handle in handles] == [False, True]
     assert proxied.transaction(lambda tx: task.using(transaction=tx).enqueue()).duplicate is None
+
+
+def test_signal_commits_with_a_transaction(almanac, name):
+    handle = almanac.queue(name).reference("t").enqueue()
+    with pytest.raises(ZeroDivisionError):
+        almanac.transaction(lambda tx: handle.send_signal("undone", transaction=tx) or 1 / 0)
+    almanac.transaction(lambda tx: handle.send_signal("kept", transaction=tx))
+    assert [handle.send_signal("undone"), handle.send_signal("kept")] == ["sent", "duplicate"]
+
+
+def test_calls_that_bypass_the_outbox_name_it(almanac, name, logged):
+    task = almanac.queue(name).reference("t")
+    task.using(delay=1).enqueue().cancel()
+    assert not logged()
+    missing = almanac.handle(f"{name}/missing")
+    for _ in range(2):
+        task.using(database=None).enqueue()
+        assert missing.cancel() == "not_found"
+    assert logged().count("survives a rollback") == logged().count("still in the outbox") == 1
+    with pytest.raises(AlmanacError, match=r"^not_found.*outbox.*database="):
+        missing.send_signal("go")

@@ -3,21 +3,21 @@
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
-from almanac import _outbox, _records, _serving, api
+from almanac import _database, _outbox, _records, _serving, api
 from almanac._encoding import Duration
 from almanac._errors import AlmanacError
 from almanac._events import CancelOutcome, NewEvent
-from almanac._outbox import Connection
 from almanac._queues import QueueSpec, TaskOptions
 from almanac._records import JobError, JobInfo, SignalOutcome
 from almanac._results import within
 from almanac._retry import backoff
 from almanac._steps import AsyncJob
-from almanac._task import BaseTask, Call, assign_id, check_destination, events_of
+from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of, events_of
 from almanac._task_format import GROUP, Address
 from almanac._transaction import AsyncTransaction
+from almanac._warnings import warn_once
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -56,21 +56,50 @@ class AsyncHandle(Generic[R]):
             return _records.decode_info(api.JobRecord(status=api.JOB_STATUS_UNKNOWN))
 
     async def cancel(
-        self, *, transaction: AsyncTransaction | None = None, database: Connection | None = None
+        self, *, transaction: AsyncTransaction | None = None, **options: "Unpack[DatabaseOption]"
     ) -> CancelOutcome | None:
         """Cancel the job. In a transaction or through a database, the outcome is not known."""
-        check_destination(transaction, database)
-        if database:
-            await _outbox.execute_async(database, _outbox.cancel(self._job))
+        if database := database_of(transaction, options):
+            await _database.execute_async(database, _outbox.cancel(self._job))
             return None
         if transaction:
             transaction.cancel(self._job.queue, id=self.id, key=self._job.key, if_unfinished=True)
             return None
-        return await self._client.cancel(self._job.queue, id=self.id, key=self._job.key)
+        with _outbox.explaining_missing_job():
+            outcome = await self._client.cancel(self._job.queue, id=self.id, key=self._job.key)
+        if outcome == "not_found":
+            warn_once(f"A cancel has found no job in the queue {self._job.queue!r}; {_outbox.MISSING_JOB_REMEDY}")
+        return outcome
 
-    async def send_signal(self, name: str, value: object = None) -> SignalOutcome:
-        """Send a signal to the job. It fails with `not_found` while the job is unknown."""
-        return await self._client.send_signal(self._job.queue, name, value, id=self.id, key=self._job.key)
+    @overload
+    async def send_signal(self, name: str, value: object = None) -> SignalOutcome: ...
+    @overload
+    async def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: AsyncTransaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None: ...
+    async def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: AsyncTransaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None:
+        """Send a signal. In a transaction or through a database, the outcome is not known."""
+        if database := database_of(transaction, options):
+            with _outbox.explaining_old_schema():
+                await _database.execute_async(database, _outbox.signal(self._job, name, value))
+            return None
+        if transaction:
+            transaction.send_signal(self._job.queue, name, value, id=self.id, key=self._job.key)
+            return None
+        with _outbox.explaining_missing_job():
+            return await self._client.send_signal(self._job.queue, name, value, id=self.id, key=self._job.key)
 
     async def _wait(self) -> R:
         misses = 0
@@ -105,7 +134,7 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
         job = assign_id(self._queue, event)
         duplicate = None
         if self._database:
-            await _outbox.execute_async(self._database, _outbox.publish(job.queue, event))
+            await _database.execute_async(self._database, _outbox.publish(job.queue, event))
         else:
             duplicate = await publish(self._queue, event, self._transaction)
         return AsyncHandle(self._queue.client, job, duplicate)

@@ -1,19 +1,18 @@
 """The queues, tasks and handles of the blocking client. SQL runs on the calling thread."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from almanac import _async_tasks, _outbox, _serving
+from almanac import _async_tasks, _database, _outbox, _serving
 from almanac._async_tasks import AsyncHandle, AsyncQueue
 from almanac._blocking_job import BlockingJob, Transaction
 from almanac._bridge import Wrapper, blocking, run
 from almanac._callbacks import check_handler
 from almanac._encoding import Duration
 from almanac._events import CancelOutcome
-from almanac._outbox import Connection
 from almanac._queues import TaskOptions
-from almanac._records import JobError
-from almanac._task import BaseTask, Call, assign_id, check_destination
+from almanac._records import JobError, SignalOutcome
+from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -33,7 +32,6 @@ class Handle(Wrapper[AsyncHandle[R]]):
         self._async = handle
 
     info = blocking(AsyncHandle[Any].info)
-    send_signal = blocking(AsyncHandle[Any].send_signal)
 
     def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has ended, and return its result, or raise `JobError`.
@@ -43,14 +41,39 @@ class Handle(Wrapper[AsyncHandle[R]]):
         return run(self._async.result(timeout))
 
     def cancel(
-        self, *, transaction: Transaction | None = None, database: Connection | None = None
+        self, *, transaction: Transaction | None = None, **options: "Unpack[DatabaseOption]"
     ) -> CancelOutcome | None:
         """Cancel the job. In a transaction or through a database, the outcome is not known."""
-        check_destination(transaction, database)
-        if database:
-            _outbox.execute(database, _outbox.cancel(self._async._job))
+        if database := database_of(transaction, options):
+            _database.execute(database, _outbox.cancel(self._async._job))
             return None
         return run(self._async.cancel(transaction=transaction._async if transaction else None))
+
+    @overload
+    def send_signal(self, name: str, value: object = None) -> SignalOutcome: ...
+    @overload
+    def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: Transaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None: ...
+    def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: Transaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None:
+        """Send a signal. In a transaction or through a database, the outcome is not known."""
+        if database := database_of(transaction, options):
+            with _outbox.explaining_old_schema():
+                _database.execute(database, _outbox.signal(self._async._job, name, value))
+            return None
+        return run(self._async.send_signal(name, value, transaction=transaction._async if transaction else None))
 
     def __str__(self) -> str:
         return str(self._async)
@@ -69,7 +92,7 @@ class Task(BaseTask[P, R, Transaction]):
         job = assign_id(self._queue, event)
         duplicate = None
         if self._database:
-            _outbox.execute(self._database, _outbox.publish(job.queue, event))
+            _database.execute(self._database, _outbox.publish(job.queue, event))
         else:
             transaction = self._transaction._async if self._transaction else None
             duplicate = run(_async_tasks.publish(self._queue, event, transaction))

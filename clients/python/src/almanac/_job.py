@@ -70,7 +70,7 @@ class Job(HasPayload):
         self.attempt = delivery.attempt
         """The number of this delivery, from 1."""
         self.failures = delivery.failures
-        """The number of deliveries that failed or missed their deadline, since the last new step."""
+        """The number of failures and missed deadlines since the last new step."""
         self.unanswered = delivery.unanswered
         """The number of earlier deliveries whose worker went away or missed the deadline."""
         self._lost = False

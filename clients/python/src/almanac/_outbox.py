@@ -1,57 +1,65 @@
-"""Calls the SQL functions of the outbox through the application's connection to PostgreSQL."""
+"""The calls of the outbox's SQL functions, and the explanations of errors that it can cause."""
 
-import inspect
 import json
-from contextlib import closing
-from typing import Any, Protocol
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+from almanac import _records, api
+from almanac._database import Statement, is_missing_function
 from almanac._encoding import decode_time
+from almanac._errors import AlmanacError
 from almanac._events import NewEvent, encode_event
 from almanac._task_format import Address
 
-Statement = tuple[str, list[object]]
-
-
-class Connection(Protocol):
-    """A connection of psycopg, psycopg2 or Django."""
-
-    def cursor(self) -> Any: ...
+MISSING_JOB_REMEDY = "a job that is still in the outbox can only be reached through the outbox, with `database=`"
 
 
 def publish(queue: str, new: NewEvent) -> Statement:
     event = encode_event(new, "")
     sql = (
-        "SELECT almanac.publish(%s::text, %s::text, id => %s::text, key => %s::text,"
-        " at => %s::timestamptz, delay => %s::interval, replace => %s::boolean, headers => %s::jsonb)"
+        "SELECT almanac.publish({}, {}, id => {}, key => {},"
+        " at => {}::timestamptz, delay => {}::interval, replace => {}::boolean, headers => {}::jsonb)"
     )
-    return sql, [
+    values = [
         queue,
         event.payload.decode(),
         event.message_id,
         event.ordering_key.decode() or None,
-        decode_time(event.due_ms) if event.due_ms else None,
+        decode_time(event.due_ms).isoformat() if event.due_ms else None,
         # An interval of days would follow the session's daylight saving time.
         f"{event.delay_ms / 1000:.3f} seconds" if event.delay_ms else None,
-        event.replace,
+        str(event.replace),
         json.dumps({header.name: header.value.decode() for header in event.headers}),
     ]
+    return Statement(sql, values)
 
 
 def cancel(job: Address) -> Statement:
-    return "SELECT almanac.cancel(%s::text, %s::text, key => %s::text)", [job.queue, job.id, job.key.decode() or None]
+    return Statement("SELECT almanac.cancel({}, {}, key => {})", [job.queue, job.id, job.key.decode() or None])
 
 
-def execute(connection: Connection, statement: Statement) -> None:
-    cursor = connection.cursor()
-    if inspect.iscoroutinefunction(cursor.execute):
-        raise TypeError("an asynchronous connection needs AsyncAlmanac, not Almanac")
-    with closing(cursor):
-        cursor.execute(*statement)
+def signal(job: Address, name: str, value: object) -> Statement:
+    encoded = _records.encode_signal(job.queue, api.EventRef(), name, value).value
+    values = [job.queue, job.id, name, encoded.decode(), job.key.decode() or None]
+    return Statement("SELECT almanac.signal({}, {}, {}, {}::json, key => {})", values)
 
 
-async def execute_async(connection: Connection, statement: Statement) -> None:
-    cursor = connection.cursor()
-    if not inspect.iscoroutinefunction(cursor.execute):
-        raise TypeError("AsyncAlmanac needs an AsyncConnection of psycopg")
-    async with cursor:
-        await cursor.execute(*statement)
+@contextmanager
+def explaining_old_schema() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if not is_missing_function(error):
+            raise
+        remedy = "apply `almanac outbox schema` again, or run Django's `migrate`, as the role that installed it"
+        raise AlmanacError("unimplemented", "the outbox has no function almanac.signal", remedy) from error
+
+
+@contextmanager
+def explaining_missing_job() -> Iterator[None]:
+    try:
+        yield
+    except AlmanacError as error:
+        if error.reason == "not_found":
+            error.remedy = "; ".join(filter(None, [error.remedy, MISSING_JOB_REMEDY]))
+        raise

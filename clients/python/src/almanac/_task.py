@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from almanac._database import Connection
 from almanac._encoding import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events import NewEvent
-from almanac._outbox import Connection
 from almanac._queues import QueueSpec, TaskOptions, check_options
 from almanac._serving import check_arguments
 from almanac._task_format import Address, encode_arguments, new_id
+from almanac._warnings import warn_once
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -30,6 +31,16 @@ class JobOptions(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
     replace: bool
+
+
+class DatabaseOption(TypedDict, total=False):
+    """Unlike a parameter with a default, it distinguishes None from an omitted argument."""
+
+    database: Connection | None
+
+
+class _UsingOptions(JobOptions, DatabaseOption):
+    pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,24 +62,24 @@ class BaseTask(Generic[P, R, Tx]):
         self._transaction: Tx | None = None
         self._database: Connection | None = None
 
-    def using(
-        self, *, transaction: Tx | None = None, database: Connection | None = None, **options: "Unpack[JobOptions]"
-    ) -> "Self":
+    def using(self, *, transaction: Tx | None = None, **options: "Unpack[_UsingOptions]") -> "Self":
         """Return a copy of the task that enqueues with these options.
 
         Its jobs commit with Almanac's `transaction`, or with the open transaction of the
-        PostgreSQL connection `database`.
+        PostgreSQL connection or session `database`.
         """
-        check_options(options, JobOptions)
+        check_options(options, _UsingOptions)
         if "task" in (options.get("headers") or ()):
             raise ValueError("the header `task` is reserved for the task's name")
         task = copy.copy(self)
+        task._transaction = transaction or self._transaction
+        if "database" in options:
+            database = options.pop("database") or self._database
+            task._database = database_of(task._transaction, {"database": database})
+        _check_destination(task._transaction, task._database)
         task._options = self._options | options
         if earlier_headers := self._options.get("headers"):
             task._options["headers"] = {**earlier_headers, **(options.get("headers") or {})}
-        task._transaction = transaction or self._transaction
-        task._database = database or self._database
-        check_destination(task._transaction, task._database)
         return task
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
@@ -101,7 +112,19 @@ class BaseTask(Generic[P, R, Tx]):
         return f"<Task {self.name} of {self._queue.name}>"
 
 
-def check_destination(transaction: object, database: object) -> None:
+def database_of(transaction: object, options: DatabaseOption) -> Connection | None:
+    check_options(options, DatabaseOption)
+    database = options.get("database")
+    _check_destination(transaction, database)
+    if "database" in options and not (database or transaction):
+        warn_once(
+            "`database` is None, so the call takes effect at once, and survives a rollback; "
+            "pass the connection or session of your transaction, or omit the option"
+        )
+    return database
+
+
+def _check_destination(transaction: object, database: object) -> None:
     if transaction and database:
         raise ValueError("`transaction` and `database` must not both be set")
 

@@ -50,8 +50,9 @@ class AlmanacBackend(BaseTaskBackend):
             )
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        database = connections[self.outbox] if self.outbox else None
-        reference = self._reference(task).using(database=database)
+        reference = self._reference(task)
+        if self.outbox:
+            reference = reference.using(database=connections[self.outbox])
         handle = reference.enqueue(*normalize_json(args), **normalize_json(kwargs))
         result = _results.new(task, handle.id, args, kwargs)
         task_enqueued.send(type(self), task_result=result)
