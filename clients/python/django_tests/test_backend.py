@@ -214,6 +214,13 @@ def test_assigned_task_and_static_method_run(tasks):
     assert finished(tasks.Numbers.double.enqueue(2)).return_value == 4
 
 
+def test_plain_task_may_have_annotations_that_only_the_type_checker_resolves(node, tasks):
+    queue = node.client.queue("annotated")
+    handle = queue.task()(tasks.negate).enqueue(2)
+    with node.client.start_serving([queue]):
+        assert handle.result(TIMEOUT) == -2
+
+
 def outside_the_project():
     pass
 

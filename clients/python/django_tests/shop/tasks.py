@@ -1,6 +1,7 @@
 import asyncio
 import sys
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
@@ -9,6 +10,9 @@ from django.tasks import default_task_backend, task
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from almanac import Snooze
+
+if TYPE_CHECKING:
+    from numbers import Number
 
 signals = {}
 
@@ -108,7 +112,7 @@ def tick(context):
     default_task_backend.client.put("ticked", context.task_result.id)
 
 
-def negate(n):
+def negate(n: Number) -> Number:  # Python 3.14 does not evaluate the annotations.
     return -n
 
 

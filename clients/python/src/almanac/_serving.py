@@ -1,17 +1,17 @@
 """Turns a job of a queue into the call of its task, inside the client's middleware."""
 
-import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, TypeVar
 
 from almanac._callbacks import call_async, call_blocking
 from almanac._consumer import Source
 from almanac._job import GiveUp, Job, Snooze
 from almanac._queues import QueueSpec
+from almanac._signatures import check_arguments
 from almanac._steps import AsyncJob
 from almanac._task_format import GROUP, decode_arguments
 
@@ -61,17 +61,6 @@ async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
 def run_blocking(queue: QueueSpec, job: Job) -> object:
     with _prepared(queue, job, call_blocking) as call:
         return call()
-
-
-def check_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> None:
-    """Raise TypeError if the number or the names of the arguments do not fit."""
-    _check_shape(function, len(args), tuple(kwargs))
-
-
-@lru_cache(maxsize=4096)
-def _check_shape(function: Callable[..., object], count: int, names: tuple[str, ...]) -> None:
-    # A decorator may supply some of the arguments of the function that it wraps.
-    inspect.signature(function, follow_wrapped=False).bind(*range(count), **dict.fromkeys(names))
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from almanac._database import Connection
 from almanac._encoding import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events import NewEvent
 from almanac._queues import QueueSpec, TaskOptions, check_options
-from almanac._serving import check_arguments
+from almanac._signatures import check_arguments
 from almanac._task_format import Address, encode_arguments, new_id
 from almanac._warnings import warn_once
 

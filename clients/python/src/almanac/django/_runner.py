@@ -15,7 +15,7 @@ from almanac import BlockingJob, GiveUp, Job, Queue
 from almanac._answer import HandlerFailure, storing_result, unwrap
 from almanac._failure import gives_up
 from almanac._job import is_interruption
-from almanac._serving import check_arguments
+from almanac._signatures import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
 from almanac.django._discovery import find_task
