@@ -10,6 +10,7 @@ from functools import partial
 from almanac import _records, api
 from almanac._failure import describe, gives_up, place_of
 from almanac._job import GiveUp, Job, JobLost, Suspended, is_snooze
+from almanac._json import warn_about_losses
 from almanac._lease import Update
 from almanac._steps import AsyncJob
 
@@ -58,9 +59,12 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     return _failure(job, failure.action, failure.summary)
 
 
-def encode_result(value: object) -> bytes:
+def encode_result(job: Job, value: object) -> bytes:
     with storing_result():
-        return _records.encode("the job's result", value)
+        encoded = _records.encode("the job's result", value)
+    what = f"the result of {job.task or job.topic}"
+    warn_about_losses(what, value, origin=what)
+    return encoded
 
 
 @contextmanager

@@ -80,4 +80,4 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
 
     def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
         with self._inside_step(self._async._key_of(name)):
-            return _records.encode_step(name, call_blocking(function, argument))
+            return _records.encode_step(self, name, call_blocking(function, argument))

@@ -11,7 +11,8 @@ from almanac import api
 from almanac._encoding import decode_time, encode_json
 from almanac._errors import AlmanacError
 from almanac._events import enum_names
-from almanac._job import GiveUp
+from almanac._job import GiveUp, Job
+from almanac._json import warn_about_losses
 
 E = TypeVar("E", bound=Exception)
 
@@ -106,12 +107,16 @@ def encode(what: str, value: object, limit: int = MAX_VALUE_BYTES) -> bytes:
     return encoded
 
 
-def encode_step(name: str, value: object) -> bytes:
+def encode_step(job: Job, name: str, value: object) -> bytes:
     """Give up on an error, because a retry would repeat the step's effects only to fail again."""
+    what = f"the value of the step {name!r}"
     try:
-        return encode(f"the value of the step {name!r}", value)
+        encoded = encode(what, value)
     except Exception as error:
         raise over_limit(GiveUp(str(error))) from error
+    # The names of steps often contain an index or an ID, so they do not count as origins.
+    warn_about_losses(f"{what} of {job.task or job.topic}", value, origin=("step", job.topic, job.task))
+    return encoded
 
 
 def decode(value: bytes) -> Any:
@@ -120,7 +125,10 @@ def decode(value: bytes) -> Any:
 
 def encode_signal(topic: str, event: api.EventRef, name: str, value: object) -> api.RecordsSignalRequest:
     check_name(name)
-    return api.RecordsSignalRequest(topic=topic, event=event, name=name, value=encode(f"the signal {name!r}", value))
+    what = f"the signal {name!r}"
+    encoded = encode(what, value)
+    warn_about_losses(what, value, origin=("signal", topic))
+    return api.RecordsSignalRequest(topic=topic, event=event, name=name, value=encoded)
 
 
 def decode_result(record: api.JobRecord) -> Any:

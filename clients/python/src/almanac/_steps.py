@@ -176,7 +176,7 @@ class AsyncJob(Job):
 
     async def _call_in_step(self, name: str, function: Callable[[T], Awaitable[object]], argument: T) -> bytes:
         with self._inside_step(self._key_of(name)):
-            return _records.encode_step(name, await call_async(function, argument))
+            return _records.encode_step(self, name, await call_async(function, argument))
 
     def _key_of(self, name: str) -> str:
         assert self._attempt

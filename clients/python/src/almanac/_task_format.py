@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from almanac._encoding import encode_json
+from almanac._json import warn_about_losses
 
 GROUP = "workers"
 
@@ -39,7 +40,10 @@ def new_id() -> str:
 
 
 def encode_arguments(task: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    return encode_json(f"the arguments of {task}", {"args": args, "kwargs": kwargs} if kwargs else {"args": args})
+    what = f"the arguments of {task}"
+    payload = encode_json(what, {"args": args, "kwargs": kwargs} if kwargs else {"args": args})
+    warn_about_losses(what, [*args, *kwargs.values()], origin=what)
+    return payload
 
 
 def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
