@@ -1,9 +1,17 @@
 """Typed values in the arguments, steps, signals and results of tasks."""
 
+import asyncio
 import enum
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from decimal import Decimal
 from typing import NamedTuple
+from uuid import UUID
 
 import pytest
+from pydantic import BaseModel, Field, SecretStr
+
+from almanac import AsyncAlmanac, JobError
 
 TIMEOUT = 60
 
@@ -41,3 +49,75 @@ def test_type_that_json_changes_gets_one_warning_in_each_place(almanac, name, lo
         handle.send_signal("s", value)
         handle.result(TIMEOUT)
     assert logged().count(loss or "JSON") == (4 if loss else 0)
+
+
+@dataclass
+class Line:
+    price: Decimal
+
+
+class Order(BaseModel, strict=True):
+    id: UUID = Field(validation_alias="orderId", serialization_alias="ID")
+    at: datetime
+    lines: dict[int, Line]
+
+
+ORDER = Order(orderId=UUID(int=7), at=datetime(2030, 1, 1, tzinfo=timezone.utc), lines={1: Line(Decimal("0.10"))})
+
+
+def test_pydantic_converts_arguments_and_results(almanac, name, logged):
+    queue = almanac.queue(name, pydantic=True, attempts=1)
+
+    @queue.task()
+    def price(line: "Line") -> Decimal:
+        return line.price
+
+    @queue.task()
+    def bill(order: Order, *ids: UUID, note=None, **plans: Plan) -> Order:
+        assert (order, ids, note) == (ORDER, (ORDER.id,), [1])
+        assert plans["old"] is Plan.FREE
+        assert queue.run_all("prices", [price.prepare(order.lines[1])]) == [Decimal("0.10")]
+        return order
+
+    almanac.start_serving([queue])
+    assert bill.enqueue(ORDER, ORDER.id, note=[1], old=Plan.FREE).result(TIMEOUT) == ORDER
+    assert queue.enqueue_many([price.prepare(line=ORDER.lines[1])])[0].result(TIMEOUT) == Decimal("0.10")
+    assert queue.reference("price").enqueue(ORDER.lines[1]).result(TIMEOUT) == "0.10"
+    assert not logged()
+
+
+def test_pydantic_converts_for_asyncio(node, name):
+    async def same(order: Order) -> Order:
+        assert order == ORDER
+        return order
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            queue = almanac.queue(name, pydantic=True, attempts=1)
+            handle = await queue.task()(same).enqueue(ORDER)
+            almanac.start_serving([queue])
+            return await handle.result(TIMEOUT)
+
+    assert asyncio.run(main()) == ORDER
+
+
+def test_pydantic_reports_what_it_cannot_convert(almanac, name, logged):
+    queue = almanac.queue(name, pydantic=True)
+
+    @queue.task()
+    def wrong(id: UUID, password: SecretStr | None = None) -> int:
+        return id
+
+    @queue.task()
+    def unresolved(_: "Missing"): ...  # noqa: F821
+
+    almanac.start_serving([queue])
+    with pytest.raises(ValueError, match="valid UUID"):
+        wrong.enqueue("x")
+    with pytest.raises(TypeError, match="TYPE_CHECKING"):
+        unresolved.enqueue(1)
+    with pytest.raises(JobError, match="arguments of wrong are invalid"):
+        queue.reference("wrong").enqueue("x").result(TIMEOUT)
+    with pytest.raises(JobError, match="result is unusable"):
+        wrong.enqueue(ORDER.id, SecretStr("x")).result(TIMEOUT)
+    assert "asterisks" in logged()

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from almanac import _database, _outbox, _records, _serving, api
+from almanac._conversion import PLAIN, Converter
 from almanac._encoding import Duration
 from almanac._errors import AlmanacError
 from almanac._events import CancelOutcome, NewEvent
@@ -14,7 +15,7 @@ from almanac._records import JobError, JobInfo, SignalOutcome
 from almanac._results import within
 from almanac._retry import backoff
 from almanac._steps import AsyncJob
-from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of, events_of
+from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of, events_of, load_outcomes
 from almanac._task_format import GROUP, Address
 from almanac._transaction import AsyncTransaction
 from almanac._warnings import warn_once
@@ -31,20 +32,24 @@ R = TypeVar("R")
 class AsyncHandle(Generic[R]):
     """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
 
-    def __init__(self, client: "AsyncAlmanac", job: Address, duplicate: bool | None = None) -> None:
+    def __init__(
+        self, client: "AsyncAlmanac", job: Address, duplicate: bool | None = None, converter: Converter = PLAIN
+    ) -> None:
         self.id = job.id
         self.duplicate = duplicate
         """Whether the job was dropped, because its ID was taken. The handle then refers to the
         earlier job. It is None if that is not known, as in a transaction."""
         self._client = client
         self._job = job
+        self._converter = converter
 
     async def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has ended, and return its result, or raise `JobError`.
 
         It also waits while the job is unknown, because it may still be in an outbox.
         """
-        return await within(timeout, self._wait)
+        result: R = self._converter.load_result(await within(timeout, self._wait))
+        return result
 
     async def info(self) -> JobInfo:
         """Return the job's status and progress."""
@@ -101,12 +106,11 @@ class AsyncHandle(Generic[R]):
         with _outbox.explaining_missing_job():
             return await self._client.send_signal(self._job.queue, name, value, id=self.id, key=self._job.key)
 
-    async def _wait(self) -> R:
+    async def _wait(self) -> object:
         misses = 0
         while True:
             try:
-                result: R = await self._client.result(self._job.queue, GROUP, id=self.id, key=self._job.key)
-                return result
+                return await self._client.result(self._job.queue, GROUP, id=self.id, key=self._job.key)
             except JobError as error:
                 if error.status != "unknown":
                     error.job = str(self)
@@ -137,7 +141,7 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
             await _database.execute_async(self._database, _outbox.publish(job.queue, event))
         else:
             duplicate = await publish(self._queue, event, self._transaction)
-        return AsyncHandle(self._queue.client, job, duplicate)
+        return AsyncHandle(self._queue.client, job, duplicate, self._converter)
 
 
 class AsyncQueue:
@@ -166,6 +170,7 @@ class AsyncQueue:
 
     async def enqueue_many(self, calls: Iterable[Call[R]]) -> list[AsyncHandle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
+        calls = list(calls)
         events = events_of(self._spec, calls)
         jobs = [assign_id(self._spec, event) for event in events]
         if len(set(jobs)) < len(jobs):
@@ -174,19 +179,20 @@ class AsyncQueue:
         with self._spec.noting_failure():
             results = await self._spec.client.publish_many(self.name, events)
         return [
-            AsyncHandle(self._spec.client, job, result.outcome == "duplicate")
-            for job, result in zip(jobs, results, strict=True)
+            AsyncHandle(self._spec.client, job, result.outcome == "duplicate", call._converter)
+            for call, job, result in zip(calls, jobs, results, strict=True)
         ]
 
     async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
         """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does."""
-        return await self._run_all(_serving.current_job(AsyncJob), name, calls)
+        calls = list(calls)
+        return load_outcomes(calls, await self._run_all(_serving.current_job(AsyncJob), name, calls))
 
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. `prune` deletes rules that the code lacks."""
         await self._spec.sync(prune=prune)
 
-    async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
+    async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[Any]:
         with self._spec.noting_failure():
             return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
 

@@ -1,4 +1,7 @@
-"""The queues, tasks and handles of the blocking client. SQL runs on the calling thread."""
+"""The queues, tasks and handles of the blocking client.
+
+SQL and the conversion of values run on the calling thread.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
@@ -12,7 +15,8 @@ from almanac._encoding import Duration
 from almanac._events import CancelOutcome
 from almanac._queues import TaskOptions
 from almanac._records import JobError, SignalOutcome
-from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of
+from almanac._results import within
+from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of, load_outcomes
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -38,7 +42,8 @@ class Handle(Wrapper[AsyncHandle[R]]):
 
         It also waits while the job is unknown, because it may still be in an outbox.
         """
-        return run(self._async.result(timeout))
+        result: R = self._async._converter.load_result(run(within(timeout, self._async._wait)))
+        return result
 
     def cancel(
         self, *, transaction: Transaction | None = None, **options: "Unpack[DatabaseOption]"
@@ -96,7 +101,7 @@ class Task(BaseTask[P, R, Transaction]):
         else:
             transaction = self._transaction._async if self._transaction else None
             duplicate = run(_async_tasks.publish(self._queue, event, transaction))
-        return Handle(AsyncHandle(self._queue.client, job, duplicate))
+        return Handle(AsyncHandle(self._queue.client, job, duplicate, self._converter))
 
 
 class Queue(Wrapper[AsyncQueue]):
@@ -133,4 +138,5 @@ class Queue(Wrapper[AsyncQueue]):
         """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does."""
         job = _serving.current_job(BlockingJob)
         job._before_step(name)
-        return run(self._async._run_all(job._async, name, list(calls)))
+        calls = list(calls)
+        return load_outcomes(calls, run(self._async._run_all(job._async, name, calls)))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from almanac import api
+from almanac._conversion import PLAIN, Converter
 from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
 from almanac._job import Job
@@ -55,11 +56,13 @@ class QueueOptions(_RetryOptions, total=False):
     ack_deadline: Duration
     retention: Duration
     dead_retention: Duration
+    pydantic: bool
 
 
 @dataclass(frozen=True)
 class _Task:
     function: Callable[..., Any]
+    converter: Converter
     limits: Limits
     schedule: api.ScheduleDefinition | None
 
@@ -83,18 +86,26 @@ class QueueSpec:
         self._default_limits = self._limits({})
         self._created = False
 
-    def add(self, name: str, function: Callable[..., Any], options: TaskOptions) -> None:
+    def new_converter(self, task: str, function: Callable[..., Any] | None) -> Converter:
+        if not self.options.get("pydantic"):
+            return PLAIN
+        from almanac._pydantic import converter  # Pydantic is optional.
+
+        return converter(task, function)
+
+    def add(self, name: str, function: Callable[..., Any], converter: Converter, options: TaskOptions) -> None:
         check_options(options, TaskOptions)
         if name in self.tasks:
             raise ValueError(f"the queue {self.name!r} already has a task {name!r}; give one of them another name=")
         if self.served and "cron" in options:
             raise ValueError(f"a worker applies cron rules at its start, so declare the task {name!r} before serving")
-        self.tasks[name] = _Task(function, self._limits(options), _schedule(name, options))
+        self.tasks[name] = _Task(function, converter, self._limits(options), _schedule(name, options))
 
-    def find(self, name: str) -> Callable[..., Any] | None:
+    def find(self, name: str) -> _Task | None:
         if name in self.tasks:
-            return self.tasks[name].function
-        return self.discover(name) if self.discover else None
+            return self.tasks[name]
+        function = self.discover(name) if self.discover else None
+        return _Task(function, PLAIN, self._default_limits, None) if function else None
 
     def limits_of(self, job: Job) -> Limits:
         task = self.tasks.get(job.task)

@@ -7,8 +7,10 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
+from almanac._answer import storing_result
 from almanac._callbacks import call_async, call_blocking
 from almanac._consumer import Source
+from almanac._conversion import Converter
 from almanac._job import GiveUp, Job, Snooze
 from almanac._queues import QueueSpec
 from almanac._signatures import check_arguments
@@ -54,18 +56,19 @@ def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -
 
 
 async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
-    with _prepared(queue, job, call_async) as call:
+    with _prepared(queue, job, partial(_call_async_task, queue, job), call_async) as call:
         return await call()
 
 
 def run_blocking(queue: QueueSpec, job: Job) -> object:
-    with _prepared(queue, job, call_blocking) as call:
+    with _prepared(queue, job, partial(_call_blocking_task, queue, job), call_blocking) as call:
         return call()
 
 
 @contextmanager
-def _prepared(queue: QueueSpec, job: Job, invoke: Callable[[Any, Any], Any]) -> Iterator[Callable[[], Any]]:
-    call = partial(invoke, partial(_call_task, queue), job)
+def _prepared(
+    queue: QueueSpec, job: Job, call: Callable[[], Any], invoke: Callable[[Any, Any], Any]
+) -> Iterator[Callable[[], Any]]:
     for middleware in reversed(queue.client._middleware):
         call = partial(invoke, partial(middleware, job), call)
     token = _current_job.set(job)
@@ -75,17 +78,31 @@ def _prepared(queue: QueueSpec, job: Job, invoke: Callable[[Any, Any], Any]) -> 
         _current_job.reset(token)
 
 
-def _call_task(queue: QueueSpec, job: Job) -> object:
+async def _call_async_task(queue: QueueSpec, job: Job) -> object:
+    call, converter = _bind_task(queue, job)
+    value = await call_async(call, None)
+    with storing_result():
+        return converter.dump_result(value)
+
+
+def _call_blocking_task(queue: QueueSpec, job: Job) -> object:
+    call, converter = _bind_task(queue, job)
+    value = call_blocking(call, None)
+    with storing_result():
+        return converter.dump_result(value)
+
+
+def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Converter]:
     if not job.task:
         raise GiveUp("the job has no header `task`")
-    function = queue.find(job.task)
-    if not function:
+    task = queue.find(job.task)
+    if not task:
         delay = min(2 ** min(job.attempt - 1, 10), _MAX_UNKNOWN_DELAY)
         logger.warning("%r is snoozed for %d s, because this worker has no task %r", job, delay, job.task)
         raise Snooze(delay)
     try:
-        args, kwargs = decode_arguments(job.payload)
-        check_arguments(function, args, kwargs)
+        args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload))
+        check_arguments(task.function, args, kwargs)
     except (TypeError, ValueError, RecursionError) as error:
         raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
-    return function(*args, **kwargs)
+    return lambda _: task.function(*args, **kwargs), task.converter

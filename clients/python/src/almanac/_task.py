@@ -1,15 +1,18 @@
 """The part of a task that does no I/O, and is the same in both clients."""
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from almanac._conversion import PLAIN, Converter
 from almanac._database import Connection
 from almanac._encoding import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events import NewEvent
 from almanac._queues import QueueSpec, TaskOptions, check_options
+from almanac._records import JobError
 from almanac._signatures import check_arguments
 from almanac._task_format import Address, encode_arguments, new_id
 from almanac._warnings import warn_once
@@ -49,6 +52,7 @@ class Call(Generic[R]):
 
     _queue: str
     _event: NewEvent
+    _converter: Converter
 
 
 class BaseTask(Generic[P, R, Tx]):
@@ -58,6 +62,7 @@ class BaseTask(Generic[P, R, Tx]):
         self.name = name
         self._queue = queue
         self._function = function
+        self._converter = queue.new_converter(name, function)
         self._options: JobOptions = {}
         self._transaction: Tx | None = None
         self._database: Connection | None = None
@@ -86,12 +91,12 @@ class BaseTask(Generic[P, R, Tx]):
         """Return a call for the queue's `enqueue_many` or `run_all`."""
         if self._transaction or self._database:
             raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
-        return Call(self._queue.name, self._event(args, kwargs))
+        return Call(self._queue.name, self._event(args, kwargs), self._converter)
 
     def _register(self, options: TaskOptions) -> "Self":
         if "cron" in options:
-            self._event((), {})  # A cron rule passes no arguments.
-        self._queue.add(self.name, self._local_function(), options)
+            check_arguments(self._local_function(), (), {})  # A cron rule passes no arguments.
+        self._queue.add(self.name, self._local_function(), self._converter, options)
         return self
 
     def _local_function(self) -> Callable[P, Any]:
@@ -102,7 +107,7 @@ class BaseTask(Generic[P, R, Tx]):
     def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
         if self._function:
             check_arguments(self._function, args, kwargs)
-        event = NewEvent(encode_arguments(self.name, args, kwargs), **self._options)
+        event = NewEvent(encode_arguments(self.name, *self._converter.dump_arguments(args, kwargs)), **self._options)
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
         event.headers = {**(event.headers or {}), "task": self.name}
@@ -141,3 +146,12 @@ def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
             raise ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}")
         events.append(copy.copy(call._event))
     return events
+
+
+def load_outcomes(calls: Sequence[Call[R]], outcomes: list[Any]) -> list[R | JobError]:
+    """Convert the results of children. If the list of calls has shrunk, its last one fills in."""
+    converters = chain((call._converter for call in calls), repeat(calls[-1]._converter if calls else PLAIN))
+    return [
+        outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
+        for outcome, converter in zip(outcomes, converters, strict=False)
+    ]

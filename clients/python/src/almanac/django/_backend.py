@@ -105,6 +105,8 @@ class AlmanacBackend(BaseTaskBackend):
             for name, options in self.options.get("QUEUES", {}).items():
                 if not self._has_queue(name):
                     raise ValueError(f"the queue {name!r} is not in the backend's QUEUES")
+                if options.get("pydantic"):
+                    raise ValueError("a queue cannot use Pydantic, because Django's tasks accept only JSON")
                 client.queue(name, **options)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"TASKS[{self.alias!r}]['OPTIONS']: {error}") from error

@@ -1,0 +1,28 @@
+"""The hook with which a queue converts the arguments and results of its tasks."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+
+
+class Converter:
+    """Converts between the values of one task and those of JSON. The base class changes nothing.
+
+    A subclass may run the application's validators, so the I/O thread must not call it.
+    """
+
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return args, kwargs
+
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return args, kwargs
+
+    def dump_result(self, value: object) -> object:
+        return value
+
+    def load_result(self, value: object) -> Any:
+        return value
+
+
+PLAIN = Converter()
