@@ -474,3 +474,19 @@ def test_calls_that_bypass_the_outbox_name_it(almanac, name, logged):
     assert logged().count("survives a rollback") == logged().count("still in the outbox") == 1
     with pytest.raises(AlmanacError, match=r"^not_found.*outbox.*database="):
         missing.send_signal("go")
+
+
+def test_queue_has_its_partitions_or_warns(almanac, proxied, name, logged):
+    almanac.queue(name, partitions=3).sync()
+    assert not logged()
+    proxied.queue(name, partitions=2).sync()
+    assert "3 partitions instead of 2" in logged()
+
+
+def test_worker_warns_about_an_unintended_endless_retention(almanac, proxied, topic, logged, until):
+    proxied.queue(topic, retention=0).sync()
+    assert not logged()
+    queue = almanac.queue(topic)
+    queue.task()(add)
+    almanac.start_serving([queue])
+    until(lambda: "keeps its finished jobs forever" in logged())

@@ -17,6 +17,7 @@ from almanac._job import Job
 from almanac._limits import MAX_DELAY_MS, Limits
 from almanac._retry import RANGE_PATIENCE, is_outage
 from almanac._task_format import GROUP
+from almanac._warnings import warn_once
 
 if TYPE_CHECKING:
     from almanac._client import AsyncAlmanac
@@ -56,6 +57,7 @@ class QueueOptions(_RetryOptions, total=False):
     ack_deadline: Duration
     retention: Duration
     dead_retention: Duration
+    partitions: int
     pydantic: bool
 
 
@@ -83,6 +85,9 @@ class QueueSpec:
         """Finds the tasks of a framework that has no list of them."""
         self._policy = _stated_policy(options)
         self._retention_ms = duration_ms(options.get("retention", _RETENTION_MS / 1000))
+        self._partitions = options.get("partitions")
+        if self._partitions is not None and (not isinstance(self._partitions, int) or self._partitions < 1):
+            raise ValueError(f"partitions must be a whole number of at least 1, but is {self._partitions!r}")
         self._default_limits = self._limits({})
         self._created = False
 
@@ -157,11 +162,24 @@ class QueueSpec:
 
     async def sync_settings(self) -> None:
         topic = await self._open_topic()
+        self._warn_about(topic)
         if "retention" in self.options and topic.retention_ms != self._retention_ms:
             request = api.AlterTopicRequest(name=self.name, retention_ms=self._retention_ms)
             await self.client._write(api.Events.AlterTopic, request)
         await self._sync_group()
         self._created = True
+
+    def _warn_about(self, topic: api.Topic) -> None:
+        if self._partitions and self._partitions != topic.partitions:
+            warn_once(
+                f"The queue {self.name!r} exists with {topic.partitions} partitions instead of {self._partitions}, "
+                "which cannot change; use another name, or delete it first"
+            )
+        if "retention" not in self.options and not topic.retention_ms and not topic.retention_bytes:
+            warn_once(
+                f"The queue {self.name!r} keeps its finished jobs forever; give it retention=timedelta(days=7), "
+                "or retention=0 if that is intended"
+            )
 
     def _limits(self, own: TaskOptions) -> Limits:
         attempts = own.get("attempts", self.options.get("attempts", _ATTEMPTS))
@@ -189,7 +207,9 @@ class QueueSpec:
         except AlmanacError as error:
             if error.reason != "not_found":
                 raise
-        create = api.CreateTopicRequest(name=self.name, retention_ms=self._retention_ms, if_not_exists=True)
+        create = api.CreateTopicRequest(
+            name=self.name, partitions=self._partitions, retention_ms=self._retention_ms, if_not_exists=True
+        )
         return (await self.client._write(api.Events.CreateTopic, create)).topic
 
     async def _open_group(self) -> api.GroupPolicy:
