@@ -290,6 +290,7 @@ def test_package_has_the_schema_of_the_program():
 
 def test_run_after_and_cron_rules_follow_the_time(node, tasks):
     call_command("almanac_sync", "--prune")
+    assert not node.client.get_schedule("default", "task.shop.tasks.tick").overlap
     due = node.now() + timedelta(days=10)
     with override_settings(USE_TZ=False):
         result = tasks.add.using(run_after=timezone.make_naive(due)).enqueue(1, 2)

@@ -490,3 +490,23 @@ def test_worker_warns_about_an_unintended_endless_retention(almanac, proxied, to
     queue.task()(add)
     almanac.start_serving([queue])
     until(lambda: "keeps its finished jobs forever" in logged())
+
+
+def test_cron_runs_without_overlap_do_not_pile_up(almanac_node):
+    almanac = almanac_node.client
+    queue = almanac.queue("q")
+    queue.task(name="t", cron="@hourly", overlap=False)(lambda: None)
+    queue.sync()
+    almanac.put_schedule("q", "plain", cron="@hourly", overlap=False)
+    almanac_node.advance(timedelta(hours=6))
+    assert len(list(almanac.list_events("q", state="due"))) == 2
+    assert [schedule.overlap for schedule in almanac.list_schedules("q")] == [False, False]
+
+
+def test_cluster_that_would_ignore_overlap_gets_no_rule(proxy, proxied, name):
+    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=6).SerializeToString())
+    queue = proxied.queue(name)
+    queue.task(name="t", cron="@hourly", overlap=False)(lambda: None)
+    with pytest.raises(AlmanacError, match="feature level 7"):
+        queue.sync()
+    assert not proxy.bodies("Put")

@@ -22,7 +22,7 @@ TASKS = {
             "QUEUES": {"default": {"attempts": 1}},
             "TASKS": {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
-                "shop.tasks.tick": {"cron": "@daily"},
+                "shop.tasks.tick": {"cron": "@daily", "overlap": False},
             },
         },
     },

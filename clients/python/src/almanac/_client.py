@@ -12,7 +12,19 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import _events, _http, _keys, _publish, _records, _serving, _signals, _topics, _transaction, api
+from almanac import (
+    _events,
+    _http,
+    _keys,
+    _publish,
+    _records,
+    _schedules,
+    _serving,
+    _signals,
+    _topics,
+    _transaction,
+    api,
+)
 from almanac._async_tasks import AsyncHandle, AsyncQueue
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler, mark_transactional
@@ -494,17 +506,22 @@ class AsyncAlmanac:
         every: Duration | None = None,
         headers: Headers | None = None,
         catch_up: bool = False,
+        overlap: bool = True,
     ) -> None:
-        """Create or redefine a schedule with `cron` or `every`. It stays paused if it is."""
+        """Create or redefine a schedule with `cron` or `every`. It stays paused if it is.
+
+        With `overlap=False`, a run is skipped while an earlier one is unfinished.
+        """
         definition = api.ScheduleDefinition(
             cron=cron,
             time_zone=time_zone,
             every_ms=optional_ms(every),
             catch_up_all=catch_up,
+            no_overlap=not overlap,
             headers=encode_headers(headers),
             payload=encode_value(payload),
         )
-        await self._write(api.Schedules.Put, api.SchedulesPutRequest(topic=topic, name=name, definition=definition))
+        await _schedules.put(self._session, topic, name, definition)
 
     async def get_schedule(self, topic: str, name: str) -> Schedule:
         """Return a schedule, or fail with `not_found`."""

@@ -132,6 +132,7 @@ class Schedule(HasPayload):
     headers: Mapping[str, bytes]
     paused: bool
     next_run: datetime | None
+    overlap: bool = True
 
 
 def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
@@ -202,4 +203,5 @@ def decode_schedule(schedule: api.Schedule) -> Schedule:
         headers=decode_headers(definition.headers),
         paused=schedule.paused,
         next_run=decode_time(schedule.next_ms) if schedule.next_ms else None,
+        overlap=not definition.no_overlap,
     )

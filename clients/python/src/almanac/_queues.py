@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from almanac import api
+from almanac import _schedules, api
 from almanac._conversion import PLAIN, Converter
 from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from almanac._client import AsyncAlmanac
 
 logger = logging.getLogger("almanac")
+
+CRON_OPTIONS = {"cron", "time_zone", "overlap"}
 
 _DAY_MS = 86_400_000
 _RETENTION_MS = 7 * _DAY_MS
@@ -45,6 +47,7 @@ class TaskOptions(_RetryOptions, total=False):
 
     cron: str
     time_zone: str
+    overlap: bool
 
 
 class QueueOptions(_RetryOptions, total=False):
@@ -233,8 +236,7 @@ class QueueSpec:
         stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
         for name, definition in stated.items():
             if _normalize(await self._stored_schedule(name)) != _normalize(definition):
-                request = api.SchedulesPutRequest(topic=self.name, name=name, definition=definition)
-                await self.client._write(api.Schedules.Put, request)
+                await _schedules.put(self.client._session, self.name, name, definition)
         async for schedule in self.client.list_schedules(self.name):
             if schedule.name in stated or not schedule.name.startswith("task."):
                 continue
@@ -306,11 +308,16 @@ def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
 
 def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
     if "cron" not in options:
-        if "time_zone" in options:
-            raise ValueError("`time_zone` needs `cron`")
+        if stated := options.keys() & CRON_OPTIONS:
+            raise ValueError(f"`{min(stated)}` needs `cron`")
         return None
     headers = encode_headers({"task": task, "task-cron": "1"})
-    return api.ScheduleDefinition(cron=options["cron"], time_zone=options.get("time_zone", "UTC"), headers=headers)
+    return api.ScheduleDefinition(
+        cron=options["cron"],
+        time_zone=options.get("time_zone", "UTC"),
+        no_overlap=not options.get("overlap", True),
+        headers=headers,
+    )
 
 
 def _normalize(rule: api.ScheduleDefinition) -> api.ScheduleDefinition:

@@ -27,6 +27,7 @@ _FEATURE_LEVEL = 5
 # From this feature level on, every node accepts batches.
 _BATCH_LEVEL = 6
 _RECORDS_LEVEL = 6
+_NO_OVERLAP_LEVEL = 7
 _FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
@@ -251,11 +252,18 @@ class Session:
 
     async def require_records(self) -> None:
         """Raise an error unless the cluster can store the steps and results of jobs."""
-        if self._level >= _RECORDS_LEVEL:
+        await self._require_level(_RECORDS_LEVEL, "the steps and results of jobs")
+
+    async def require_no_overlap(self) -> None:
+        """Raise an error if a node could ignore `no_overlap`."""
+        await self._require_level(_NO_OVERLAP_LEVEL, "schedules with overlap=False")
+
+    async def _require_level(self, needed: int, features: str) -> None:
+        if self._level >= needed:
             return
-        level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=_RECORDS_LEVEL))).level
-        if level < _RECORDS_LEVEL:
-            message = f"the steps and results of jobs need feature level {_RECORDS_LEVEL}, but the cluster has {level}"
+        level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))).level
+        if level < needed:
+            message = f"{features} need feature level {needed}, but the cluster has {level}"
             raise AlmanacError("unimplemented", message, _FINALIZE)
         self._level = level
 

@@ -15,6 +15,7 @@ from almanac import BlockingJob, GiveUp, Job, Queue
 from almanac._answer import HandlerFailure, storing_result, unwrap
 from almanac._failure import gives_up
 from almanac._job import is_interruption
+from almanac._queues import CRON_OPTIONS
 from almanac._signatures import check_arguments
 from almanac._worker import default_name
 from almanac.django import AlmanacBackend, _results
@@ -61,7 +62,7 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
             if not task or task.module_path != path:
                 raise ValueError("no task is defined there")
             if task.queue_name != queue.name:  # It may be enqueued here, but its cron rule is in its own queue.
-                options = {name: value for name, value in options.items() if name not in ("cron", "time_zone")}
+                options = {name: value for name, value in options.items() if name not in CRON_OPTIONS}
             if "cron" in options:
                 check_arguments(task.func, [None] * task.takes_context, {})
             queue.task(name=path, **options)(runner(task))
