@@ -403,6 +403,27 @@ def test_command_restarts_its_processes_and_leaves_none_behind(node, almanac, na
     assert supervisor.returncode == status
 
 
+def test_command_waits_for_the_cluster_and_a_restart_keeps_later_settings(proxy, almanac, name, tmp_path):
+    (tmp_path / "app.py").write_text(APP.format(endpoint=proxy.endpoint, name=name))
+    proxy.faults["Level"] = lambda *_: None
+    command = [sys.executable, "-m", "almanac", "worker", "app", "--processes", "1"]
+    task = almanac.queue(name).reference("parent")
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as supervisor:
+        try:
+            assert b"retries a failed setup" in supervisor.stderr.readline()
+            proxy.faults.clear()
+            _, child = [int(supervisor.stdout.readline()) for _ in range(2)]
+            task.enqueue().result(TIMEOUT)
+            almanac.create_group(name, "workers", ack_deadline=3, update=True)
+            os.kill(child, signal.SIGKILL)
+            supervisor.stdout.readline()
+            task.enqueue().result(TIMEOUT)
+        finally:
+            supervisor.terminate()
+        supervisor.communicate(timeout=TIMEOUT)
+    assert policy(almanac, name).ack_deadline_ms == 3000
+
+
 def test_options_are_never_dropped(almanac, name):
     queue = almanac.queue(name)
     task = queue.task(name="a")(lambda: None)

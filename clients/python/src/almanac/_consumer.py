@@ -13,13 +13,13 @@ from typing import Any
 from almanac import _suspects, api
 from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._encoding import Duration, time_limit
-from almanac._errors import AlmanacError, EndpointError, ProxyError
+from almanac._errors import AlmanacError
 from almanac._failure import in_step
 from almanac._job import Job, JobLost
 from almanac._lease import Lease, Updater
 from almanac._limits import Limits
 from almanac._pool import Pool, Slot
-from almanac._retry import RANGE_PATIENCE, backoff, is_outage
+from almanac._retry import RANGE_PATIENCE, backoff, is_outage, stops_worker
 from almanac._session import Session
 from almanac._steps import AsyncJob
 
@@ -37,8 +37,6 @@ _MAX_HELD_FACTOR = 4
 _MAX_LATE_FACTOR = 8
 _PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 _ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
-# Polling again cannot succeed until the application or an operator has changed something.
-_FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
 
 _Handler = Callable[[AsyncJob], Awaitable[object]]
 _Gate = asyncio.Future[Any] | None
@@ -172,7 +170,7 @@ class Consumer:
                 await self._recover("setup", error)
 
     async def _recover(self, action: str, error: AlmanacError) -> None:
-        if self._is_fatal(error):
+        if stops_worker(error, polled=self._polled):
             raise error
         if not self._stopping.done():
             logger.warning(
@@ -208,13 +206,6 @@ class Consumer:
             return ()
         self._polled = True
         return response.events
-
-    def _is_fatal(self, error: AlmanacError) -> bool:
-        if self._polled:
-            return error.reason in _FATAL and not isinstance(error, ProxyError)
-        # Until a poll has succeeded, an error of TLS, of a proxy or of an earlier release suggests
-        # a wrong configuration.
-        return error.reason in _FATAL or error.reason == "unimplemented" or isinstance(error, EndpointError)
 
     async def _receive(self, count: int) -> None:
         """Poll once, and start the jobs."""
@@ -331,7 +322,7 @@ class Consumer:
                     out_of_time = time.monotonic() > deadline and (job.lost or self._stopping.done())
                     if isinstance(update, api.RecordWrite) and not is_outage(error):
                         update = answer_error(job, error)
-                    elif self._is_fatal(error) or out_of_time:
+                    elif stops_worker(error, polled=self._polled) or out_of_time:
                         logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
                         if is_outage(error):
                             self._spawn(lease.report_overdue(update))

@@ -9,16 +9,20 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from almanac import _bridge, _signals
+from almanac._errors import AlmanacError
 from almanac._queues import QueueSpec
+from almanac._retry import stops_worker
 
 logger = logging.getLogger("almanac")
 
 # A child stops when this pipe closes. Unlike a signal, that also works if the supervisor is killed,
 # and does not count as a second signal if systemd sends one to every process.
 _PIPE_VARIABLE = "ALMANAC_SUPERVISOR_FD"
+_RESTARTED_VARIABLE = "ALMANAC_RESTARTED"
 _CHECK_INTERVAL = 0.1
 _RESTART_INTERVAL = 1
 
@@ -40,17 +44,34 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def run(processes: int | None, *, queues: Iterable[QueueSpec], serve: Callable[[], object]) -> None:
+def run(processes: int | None, *, queues: Sequence[QueueSpec], serve: Callable[[], object]) -> None:
     """Call `serve` in this process, or in each of its children."""
     if pipe := os.environ.pop(_PIPE_VARIABLE, None):
         threading.Thread(target=_stop_with_supervisor, args=[int(pipe)], daemon=True).start()
+    if os.environ.pop(_RESTARTED_VARIABLE, None):
+        for queue in queues:
+            queue.synced_earlier = True
     if pipe or not processes:
         serve()
         return
-    # A wrong address or setting ends the command, instead of restarting its children forever.
-    for queue in queues:
-        _bridge.run(queue.sync_for_workers())
-    _supervise(processes)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):  # Until there are children, a signal simply ends the command.
+        for queue in queues:
+            _sync(queue)
+        _supervise(processes)
+
+
+def _sync(queue: QueueSpec) -> None:
+    """Wait for the cluster. A wrong setting must end the command, and not each of its children."""
+    while True:
+        try:
+            _bridge.run(queue.sync_for_workers())
+            return
+        except AlmanacError as error:
+            if stops_worker(error, polled=False):
+                raise
+            logger.warning("The worker of %s retries a failed setup: %s", queue.name, error)
+        time.sleep(_RESTART_INTERVAL)
 
 
 def _stop_with_supervisor(pipe: int) -> None:
@@ -66,19 +87,19 @@ def _supervise(count: int) -> None:
         signal.signal(number, lambda received, _: signals.append(received))
     read_end, write_end = os.pipe()
 
-    def start() -> subprocess.Popen[bytes]:
+    def start(*, restarted: bool) -> subprocess.Popen[bytes]:
         # A new interpreter inherits no threads or database connections, as a fork would.
-        environment = os.environ | {_PIPE_VARIABLE: str(read_end)}
+        environment = os.environ | {_PIPE_VARIABLE: str(read_end), _RESTARTED_VARIABLE: "1" if restarted else ""}
         return subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=environment, pass_fds=[read_end])
 
-    children = [start() for _ in range(count)]
+    children = [start(restarted=False) for _ in range(count)]
     while not signals:
         for index, child in enumerate(children):
             if child.poll() is not None:
                 logger.error(
                     "The worker process %d ended with status %d, and is restarted", child.pid, child.returncode
                 )
-                children[index] = start()
+                children[index] = start(restarted=True)
         time.sleep(_RESTART_INTERVAL)
     os.close(write_end)
     while any(child.poll() is None for child in children):

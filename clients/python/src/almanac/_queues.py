@@ -83,6 +83,8 @@ class QueueSpec:
         self.name = name
         self.options = options
         self.served = False
+        self.synced_earlier = False
+        """Whether this process replaces one, and so must not undo what has changed since then."""
         self.tasks: dict[str, _Task] = {}
         self.discover: Callable[[str], Callable[..., Any] | None] | None = None
         """Finds the tasks of a framework that has no list of them."""

@@ -5,7 +5,7 @@ import enum
 import random
 import time
 
-from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError, unknown_outcome
+from almanac._errors import AlmanacError, EndpointError, NotSentError, ProxyError, UnknownOutcomeError, unknown_outcome
 
 _ALWAYS = {"not_leader", "busy", "uninitialized"}
 _IF_REPEATABLE = {"unavailable", "stopped", "unknown_outcome", "range_not_found", "wrong_range", "restamp", "locked"}
@@ -14,6 +14,8 @@ TRANSIENT = _ALWAYS | _IF_REPEATABLE | {"deadline_exceeded"}
 _OUTAGE = TRANSIENT | {"disk_full", "quota_exceeded", "rate_limited", "window_full"}
 # These reasons prove that no earlier attempt of a write took effect either.
 CONCLUSIVE = {"invalid_argument", "compare_failed", "conflict", "item_refused", "compacted", "future_revision"}
+# Polling again cannot succeed until the application or an operator has changed something.
+_FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
 # How long a call that may need an unavailable range holds up the jobs of the others.
 RANGE_PATIENCE = 5
 
@@ -36,6 +38,15 @@ def is_outage(error: AlmanacError) -> bool:
     """Report whether waiting may cure an error, which then is not the failure of a job."""
     reason = error.refused.reason or error.refused.outcome if error.refused else error.reason
     return reason in _OUTAGE or isinstance(error, ProxyError)
+
+
+def stops_worker(error: AlmanacError, *, polled: bool) -> bool:
+    """Report whether a worker ends with an error, instead of waiting for the cluster."""
+    if polled:
+        return error.reason in _FATAL and not isinstance(error, ProxyError)
+    # Until a poll has succeeded, an error of TLS, of a proxy or of an earlier release suggests
+    # a wrong configuration.
+    return error.reason in _FATAL or error.reason == "unimplemented" or isinstance(error, EndpointError)
 
 
 class Retry:

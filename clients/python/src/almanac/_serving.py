@@ -50,8 +50,8 @@ def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -
         handler,
         queue.limits_of,
         results=True,
-        prepare=queue.sync_settings,
-        apply_rules=queue.sync_rules,
+        prepare=queue.create if queue.synced_earlier else queue.sync_settings,
+        apply_rules=None if queue.synced_earlier else queue.sync_rules,
     )
 
 
