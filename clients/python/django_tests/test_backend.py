@@ -23,7 +23,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from almanac import AsyncAlmanac, GiveUp, JobError, api
-from almanac.django import AlmanacBackend
+from almanac.django import AlmanacBackend, get_queues
 from almanac.django._discovery import find_task
 from almanac.testing import _program
 
@@ -258,6 +258,12 @@ def test_concurrent_jobs_have_their_own_cache_clients_and_inherit_the_rest(node)
         for handle in queue.enqueue_many([use_cache.prepare()] * 6):
             assert handle.result(TIMEOUT) == ["acme", "Asia/Tokyo"]
     assert len(clients) == 3  # One belongs to this thread, and one to each slot.
+
+
+def test_fixture_serves_the_tasks_of_the_project(almanac_node, tasks):
+    almanac_node.serve(get_queues())
+    result = finished(tasks.add.enqueue(1, 2))
+    assert almanac_node.client.handle(result.id.replace(":", "/")).result(TIMEOUT)["value"] == 3
 
 
 def test_threads_share_one_client():

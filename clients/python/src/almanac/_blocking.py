@@ -207,14 +207,18 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
     def start_serving(self, queues: Sequence[Queue], *, concurrency: int = 10, name: str | None = None) -> Worker:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
-        specs = [queue._spec for queue in queues]
-        _serving.check_queues(self._async, specs)
+        return start_serving(self._async, queues, concurrency, name)
 
-        def start(on_threads: _OnThreads) -> AsyncWorker:
-            sources = [_serving.source(spec, on_threads(partial(_serving.run_blocking, spec))) for spec in specs]
-            return self._async._start_worker(sources, concurrency, name)
 
-        return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
+def start_serving(client: AsyncAlmanac, queues: Sequence[Queue], concurrency: int, name: str | None) -> Worker:
+    specs = [queue._spec for queue in queues]
+    _serving.check_queues(client, specs)
+
+    def start(on_threads: _OnThreads) -> AsyncWorker:
+        sources = [_serving.source(spec, on_threads(partial(_serving.run_blocking, spec))) for spec in specs]
+        return client._start_worker(sources, concurrency, name)
+
+    return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
 
 
 async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool) -> Worker:

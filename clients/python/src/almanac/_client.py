@@ -4,8 +4,8 @@ import asyncio
 import copy
 import re
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -628,6 +628,18 @@ class AsyncAlmanac:
     @property
     def _session(self) -> Session:
         return self._state.session
+
+    @contextmanager
+    def _redirected(self, settings: Settings) -> Iterator[None]:
+        """Use another cluster during a test. Closing the client meanwhile has no lasting effect."""
+        original = vars(self).copy()
+        self._settings = settings
+        self._states = {}
+        self._closed = False
+        try:
+            yield
+        finally:
+            vars(self).update(original)
 
     def _resolve(self, keyspace: str | None) -> str:
         return self._keyspace if keyspace is None else keyspace

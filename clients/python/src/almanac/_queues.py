@@ -136,6 +136,10 @@ class QueueSpec:
                     raise
             self._created = True
 
+    def forget_cluster(self) -> None:
+        self.served = False
+        self._created = False
+
     def note_failure(self, error: AlmanacError) -> None:
         """Let the next use create the queue again if it has been deleted."""
         if error.reason == "not_found":

@@ -6,11 +6,28 @@ import shutil
 import subprocess
 import threading
 import time
+from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import ExitStack
 from datetime import datetime
+from typing import Any, overload
 
-from almanac import Almanac, AlmanacError, EventRef, JobInfo, api
+from almanac import (
+    Almanac,
+    AlmanacError,
+    AsyncAlmanac,
+    AsyncQueue,
+    AsyncWorker,
+    EventRef,
+    JobInfo,
+    Queue,
+    Worker,
+    _bridge,
+    api,
+)
+from almanac._blocking import start_serving
 from almanac._encoding import Duration, Key, MessageId, decode_time, duration_ms, time_ms
+from almanac._serving import check_queues
 
 __all__ = ["DevNode"]
 
@@ -23,6 +40,11 @@ def _program() -> str:
     if (program := shutil.which(name)) is None:
         raise FileNotFoundError(f"cannot find the program {name}; put almanac on the PATH, or set ALMANAC_BIN")
     return program
+
+
+def _forget_cluster(client: AsyncAlmanac) -> None:
+    for queue in client._queues.values():
+        queue.forget_cluster()
 
 
 class DevNode:
@@ -52,6 +74,41 @@ class DevNode:
             self._kill()
             raise
         self.client = Almanac(self.endpoint)
+        self._cleanup = ExitStack()
+        self._cleanup.callback(self._kill)
+        self._cleanup.callback(self.client.close)
+
+    def attach(self, client: Almanac | AsyncAlmanac) -> None:
+        """Send all calls of an application's client to this node, until the node stops."""
+        core = client._async if isinstance(client, Almanac) else client
+        settings = self.client._async._settings
+        if core._settings is settings:
+            return
+        self._cleanup.enter_context(core._redirected(settings))
+        _forget_cluster(core)
+        self._cleanup.callback(_forget_cluster, core)
+        self._cleanup.callback(lambda: _bridge.run(core.close()))
+
+    @overload
+    def serve(self, queues: Sequence[Queue], *, concurrency: int = 10) -> Worker: ...
+    @overload
+    def serve(self, queues: Sequence[AsyncQueue], *, concurrency: int = 10) -> AsyncWorker: ...
+    def serve(self, queues: Sequence[Any], *, concurrency: int = 10) -> Worker | AsyncWorker:
+        """Attach the client that has declared the queues, apply their rules, and start a worker.
+
+        A blocking worker stops with the node. Use one for asyncio in `async with`.
+        """
+        if not queues:
+            raise ValueError("a worker needs at least one queue")
+        core: AsyncAlmanac = queues[0]._spec.client
+        specs = [queue._spec for queue in queues]
+        check_queues(core, specs)
+        self.attach(core)
+        for spec in specs:  # The test may advance the time at once, and expect a cron rule to run.
+            _bridge.run(spec.sync())
+        if isinstance(queues[0], AsyncQueue):
+            return core.start_serving(queues, concurrency=concurrency)
+        return start_serving(core, queues, concurrency, None)
 
     def now(self) -> datetime:
         """Return the cluster's time."""
@@ -107,11 +164,8 @@ class DevNode:
         return wait_for_rest(job.next_run)
 
     def stop(self) -> None:
-        """Stop the workers of `client`, and then the node."""
-        try:
-            self.client.close()
-        finally:
-            self._kill()
+        """Stop the blocking workers of `client` and of attached clients, and then the node."""
+        self._cleanup.close()
 
     def __enter__(self) -> "DevNode":
         return self

@@ -1,5 +1,6 @@
 """A backend for `django.tasks`. It needs Django 6."""
 
 from almanac.django._backend import AlmanacBackend
+from almanac.django._runner import get_queues
 
-__all__ = ["AlmanacBackend"]
+__all__ = ["AlmanacBackend", "get_queues"]

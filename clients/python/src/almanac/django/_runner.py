@@ -18,11 +18,17 @@ from almanac._job import is_interruption
 from almanac._queues import CRON_OPTIONS
 from almanac._signatures import check_arguments
 from almanac._worker import default_name
-from almanac.django import AlmanacBackend, _results
+from almanac.django import _results
+from almanac.django._backend import AlmanacBackend
 from almanac.django._discovery import find_task
 
 # Threads that import modules with circular imports at the same time can see incomplete ones.
 _discovery_lock = threading.Lock()
+
+
+def get_queues(backend: str = "default") -> list[Queue]:
+    """Return the queues of a backend with their tasks, for `almanac_node.serve` in a test."""
+    return load(backend, None)[1]
 
 
 def load(alias: str, names: Sequence[str] | None) -> tuple[AlmanacBackend, list[Queue]]:
