@@ -13,6 +13,9 @@ def is_internal(breakage: griffe.Breakage) -> bool:
     # This constructor takes the private Session, so only `start_worker` can call it.
     if breakage.obj.path.endswith(".AsyncWorker.__init__"):
         return True
+    # To Griffe, a method that `blocking` adapts is an attribute. Writing it out changes no call.
+    if breakage.kind == griffe.BreakageKind.OBJECT_CHANGED_KIND:
+        return breakage.obj.path.endswith(".Handle.send_signal") and breakage.obj.is_function
     # Griffe compares the source of assignments in `__init__`, which a writable property replaces.
     changed_value = breakage.kind == griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
     return changed_value and breakage.obj.labels in ({"instance-attribute"}, {"property", "writable"})

@@ -52,7 +52,7 @@ class Call(Generic[R]):
 
     _queue: str
     _event: NewEvent
-    _converter: Converter
+    _converter: Converter = PLAIN
 
 
 class BaseTask(Generic[P, R, Tx]):
