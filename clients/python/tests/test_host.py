@@ -55,6 +55,7 @@ with Almanac(endpoint).start_worker(topic, "g", lambda _: (loops.append(asyncio.
     done.wait()
     asyncio.run(asyncio.sleep(0.01))
 assert loops == [None]
+assert sys.get_asyncgen_hooks() == (None, None)
 """
 
 SCRIPTS = {

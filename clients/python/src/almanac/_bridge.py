@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from almanac._callbacks import call_blocking
+from almanac._greenlets import separate_from_other_greenlets
 from almanac._threads import ThreadPool
 
 A = TypeVar("A")
@@ -39,31 +40,8 @@ class _IOThread(threading.Thread):
     def run(self) -> None:
         greenlet = sys.modules.get("greenlet")
         if greenlet and greenlet.getcurrent().parent is not None:
-            _hide_from_other_greenlets(greenlet, self._loop)
+            separate_from_other_greenlets(greenlet)
         self._loop.run_forever()
-
-
-def _hide_from_other_greenlets(greenlet: Any, loop: asyncio.AbstractEventLoop) -> None:
-    """Make the loop count as running only while the current greenlet runs.
-
-    Under gevent, the I/O thread is a greenlet, and asyncio would report its loop to all others.
-    Django then refuses their queries, and `asyncio.run` fails.
-    """
-    own, host_loop = greenlet.getcurrent(), asyncio._get_running_loop()
-
-    def on_switch(event: str, greenlets: tuple[object, object]) -> None:
-        nonlocal host_loop
-        origin, target = greenlets
-        if target is own:
-            host_loop = asyncio._get_running_loop()
-            asyncio._set_running_loop(loop)
-        elif origin is own:
-            asyncio._set_running_loop(host_loop)
-        if previous:
-            previous(event, greenlets)
-
-    previous = greenlet.settrace(on_switch)
-    asyncio._set_running_loop(None)
 
 
 def _divert_record(record: logging.LogRecord) -> bool:
