@@ -4,16 +4,11 @@
 package outbox
 
 import (
-	"cmp"
 	"context"
 	_ "embed" // for the schema
-	"errors"
-	"io/fs"
-	"regexp"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -57,46 +52,6 @@ func Open(ctx context.Context, address string) (*Database, error) {
 
 // Close closes the connections.
 func (db *Database) Close() { db.pool.Close() }
-
-// ambiguousURL matches a URL whose password seems to contain an unescaped delimiter. A part of that
-// password would become the name of a host or database, and so appear in errors.
-var ambiguousURL = regexp.MustCompile(`^postgres(ql)?://[^/@]*:[^@]*[/?#@].*@`)
-
-// ignoredParameters tune libpq's sockets. The driver would send them to the server, which
-// rejects them.
-var ignoredParameters = []string{
-	"keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout", "sslcompression",
-}
-
-// addressStart matches the start of a URL or a connection string. The driver would send anything
-// else that precedes an equals sign to the server, as the name of a setting.
-var addressStart = regexp.MustCompile(`^(postgres(ql)?://|\s*\w+\s*=|$)`)
-
-func poolConfig(address string) (*pgxpool.Config, error) {
-	config, err := pgxpool.ParseConfig(address)
-	if file, ok := errors.AsType[*fs.PathError](err); ok {
-		return nil, fault.New(fault.Invalid, "cannot read a file of the database's settings: %v", file)
-	}
-	if err != nil || !addressStart.MatchString(address) || ambiguousURL.MatchString(address) {
-		// The driver's error quotes the address, and cannot find the password in a malformed one.
-		return nil, fault.New(fault.Invalid, "the database's address or one of its parameters is invalid").
-			WithRemedy("use postgres://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode special characters " +
-				"in each part, such as %%40 for @")
-	}
-	config.MaxConnLifetime = min(config.MaxConnLifetime, connectionLifetime)
-	conn := config.ConnConfig
-	conn.ConnectTimeout = cmp.Or(conn.ConnectTimeout, connectTimeout)
-	conn.DefaultQueryExecMode = pgx.QueryExecModeExec // PgBouncer may not keep prepared statements
-	conn.RuntimeParams["client_encoding"] = "UTF8"
-	conn.RuntimeParams["application_name"] = cmp.Or(conn.RuntimeParams["application_name"], "almanac outbox")
-	for _, name := range ignoredParameters {
-		delete(conn.RuntimeParams, name)
-	}
-	if conn.RuntimeParams["gssencmode"] != "require" {
-		delete(conn.RuntimeParams, "gssencmode")
-	}
-	return config, nil
-}
 
 func (db *Database) checkVersion(ctx context.Context) error {
 	versions, err := query(ctx, db, pgx.RowTo[int], "SELECT almanac.outbox_version()")
@@ -144,25 +99,4 @@ func query[T any](ctx context.Context, db *Database, scan pgx.RowToFunc[T], sql 
 func (db *Database) exec(ctx context.Context, sql string, args ...any) error {
 	_, err := query(ctx, db, pgx.RowTo[any], sql, args...)
 	return err
-}
-
-// These are PostgreSQL's error codes.
-const (
-	invalidSchemaName     = "3F000"
-	undefinedFunction     = "42883"
-	insufficientPrivilege = "42501"
-)
-
-// explain names PostgreSQL as the source of an error, and adds a remedy.
-func explain(err error) error {
-	remedy := "check the database's address and credentials, and that its primary server is running"
-	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
-		switch e.Code {
-		case invalidSchemaName, undefinedFunction:
-			remedy = "install the outbox: pipe the output of `almanac outbox schema` into psql"
-		case insufficientPrivilege:
-			remedy = `grant this role USAGE on the schema "almanac", and SELECT, INSERT, UPDATE and DELETE on its tables`
-		}
-	}
-	return fault.New(fault.Unavailable, "PostgreSQL: %v", err).WithRemedy("%s", remedy)
 }
