@@ -36,8 +36,9 @@ func newRelayCommand(a *cli.App) *cobra.Command {
 One relay is enough, and several are safe. All relays of a database must use the same cluster and
 keyspace, where they keep receipts under the prefix almanac-outbox/.
 
-The relay exits with an error if it cannot reach both sides when it starts, or if they disagree
-after a restore or a clone. It retries after all other errors.`,
+The relay exits with an error if it cannot reach both sides when it starts, if they disagree
+after a restore or a clone, or if authentication fails for 15 seconds. It retries after all other
+errors.`,
 		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), a) },

@@ -38,6 +38,16 @@ func Open(ctx context.Context, address string) (*Database, error) {
 	if err != nil {
 		return nil, err
 	}
+	// Like libpq, read the password file and the certificates for each connection. The driver reads
+	// them only when it parses the address.
+	config.BeforeConnect = func(_ context.Context, conn *pgx.ConnConfig) error {
+		current, err := poolConfig(address)
+		if err != nil {
+			return err
+		}
+		*conn = *current.ConnConfig
+		return nil
+	}
 	pool, err := pgxpool.NewWithConfig(ctx, config)
 	if err != nil {
 		return nil, explain(err)

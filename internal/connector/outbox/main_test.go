@@ -70,8 +70,10 @@ func (f *fixture) useNewCluster() {
 
 func (f *fixture) url(role string) string { return f.postgres.URL(role, "postgres") }
 
-func (f *fixture) newRelay(c *client.Client) *Relay {
-	db, err := Open(f.ctx, f.url("relay"))
+func (f *fixture) newRelay(c *client.Client) *Relay { return f.newRelayAt(f.url("relay"), c) }
+
+func (f *fixture) newRelayAt(address string, c *client.Client) *Relay {
+	db, err := Open(f.ctx, address)
 	check(f.t, err)
 	f.t.Cleanup(db.Close)
 	return NewRelay(db, c, Options{})

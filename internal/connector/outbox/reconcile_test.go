@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/almanacdb/almanac/client"
 )
 
@@ -75,7 +77,9 @@ func TestRelayStopsAtAnotherHistoryOfAlmanac(t *testing.T) {
 	f.exec("SELECT almanac.publish('jobs', 'b')")
 	original := f.relay
 	f.useNewCluster()
-	wantError(t, f.relay.poll(f.ctx), "almanac outbox adopt")
+	group, ctx := errgroup.WithContext(f.ctx)
+	check(t, f.relay.poll(ctx, group))
+	wantError(t, group.Wait(), "almanac outbox adopt")
 	f.wantPayloads("jobs")
 	f.adopt(false, "jobs")
 	f.drain("jobs")

@@ -22,6 +22,10 @@ const (
 	maxBatchesInFlight = 16 // bounds the relay's memory
 	minRetryDelay      = 250 * time.Millisecond
 	maxRetryDelay      = 4 * time.Second
+	// credentialsTimeout is how long authentication may fail before the relay stops. A rotation
+	// changes a server and the relay's files at different moments, so the first failure is not final.
+	// But only a restart reads the environment, a token or the system's CAs again.
+	credentialsTimeout = 15 * time.Second
 )
 
 // Options are the settings of a relay.
@@ -57,7 +61,8 @@ func NewRelay(db *Database, c *client.Client, o Options) *Relay {
 }
 
 // Run relays rows until ctx ends, and then returns nil. It fails if it cannot compare the two sides
-// at the start, or whenever they disagree. It retries after all other errors.
+// at the start, if they disagree, or if authentication keeps failing. It retries after all other
+// errors.
 func (r *Relay) Run(ctx context.Context) error {
 	found, err := r.disagreements(ctx)
 	switch {
@@ -72,12 +77,13 @@ func (r *Relay) Run(ctx context.Context) error {
 		return found[0]
 	}
 	r.opts.Log.Info("the relay is running")
-	return r.poll(ctx)
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return r.poll(ctx, group) })
+	return group.Wait()
 }
 
 // poll gives each topic that has rows a goroutine, so that a held topic delays no other.
-func (r *Relay) poll(ctx context.Context) error {
-	group, ctx := errgroup.WithContext(ctx)
+func (r *Relay) poll(ctx context.Context, group *errgroup.Group) error {
 	var draining sync.Map // the topics that have a goroutine
 	var retry backoff
 	for ctx.Err() == nil {
@@ -85,6 +91,9 @@ func (r *Relay) poll(ctx context.Context) error {
 		if err != nil && ctx.Err() == nil {
 			r.counters.errors.Inc()
 			r.opts.Log.Warn("cannot read the outbox", "error", describe(err))
+			if retry.giveUp(err, r.now()) {
+				return err
+			}
 			retry.wait(ctx)
 			continue
 		}
@@ -101,10 +110,10 @@ func (r *Relay) poll(ctx context.Context) error {
 		}
 		sleep(ctx, r.opts.PollInterval)
 	}
-	return group.Wait()
+	return nil
 }
 
-// drain relays a topic until it has caught up. It fails only if the two sides disagree.
+// drain relays a topic until it has caught up. An error stops the relay.
 func (r *Relay) drain(ctx context.Context, topic string) error {
 	limit := maxBatchRows
 	var retry backoff
@@ -119,7 +128,7 @@ func (r *Relay) drain(ctx context.Context, topic string) error {
 			retry.wait(ctx) // leaves the topic to the other relay, instead of repeating its work
 		case err != nil:
 			r.reportHold(ctx, topic, err)
-			if _, fatal := errors.AsType[*disagreement](err); fatal {
+			if retry.giveUp(err, r.now()) {
 				return err
 			}
 			retry.wait(ctx)
@@ -172,10 +181,25 @@ func (r *Relay) ledger(ctx context.Context) (ledger, error) {
 	return ledger{client: r.client, keyspace: r.opts.Keyspace, outboxID: id}, err
 }
 
-// backoff is a delay that doubles with each wait.
-type backoff struct{ delay time.Duration }
+// backoff is the state of a series of failed attempts.
+type backoff struct {
+	delay      time.Duration // doubles with each wait
+	rejectedAt time.Time     // when authentication first failed
+}
 
-func (b *backoff) reset() { b.delay = 0 }
+func (b *backoff) reset() { *b = backoff{} }
+
+// giveUp records a failure, and reports whether further attempts are useless.
+func (b *backoff) giveUp(err error, now time.Time) bool {
+	if !needsNewCredentials(err) {
+		_, disagree := errors.AsType[*disagreement](err)
+		return disagree
+	}
+	if b.rejectedAt.IsZero() {
+		b.rejectedAt = now
+	}
+	return now.Sub(b.rejectedAt) >= credentialsTimeout
+}
 
 func (b *backoff) wait(ctx context.Context) {
 	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)

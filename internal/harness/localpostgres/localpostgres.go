@@ -75,6 +75,7 @@ listen_addr = 127.0.0.1
 listen_port = %d
 unix_socket_dir =
 auth_type = any
+admin_users = postgres
 pool_mode = transaction
 server_round_robin = 1
 server_login_retry = 1
