@@ -110,6 +110,9 @@ The command connects only to PostgreSQL.`,
 			if err != nil {
 				return err
 			}
+			if err := db.CheckWritable(cmd.Context()); err != nil {
+				a.Note(err.Error())
+			}
 			if len(topics) == 0 {
 				a.Note("the outbox is installed, and has not been used yet")
 			}

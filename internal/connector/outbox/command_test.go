@@ -155,3 +155,24 @@ func TestRefusedRowBlocksNothingUnderTheRateOfItsUser(t *testing.T) {
 	d.startRelay(d.url("relay"), asRelay)
 	d.await(waitingTopics)
 }
+
+func TestStandbyIsNotHealthy(t *testing.T) {
+	d := newDeployment(t)
+	d.exec("SELECT almanac.publish('jobs', '')")
+	d.writeServerFile("standby.signal", "")
+	d.postgres.Crash()
+	check(t, d.postgres.Restart(d.ctx))
+
+	r := d.newRelay(d.client)
+	wantResponse(t, r, "/healthz", http.StatusServiceUnavailable, "cannot write")
+	wantResponse(t, r, "/metrics", http.StatusOK, `(?s)almanac_outbox_database_up 0.*topic="jobs"`)
+	wantError(t, r.Run(d.ctx), "standby")
+	status, err := d.command("outbox", "status", "--database", d.url("relay")).CombinedOutput()
+	if err != nil || !regexp.MustCompile("(?s)standby.*jobs").Match(status) {
+		t.Errorf("%v: %s", err, status)
+	}
+
+	check(t, d.execAs("postgres", "SELECT pg_promote()"))
+	wantResponse(t, r, "/healthz", http.StatusOK, "ok")
+	wantResponse(t, r, "/metrics", http.StatusOK, "almanac_outbox_database_up 1")
+}

@@ -75,6 +75,17 @@ func (db *Database) checkVersion(ctx context.Context) error {
 	return nil
 }
 
+// CheckWritable fails if the server is a standby or otherwise read-only. An idle relay only reads,
+// so it would not notice.
+func (db *Database) CheckWritable(ctx context.Context) error {
+	readOnly, err := query(ctx, db, pgx.RowTo[bool], "SELECT current_setting('transaction_read_only')::boolean")
+	if err == nil && readOnly[0] {
+		return fault.New(fault.Unavailable, "PostgreSQL is a standby or read-only, so no relay can work at this address").
+			WithRemedy(readOnlyRemedy)
+	}
+	return err
+}
+
 // localSettings last for one transaction, because PgBouncer keeps no session state. The statistics
 // of a queue are always out of date, so the planner must not choose a scan of the whole backlog.
 const localSettings = `SELECT

@@ -15,6 +15,7 @@ import (
 // These are PostgreSQL's error codes.
 const (
 	protocolViolation     = "08P01"
+	readOnlyTransaction   = "25006"
 	invalidAuthorization  = "28000"
 	invalidPassword       = "28P01"
 	invalidSchemaName     = "3F000"
@@ -22,6 +23,8 @@ const (
 	undefinedObject       = "42704"
 	undefinedFunction     = "42883"
 )
+
+const readOnlyRemedy = "use the address of the primary server; with several hosts, add target_session_attrs=read-write"
 
 // errorCode returns the code of a server's error, or "". PgBouncer gives all its own errors the
 // same code, so only their text shows what PostgreSQL would have returned.
@@ -54,6 +57,8 @@ func explain(err error) error {
 	case insufficientPrivilege:
 		return e.WithRemedy(
 			`grant this role USAGE on the schema "almanac", and SELECT, INSERT, UPDATE and DELETE on its tables`)
+	case readOnlyTransaction:
+		return e.WithRemedy(readOnlyRemedy)
 	case undefinedObject:
 		return e.WithRemedy("remove that parameter from the database's address; for TLS, use sslmode and sslrootcert")
 	}

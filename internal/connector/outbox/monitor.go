@@ -58,13 +58,17 @@ func (r *Relay) Handler() http.Handler {
 	return mux
 }
 
-// serveHealth reads from both sides. Its callers are not authenticated, so they get no details.
+// serveHealth checks both sides. Its callers are not authenticated, so they get no details.
 func (r *Relay) serveHealth(w http.ResponseWriter, request *http.Request) {
 	ctx, cancel := context.WithTimeout(request.Context(), probeTimeout)
 	defer cancel()
 	l, err := r.ledger(ctx)
 	if err != nil {
 		http.Error(w, "cannot read from PostgreSQL", http.StatusServiceUnavailable)
+		return
+	}
+	if err := r.db.CheckWritable(ctx); err != nil {
+		http.Error(w, "cannot write to PostgreSQL", http.StatusServiceUnavailable)
 		return
 	}
 	if _, err := l.head(ctx, ""); err != nil {
@@ -76,7 +80,7 @@ func (r *Relay) serveHealth(w http.ResponseWriter, request *http.Request) {
 
 var (
 	databaseUp = prometheus.NewDesc("almanac_outbox_database_up",
-		"Whether the relay can read the outbox.", nil, nil)
+		"Whether the relay can read the outbox, on a server that accepts writes.", nil, nil)
 	oldestRowAge = prometheus.NewDesc("almanac_outbox_oldest_row_age_seconds",
 		"Time since the SQL call of the topic's oldest waiting row.", []string{"topic"}, nil)
 )
@@ -93,11 +97,11 @@ func (c backlogCollector) Collect(out chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
 	defer cancel()
 	backlogs, err := c.db.backlogs(ctx)
-	if err != nil {
-		out <- prometheus.MustNewConstMetric(databaseUp, prometheus.GaugeValue, 0)
-		return
+	up := 0.0
+	if err == nil && c.db.CheckWritable(ctx) == nil {
+		up = 1
 	}
-	out <- prometheus.MustNewConstMetric(databaseUp, prometheus.GaugeValue, 1)
+	out <- prometheus.MustNewConstMetric(databaseUp, prometheus.GaugeValue, up)
 	for _, b := range backlogs {
 		out <- prometheus.MustNewConstMetric(oldestRowAge, prometheus.GaugeValue, b.AgeSeconds, b.Topic)
 	}

@@ -60,26 +60,35 @@ func NewRelay(db *Database, c *client.Client, o Options) *Relay {
 	}
 }
 
-// Run relays rows until ctx ends, and then returns nil. It fails if it cannot compare the two sides
-// at the start, if they disagree, or if authentication keeps failing. It retries after all other
-// errors.
+// Run relays rows until ctx ends, and then returns nil. It fails if it cannot use both sides at the
+// start, if they disagree, or if authentication keeps failing. It retries after all other errors.
 func (r *Relay) Run(ctx context.Context) error {
-	found, err := r.disagreements(ctx)
-	switch {
-	case ctx.Err() != nil:
+	err := r.checkSides(ctx)
+	if ctx.Err() != nil {
 		return nil
-	case err != nil:
+	}
+	if err != nil {
 		return err
-	case len(found) > 0:
-		for _, d := range found {
-			r.reportHold(ctx, d.topic, d)
-		}
-		return found[0]
 	}
 	r.opts.Log.Info("the relay is running")
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return r.poll(ctx, group) })
 	return group.Wait()
+}
+
+// checkSides fails unless PostgreSQL accepts writes, and agrees with Almanac on every topic.
+func (r *Relay) checkSides(ctx context.Context) error {
+	if err := r.db.CheckWritable(ctx); err != nil {
+		return err
+	}
+	found, err := r.disagreements(ctx)
+	if err != nil || len(found) == 0 {
+		return err
+	}
+	for _, d := range found {
+		r.reportHold(ctx, d.topic, d)
+	}
+	return found[0]
 }
 
 // poll gives each topic that has rows a goroutine, so that a held topic delays no other.
