@@ -23,7 +23,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "outbox",
 		Short:   "Publish and cancel events in PostgreSQL transactions",
-		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
+		Example: "  almanac outbox relay --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    cobra.ArbitraryArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withoutPassword(cli.Group(cmd, args), "unknown command")
@@ -78,7 +78,8 @@ func newSchemaCommand(a *cli.App) *cobra.Command {
 		Use:   "schema",
 		Short: "Print the SQL that installs the outbox",
 		Long: `Print the SQL that installs the outbox's tables and functions in the schema "almanac".
-Pipe it into psql, or paste it into a migration. Applying it again changes nothing.`,
+Pipe it into psql, or paste it into a migration. Applying it again is safe. For the role that
+installed it, that adds the functions of a new release, and restricts them again after a restore.`,
 		Example: "  almanac outbox schema",
 		Args:    noArgs,
 		RunE: func(*cobra.Command, []string) error {
@@ -145,7 +146,7 @@ func newAdoptCommand(a *cli.App) *cobra.Command {
 The command changes only the topics on which the two sides disagree. Their waiting rows may
 have been applied before. With --rows keep, the relay applies them, possibly for a second time.
 With --rows discard, they move to the table almanac.outbox_failures.`,
-		Example: "  almanac outbox adopt --rows keep --database postgres://shop@localhost/shop",
+		Example: "  almanac outbox adopt --rows keep --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if rows != "keep" && rows != "discard" {

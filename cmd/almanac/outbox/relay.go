@@ -34,12 +34,13 @@ func newRelayCommand(a *cli.App) *cobra.Command {
 		Long: `Apply the outbox's rows to the cluster, exactly once, until the command is stopped.
 
 One relay is enough, and several are safe. All relays of a database must use the same cluster and
-keyspace, where they keep receipts under the prefix almanac-outbox/.
+keyspace, where they keep receipts under the prefix almanac-outbox/. Create that keyspace with
+--history auto, because the keyspace default never frees old receipts.
 
 The relay exits with an error if it cannot reach both sides when it starts, if they disagree
 after a restore or a clone, or if authentication fails for 15 seconds. It retries after all other
 errors.`,
-		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
+		Example: "  almanac outbox relay --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), a) },
 	}

@@ -176,3 +176,34 @@ func TestStandbyIsNotHealthy(t *testing.T) {
 	wantResponse(t, r, "/healthz", http.StatusOK, "ok")
 	wantResponse(t, r, "/metrics", http.StatusOK, "almanac_outbox_database_up 1")
 }
+
+func TestCommandWarnsOfHistoryUntilReceiptsMove(t *testing.T) {
+	d := newDeployment(t)
+	d.almanac("user", "add", "relay", "read:default/almanac-outbox/*", "write:default/almanac-outbox/*",
+		"read:outbox/*", "write:outbox/*", "publish:jobs")
+	asRelay, asRoot := d.tokenFlag("relay"), d.tokenFlag("root")
+	wantWarnings := func(want int, flags ...string) {
+		t.Helper()
+		d.exec("SELECT almanac.publish('jobs', 'relayed', key => 'k')")
+		relay := d.startRelay(d.url("relay"), flags...)
+		d.await(waitingTopics)
+		check(t, relay.Stop(d.ctx))
+		if got := strings.Count(relay.LogTail(1<<20), "--history auto"); got != want {
+			t.Errorf("got %d warnings, want %d", got, want)
+		}
+	}
+	d.almanac("access", "on", asRoot)
+	wantWarnings(1, asRelay)
+	d.almanac("access", "off", asRoot)
+
+	// The move must not repeat a batch that was applied, but not settled.
+	d.exec("SELECT almanac.publish('jobs', 'unsettled', key => 'k')")
+	wantError(t, d.interruptBatch(d.postgres.Crash), "PostgreSQL")
+	check(t, d.postgres.Restart(d.ctx))
+	for line := range strings.Lines(example(t, "sh", "outbox adopt")) {
+		line = strings.ReplaceAll(line, `"$DATABASE_URL"`, d.url("relay"))
+		d.almanac(strings.Fields(line)[1:]...)
+	}
+	wantWarnings(0, "--keyspace=outbox")
+	d.wantPayloads("jobs", "relayed", "unsettled", "relayed")
+}

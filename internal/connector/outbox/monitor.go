@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -9,6 +10,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 const probeTimeout = 4 * time.Second
@@ -45,6 +48,19 @@ func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {
 	r.counters.errors.Inc()
 	r.opts.Log.Warn("cannot relay a topic", "topic", topic, "error", describe(cause))
 	_ = r.db.recordHold(ctx, topic, cause) // the database itself may be the cause
+}
+
+// warnOfHistory warns if the keyspace never frees old heads and deleted receipts.
+func (r *Relay) warnOfHistory(ctx context.Context) {
+	name := cmp.Or(r.opts.Keyspace, "default")
+	keyspace, err := r.client.Keyspaces.Describe(ctx, name)
+	if err != nil || keyspace.HistoryMs != 0 {
+		return // A missing warning is no reason to stop the relay.
+	}
+	r.opts.Log.Warn("the keyspace keeps its history forever, so it grows by up to 600 bytes with each relayed row",
+		"keyspace", name,
+		"remedy", fmt.Sprintf("if no application needs that history, run `almanac keyspace alter %s --history auto`; "+
+			"otherwise move the receipts, as docs/developing/postgresql.md describes", fault.ShellQuote(name)))
 }
 
 // Handler serves /healthz and /metrics.

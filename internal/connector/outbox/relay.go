@@ -70,6 +70,7 @@ func (r *Relay) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	r.warnOfHistory(ctx)
 	r.opts.Log.Info("the relay is running")
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return r.poll(ctx, group) })

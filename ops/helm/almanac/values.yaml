@@ -95,7 +95,7 @@ outbox:
   replicas: 1
   # Required: a secret whose keys become environment variables, such as DATABASE_URL or PGPASSWORD.
   envSecret: ""
-  # Further flags of `almanac outbox relay`, such as [--keyspace=shop].
+  # Further flags of `almanac outbox relay`, such as [--keyspace=outbox]. Use a keyspace with --history auto.
   args: []
   resources:
     requests: {cpu: 100m, memory: 256Mi}
