@@ -7,6 +7,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // wantSignals checks the names and values of the signals of a job with the ordering key "k".
@@ -84,4 +86,28 @@ func TestRefusedSignalsBlockNothingAndCanBeResubmitted(t *testing.T) {
 	f.drain("reminders")
 	f.await(failures, "full")
 	f.wantSignals("reminders", "early", map[string]string{"paid": `"é"`, "empty": ""})
+}
+
+func TestOlderRelayKeepsSignalsForResubmission(t *testing.T) {
+	tier.Long(t)
+	d := newDeployment(t)
+	d.binary = proctest.BuildRelease(t, "df54e383") // 0.2.0
+	d.createTopic("reminders", client.TopicOptions{})
+	d.exec("DROP SCHEMA almanac CASCADE")
+	d.psql(d.almanac("outbox", "schema") + example(t, "sql", "GRANT") + Schema)
+	check(t, d.execAs("shop", `
+		SELECT almanac.publish('reminders', 'before', 'a', 'k');
+		SELECT almanac.signal('reminders', 'a', 'paid', '1', 'k');
+		SELECT almanac.publish('reminders', 'after', 'b', 'k')`))
+	old := d.startRelay(d.url("relay"))
+	d.await(waitingTopics)
+	check(t, old.Stop(d.ctx))
+	d.wantPayloads("reminders", "before", "after")
+	d.wantSignals("reminders", "a", nil)
+	d.await(`SELECT id FROM almanac.outbox_failures WHERE error ~ 'unknown operation "signal"'`, "a")
+
+	d.exec(example(t, "sql", "operation = 'signal'"))
+	d.relay = d.newRelay(d.client)
+	d.drain("reminders")
+	d.wantSignals("reminders", "a", map[string]string{"paid": "1"})
 }
