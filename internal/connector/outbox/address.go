@@ -160,8 +160,8 @@ func applyHostAddress(conn *pgx.ConnConfig) error {
 	}
 	_, err := netip.ParseAddr(ip)
 	network, _ := pgconn.NetworkAddress(conn.Host, conn.Port)
-	severalHosts := slices.ContainsFunc(conn.Fallbacks, func(f *pgconn.FallbackConfig) bool { return f.Host != conn.Host })
-	if err != nil || network != "tcp" || severalHosts {
+	isOtherHost := func(f *pgconn.FallbackConfig) bool { return f.Host != conn.Host }
+	if err != nil || network != "tcp" || slices.ContainsFunc(conn.Fallbacks, isOtherHost) {
 		return errParameter("hostaddr").WithRemedy("give one host and its IP address, or use only the parameter host")
 	}
 	conn.LookupFunc = func(context.Context, string) ([]string, error) { return []string{ip}, nil }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -92,9 +93,25 @@ func TestOpenNamesTheOffendingPart(t *testing.T) {
 		"postgres://SERVER?ssl=1&ssl_min_protocol_version=TLSv1.3": "protocol version",
 		"postgres://SERVER?ssl=verify-full":                        "certificate",
 		"postgres://SERVER?sslaccept=strict":                       "remove that parameter",
+		bouncer.URL("relay", "postgres") + "&sslmode=require":      "enable TLS",
 		bouncer.URL("relay", "postgres") + "&sslaccept=strict":     "remove that parameter",
 	} {
 		_, err := Open(f.ctx, f.address(pattern))
 		wantError(t, err, want)
 	}
+}
+
+func FuzzParseAddress(f *testing.F) {
+	f.Add("postgis://shop:", "@127.0.0.1/shop?ssl=1&connect_timeout=x")
+	f.Add("host=127.0.0.1 password='", "")
+	namesFile := regexp.MustCompile("file|cert|key|service|%")
+	f.Fuzz(func(t *testing.T, before, after string) {
+		if namesFile.MatchString(before + after) {
+			return // The driver would read it.
+		}
+		_, err := parseAddress(standardAddress(before + "hunter2" + after))
+		if err != nil && strings.Contains(describe(err), "hunter2") {
+			t.Errorf("the error quotes the address: %v", err)
+		}
+	})
 }

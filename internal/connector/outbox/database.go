@@ -80,7 +80,7 @@ func (db *Database) checkVersion(ctx context.Context) error {
 func (db *Database) CheckWritable(ctx context.Context) error {
 	readOnly, err := query(ctx, db, pgx.RowTo[bool], "SELECT current_setting('transaction_read_only')::boolean")
 	if err == nil && readOnly[0] {
-		return fault.New(fault.Unavailable, "PostgreSQL is a standby or read-only, so no relay can work at this address").
+		return fault.New(fault.Unavailable, "PostgreSQL is a standby or read-only, so no relay can work there").
 			WithRemedy(readOnlyRemedy)
 	}
 	return err

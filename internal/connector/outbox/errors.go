@@ -47,7 +47,11 @@ func errorCode(err error) string {
 func explain(err error) error {
 	e := fault.New(fault.Unavailable, "PostgreSQL: %v", err)
 	if isCertificateError(err) {
-		return loginError{e.WithRemedy("check the server's certificate, and the parameters of TLS, such as sslrootcert")}
+		return loginError{e.WithRemedy("check the server's certificate, and TLS parameters such as sslrootcert")}
+	}
+	// The driver has no type for this error. It is final only if no attempt without TLS follows.
+	if strings.HasSuffix(err.Error(), "server refused TLS connection") {
+		return e.WithRemedy("enable TLS on the server, or remove the parameter sslmode or ssl that requires it")
 	}
 	switch errorCode(err) {
 	case invalidAuthorization, invalidPassword:

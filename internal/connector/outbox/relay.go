@@ -23,7 +23,7 @@ const (
 	minRetryDelay      = 250 * time.Millisecond
 	maxRetryDelay      = 4 * time.Second
 	// credentialsTimeout is how long authentication may fail before the relay stops. A rotation
-	// changes a server and the relay's files at different moments, so the first failure is not final.
+	// changes a server and the relay's files at different moments, so one failure is not final.
 	// But only a restart reads the environment, a token or the system's CAs again.
 	credentialsTimeout = 15 * time.Second
 )
