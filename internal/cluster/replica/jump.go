@@ -18,7 +18,7 @@ type Upcoming struct {
 	// WorkMS is when the range must next attend to an event, a guard or a schedule. A time up to
 	// Jump.ToMS means that work remains. The event for that time may have been cancelled.
 	WorkMS  int64
-	EventMS int64 // the due time of the first pending event; set only if no work remains
+	EventMS int64 // the due time of the first pending event or run; set only if no work remains
 }
 
 // Merge adds the times of another range.
@@ -49,8 +49,11 @@ func (j *Jump) deliver(r *Replica, now clock.Mono) {
 
 func (l *leaderState) upcoming(nowMS int64) (Upcoming, error) {
 	u := Upcoming{WorkMS: l.nextWorkMS()}
+	if u.WorkMS <= nowMS {
+		return u, nil
+	}
 	for i, first := range l.firing.pending {
-		if first == 0 || u.WorkMS <= nowMS {
+		if first == 0 {
 			continue
 		}
 		due, ok, err := timeline.NextDue(l.r.opts.Engine, l.r.partitions[i], l.r.state.Clock.Millis())
@@ -61,7 +64,29 @@ func (l *leaderState) upcoming(nowMS int64) (Upcoming, error) {
 			u.EventMS = earlier(u.EventMS, due)
 		}
 	}
-	return u, nil
+	err := l.addUnpublishedRuns(&u)
+	return u, err
+}
+
+// addUnpublishedRuns lowers u.EventMS to the next run of the schedules with NoOverlap, which have
+// no pending event.
+func (l *leaderState) addUnpublishedRuns(u *Upcoming) error {
+	visit := func(s *timeline.Schedule) bool {
+		if s.NoOverlap {
+			u.EventMS = earlier(u.EventMS, s.PlannedMS+1)
+		}
+		return !s.NoOverlap
+	}
+	for i, first := range l.planner.firstMS {
+		beforeMS := earlier(u.EventMS, timeline.MaxDueMS)
+		if first == 0 || first >= beforeMS {
+			continue
+		}
+		if _, err := timeline.ScanUnplanned(l.r.opts.Engine, l.r.partitions[i], first, beforeMS-1, visit); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // nextWorkMS returns the earliest time of a pending event, an undecided guard or an unplanned

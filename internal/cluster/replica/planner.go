@@ -149,8 +149,9 @@ func (p *planner) applied(_ clock.Mono, fx *command.Effects) {
 		}
 	}
 	p.failed = p.failed || fx.DeferredPlans > 0
-	if fx.Runs+fx.SkippedRuns > 0 {
-		r.opts.Observe.Planned(observe.Planned{Published: fx.Runs, Skipped: fx.SkippedRuns})
+	runs := observe.Planned{Published: fx.Runs, Skipped: fx.SkippedRuns, Overlapping: fx.OverlappingRuns}
+	if runs != (observe.Planned{}) {
+		r.opts.Observe.Planned(runs)
 	}
 }
 
@@ -168,6 +169,9 @@ func (b *planBuilder) full() bool {
 
 // step computes a schedule's overdue runs and its next future run. If they do not all fit into the
 // Plan, the next Plan continues where this one stops.
+//
+// With NoOverlap, a run's fate is not known before its time. The step then ends 1 ms before the
+// next run, so the schedule needs its next Plan just when that run falls due.
 func (b *planBuilder) step(s *timeline.Schedule) timeline.PlanStep {
 	nowMS := b.plan.ClockMS
 	step := timeline.PlanStep{Name: s.Name, Version: s.Version, FromMS: s.PlannedMS, ToMS: s.PlannedMS}
@@ -181,22 +185,46 @@ func (b *planBuilder) step(s *timeline.Schedule) timeline.PlanStep {
 		return step
 	}
 	if cut := nowMS - maxOverdueMS; s.PlannedMS < cut {
+		if s.NoOverlap {
+			// Other schedules have this run as a pending event, which fires however late it is.
+			if first := times.Next(s.PlannedMS); first <= cut {
+				b.addRun(s, &step, first)
+			}
+		}
 		if s.CatchUp {
 			if cut = times.KeepNewest(s.PlannedMS, cut, maxCatchUp); cut > s.PlannedMS {
 				b.skipped += maxPlanSkipped // the search was expensive
 			}
 		}
-		skipped := times.Count(s.PlannedMS, cut)
+		skipped := times.Count(step.ToMS, cut)
 		step.ToMS, step.Skipped = cut, uint64(skipped)
 		b.skipped += int(min(skipped, maxPlanRuns))
 	}
 	for step.ToMS <= nowMS && b.runs < maxPlanRuns && b.bytes < maxPlanBytes {
-		b.runs, b.bytes = b.runs+1, b.bytes+s.RunWeight()
-		if step.ToMS = times.Next(step.ToMS); step.ToMS > timeline.MaxDueMS {
+		switch next := times.Next(step.ToMS); {
+		case next > timeline.MaxDueMS:
 			step.ToMS = recur.Never
-			break
+		case s.NoOverlap && next-1 > nowMS:
+			step.ToMS = next - 1
+		default:
+			b.addRun(s, &step, next)
 		}
-		step.RunsMS = append(step.RunsMS, step.ToMS)
+	}
+	if len(step.RunsMS) == 0 {
+		b.charge(s) // The step still rewrites the schedule's record.
 	}
 	return step
+}
+
+// addRun extends a step up to a run.
+func (b *planBuilder) addRun(s *timeline.Schedule, step *timeline.PlanStep, runMS int64) {
+	b.charge(s)
+	step.ToMS = runMS
+	step.RunsMS = append(step.RunsMS, runMS)
+}
+
+// charge counts one run against the limits of the Plan.
+func (b *planBuilder) charge(s *timeline.Schedule) {
+	b.runs++
+	b.bytes += s.RunWeight()
 }

@@ -119,9 +119,12 @@ type Settled struct {
 	Dead   int // events that moved to the dead-letter queue
 }
 
-// Planned counts the runs of schedules that a leader has published, and those that it has skipped
-// because they were too long overdue.
-type Planned struct{ Published, Skipped uint64 }
+// Planned counts the runs of schedules that a leader has published or skipped.
+type Planned struct {
+	Published   uint64
+	Skipped     uint64 // these runs were too long overdue
+	Overlapping uint64 // the previous run was unfinished
+}
 
 // PushResult is the result of one attempt to push an event.
 type PushResult uint8

@@ -101,6 +101,7 @@ func (s *Server) Listener() observe.Listener {
 	attempts := m.histograms[transactionAttempts].WithLabelValues()
 	published, skipped := m.counters[scheduleRuns].WithLabelValues("published"),
 		m.counters[scheduleRuns].WithLabelValues("skipped")
+	overlapping := m.counters[scheduleRuns].WithLabelValues("overlapping")
 	var pushed [observe.PushResults]prometheus.Counter
 	for r := range pushed {
 		pushed[r] = m.counters[pushRequests].WithLabelValues(observe.PushResult(r).String())
@@ -116,6 +117,7 @@ func (s *Server) Listener() observe.Listener {
 		Planned: func(e observe.Planned) {
 			published.Add(float64(e.Published))
 			skipped.Add(float64(e.Skipped))
+			overlapping.Add(float64(e.Overlapping))
 		},
 		Pushed: func(r observe.PushResult) { pushed[r].Inc() },
 		Transacted: func(e observe.Transaction) {

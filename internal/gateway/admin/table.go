@@ -275,8 +275,8 @@ var (
 		"Results of deliveries to consumer groups, in ranges that this node leads: acked, failed (will be "+
 			"retried) or dead (moved to the dead-letter queue).")
 	scheduleRuns = counted("almanac_schedule_runs_total", counter, "runs", []string{"result"},
-		"Runs of schedules, in ranges that this node leads: `published` (as a pending event, ahead of its time) or "+
-			"`skipped` (too long overdue after an outage).")
+		"Runs of schedules, in ranges that this node leads: `published`, `skipped` (too long overdue after an "+
+			"outage) or `overlapping` (skipped because the previous run was unfinished).")
 	pushRequests = counted("almanac_push_requests_total", counter, "requests", []string{"result"},
 		"Attempts of this node to push an event to a URL: `acked` (a 2xx status), `unavailable` (a sign of an "+
 			"outage, such as a timeout or 503) or `failed` (any other result, which nacks the event).")

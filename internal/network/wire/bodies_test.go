@@ -215,6 +215,13 @@ var records = func() rapid.MakeConfig {
 		}
 		return e
 	}).AsAny()
+	types[reflect.TypeFor[timeline.Schedule]()] = rapid.Custom(func(t *rapid.T) timeline.Schedule {
+		s := rapid.MakeCustom[timeline.Schedule](fuzztest.Records).Draw(t, "schedule")
+		if !s.NoOverlap {
+			s.LastRun = base.Position{}
+		}
+		return s
+	}).AsAny()
 	types[reflect.TypeFor[allocator.Replica]()] = rapid.Custom(func(t *rapid.T) allocator.Replica {
 		r := rapid.Make[allocator.Replica]().Draw(t, "replica")
 		r.Next = rapid.SampledFrom([]base.Protocol{0, base.ProtocolRaft, base.ProtocolChain, base.NoProtocol}).

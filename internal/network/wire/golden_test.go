@@ -27,6 +27,7 @@ var level4 = []string{
 // level5 are the fields that feature level 5 and later ones added.
 var level5 = []string{
 	"EventRead.Unfinished", "EventReadReply.Unfinished", "DeadLetters.Backward", "GroupLag.Unfailed",
+	"Definition.NoOverlap", "Schedule.LastRun",
 	"AlterTopic.Protected", "AlterKeyspace.Protected", "Topic.Protected", "Keyspace.Protected",
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",

@@ -28,10 +28,10 @@ type Effects struct {
 	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
 	Acked, Failed, Dead int
 	Schedules           []ScheduleChange
-	// Runs and SkippedRuns count the runs of schedules that were published and skipped.
+	// Runs, SkippedRuns and OverlappingRuns count the runs of schedules, as timeline.Planned does.
 	// DeferredPlans counts the schedules that could not be planned because of a lock.
-	Runs, SkippedRuns uint64
-	DeferredPlans     int
+	Runs, SkippedRuns, OverlappingRuns uint64
+	DeferredPlans                      int
 	// GroupsChanged is set if a consumer group was created, altered, reset or deleted.
 	GroupsChanged bool
 	// Recorded lists the partitions in which the records of jobs may have changed.
@@ -98,6 +98,7 @@ func (fx *Effects) Reset() {
 	fx.Released, fx.Schedules = fx.Released[:0], fx.Schedules[:0]
 	fx.Recorded = fx.Recorded[:0]
 	fx.Runs, fx.SkippedRuns, fx.DeferredPlans, fx.GroupsChanged = 0, 0, 0, false
+	fx.OverlappingRuns = 0
 }
 
 func (fx *Effects) planned(p *timeline.Planned, clockMS int64) {
@@ -108,6 +109,7 @@ func (fx *Effects) planned(p *timeline.Planned, clockMS int64) {
 		fx.Published[len(fx.Published)-1].add(run.DueMS, clockMS)
 	}
 	fx.Runs, fx.SkippedRuns = fx.Runs+uint64(len(p.Published)), fx.SkippedRuns+p.Skipped
+	fx.OverlappingRuns += p.Overlapping
 	fx.DeferredPlans += p.Deferred
 }
 

@@ -337,6 +337,7 @@ func drawBody(t *rapid.T, k Kind) any {
 		if c.Op == timeline.PutSchedule {
 			c.Definition = timeline.Definition{
 				Rule: rapid.Make[recur.Rule]().Draw(t, "rule"), Payload: drawBytes(t, "payload"),
+				NoOverlap: rapid.Bool().Draw(t, "no overlap"),
 			}
 		}
 		return c

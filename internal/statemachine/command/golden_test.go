@@ -86,9 +86,12 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	encodings["assignment with custody"] = timeline.AppendAssignment(nil,
 		&timeline.Assignment{Attempt: 1, Custody: timeline.Custody{Reconnects: 300, Presumed: true}})
 	put := new(timeline.ChangeSchedule)
-	fuzztest.Fill(put)
+	fuzztest.Fill(put, "Definition.NoOverlap")
 	put.Op = timeline.PutSchedule
 	encodings["put of a schedule"] = mustEncode(t, Header{Kind: KindChangeSchedule, SpanEpoch: 1, Timestamp: 2}, put)
+	encodings["schedule without overlap"] = timeline.AppendSchedule(nil, &timeline.Schedule{
+		Definition: timeline.Definition{NoOverlap: true}, LastRun: base.Position{DueMS: 300, Seq: 4},
+	})
 	fuzztest.Golden(t, "testdata/commands.txt",
 		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",
 		*rewrite, encodings)

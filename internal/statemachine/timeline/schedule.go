@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Schedule is the stored record of a recurring schedule (E12). Its next run is an ordinary pending
-// event, whose ordering key is the schedule's name.
+// Schedule is the stored record of a recurring schedule (E12). Each run is an ordinary event, whose
+// ordering key is the schedule's name. The next run is already pending, unless NoOverlap is set.
 type Schedule struct {
 	Name string
 	Definition
@@ -25,7 +25,9 @@ type Schedule struct {
 	Version base.Timestamp
 	// PlannedMS is the time up to which runs have been published or skipped.
 	PlannedMS int64
-	Pending   base.Position // handle of the most recently published run; zero if there is none
+	// Pending is the handle of the most recently published run, or zero if there is none. With
+	// NoOverlap, it is set only if that run's scheduled time is PlannedMS.
+	Pending base.Position
 	// Postponed holds the handles of earlier runs that users have moved, and that
 	// were still pending at the last Plan. It has at most maxMoved entries.
 	Postponed []base.Position
@@ -33,7 +35,10 @@ type Schedule struct {
 	// a change reset PlannedMS. A Plan does not publish them again. It has at most maxMoved
 	// entries.
 	SpentMS []int64
-	Skipped uint64 // number of runs that were skipped after outages
+	Skipped uint64 // number of runs that were skipped after outages, or because of NoOverlap
+	// LastRun is the handle of the last run that was published with NoOverlap. Unlike Pending, it
+	// survives a pause and a new rule. It is zero without NoOverlap.
+	LastRun base.Position
 }
 
 // Definition is the part of a schedule that the user specifies.
@@ -42,6 +47,8 @@ type Definition struct {
 	CatchUp bool // after an outage, publish the newest overdue runs instead of skipping them
 	Headers []Header
 	Payload []byte
+	// NoOverlap skips a run while the previous one is unfinished. It needs command.NoOverlapLevel.
+	NoOverlap bool
 }
 
 const (
@@ -53,9 +60,13 @@ const (
 	HeaderRun = "almanac-run"
 )
 
-// Check validates the size and the headers of the schedule with the given name. It does not
-// evaluate the rule.
+// Check validates the options, the size and the headers of the schedule with the given name. It
+// does not evaluate the rule.
 func (d *Definition) Check(name string) *fault.Error {
+	if d.CatchUp && d.NoOverlap {
+		return fault.New(fault.Invalid, "a schedule cannot both catch up on all runs and skip overlapping runs").
+			WithRemedy("set only one of these options; an ordered group processes all runs one at a time")
+	}
 	if n := d.size(name); n > MaxScheduleBytes {
 		return fault.New(fault.TooLarge, "the schedule has %d bytes, which exceeds the limit of %d",
 			n, MaxScheduleBytes).WithRemedy("store the payload in a key, and put only the key's name into the schedule")
@@ -78,7 +89,7 @@ func (d *Definition) size(name string) int {
 }
 
 func (d *Definition) equal(to *Definition) bool {
-	return d.Rule == to.Rule && d.CatchUp == to.CatchUp && d.sameEvent(to)
+	return d.Rule == to.Rule && d.CatchUp == to.CatchUp && d.NoOverlap == to.NoOverlap && d.sameEvent(to)
 }
 
 // sameEvent reports whether two definitions have the same headers and payload.
@@ -161,15 +172,36 @@ func (e *editor) replaceSchedule(old, s *Schedule) error {
 	return e.v.Set(e.p.scheduleKey(s.Name), e.value)
 }
 
+// These are the flags of an encoded Definition. They are stored on disk; never renumber them.
+const (
+	definitionCatchUp   = 1
+	definitionNoOverlap = 2
+)
+
 // AppendDefinition appends the encoding of a schedule's definition.
 func AppendDefinition(b []byte, d *Definition) []byte {
-	b = codec.AppendBool(recur.AppendRule(b, &d.Rule), d.CatchUp)
+	var flags byte
+	if d.CatchUp {
+		flags |= definitionCatchUp
+	}
+	if d.NoOverlap {
+		flags |= definitionNoOverlap
+	}
+	b = append(recur.AppendRule(b, &d.Rule), flags)
 	return codec.AppendBytes(AppendHeaders(b, d.Headers), d.Payload)
 }
 
 // ReadDefinition decodes what AppendDefinition encoded. The result aliases the Reader's input.
 func ReadDefinition(r *codec.Reader) Definition {
-	return Definition{Rule: recur.ReadRule(r), CatchUp: r.Bool(), Headers: ReadHeaders(r), Payload: r.Bytes()}
+	rule := recur.ReadRule(r)
+	flags := r.Byte()
+	if flags&^(definitionCatchUp|definitionNoOverlap) != 0 {
+		r.Fail("a schedule has the unknown flags %#x", flags)
+	}
+	return Definition{
+		Rule: rule, CatchUp: flags&definitionCatchUp != 0, NoOverlap: flags&definitionNoOverlap != 0,
+		Headers: ReadHeaders(r), Payload: r.Bytes(),
+	}
 }
 
 // AppendSchedule appends the encoding of a schedule, without its name.
@@ -177,20 +209,27 @@ func AppendSchedule(b []byte, s *Schedule) []byte {
 	b = codec.AppendNumbers(codec.AppendBool(b, s.Paused), uint64(s.Version), s.Skipped)
 	b = codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending)
 	b = codec.AppendList(b, s.Postponed, func(b []byte, p *base.Position) []byte { return codec.AppendPosition(b, *p) })
-	return AppendDefinition(codec.AppendList(b, s.SpentMS, func(b []byte, ms *int64) []byte {
-		return binary.AppendVarint(b, *ms)
-	}), &s.Definition)
+	b = codec.AppendList(b, s.SpentMS, func(b []byte, ms *int64) []byte { return binary.AppendVarint(b, *ms) })
+	b = AppendDefinition(b, &s.Definition)
+	if s.NoOverlap {
+		b = codec.AppendPosition(b, s.LastRun)
+	}
+	return b
 }
 
 // ReadSchedule decodes what AppendSchedule encoded. The result aliases the Reader's input.
 func ReadSchedule(r *codec.Reader, name string) Schedule {
-	return Schedule{
+	s := Schedule{
 		Name: name, Paused: r.Bool(), Version: base.Timestamp(r.Uvarint()), Skipped: r.Uvarint(),
 		PlannedMS: r.Varint(), Pending: r.Position(),
 		Postponed:  codec.List(r, 2, func(r *codec.Reader, p *base.Position) { *p = r.Position() }),
 		SpentMS:    codec.List(r, 1, func(r *codec.Reader, ms *int64) { *ms = r.Varint() }),
 		Definition: ReadDefinition(r),
 	}
+	if s.NoOverlap {
+		s.LastRun = r.Position()
+	}
+	return s
 }
 
 func decodeSchedule(p base.PartitionID, name string, value []byte) (Schedule, error) {
@@ -204,6 +243,15 @@ func decodeSchedule(p base.PartitionID, name string, value []byte) (Schedule, er
 		return Schedule{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
 	return s, nil
+}
+
+// HasNoOverlap reports whether a record of keys.FamilyTimer is a schedule with NoOverlap.
+func HasNoOverlap(suffix, value []byte) bool {
+	if len(suffix) == 0 || suffix[0] != timerSchedule {
+		return false
+	}
+	s, err := decodeSchedule(base.PartitionID{}, "", value)
+	return err == nil && s.NoOverlap
 }
 
 // checkTimer validates a record of keys.FamilyTimer. If the key is malformed, it returns `bad`.

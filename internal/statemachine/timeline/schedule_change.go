@@ -109,9 +109,10 @@ func (c *ChangeSchedule) isNoop(s *Schedule) bool {
 		c.Op == PauseSchedule && s.Paused || c.Op == ResumeSchedule && !s.Paused
 }
 
-// keepsPlan reports whether the change leaves the times of a schedule's runs as they are.
+// keepsPlan reports whether the change affects neither the times of a schedule's runs nor when they
+// are published.
 func (c *ChangeSchedule) keepsPlan(old *Schedule) bool {
-	return c.Op == PutSchedule && c.Definition.Rule == old.Rule
+	return c.Op == PutSchedule && c.Definition.Rule == old.Rule && c.Definition.NoOverlap == old.NoOverlap
 }
 
 // applyTo returns the schedule after the change, or nil after a deletion. `old` is nil if the
@@ -130,6 +131,9 @@ func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp
 		s.Paused = c.Op == PauseSchedule
 	case DeleteSchedule:
 		return nil
+	}
+	if old != nil && s.NoOverlap {
+		s.LastRun = old.LastRun
 	}
 	return s
 }

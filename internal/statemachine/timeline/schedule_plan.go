@@ -40,9 +40,10 @@ type PlanStep struct {
 
 // Planned is the result of a Plan.
 type Planned struct {
-	Published []PlannedRun
-	Skipped   uint64 // runs that were too long overdue
-	Deferred  int    // steps that met a lock, and that the leader must propose again later
+	Published   []PlannedRun
+	Skipped     uint64 // runs that were too long overdue
+	Overlapping uint64 // runs that were skipped because of Definition.NoOverlap
+	Deferred    int    // steps that met a lock, and that the leader must propose again later
 }
 
 // PlannedRun is an event that a Plan has published.
@@ -118,15 +119,63 @@ func (a *planner) step(step *PlanStep) error {
 		if slices.Contains(old.SpentMS, runMS) {
 			continue
 		}
-		run := s.run(runMS)
-		ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
-		if err := a.add(dueMS(a.clockMS, &run), &ev); err != nil {
+		if s.NoOverlap {
+			err = a.publishUnlessOverlapping(&s, runMS)
+		} else {
+			s.Pending, err = a.publish(&s, runMS)
+		}
+		if err != nil {
 			return err
 		}
-		s.Pending = ev.Handle
-		a.result.Published = append(a.result.Published, PlannedRun{a.p.id, ev.Position.DueMS})
 	}
 	return a.replaceSchedule(&old, &s)
+}
+
+// publish adds the event of a run, and returns its handle.
+func (a *planner) publish(s *Schedule, runMS int64) (base.Position, error) {
+	run := s.run(runMS)
+	ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
+	if err := a.add(dueMS(a.clockMS, &run), &ev); err != nil {
+		return base.Position{}, err
+	}
+	a.result.Published = append(a.result.Published, PlannedRun{a.p.id, ev.Position.DueMS})
+	return ev.Handle, nil
+}
+
+// publishUnlessOverlapping publishes or skips a run of a schedule with NoOverlap, and updates s.
+func (a *planner) publishUnlessOverlapping(s *Schedule, runMS int64) error {
+	overlaps, err := a.unfinished(s.LastRun)
+	if err != nil {
+		return err
+	}
+	if overlaps {
+		s.Skipped++
+		a.result.Overlapping++
+		return nil
+	}
+	s.LastRun, err = a.publish(s, runMS)
+	if runMS == s.PlannedMS {
+		s.Pending = s.LastRun
+	}
+	return err
+}
+
+// unfinished reports whether some group has yet to finish a run. A dead run counts as finished,
+// because one failure must not stop a schedule until an operator intervenes.
+func (a *planner) unfinished(handle base.Position) (bool, error) {
+	if handle == (base.Position{}) {
+		return false, nil
+	}
+	run, exists, err := Find(a.v, a.p.id, a.clockMS, &Ref{Position: handle})
+	if err != nil || !exists || run.Flags.Withdrawn() {
+		return false, err
+	}
+	if len(run.Groups) == 0 {
+		return true, nil // Otherwise the runs would pile up for the topic's first group.
+	}
+	return slices.ContainsFunc(run.Groups, func(g GroupState) bool {
+		return g.DeliveryState == Unsettled || g.DeliveryState == Retried
+	}), nil
 }
 
 // maxMoved is how many postponed runs a schedule remembers, and also how many spent ones.

@@ -16,10 +16,11 @@ import (
 // scheduled is a partition with one schedule, named "s".
 type scheduled struct {
 	*testing.T
-	v       storage.View
-	policy  base.TopicPolicy
-	everyMS int64
-	ticks   base.Timestamp // makes the timestamps of one millisecond distinct
+	v         storage.View
+	policy    base.TopicPolicy
+	everyMS   int64
+	noOverlap bool
+	ticks     base.Timestamp // makes the timestamps of one millisecond distinct
 }
 
 func newScheduled(t *testing.T) *scheduled {
@@ -32,7 +33,7 @@ func (s *scheduled) try(clockMS int64, op ScheduleOp, payload string) (Changed, 
 	s.ticks++
 	return ApplyChangeSchedule(s.v, at(clockMS), at(clockMS)+s.ticks, &s.policy, &ChangeSchedule{
 		Partition: testPartition, Name: "s", Op: op, Marked: true,
-		Definition: Definition{Rule: recur.Rule{EveryMS: s.everyMS}, Payload: []byte(payload)},
+		Definition: Definition{Rule: recur.Rule{EveryMS: s.everyMS}, Payload: []byte(payload), NoOverlap: s.noOverlap},
 	})
 }
 
