@@ -29,22 +29,28 @@ import (
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
 // adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs, the
 // flow limits of groups, and the rounds and indexes of retry lists. Format 4 adds the details of
-// retry entries, the indexes of jobs by ID, and the records of jobs. A backup has the lowest format
-// that can describe it, so that earlier releases can restore it if possible.
-const Format = 4
+// retry entries, the indexes of jobs by ID, and the records of jobs. Format 5 adds schedules
+// without overlap. A backup has the lowest format that can describe it, so that earlier releases
+// can restore it if possible.
+const Format = 5
 
 // format returns the lowest format version that can describe the backup.
 func (m *Manifest) format() int {
 	extended := func(record []byte) bool { return bytes.HasPrefix(record, []byte{catalogue.Extended}) }
-	extendedTwice := func(record []byte) bool { return extended(record) && extended(record[1:]) }
 	format := 1
 	for _, o := range m.Owners {
+		marks := 0
+		for extended(o.Record[marks:]) {
+			marks++
+		}
 		switch {
-		case extendedTwice(o.Record):
-			return 4
+		case marks >= 3:
+			return 5
+		case marks == 2:
+			format = 4
 		case slices.ContainsFunc(o.Groups, extended):
-			format = 3
-		case extended(o.Record):
+			format = max(format, 3)
+		case marks == 1:
 			format = max(format, 2)
 		}
 	}

@@ -97,9 +97,12 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 	m := &almanacv1.BackupOwner{
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(&topic),
 	}
-	if o.IndexedJobs {
+	switch {
+	case o.NoOverlap:
+		m.Record = append([]byte{catalogue.Extended, catalogue.Extended, catalogue.Extended}, m.Record...)
+	case o.IndexedJobs:
 		m.Record = append([]byte{catalogue.Extended, catalogue.Extended}, m.Record...)
-	} else if o.Extended {
+	case o.Extended:
 		m.Record = append([]byte{catalogue.Extended}, m.Record...)
 	}
 	for i := range o.Groups {

@@ -19,7 +19,8 @@ import (
 const maxParallelProbes = 8
 
 // MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot,
-// and for the keyspaces that have key leases. It also sets Owner.Retrying and Owner.IndexedJobs.
+// and for the keyspaces that have key leases. It also sets Owner.Retrying, Owner.IndexedJobs and
+// Owner.NoOverlap.
 //
 // If a range cannot be read, the snapshot is probably lost, and the client will find out and start
 // again. MarkExtended then marks all owners, because a needless mark is harmless.
@@ -28,6 +29,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	scheduled, leased := make(map[base.TopicID]bool), make(map[base.KeyspaceID]bool)
 	retrying, level5 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.FlowLevel
 	indexed, level6 := make(map[base.TopicID]bool), b.opts.Store.Level() >= timeline.WaitingLevel
+	noOverlap, level7 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.NoOverlapLevel
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
@@ -52,6 +54,17 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 		case ctx.Err() != nil:
 		case r.Topic == 0:
 			probe(keys.FamilyLease, func() { leased[r.Keyspace] = true })
+		case level7:
+			probes.Go(func() error {
+				found, err := b.mayHaveNoOverlap(ctx, s, &r)
+				if found {
+					mu.Lock()
+					defer mu.Unlock()
+					noOverlap[r.Topic] = true
+				}
+				return err
+			})
+			fallthrough
 		case level6:
 			probe(keys.FamilyJob, func() { indexed[r.Topic] = true })
 			probe(keys.FamilyDead, func() { indexed[r.Topic] = true })
@@ -68,7 +81,44 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 		o := &owners[i]
 		o.Retrying = level5 && o.Topic != nil && (failed || retrying[o.Topic.ID])
 		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || indexed[o.Topic.ID])
+		o.NoOverlap = level7 && o.Topic != nil && (failed || noOverlap[o.Topic.ID])
 		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
 			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}
+}
+
+// These constants limit how much of a range's schedules is read before a backup can begin.
+const (
+	scheduleChunkBytes = 16 << 10
+	maxScheduleChunks  = 16
+)
+
+// mayHaveNoOverlap reports whether a range has a schedule with NoOverlap, or too many schedules to
+// rule that out.
+func (b *Backups) mayHaveNoOverlap(ctx context.Context, s *Snapshot, r *Range) (bool, error) {
+	from, _ := keys.FamilySpan(keys.FamilyTimer, r.Span)
+	for range maxScheduleChunks {
+		chunk, err := b.Read(ctx, r.Node, r.Range,
+			&wire.BackupRead{Backup: s.Number, From: from, Bytes: scheduleChunkBytes, NoThrottle: true})
+		if err != nil {
+			return false, err
+		}
+		records, err := command.Records(chunk.Records)
+		if err != nil {
+			return false, err
+		}
+		if slices.ContainsFunc(records, hasNoOverlap) {
+			return true, nil
+		}
+		from = chunk.Next
+		if len(from) == 0 || keys.Family(from[0]) != keys.FamilyTimer {
+			return false, nil
+		}
+	}
+	return true, nil
+}
+
+func hasNoOverlap(r command.Record) bool {
+	family, _, suffix, err := keys.Decode(r.Key)
+	return err == nil && family == keys.FamilyTimer && timeline.HasNoOverlap(suffix, r.Value)
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -91,6 +92,7 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 		o.IndexedJobs = o.Topic != nil && slices.ContainsFunc(own, func(p *piece) bool {
 			return p.candidate != nil && p.state.FeatureLevel >= timeline.WaitingLevel
 		})
+		o.NoOverlap = o.Topic != nil && system.state.FeatureLevel >= command.NoOverlapLevel
 		if slices.ContainsFunc(own, func(p *piece) bool { return p.candidate != nil && p.state.Restoring() }) {
 			omitted = append(omitted, o.Span())
 			s.Report.Missing = append(s.Report.Missing, describeSpan(o, o.Span())+", whose restore had not finished")
