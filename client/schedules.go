@@ -35,6 +35,8 @@ type ScheduleDefinition struct {
 	CatchUpAll bool
 	Headers    []Header
 	Payload    []byte
+	// NoOverlap skips a run while the previous one is unfinished. It excludes CatchUpAll.
+	NoOverlap bool
 }
 
 // Schedule is a recurring schedule and its state.
@@ -43,7 +45,7 @@ type Schedule struct {
 	ScheduleDefinition
 	Paused  bool
 	Next    time.Time // when the next run is due; zero if the schedule is paused or has no further run
-	Skipped uint64    // number of runs that were skipped after outages
+	Skipped uint64    // number of runs that were skipped after outages, or because of NoOverlap
 }
 
 // ScheduleChange is the result of putting, pausing or resuming a schedule.
@@ -69,7 +71,7 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 		Topic: topic, Name: name, RequestId: &almanacv1.RequestId{},
 		Definition: &almanacv1.ScheduleDefinition{
 			Cron: d.Cron, TimeZone: d.TimeZone, EveryMs: d.Every.Milliseconds(), CatchUpAll: d.CatchUpAll,
-			Headers: run.GetHeaders(), Payload: d.Payload,
+			Headers: run.GetHeaders(), Payload: d.Payload, NoOverlap: d.NoOverlap,
 		},
 	}
 	response := new(almanacv1.SchedulesPutResponse)
@@ -145,7 +147,7 @@ func scheduleOf(name string, m *almanacv1.Schedule) Schedule {
 	d := m.GetDefinition()
 	s := Schedule{Name: name, Paused: m.GetPaused(), Skipped: m.GetSkipped(), ScheduleDefinition: ScheduleDefinition{
 		Cron: d.GetCron(), TimeZone: d.GetTimeZone(), Every: time.Duration(d.GetEveryMs()) * time.Millisecond,
-		CatchUpAll: d.GetCatchUpAll(), Payload: d.GetPayload(),
+		CatchUpAll: d.GetCatchUpAll(), Payload: d.GetPayload(), NoOverlap: d.GetNoOverlap(),
 	}}
 	for _, h := range d.GetHeaders() {
 		s.Headers = append(s.Headers, Header{Name: h.GetName(), Value: h.GetValue()})

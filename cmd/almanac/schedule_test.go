@@ -1,6 +1,8 @@
 package main
 
 import (
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -61,23 +63,82 @@ func TestSchedulePutPrintsNotesAndTheNextThreeRuns(t *testing.T) {
 	}
 }
 
+func TestScheduleWithNoOverlapDoesNotPileUpAndSurvivesARestore(t *testing.T) {
+	sh, node := newShell(t), almanactest.StartAt(t, time.Date(2090, 1, 1, 0, 1, 0, 0, time.UTC))
+	sh.node = func() *almanactest.Server { return node }
+	contains := func(got, want string) {
+		t.Helper()
+		if !strings.Contains(got, want) {
+			t.Errorf("%s lacks %s", got, want)
+		}
+	}
+	wantRuns := func(topic string, want int) {
+		t.Helper()
+		got := 0
+		for _, err := range node.Client().Events.List(t.Context(), topic, client.EventFilter{All: true}, 0) {
+			if err != nil {
+				t.Fatal(err)
+			}
+			got++
+		}
+		if got != want {
+			t.Errorf("topic %s has %d runs, want %d", topic, got, want)
+		}
+	}
+	backUp := func(wantFormat string) (dir string) {
+		t.Helper()
+		dir = t.TempDir()
+		sh.ok("backup", "create", dir, "--no-throttle")
+		manifests, _ := filepath.Glob(filepath.Join(dir, "backups", "*.json"))
+		manifest, _ := os.ReadFile(manifests[0])
+		contains(string(manifest), `"format":`+wantFormat)
+		return dir
+	}
+	sh.ok("topic", "create", "t", "--partitions", "1")
+	sh.ok("group", "create", "t", "--group", "g")
+	sh.ok("schedule", "put", "t", "s", "--cron", "@hourly")
+	backUp("2")
+	contains(sh.ok("schedule", "put", "t", "s", "--cron", "@hourly", "--no-overlap"), "2090-01-01 01:00:00")
+	wantRuns("t", 0)
+	contains(node.Next().UTC().String(), "2090-01-01 01:00")
+	wantRuns("t", 1)
+	node.Advance(6 * time.Hour)
+	wantRuns("t", 1)
+	contains(sh.ok("schedule", "show", "t", "s", "-o", "json"), `"skipped":6,"no_overlap":true`)
+
+	dir := backUp("5")
+	sh.ok("event", "subscribe", "t", "--group", "g", "--count", "1")
+	node.Advance(3 * time.Hour)
+	wantRuns("t", 2)
+
+	// The first run is unfinished in the backup.
+	sh.ok("restore", dir, "--topic", "t=copy", "--no-throttle")
+	node.Advance(time.Hour)
+	wantRuns("copy", 1)
+	sh.ok("group", "resume", "copy", "--group", "g")
+	sh.ok("event", "subscribe", "copy", "--group", "g", "--count", "1")
+	node.Advance(time.Hour)
+	wantRuns("copy", 2)
+}
+
 func TestScheduleAndPushFlagsAreValidatedLocally(t *testing.T) {
 	s := newShell(t)
 	for line, want := range map[string]string{
-		"schedule|put|t|s":                                  "--cron or --every is missing",
-		"schedule|put|t|s|--cron|@daily|--every|1h":         "cannot be combined",
-		"schedule|put|t|s|--cron|0 0 0 * * * 2030":          "five or six fields",
-		"schedule|put|t|s|--cron|0 0 30 2 *":                "never matches",
-		"schedule|put|t|s|--cron|@daily|--tz|Mars/Base":     "unknown time zone",
-		"schedule|put|t|s|--cron|@daily|--tz|":              "--tz must not be empty",
-		"schedule|put|t|s|--cron|30 6 * * ? *":              "from AWS, write '30 6 * * *'",
-		"schedule|put|t|s|--every|500ms":                    "at least 1s",
-		"schedule|put|t|s|--every|1s|--catch-up|some":       "all or none",
-		"schedule|next|--cron|@daily|--count|0":             "--count must be",
-		"group|create|t|--group|g|--push|":                  "--push needs a URL",
-		"group|alter|t|--group|g|--push|https://a:b@c.test": "password",
-		"group|alter|t|--group|g|--push-secret-file|":       "must not be empty",
-		"group|alter|t|--group|g|--push-secret-file|-":      "malformed",
+		"schedule|put|t|s":                                        "--cron or --every is missing",
+		"schedule|put|t|s|--cron|@daily|--every|1h":               "cannot be combined",
+		"schedule|put|t|s|--cron|0 0 0 * * * 2030":                "five or six fields",
+		"schedule|put|t|s|--cron|0 0 30 2 *":                      "never matches",
+		"schedule|put|t|s|--cron|@daily|--tz|Mars/Base":           "unknown time zone",
+		"schedule|put|t|s|--cron|@daily|--tz|":                    "--tz must not be empty",
+		"schedule|put|t|s|--cron|30 6 * * ? *":                    "from AWS, write '30 6 * * *'",
+		"schedule|put|t|s|--every|500ms":                          "at least 1s",
+		"schedule|put|t|s|--every|1s|--catch-up|some":             "all or none",
+		"schedule|put|t|s|--every=1s|--catch-up=all|--no-overlap": "cannot be combined",
+		"schedule|next|--cron|@daily|--count|0":                   "--count must be",
+		"group|create|t|--group|g|--push|":                        "--push needs a URL",
+		"group|alter|t|--group|g|--push|https://a:b@c.test":       "password",
+		"group|alter|t|--group|g|--push-secret-file|":             "must not be empty",
+		"group|alter|t|--group|g|--push-secret-file|-":            "malformed",
 	} {
 		if r := s.input("not a secret!", strings.Split(line, "|")...); r.code != cli.ExitUsage ||
 			!strings.Contains(r.err, want) {

@@ -105,6 +105,7 @@ func newSchedulePutCommand(a *cli.App) *cobra.Command {
 	var f ruleFlags
 	var headers []string
 	var catchUp string
+	var noOverlap bool
 	cmd := &cobra.Command{
 		Use:   "put TOPIC NAME [PAYLOAD]",
 		Short: "Create a schedule, or replace its definition",
@@ -118,18 +119,24 @@ with -o json in the field next_runs_ms.
 ` + ruleHelp + `
 
 After an outage, the pending run fires late, and so do the runs that are less than 60 seconds
-overdue. Older runs are skipped, unless you pass --catch-up all.`,
+overdue. Older runs are skipped, unless you pass --catch-up all.
+
+With --no-overlap, a run is skipped while the previous one is unfinished, so that runs do not pile
+up while the workers are down or slow.`,
 		Example: `almanac schedule put reports daily --cron '0 9 * * mon-fri' --tz Europe/Berlin
-almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m`,
+almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m --no-overlap`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			rule, times, err := f.rule(a, cmd, time.Now())
 			if err != nil {
 				return err
 			}
-			d := client.ScheduleDefinition{Cron: rule.Cron, TimeZone: rule.Zone, Every: f.every}
+			d := client.ScheduleDefinition{Cron: rule.Cron, TimeZone: rule.Zone, Every: f.every, NoOverlap: noOverlap}
 			if d.CatchUpAll = strings.EqualFold(catchUp, "all"); !d.CatchUpAll && !strings.EqualFold(catchUp, "none") {
 				return cli.Usagef("--catch-up must be all or none, not %q", catchUp)
+			}
+			if d.CatchUpAll && d.NoOverlap {
+				return cli.Usagef("--no-overlap cannot be combined with --catch-up all")
 			}
 			if d.Headers, err = parseHeaders(headers); err != nil {
 				return err
@@ -153,6 +160,7 @@ almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m`,
 	cmd.Flags().StringVar(&catchUp, "catch-up", "none",
 		"which runs to publish if they are more than 60 seconds overdue after an outage: none, or all (up to the "+
 			"newest 1,000)")
+	cmd.Flags().BoolVar(&noOverlap, "no-overlap", false, "skip a run while the previous one is unfinished")
 	return cmd
 }
 
@@ -264,7 +272,7 @@ func newScheduleShowCommand(a *cli.App) *cobra.Command {
 					catchUp = "all"
 				}
 				return a.Details(scheduleRecord(args[0], &s).Str("catch_up", catchUp).Num("skipped", int64(s.Skipped)).
-					Headers(s.Headers).Bytes("payload", s.Payload))
+					Flag("no_overlap", s.NoOverlap).Headers(s.Headers).Bytes("payload", s.Payload))
 			})
 		},
 	}

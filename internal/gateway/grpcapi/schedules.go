@@ -60,7 +60,7 @@ func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d time
 	m := r.GetDefinition()
 	d = timeline.Definition{
 		Rule:    recur.Rule{Cron: m.GetCron(), Zone: m.GetTimeZone(), EveryMS: m.GetEveryMs()}.Normalize(),
-		CatchUp: m.GetCatchUpAll(), Payload: m.GetPayload(),
+		CatchUp: m.GetCatchUpAll(), NoOverlap: m.GetNoOverlap(), Payload: m.GetPayload(),
 	}
 	for _, h := range m.GetHeaders() {
 		d.Headers = append(d.Headers, timeline.Header{Name: h.GetName(), Value: h.GetValue()})
@@ -162,6 +162,7 @@ func (s *schedulesServer) Delete(
 func scheduleMessage(s *timeline.FoundSchedule, rules *recur.Cache) *almanacv1.Schedule {
 	d := &almanacv1.ScheduleDefinition{
 		Cron: s.Rule.Cron, TimeZone: s.Rule.Zone, EveryMs: s.Rule.EveryMS, CatchUpAll: s.CatchUp, Payload: s.Payload,
+		NoOverlap: s.NoOverlap,
 	}
 	for _, h := range s.Headers {
 		d.Headers = append(d.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
@@ -182,7 +183,11 @@ func nextRun(s *timeline.FoundSchedule, rules *recur.Cache) int64 {
 	if err != nil {
 		return s.PendingMS
 	}
-	if next := times.Next(s.PlannedMS); next != recur.Never && (s.PendingMS == 0 || next < s.PendingMS) {
+	next := times.Next(s.PlannedMS)
+	for slices.Contains(s.SpentMS, next) {
+		next = times.Next(next)
+	}
+	if next != recur.Never && (s.PendingMS == 0 || next < s.PendingMS) {
 		return next
 	}
 	return s.PendingMS

@@ -43,6 +43,11 @@ func (g Schedules) Change(
 			return 0, err
 		}
 	}
+	if c.Definition.NoOverlap {
+		if err := g.router.AwaitLevel(ctx, command.NoOverlapLevel, "schedules without overlap"); err != nil {
+			return 0, err
+		}
+	}
 	if id, err = g.changeID(ctx, id); err != nil {
 		return 0, err
 	}

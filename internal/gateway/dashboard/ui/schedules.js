@@ -25,13 +25,14 @@ function nextRunCell({ paused, nextMs = 0 }) {
 }
 
 function scheduleRow(s) {
-  const { cron, timeZone, everyMs } = s.definition, skipped = +(s.skipped ?? 0);
+  const { cron, timeZone, everyMs, noOverlap } = s.definition, skipped = +(s.skipped ?? 0);
+  const missedRuns = skipped > 0 && !noOverlap; // With noOverlap, skipping is intended.
   return el('tr', { 'data-id': s.name },
     el('td', { class: 'name', title: s.name }, el('bdi', {}, printable(s.name))),
     el('td', { class: 'mono' }, cron ? el('bdi', {}, printable(cron)) : formatEvery(+everyMs)),
     el('td', { class: 'wide' + (cron ? '' : ' quiet') }, cron ? printable(timeZone || 'UTC') : '–'),
     nextRunCell(s),
-    el('td', { class: 'n wide' + (skipped ? ' late' : ' quiet') }, int(skipped)));
+    el('td', { class: 'n wide' + (missedRuns ? ' late' : ' quiet') }, int(skipped)));
 }
 
 // listSchedules keeps the section "Schedules" up to date. The section stays hidden until a schedule
