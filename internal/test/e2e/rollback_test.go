@@ -34,28 +34,42 @@ import (
 // that upgradeAndRollBack expects to fail until then.
 type upgrading struct {
 	*cluster
-	old    string // the binary of the last release
-	keys   *keyLoad
-	events *eventLoad
-	bank   *bank.Bank
-	runs   *runReceiver
-	etcd   *clientv3.Client
-	lease  clientv3.LeaseID
-	leased int // the number of keys that carry the lease
+	old          string // the binary of the last release
+	keys         *keyLoad
+	events       *eventLoad
+	bank         *bank.Bank
+	runs         *runReceiver
+	etcd         *clientv3.Client
+	lease        clientv3.LeaseID
+	leased       int                   // the number of keys that carry the lease
+	hasWorkflows bool                  // the cluster has at least feature level 6
+	waiting      client.Handle[string] // the job that the last call of passWorkflowOn has left
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
 }
 
-// level5Features returns commands that fail below feature level 5, and succeed from then on.
-func level5Features(t *testing.T) [][]string {
-	source, withWebhookPrefixes := start(t, 1), t.TempDir()
+// featuresByLevel returns commands that fail below a feature level, and succeed from then on.
+func featuresByLevel(t *testing.T) map[int][][]string {
+	source, withWebhookPrefixes, withNoOverlap := start(t, 1), t.TempDir(), t.TempDir()
 	source.mustRun("cluster", "finalize") // waits for the feature level
 	source.pushEverySecond(newRunReceiver(t))
 	source.mustRun("backup", "create", withWebhookPrefixes, "--no-throttle")
+	source.mustRun("schedule", "put", "t", "alone", "--cron", "@yearly", "--no-overlap")
+	source.mustRun("backup", "create", withNoOverlap, "--no-throttle")
 	source.Terminate(source.Nodes[0])
-	return [][]string{
-		{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"},
-		{"group", "create", "other", "--group", "limited", "--rate-events", "30/m"},
+	return map[int][][]string{
+		5: {
+			{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"},
+			{"group", "create", "other", "--group", "limited", "--rate-events", "30/m"},
+		},
+		6: {
+			{"schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *"},
+			{"event", "retry", "other", "--group", "snoozed", "--state", "dead,backoff"},
+		},
+		7: {
+			{"schedule", "put", "other", "alone", "--every", "1s", "--no-overlap"},
+			{"restore", withNoOverlap, "--topic", "t=without-overlap", "--no-throttle"},
+		},
 	}
 }
 
@@ -138,6 +152,9 @@ func (u *upgrading) works(when string) {
 	u.Healthy(len(u.Nodes))
 	committed := u.bank.Committed()
 	u.useChangedFeatures()
+	if u.hasWorkflows {
+		u.passWorkflowOn(when)
+	}
 	u.progress(u.keys, 100)
 	u.delivers(u.events, 30)
 	u.runs.awaitNewRun(t, "t")
@@ -155,6 +172,48 @@ func (u *upgrading) works(when string) {
 	if len(got.Kvs) != u.leased {
 		t.Errorf("%s, %d of %d leased keys are left", when, len(got.Kvs), u.leased)
 	}
+}
+
+// passWorkflowOn finishes the job that its last call has left waiting, and leaves another one. Each
+// job is therefore started and finished by different versions of the nodes.
+func (u *upgrading) passWorkflowOn(when string) {
+	t := u.t
+	queue := client.NewQueue("workflows", client.QueueOptions{})
+	task := client.NewTask[struct{}, string](queue, "wait", client.TaskOptions{})
+	handler := task.Handler(func(ctx context.Context, _ struct{}) (string, error) {
+		started, err := client.Step(ctx, "start", func(context.Context) (string, error) { return when, nil })
+		if err != nil {
+			return "", err
+		}
+		_, _, err = client.WaitFor[bool](ctx, "finish", 0)
+		return started, err
+	})
+	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+	var worker sync.WaitGroup
+	defer worker.Wait()
+	defer stop()
+	worker.Go(func() {
+		if err := u.Client.Serve(ctx, client.ServeOptions{}, handler); err != nil {
+			t.Errorf("%s, the worker fails: %v", when, err)
+		}
+	})
+	if id := u.waiting.Event().MessageID; id != "" {
+		if _, err := u.waiting.SendSignal(ctx, "finish", true); err != nil {
+			t.Fatal(err)
+		}
+		if started, err := u.waiting.Result(ctx); err != nil || started != id {
+			t.Errorf("%s, the job %q returns %q, %v", when, id, started, err)
+		}
+	}
+	var err error
+	u.waiting, err = task.Using(client.EnqueueOptions{ID: when}).Enqueue(ctx, u.Client, struct{}{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	poll.True(t, "the job's step and wait", func() bool {
+		record, _ := u.waiting.Describe(ctx)
+		return len(record.GetSteps()) == 2
+	})
 }
 
 // switchTo restarts nodes with another binary, one after the other.
@@ -210,27 +269,26 @@ func (u *upgrading) wantFailure(a answer, texts ...string) {
 func TestUpgradeCanBeRolledBack(t *testing.T) {
 	t.Parallel()
 	u := startOldCluster(t, 3)
+	u.hasWorkflows = true
 	u.startLoad()
-	for _, command := range level5Features(t) {
+	features := featuresByLevel(t)
+	for _, command := range slices.Concat(features[5], features[6]) {
 		u.mustRun(command...)
 	}
-	u.upgradeAndRollBack([][]string{
-		{"schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *"},
-		{"event", "retry", "other", "--group", "snoozed", "--state", "dead,backoff"},
-	})
+	u.upgradeAndRollBack(features[7])
 }
 
-// The cluster runs the last release, but is still at the feature level of the release before it.
-// It must stay there until one finalization enables the features of both upgrades.
+// The cluster runs the last release, but is still at the feature level of a much earlier one.
+// It must stay there until one finalization enables the features of all upgrades.
 func TestUpgradeOfAClusterThatWasNeverFinalized(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	u := startRelease(t, 3, level4)
 	u.old = proctest.BuildRelease(t, release)
-	gated := level5Features(t)
+	features := featuresByLevel(t)
 	u.startLoad()
 	u.switchTo(u.old, u.Nodes...)
-	u.upgradeAndRollBack(gated)
+	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7]))
 }
 
 // upgradeAndRollBack follows docs/operating/upgrades.md in both directions, under load. The gated
@@ -302,7 +360,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 	u.t.Helper()
 	before := filesIn(u.t, n.Dir)
 	_, args := n.Command()
-	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 12")
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 13")
 	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
 		u.t.Errorf("the last release has changed the files in %s", n.Dir)
 	}
