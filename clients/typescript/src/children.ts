@@ -4,10 +4,12 @@ import type { NewEvent } from "./events.js";
 import { Records } from "./gen/almanac/v1/records_pb.js";
 import { type HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
+import { hashChild, pairChildren } from "./pairing.js";
 import { endStatus, type FailedStatus, JobError } from "./records.js";
 import { decodeStored, maxNameBytes, maxValueBytes } from "./stored.js";
 import type { Transaction } from "./transaction.js";
 import { encodeKey } from "./values.js";
+import { warnOnce } from "./warnings.js";
 
 /** A job that `runAll` publishes. It gets a generated ID. */
 export type Child = Omit<NewEvent, "id" | "replace">;
@@ -26,9 +28,15 @@ interface Manifest {
   readonly idPrefix: string;
   /** The ordering key of each child, in base64. */
   readonly keys: string[];
+  /** The concatenated hashes of the children; absent in records of 0.2.0, or if the keys leave no room. */
+  readonly hashes?: string;
 }
 
-type Batch = Manifest & Pick<Children, "topic" | "group">;
+type Batch = Manifest &
+  Pick<Children, "topic" | "group"> & {
+    /** The hashes of the children that the current attempt has listed. */
+    readonly listed: string[];
+  };
 
 type Outcome =
   { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
@@ -48,9 +56,14 @@ export async function runAll<T>(
   const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
   if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
   const events = [...children.events]; // The transaction may run again.
+  if (events.some(({ payload }) => payload === undefined)) {
+    throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
+  }
+  const listed = events.map(hashChild);
+  const { topic, group } = children;
   if (children.prepare) await lease.whileHeld(children.prepare);
-  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children.topic, events)));
-  return collect(lease, record, name, { ...manifest, topic: children.topic, group: children.group });
+  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, topic, events, listed)));
+  return collect(lease, record, name, { ...manifest, topic, group, listed });
 }
 
 /** Copies the outcomes into steps, because the children may expire before the parent ends. */
@@ -70,7 +83,19 @@ async function collect<T>(lease: Lease, record: HeldRecord, name: string, batch:
     }
     outcomes.push(...decodeStored<Outcome[]>(chunk));
   }
-  return outcomes.map(settle<T>);
+  return inListedOrder(name, batch, outcomes).map(settle<T>);
+}
+
+function inListedOrder(name: string, { topic, hashes, listed }: Batch, outcomes: Outcome[]): Outcome[] {
+  if (hashes === undefined && listed.length === outcomes.length) return outcomes;
+  const indexes = pairChildren(listed, hashes ?? "");
+  if (indexes?.length === outcomes.length) return indexes.map((index) => outcomes[index] as Outcome);
+  warnOnce(
+    `runAll "${name}" lists other children than it has published to "${topic}", and returns the outcomes of the ` +
+      "published ones; build the list in a step, so that it is the same in every attempt",
+    `runAll ${topic} ${name.replace(/[\da-f]/g, "")}`, // A name often contains an index or an ID.
+  );
+  return outcomes;
 }
 
 function chunkName(name: string, n: number): string {
@@ -86,17 +111,18 @@ function settle<T>(outcome: Outcome): PromiseSettledResult<T> {
   return { status: "rejected", reason };
 }
 
-function publish(tx: Transaction, topic: string, events: NewEvent[]): Manifest {
+function publish(tx: Transaction, topic: string, events: NewEvent[], hashes: string[]): Manifest {
   if (events.length > maxChildren) throw invalid(`runAll takes ${maxChildren} children, but got ${events.length}`);
   const idPrefix = randomBytes(16).toString("hex");
   for (const [i, { payload, ...options }] of events.entries()) {
-    if (payload === undefined) throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
     if (options.id !== undefined) throw invalid("a child of runAll must have no id, because runAll generates one");
     tx.publish(topic, payload, { ...options, id: `${idPrefix}-${i}` });
   }
   const keys = events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64"));
   const manifest = { originalTopic: topic, idPrefix, keys };
-  const bytes = Buffer.byteLength(JSON.stringify(manifest));
+  const withHashes = { ...manifest, hashes: hashes.join("") };
+  if (jsonBytes(withHashes) <= maxValueBytes) return withHashes;
+  const bytes = jsonBytes(manifest);
   if (bytes <= maxValueBytes) return manifest;
   const message = `runAll needs ${bytes} bytes to store its children's ordering keys, but the limit is ${maxValueBytes}`;
   throw new AlmanacError("too_large", message, {
@@ -135,15 +161,19 @@ async function readOutcomes(lease: Lease, batch: Batch): Promise<Outcome[] | und
 /** A result of nearly the maximum size leaves no room for the rest of its chunk. */
 function success(result: unknown): Outcome {
   const outcome = { status: "succeeded", result } as const;
-  return Buffer.byteLength(JSON.stringify([outcome])) > maxValueBytes ? { status: "too_large" } : outcome;
+  return jsonBytes([outcome]) > maxValueBytes ? { status: "too_large" } : outcome;
 }
 
 /** Returns as many outcomes as fit into one step, and at least one. */
 function firstChunk(outcomes: Outcome[]): Outcome[] {
   let bytes = 1;
   for (const [i, outcome] of outcomes.entries()) {
-    bytes += Buffer.byteLength(JSON.stringify(outcome)) + 1;
+    bytes += jsonBytes(outcome) + 1;
     if (i > 0 && bytes > maxValueBytes) return outcomes.slice(0, i);
   }
   return outcomes;
+}
+
+function jsonBytes(value: object): number {
+  return Buffer.byteLength(JSON.stringify(value));
 }

@@ -23,6 +23,9 @@ export type Timing = Optional<{ delay: Duration; at: Date }>;
 
 export type EventHeaders = Readonly<Record<string, string | Uint8Array>>;
 
+/** The header with the name of a job's task. */
+export const taskHeader = "task";
+
 export type EventOptions = Timing &
   InKeyspace &
   Optional<{

@@ -1,16 +1,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Snooze } from "@almanacdb/client";
-import { collect, sharedNode } from "./support.mjs";
+import { captureWarnings, collect, sharedNode } from "./support.mjs";
 
 const node = sharedNode();
-
-/** Returns a function that takes the warnings since its last call. */
-function captureWarnings(t) {
-  const warnings = [];
-  t.mock.method(process, "emitWarning", (message) => warnings.push(message));
-  return () => warnings.splice(0).join("\n");
-}
 
 test("other settings for an existing topic or group cause a warning or an update", async (t) => {
   const [{ client }, warnings] = [node, captureWarnings(t)];

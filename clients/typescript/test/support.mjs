@@ -62,3 +62,10 @@ export async function clientThrough(t, node, intercept, options) {
 }
 
 export const rejection = (reason, fields) => Response.json({ error: "injected", reason, ...fields }, { status: 400 });
+
+/** Returns a function that takes the warnings since its last call. */
+export function captureWarnings(t) {
+  const warnings = [];
+  t.mock.method(process, "emitWarning", (message) => warnings.push(message));
+  return () => warnings.splice(0).join("\n");
+}

@@ -6,7 +6,6 @@ import { decodeStored, encodeStored } from "../stored.js";
 // The format of tasks, which all clients share. docs/developing/tasks.md specifies it.
 
 export const group = "workers";
-export const taskHeader = "task";
 /** Marks the schedules that tasks own. */
 export const cronHeader = "task-cron";
 export const schedulePrefix = "task.";

@@ -1,6 +1,7 @@
 import type { Almanac } from "../almanac.js";
 import { checkResult } from "../callbacks.js";
 import { AlmanacError, invalid } from "../errors.js";
+import { taskHeader } from "../events.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { GiveUp, type Job, Snooze } from "../job.js";
 import { rejectUnknown } from "../options.js";
@@ -8,7 +9,7 @@ import { ackOnReturn } from "../runners.js";
 import { type Update, Updater } from "../updater.js";
 import type { Optional } from "../values.js";
 import { jobTimeout, type Source, type WorkerOptions } from "../worker.js";
-import { decodeArgs, group, taskHeader } from "./format.js";
+import { decodeArgs, group } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";

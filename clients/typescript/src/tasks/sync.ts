@@ -1,5 +1,6 @@
 import { create, equals, type MessageInitShape } from "@bufbuild/protobuf";
 import { hasReason } from "../errors.js";
+import { taskHeader } from "../events.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
 import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
@@ -7,7 +8,7 @@ import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
 import { encodeDefinition, type ScheduleDefinition } from "../schedules.js";
 import { differences, groupRequest, groupSettings, topicRequest, updateTopic } from "../topics.js";
 import { warnOnce } from "../warnings.js";
-import { cronHeader, group, schedulePrefix, taskHeader } from "./format.js";
+import { cronHeader, group, schedulePrefix } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, isScheduled } from "./settings.js";
 

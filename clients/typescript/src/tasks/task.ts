@@ -1,13 +1,13 @@
 import { checkHandler } from "../callbacks.js";
 import type { Child } from "../children.js";
 import { invalid } from "../errors.js";
-import { decodeHeaders, type EventHeaders, type EventOptions, encodeHeaders } from "../events.js";
+import { decodeHeaders, type EventHeaders, type EventOptions, encodeHeaders, taskHeader } from "../events.js";
 import type { Job } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import type { Stored } from "../stored.js";
 import { TransactionRun } from "../transaction.js";
 import { checkText, type Optional } from "../values.js";
-import { encodeArgs, group, newId, taskHeader } from "./format.js";
+import { encodeArgs, group, newId } from "./format.js";
 import { TaskHandle } from "./handle.js";
 import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";
 import type { Queue } from "./queue.js";
