@@ -5,6 +5,7 @@ import { Records } from "./gen/almanac/v1/records_pb.js";
 import { type HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
 import { hashChild, pairChildren } from "./pairing.js";
+import { markPermanent } from "./permanent.js";
 import { endStatus, type FailedStatus, JobError } from "./records.js";
 import { decodeStored, maxNameBytes, maxValueBytes } from "./stored.js";
 import type { Transaction } from "./transaction.js";
@@ -54,7 +55,9 @@ export async function runAll<T>(
   children: Children,
 ): Promise<Collected<T>> {
   const nameLimit = maxNameBytes - chunkName("", maxChildren).length;
-  if (Buffer.byteLength(name) > nameLimit) throw invalid(`the name of runAll must have at most ${nameLimit} bytes`);
+  if (Buffer.byteLength(name) > nameLimit) {
+    throw markPermanent(invalid(`the name of runAll must have at most ${nameLimit} bytes`));
+  }
   const events = [...children.events]; // The transaction may run again.
   if (events.some(({ payload }) => payload === undefined)) {
     throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
@@ -112,7 +115,9 @@ function settle<T>(outcome: Outcome): PromiseSettledResult<T> {
 }
 
 function publish(tx: Transaction, topic: string, events: NewEvent[], hashes: string[]): Manifest {
-  if (events.length > maxChildren) throw invalid(`runAll takes ${maxChildren} children, but got ${events.length}`);
+  if (events.length > maxChildren) {
+    throw markPermanent(invalid(`runAll takes ${maxChildren} children, but got ${events.length}`));
+  }
   const idPrefix = randomBytes(16).toString("hex");
   for (const [i, { payload, ...options }] of events.entries()) {
     if (options.id !== undefined) throw invalid("a child of runAll must have no id, because runAll generates one");
@@ -125,9 +130,8 @@ function publish(tx: Transaction, topic: string, events: NewEvent[], hashes: str
   const bytes = jsonBytes(manifest);
   if (bytes <= maxValueBytes) return manifest;
   const message = `runAll needs ${bytes} bytes to store its children's ordering keys, but the limit is ${maxValueBytes}`;
-  throw new AlmanacError("too_large", message, {
-    remedy: "shorten the keys, or split the children over several calls",
-  });
+  const remedy = "shorten the keys, or split the children over several calls";
+  throw markPermanent(new AlmanacError("too_large", message, { remedy }));
 }
 
 /** Returns undefined if a child has not ended. */

@@ -127,3 +127,8 @@ export function refusal({
     reason,
   };
 }
+
+/** Returns an error's reason, or for a refused transaction that of the operation at fault. */
+export function underlyingReason(error: unknown): Reason | undefined {
+  return error instanceof AlmanacError ? error.refused?.reason || error.reason : undefined;
+}

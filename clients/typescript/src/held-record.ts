@@ -1,9 +1,10 @@
 import { createHash } from "node:crypto";
 import type { Connection } from "./connection.js";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError, invalid, underlyingReason } from "./errors.js";
 import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } from "./gen/almanac/v1/records_pb.js";
 import { GiveUp } from "./job.js";
 import type { Lease } from "./lease.js";
+import { markPermanent } from "./permanent.js";
 import { isOutage } from "./retry.js";
 import { encodeStored } from "./stored.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
@@ -106,7 +107,9 @@ export class HeldRecord {
 
   async #write(change: RecordChange & { name: string }): Promise<RecordOutcome> {
     const isNew = !this.#steps.has(change.name);
-    const outcome = await this.#lease.write(change);
+    const outcome = await this.#lease.write(change).catch((error) => {
+      throw underlyingReason(error) === "too_large" ? markPermanent(error) : error;
+    });
     if (isNew) this.#lease.failures = 0;
     return outcome;
   }
@@ -136,7 +139,8 @@ export class HeldRecord {
       const stored = this.stored(name);
       if (stored) return stored;
       const cause = latest?.lastError;
-      if (isOutage(cause) && !isFullQuota(cause)) throw cause;
+      if (isOutage(cause) && underlyingReason(cause) !== "quota_exceeded") throw cause;
+      if (underlyingReason(cause) === "too_large") markPermanent(cause);
       return { error };
     }
   }
@@ -158,10 +162,6 @@ export class HeldRecord {
   }
 }
 
-function isFullQuota(error: unknown): boolean {
-  return error instanceof AlmanacError && (error.refused?.reason || error.reason) === "quota_exceeded";
-}
-
 function otherKind(name: string, kind: Kind): AlmanacError {
   return invalid(`an earlier attempt has stored "${name}", but not as a ${kind}`, `give the ${kind} a new name`);
 }
@@ -175,6 +175,6 @@ function encodeStep(name: string, value: unknown): Uint8Array {
   try {
     return encodeStored(`the value of step "${name}"`, value);
   } catch (cause) {
-    throw Object.assign(new GiveUp(`${cause}`), { cause });
+    throw markPermanent(Object.assign(new GiveUp(`${cause}`), { cause }));
   }
 }

@@ -1,6 +1,6 @@
 import type { Child, Children } from "./children.js";
 import { invalid } from "./errors.js";
-import { EventData, formatHandle, type Handle } from "./events.js";
+import { EventData, formatHandle, type Handle, taskHeader } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
 import type { Lease } from "./lease.js";
 import { markHandled } from "./rejections.js";
@@ -20,8 +20,6 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   readonly handle: string;
   /** The number of this delivery, starting at 1. Snoozing and releasing also raise it. */
   readonly attempt: number;
-  /** The number of earlier deliveries that failed or missed their deadline. */
-  readonly failures: number;
   /** The number of earlier deliveries whose worker went away or missed the deadline. */
   readonly unanswered: number;
   readonly #lease: Lease;
@@ -33,9 +31,13 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     this.partition = delivery.partition;
     this.handle = formatHandle(delivery.position);
     this.attempt = delivery.attempt;
-    this.failures = delivery.failures;
     this.unanswered = delivery.unanswered;
     this.#lease = lease;
+  }
+
+  /** The number of deliveries that have failed or missed their deadline since the last new step. */
+  get failures(): number {
+    return this.#lease.failures;
   }
 
   /**
@@ -109,10 +111,24 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     this.#steps = steps;
   }
 
+  /** @internal */
+  get steps(): Steps | undefined {
+    return this.#steps;
+  }
+
   #requireSteps(): Steps {
     if (this.#steps) return this.#steps;
     const remedy = "use work, and call job.transaction";
     throw markHandled(invalid("workInTransaction supports neither steps nor progress", remedy));
+  }
+}
+
+/** Returns the name of a job's task, or "" if it has none. */
+export function taskName(job: Job): string {
+  try {
+    return job.header(taskHeader) ?? "";
+  } catch {
+    return ""; // It is not UTF-8.
   }
 }
 

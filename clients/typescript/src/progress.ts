@@ -1,6 +1,7 @@
 import { sleep } from "./abort.js";
 import { RecordAction } from "./gen/almanac/v1/records_pb.js";
 import type { Lease } from "./lease.js";
+import { checkLimit } from "./permanent.js";
 import { encodeStored } from "./stored.js";
 
 const maxBytes = 4096;
@@ -21,7 +22,7 @@ export class ProgressWriter {
   }
 
   set(value: unknown): void {
-    this.#unsent = encodeStored("the progress", value, maxBytes);
+    this.#unsent = checkLimit(() => encodeStored("the progress", value, maxBytes));
     this.#writing ??= this.#write();
   }
 

@@ -43,6 +43,8 @@ const failures: Record<FailedStatus, [message: string, remedy: string]> = {
 /** A job has ended without a result. The reason is "job_failed". */
 export class JobError extends AlmanacError {
   override name = "JobError";
+  /** The string of the task handle whose `result` has thrown this error. */
+  declare job?: string;
 
   constructor(
     readonly status: FailedStatus,

@@ -1,4 +1,4 @@
-import { AlmanacError, TransportError, UnknownOutcomeError } from "./errors.js";
+import { AlmanacError, TransportError, UnknownOutcomeError, underlyingReason } from "./errors.js";
 
 /** How far a failed attempt got. Only an attempt with an unknown outcome may have had an effect. */
 export type Outcome = "not sent" | "rejected" | "unknown";
@@ -49,9 +49,8 @@ export function mayRetry({ error, outcome }: Failure, repeatable: boolean): bool
  */
 export function isTransient(error: unknown): error is AlmanacError {
   if (!(error instanceof AlmanacError)) return false;
-  const reason = error.refused?.reason || error.reason;
   const limits = ["deadline_exceeded", "rate_limited", "disk_full", "quota_exceeded"];
-  return mayRetry(new Failure(error), true) || limits.includes(reason);
+  return mayRetry(new Failure(error), true) || limits.includes(underlyingReason(error) ?? "");
 }
 
 /** Reports whether a call to a cluster that the client has reached before may succeed later. */

@@ -3,11 +3,12 @@ import { onAbort } from "./abort.js";
 import { checkResult } from "./callbacks.js";
 import { type Children, runAll } from "./children.js";
 import { nextTurn, settlesWithin } from "./clock.js";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError, hasReason, invalid } from "./errors.js";
 import { RecordAction } from "./gen/almanac/v1/records_pb.js";
 import { HeldRecord, Waiting } from "./held-record.js";
 import type { Lease } from "./lease.js";
 import { rejectUnknown } from "./options.js";
+import { checkLimit, isPermanent, markPermanent } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
 import { markHandled } from "./rejections.js";
 import { checkName, decodeStored } from "./stored.js";
@@ -48,7 +49,10 @@ export class Steps {
   readonly #keyspace: string;
   readonly #onError: (error: unknown) => void;
   readonly #names = new Set<string>();
-  readonly #inFlight = new Set<Promise<unknown>>();
+  /** The name of each call in flight. */
+  readonly #inFlight = new Map<Promise<unknown>, string>();
+  /** For each error, the name of the first call that has thrown it. */
+  readonly #errors = new Map<unknown, string>();
   readonly #blocked = new Set<{ until: string | number; wake: () => void }>();
   #record: Promise<HeldRecord> | undefined;
   #progress: ProgressWriter | undefined;
@@ -111,7 +115,7 @@ export class Steps {
     if (this.#inFlight.size > 0 || this.#progress) {
       await new Promise<unknown>((resolve) => {
         onAbort(this.#lease.abort.signal, () => resolve(undefined));
-        void Promise.allSettled([...this.#inFlight, this.#progress?.flush()]).then(resolve);
+        void Promise.allSettled([...this.#inFlight.keys(), this.#progress?.flush()]).then(resolve);
       });
     }
     if (this.#halt?.kind !== "suspension") return undefined;
@@ -135,6 +139,17 @@ export class Steps {
     if (this.#halt?.kind === "failure") this.#onError(this.#halt.error);
   }
 
+  /** Reports whether a retry cannot cure a handler's error, which may have replaced that of a call. */
+  exceedsLimit(error: unknown): boolean {
+    return [...withCauses(error), ...this.#errors.keys()].some(isPermanent);
+  }
+
+  /** Returns the name of the call that has caused an error, if any has. */
+  originOf(error: unknown): string | undefined {
+    if (hasReason(error, "job_timeout")) return [...this.#inFlight.values()][0];
+    return this.#errors.get(withCauses(error).find((cause) => this.#errors.has(cause)));
+  }
+
   async #call<V, T>(
     name: string,
     run: (record: HeldRecord) => Promise<V | Waiting<V>>,
@@ -145,10 +160,11 @@ export class Steps {
     try {
       this.#claim(name);
       this.#record ??= this.#lease.load().then((record) => new HeldRecord(this.#lease, this.#keyspace, record));
-      const value = await this.#track(this.#record.then(run));
+      const value = await this.#track(name, this.#record.then(run));
       return decode(value instanceof Waiting ? await this.#block(name, value) : value);
     } catch (thrown) {
       const error = markHandled(thrown);
+      if (!this.#errors.has(error)) this.#errors.set(error, name);
       this.interrupted ||= this.#lease.abort.signal.aborted;
       this.#haltFor({ kind: "failure", error });
       throw error;
@@ -157,9 +173,9 @@ export class Steps {
     }
   }
 
-  #track<V>(call: Promise<V>): Promise<V> {
+  #track<V>(name: string, call: Promise<V>): Promise<V> {
     const remove = () => this.#inFlight.delete(call);
-    this.#inFlight.add(call);
+    this.#inFlight.set(call, name);
     call.then(remove, remove);
     return call;
   }
@@ -186,7 +202,7 @@ export class Steps {
   async #whenIdle(run: () => void): Promise<void> {
     // A concurrent branch of the handler gets a turn in which to start its next step.
     do {
-      await Promise.allSettled(this.#inFlight);
+      await Promise.allSettled(this.#inFlight.keys());
       await nextTurn();
     } while (this.#inFlight.size > 0);
     run();
@@ -215,7 +231,7 @@ export class Steps {
   }
 
   #claim(name: string): void {
-    checkName(name);
+    checkLimit(() => checkName(name));
     if (this.#lease.signal.aborted) throw this.#lease.signal.reason;
     const outer = enclosingStep.getStore();
     if (outer?.steps === this && outer.running) {
@@ -241,6 +257,15 @@ export class Steps {
   }
 }
 
+function withCauses(error: unknown): unknown[] {
+  const chain = new Set([error]); // Causes can form a cycle.
+  for (const link of chain) {
+    // Reading the property could run a getter of the application, which may throw.
+    chain.add(Object.getOwnPropertyDescriptor(Object(link), "cause")?.value);
+  }
+  return [...chain];
+}
+
 function haltError(name: string, halt: Halt): object {
   if (halt.kind === "failure") return halt.error;
   if (halt.kind === "suspension") return new Suspension(`the job is suspended at "${name}"`);
@@ -249,6 +274,6 @@ function haltError(name: string, halt: Halt): object {
 
 function sleepField(duration: Duration): bigint {
   const ms = delayMillis(duration);
-  if (ms > maxSleep) throw invalid("a sleep or a timeout must not exceed 365 days");
+  if (ms > maxSleep) throw markPermanent(invalid("a sleep or a timeout must not exceed 365 days"));
   return BigInt(ms);
 }

@@ -1,9 +1,9 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { hostname } from "node:os";
-import { inspect } from "node:util";
 import { sleep } from "./abort.js";
 import { nextTurn, now, settlesWithin, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
+import { describeFailure, logError } from "./failures.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease } from "./lease.js";
@@ -122,7 +122,7 @@ export class PollingWorker<T> implements Worker {
     this.#concurrency = concurrency;
     this.#timeout = jobTimeout(options.timeout);
     this.#member = name;
-    this.#onError = onError ?? ((error) => console.error(`almanac: worker of ${groups}:`, error));
+    this.#onError = onError ?? ((error, job) => logError(groups, error, job));
     // The worker outlives the span that starts it.
     this.done = withTraceparent(undefined, () => this.#run()).finally(onEnd);
   }
@@ -325,21 +325,23 @@ export class PollingWorker<T> implements Worker {
       const result = currentHandler.run(run, source.runner, job, run);
       if (timeout === undefined || (await settlesWithin(result, started + timeout - now()))) return await result;
       run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${timeout} ms`);
+      const text = describeFailure(run.timeoutError.message, job.steps?.originOf(run.timeoutError));
       lease.abort.abort(run.timeoutError);
       this.#reportError(run.timeoutError, job);
       // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
       if (!(await settlesWithin(result, abandonDelay))) abandoned = result;
-      return fail(run.timeoutError.message);
+      return fail(text);
     } catch (error) {
       if (error instanceof Snooze) {
         if (error.cause) this.#reportError(error.cause, job);
         return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
       }
       const interrupted = job.signal.aborted && !lease.blocked;
-      if (interrupted && !(error instanceof GiveUp)) return release; // The job itself has not failed.
+      const permanent = error instanceof GiveUp || job.steps?.exceedsLimit(error);
+      if (interrupted && !permanent) return release; // The job itself has not failed.
       this.#reportError(error, job);
-      if (error instanceof GiveUp) return { action: DeliveryAction.GIVE_UP, error: describe(error) };
-      return fail(describe(error));
+      const text = describeFailure(error, job.steps?.originOf(error));
+      return permanent ? { action: DeliveryAction.GIVE_UP, error: text } : fail(text);
     } finally {
       run.running = false;
       this.#running.delete(lease);
@@ -393,13 +395,4 @@ export function jobTimeout(timeout: Duration | undefined): number | undefined {
 function isFatal(error: unknown): boolean {
   if (error instanceof TransportError) return false;
   return hasReason(error, "invalid_argument", "not_found", "unauthenticated", "permission_denied", "closed");
-}
-
-/** Returns the text that the cluster stores with a failed job. It keeps the first 1,024 bytes. */
-function describe(error: unknown): string {
-  try {
-    return (typeof error === "string" ? error : inspect(error)).slice(0, 1024).toWellFormed();
-  } catch {
-    return "the handler threw a value that cannot be printed"; // Otherwise the process would end.
-  }
 }

@@ -46,6 +46,7 @@ export class TaskHandle<Result = unknown> {
       try {
         return await this.#client.result(this.queue, group, this, { signal, timeout: Math.max(deadline - now(), 0) });
       } catch (cause) {
+        if (cause instanceof JobError) cause.job = this.toString();
         const missing = cause instanceof JobError ? cause.status === "unknown" : hasReason(cause, "not_found");
         if (!missing) throw cause;
         await sleep(Math.min(backoff(retries), deadline - now()), signal, this.#client.connection.closed);

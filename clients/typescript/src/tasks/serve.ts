@@ -3,7 +3,7 @@ import { checkResult } from "../callbacks.js";
 import { AlmanacError, invalid } from "../errors.js";
 import { taskHeader } from "../events.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
-import { GiveUp, type Job, Snooze } from "../job.js";
+import { GiveUp, type Job, Snooze, taskName } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import { ackOnReturn } from "../runners.js";
 import { type Update, Updater } from "../updater.js";
@@ -71,14 +71,6 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     timeout: (job) => jobTimeout(optionsOf(job).timeout),
     retry: (job, failures) => retry(queue, optionsOf(job), failures),
   };
-}
-
-function taskName(job: Job): string {
-  try {
-    return job.header(taskHeader) ?? "";
-  } catch {
-    return ""; // It is not UTF-8.
-  }
 }
 
 async function runTask(queue: Queue, { task, job }: TaskCall): Promise<unknown> {
