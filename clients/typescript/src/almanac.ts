@@ -9,6 +9,7 @@ import { create } from "@bufbuild/protobuf";
 import { type CallOptions, type Policy, policyOf } from "./call.js";
 import { checkResult } from "./callbacks.js";
 import { Connection } from "./connection.js";
+import { shareAcrossCopies } from "./copies.js";
 import { AlmanacError, closedError, invalid, UnknownOutcomeError } from "./errors.js";
 import type {
   CancelOutcome,
@@ -74,6 +75,7 @@ export class PublishManyError extends AlmanacError {
     super(reason, `${failed} of ${results.length} events failed: ${message}`, { remedy, retryAfter, cause });
   }
 }
+shareAcrossCopies(PublishManyError, "PublishManyError");
 
 const read = (options?: CallOptions): Policy => policyOf("read", options);
 const write = (options?: CallOptions): Policy => policyOf("write", options);

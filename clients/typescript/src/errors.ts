@@ -1,3 +1,4 @@
+import { shareAcrossCopies } from "./copies.js";
 import type { Error as ItemError } from "./gen/almanac/v1/error_pb.js";
 
 /** Why a call failed. The manual's page "Errors and retries" explains each reason. */
@@ -69,6 +70,7 @@ export class AlmanacError extends Error {
     if (refused) this.refused = refused;
   }
 }
+shareAcrossCopies(AlmanacError, "AlmanacError");
 
 /** A write that may have taken effect, or may still do so. */
 export class UnknownOutcomeError extends AlmanacError {
@@ -79,6 +81,7 @@ export class UnknownOutcomeError extends AlmanacError {
     super("unknown_outcome", message, { remedy, cause });
   }
 }
+shareAcrossCopies(UnknownOutcomeError, "UnknownOutcomeError");
 
 /** An error of TLS or of a proxy. Whatever its reason, it is not the cluster's answer. */
 export class TransportError extends AlmanacError {}

@@ -1,4 +1,5 @@
 import type { Child, Children } from "./children.js";
+import { shareAcrossCopies } from "./copies.js";
 import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle, taskHeader } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
@@ -146,8 +147,10 @@ export class Snooze extends Error {
     if (this.delay > maxSnooze) throw invalid("a snooze must not exceed 365 days", "publish a new event instead");
   }
 }
+shareAcrossCopies(Snooze, "Snooze");
 
 /** Throw this from a handler to move the job to the dead-letter queue, without further attempts. */
 export class GiveUp extends Error {
   override name = "GiveUp";
 }
+shareAcrossCopies(GiveUp, "GiveUp");

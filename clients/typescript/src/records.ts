@@ -1,4 +1,5 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
+import { shareAcrossCopies } from "./copies.js";
 import { AlmanacError } from "./errors.js";
 import { type EventRef, encodeRef } from "./events.js";
 import * as api from "./gen/almanac/v1/records_pb.js";
@@ -55,6 +56,7 @@ export class JobError extends AlmanacError {
     super("job_failed", error ? `${message}: ${error}` : message, { remedy });
   }
 }
+shareAcrossCopies(JobError, "JobError");
 
 export function decodeState<Result>(record: api.JobRecord | undefined): JobState<Result> {
   if (!record) throw new AlmanacError("internal", "the response lacks the job");

@@ -1,3 +1,5 @@
+import { shareAcrossCopies } from "./copies.js";
+
 /**
  * Unwinds a handler whose job goes to sleep. It is not a failure. The job sleeps even if the
  * handler catches it.
@@ -5,6 +7,7 @@
 export class Suspension extends Error {
   override name = "Suspension";
 }
+shareAcrossCopies(Suspension, "Suspension");
 
 /** Reports whether an error is a suspension, or directly wraps nothing else. */
 export function isSuspension(error: unknown): boolean {

@@ -1,7 +1,9 @@
 import assert from "node:assert/strict";
+import { createRequire } from "node:module";
 import { test } from "node:test";
 import { format } from "node:util";
-import { aborted, sharedNode } from "./support.mjs";
+import { GiveUp } from "@almanacdb/client";
+import { aborted, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const nothing = () => {};
@@ -76,4 +78,19 @@ test("the default log names the task, the job and the step", async (t) => {
   await assert.rejects(handle.result(), { status: "dead" });
   const log = mock.calls.map((call) => format(...call.arguments)).join();
   assert.match(log, /task "order", job "j" \(in step "100%d"\): Error: zip/);
+});
+
+test("GiveUp, Snooze and instanceof work across copies of the package", async (t) => {
+  const require = createRequire(import.meta.url);
+  for (const path of Object.keys(require.cache)) delete require.cache[path];
+  const copy = require("@almanacdb/client");
+  assert.notEqual(copy.GiveUp, GiveUp);
+  class Declined extends copy.GiveUp {}
+  assert.ok(!(new GiveUp() instanceof Declined));
+
+  const decline = t.mock.fn(() => Promise.reject(new Declined()));
+  await assert.rejects((await start(decline)).result(), (error) => error instanceof copy.JobError);
+  assert.equal(decline.mock.callCount(), 1);
+  const snoozed = await start((job) => job.step("a", () => Promise.reject(new copy.Snooze("1h"))));
+  await until(async () => (await snoozed.state()).status === "snoozed");
 });
