@@ -28,6 +28,8 @@ function keepContents(this: Record<string, unknown>, name: string, value: unknow
     warnLost("an invalid Date", "null");
   } else if ((typeof value === "function" || typeof value === "symbol") && name !== "") {
     warnLost(`a ${typeof value}`, "nothing");
+  } else if (types.isTypedArray(value)) {
+    warnLost(`a ${value.constructor.name}`, "an object with a property for each element");
   } else if (hidesContents(value)) {
     const what = Symbol.iterator in value ? "an iterator" : `an instance of ${value.constructor.name}`;
     warnLost(what, "only its enumerable properties");
@@ -35,14 +37,33 @@ function keepContents(this: Record<string, unknown>, name: string, value: unknow
   return value;
 }
 
-/** Recognizes iterators, promises, errors, regular expressions and classes with only private fields. */
+/** Recognizes iterators, promises, errors, regular expressions and classes with private fields. */
 function hidesContents(value: unknown): value is object {
   if (typeof value !== "object" || value === null || Array.isArray(value) || types.isBoxedPrimitive(value))
     return false;
   if (value.constructor === undefined) return false;
-  if (Symbol.iterator in value && !ArrayBuffer.isView(value)) return true;
+  if (Symbol.iterator in value) return true;
   if (value.constructor.name === "Object") return false;
-  return types.isNativeError(value) || "then" in value || Object.keys(value).length === 0;
+  return (
+    types.isNativeError(value) ||
+    "then" in value ||
+    Object.keys(value).length === 0 ||
+    hasPrivateFields(value.constructor)
+  );
+}
+
+const privateFields = new WeakMap<object, boolean>();
+
+/** No reflection shows private fields, so this looks for a use of one in the source of the class. */
+function hasPrivateFields(type: unknown): boolean {
+  if (typeof type !== "function") return false;
+  let found = privateFields.get(type);
+  if (found === undefined) {
+    const source = Function.prototype.toString.call(type);
+    found = /\bthis\.#\w+\b(?!\()/.test(source) || hasPrivateFields(Object.getPrototypeOf(type));
+    privateFields.set(type, found);
+  }
+  return found;
 }
 
 function warnLost(what: string, stored: string): void {

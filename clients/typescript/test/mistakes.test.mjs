@@ -73,3 +73,24 @@ test("a value keeps its contents, or causes a warning", async (t) => {
     assert.match(warnings(), /is stored as/);
   }
 });
+
+test("a type that loses data causes one warning", async (t) => {
+  const warnings = captureWarnings(t);
+  class Order {
+    id = 17;
+  }
+  class Payment extends Order {
+    #cents = 4200;
+    get cents() {
+      return this.#cents;
+    }
+  }
+  class Refund extends Payment {}
+  const task = node.client.queue("types").task("a");
+  await task.enqueue(new Order(), new URL("https://example.com"));
+  assert.equal(warnings(), "");
+  for (const value of [new Refund(), new Uint8Array(1)]) {
+    await task.enqueue(value, value);
+    assert.match(warnings(), new RegExp(`^.*${value.constructor.name}.*$`));
+  }
+});
