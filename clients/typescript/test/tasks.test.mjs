@@ -6,7 +6,16 @@ import { Almanac } from "@almanacdb/client";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { Groups } from "@almanacdb/client/api/groups";
 import { GroupMode } from "@almanacdb/client/api/policy";
-import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
+import {
+  aborted,
+  captureWarnings,
+  clientThrough,
+  collect,
+  deferred,
+  rejection,
+  sharedNode,
+  until,
+} from "./support.mjs";
 
 const node = sharedNode();
 const group = "workers";
@@ -376,4 +385,16 @@ test("a wait does not suspend a job while runAll creates its queue", async (t) =
   await awaitStatus(handle, "snoozed");
   await worker.stop();
   assert.equal((await collect(node.client.listEvents("asked", { state: "all" }))).length, 1);
+});
+
+test("a worker warns if its queue keeps finished jobs forever without being told to", async (t) => {
+  const warnings = captureWarnings(t);
+  await node.client.createTopic("forever");
+  await node.client.queue("forever", { retention: 0 }).sync();
+  await node.client.queue("a-week").sync();
+  assert.equal(warnings(), "");
+  const task = node.client.queue("forever").task("a", () => {});
+  serve([task.queue]);
+  await (await task.enqueue()).result();
+  assert.match(warnings(), /"forever" keeps its finished jobs forever.*retention: 0/);
 });

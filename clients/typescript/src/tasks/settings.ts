@@ -18,7 +18,7 @@ export type QueueOptions = Retries &
   Pick<TopicOptions, "partitions" | "dedupWindow"> &
   Pick<GroupOptions, "ordered" | "ackDeadline" | "maxInFlight" | "rateEvents" | "keyInFlight"> &
   Optional<{
-    /** How long finished jobs and their results are kept. The default is 7 days. */
+    /** How long finished jobs and their results are kept. The default is 7 days, and 0 is forever. */
     retention: Duration;
     /** How long dead jobs are kept. The default is 30 days. */
     deadRetention: Duration;

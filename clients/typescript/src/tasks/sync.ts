@@ -33,6 +33,11 @@ export async function createQueue(queue: Queue): Promise<void> {
 export async function syncSettings(queue: Queue, signal?: AbortSignal): Promise<void> {
   const topic = await ensureTopic(queue, signal);
   await updateTopic(queue.client.connection, topic, { ...queue.options, update: true, signal });
+  const keepsEverything = topic.retentionMs === 0n && topic.retentionBytes === 0n;
+  if (keepsEverything && queue.options.retention === undefined) {
+    const remedy = 'give the queue an option such as { retention: "7d" }, or { retention: 0 } if you intend that';
+    warnOnce(`queue "${queue.name}" keeps its finished jobs forever; ${remedy}`);
+  }
   await syncGroup(queue, signal);
 }
 
