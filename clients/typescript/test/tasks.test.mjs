@@ -398,3 +398,21 @@ test("a worker warns if its queue keeps finished jobs forever without being told
   await (await task.enqueue()).result();
   assert.match(warnings(), /"forever" keeps its finished jobs forever.*retention: 0/);
 });
+
+test("a handle says whether its job was dropped as a duplicate, also after a lost response", async (t) => {
+  let publishes = 0;
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const response = await forward();
+    if (method !== "Publish") return response;
+    publishes++;
+    return publishes % 2 === 0 ? response : undefined;
+  });
+  const task = client.queue("taken").task("a");
+  const named = task.using({ id: "x", delay: "1h" });
+  assert.equal((await task.enqueue()).duplicate, false);
+  assert.equal((await named.enqueue()).duplicate, false);
+  assert.equal((await named.enqueue()).duplicate, true);
+  assert.equal((await named.enqueueMany([[]]))[0].duplicate, true);
+  assert.equal((await named.using({ replace: true }).enqueue()).duplicate, false);
+  assert.equal((await client.transaction((tx) => named.using({ tx }).enqueue())).duplicate, undefined);
+});

@@ -17,14 +17,20 @@ export class TaskHandle<Result = unknown> {
   readonly queue: string;
   readonly id: string;
   readonly key: string | undefined;
+  /**
+   * Whether the enqueue has dropped its job because the ID was taken. The handle then refers to the
+   * earlier job. It is undefined in a transaction, and for a rebuilt handle.
+   */
+  readonly duplicate: boolean | undefined;
   readonly #client: Almanac;
 
   /** @internal */
-  constructor(client: Almanac, queue: string, id: string, key: string | undefined) {
+  constructor(client: Almanac, queue: string, id: string, key: string | undefined, duplicate?: boolean) {
     this.#client = client;
     this.queue = queue;
     this.id = id;
     this.key = key;
+    this.duplicate = duplicate;
   }
 
   /** The status is "unknown" while the job is in the outbox, after a rollback, and once it has expired. */

@@ -1,7 +1,14 @@
 import { checkHandler } from "../callbacks.js";
 import type { Child } from "../children.js";
 import { invalid } from "../errors.js";
-import { decodeHeaders, type EventHeaders, type EventOptions, encodeHeaders, taskHeader } from "../events.js";
+import {
+  decodeHeaders,
+  type EventHeaders,
+  type EventOptions,
+  encodeHeaders,
+  type Published,
+  taskHeader,
+} from "../events.js";
 import type { Job } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import type { Stored } from "../stored.js";
@@ -66,8 +73,9 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
     const payload = encodeArgs(args);
     const id = this.#nextId();
-    await this.queue.use(() => this.queue.client.publish(this.queue.name, payload, { ...this.#event, id }));
-    return this.#handle(id);
+    const { queue } = this;
+    const published = await queue.use(() => queue.client.publish(queue.name, payload, { ...this.#event, id }));
+    return this.#handle(id, published);
   }
 
   /** Enqueues one job for each array of arguments. Outside a transaction, it fails like `publishMany`. */
@@ -76,6 +84,7 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     const { tx, database } = this.#transaction;
     const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId() }));
     if (events.length > 1 && this.#event.id !== undefined) throw invalid("several jobs cannot share one id");
+    let published: Published[] = [];
     if (database) {
       // This must work while the cluster is down. The rows wait until a worker creates the queue.
       await publishInDatabase(database, queue.name, events);
@@ -84,9 +93,9 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
       if (tx instanceof TransactionRun) tx.onFailedCommit.add(queue.noteFailure);
       await queue.create();
     } else {
-      await queue.use(() => queue.client.publishMany(queue.name, events));
+      published = await queue.use(() => queue.client.publishMany(queue.name, events));
     }
-    return events.map(({ id }) => this.#handle(id));
+    return events.map(({ id }, i) => this.#handle(id, published[i]));
   }
 
   /** Runs one child of `parent` for each array of arguments, like `job.runAll`. */
@@ -115,7 +124,8 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     return this.#event.id ?? newId();
   }
 
-  #handle(id: string): TaskHandle<Stored<Result>> {
-    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key);
+  #handle(id: string, published: Published | undefined): TaskHandle<Stored<Result>> {
+    const duplicate = published && published.outcome === "duplicate";
+    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate);
   }
 }
