@@ -24,8 +24,8 @@ export { type FailedStatus, JobError, type JobState, type JobStatus, type Signal
 export type { Schedule, ScheduleDefinition } from "./schedules.js";
 export type { Stored } from "./stored.js";
 export { Suspension } from "./suspension.js";
+export type { Database, DatabaseTransaction } from "./tasks/database.js";
 export type { TaskHandle } from "./tasks/handle.js";
-export type { Database } from "./tasks/outbox.js";
 export type { Queue } from "./tasks/queue.js";
 export type { Middleware, ServeOptions, TaskCall } from "./tasks/serve.js";
 export type { QueueOptions, TaskHandler, TaskOptions } from "./tasks/settings.js";

@@ -52,6 +52,7 @@ const optionNames = {
   serve: "concurrency timeout name onError middleware",
   sync: "prune",
   "a cancel in a transaction": "tx database",
+  "a signal in a transaction": "tx database",
   startDevNode: "at binary",
 };
 const known = new Map(Object.entries(optionNames).map(([place, names]) => [place, names.split(" ")]));

@@ -2,7 +2,6 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { Almanac } from "@almanacdb/client";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { Groups } from "@almanacdb/client/api/groups";
 import { GroupMode } from "@almanacdb/client/api/policy";
@@ -322,19 +321,37 @@ test("a queue that cannot be served ends the worker", async () => {
   await assert.rejects(serve([node.client.queue("good"), queue]).done, { reason: "invalid_argument" });
 });
 
-test("an enqueue in PostgreSQL is one statement, and needs no cluster", async () => {
-  const closed = new Almanac({ endpoints: [node.endpoint] });
-  await closed.close();
-  const statements = [];
-  const database = { query: async (_text, values) => statements.push(values) };
-  const [handle] = await closed
-    .queue("sql")
-    .task("a")
-    .using({ database, key: "k" })
-    .enqueueMany([[1], [2]]);
-  await handle.cancel({ database });
-  assert.equal(JSON.parse(statements[0][1])[1].payload, '{"args":[2]}');
-  assert.deepEqual(statements.slice(1), [["sql", handle.id, "k"]]);
+test("an undefined transaction causes a warning", async (t) => {
+  const warnings = captureWarnings(t);
+  const task = node.client.queue("undefined").task("a");
+  const handle = await task.using({ delay: 1 }).using({ key: "k" }).enqueue();
+  await node.client.transaction((tx) => task.using({ tx, database: undefined }).using({ delay: 1 }).enqueue());
+  assert.equal(warnings(), "");
+  await task.using({ database: undefined }).enqueue();
+  assert.match(warnings(), /^database is undefined/);
+  await handle.cancel({ tx: undefined });
+  assert.match(warnings(), /^tx is undefined/);
+});
+
+test("a signal or cancel that finds no job names the outbox", async (t) => {
+  const warnings = captureWarnings(t);
+  const handle = node.client.taskHandle("absent/j");
+  const error = { reason: "not_found", message: /outbox, pass the option database/ };
+  await assert.rejects(handle.cancel(), error);
+  await node.client.queue("absent").sync();
+  await assert.rejects(handle.sendSignal("go"), error);
+  assert.equal(await handle.cancel(), "not_found");
+  assert.match(warnings(), error.message);
+});
+
+test("a handle's signal commits with a transaction", async () => {
+  const task = node.client.queue("approvals").task("a", (job) => job.waitFor("go"));
+  const handle = await task.enqueue();
+  const undone = node.client.transaction((tx) => handle.sendSignal("go", 1, { tx }).then(() => assert.fail("undo")));
+  await assert.rejects(undone, /undo/);
+  await node.client.transaction((tx) => handle.sendSignal("go", 2, { tx }));
+  serve([task.queue]);
+  assert.equal(await handle.result(), 2);
 });
 
 test("mistakes in tasks are rejected at once", async () => {

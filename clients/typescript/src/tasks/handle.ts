@@ -8,9 +8,14 @@ import type { CancelOutcome } from "../events.js";
 import { rejectUnknown } from "../options.js";
 import { JobError, type JobState, type SignalOutcome } from "../records.js";
 import { backoff } from "../retry.js";
+import type { Transaction } from "../transaction.js";
 import { millis } from "../values.js";
+import { warnOnce } from "../warnings.js";
+import type { DatabaseTransaction } from "./database.js";
 import { group } from "./format.js";
-import { cancelInDatabase, checkTransaction, type InTransaction } from "./outbox.js";
+import { cancelInDatabase, checkTransaction, type InTransaction, signalInDatabase } from "./outbox.js";
+
+const outboxHint = "to reach a job that may still be in the outbox, pass the option database";
 
 /** Refers to one job of a task. `almanac.taskHandle` rebuilds it from its string. */
 export class TaskHandle<Result = unknown> {
@@ -66,17 +71,42 @@ export class TaskHandle<Result = unknown> {
   /** In a transaction, it returns no outcome. Only `database` reaches a job that is in the outbox. */
   async cancel(options: InTransaction | CallOptions = {}): Promise<CancelOutcome | undefined> {
     const { tx, database, ...call } = options as InTransaction & CallOptions;
-    checkTransaction({ tx, database });
     rejectUnknown(tx || database ? "a cancel in a transaction" : "cancel", options);
+    checkTransaction(options as InTransaction);
     if (tx) tx.cancel(this.queue, this, { ifUnfinished: true });
-    else if (database) await cancelInDatabase(database, this.queue, this.id, this.key);
-    else return this.#client.cancel(this.queue, this, call);
+    else if (database) await cancelInDatabase(database, this);
+    else return this.#cancelNow(call);
     return undefined;
   }
 
-  /** It fails with "not_found" while the job is in the outbox. */
-  sendSignal(name: string, value?: unknown, options?: CallOptions): Promise<SignalOutcome> {
-    return this.#client.sendSignal(this.queue, this, name, value, options);
+  /** In a transaction, it returns no outcome. Only `database` reaches a job that is in the outbox. */
+  sendSignal(
+    name: string,
+    value: unknown,
+    options: { tx: Transaction } | { database: DatabaseTransaction },
+  ): Promise<undefined>;
+  sendSignal(name: string, value?: unknown, options?: CallOptions): Promise<SignalOutcome>;
+  async sendSignal(
+    name: string,
+    value?: unknown,
+    options: InTransaction & CallOptions = {},
+  ): Promise<SignalOutcome | undefined> {
+    const { tx, database, ...call } = options;
+    rejectUnknown(tx || database ? "a signal in a transaction" : "sendSignal", options);
+    checkTransaction(options);
+    if (tx) tx.sendSignal(this.queue, this, name, value);
+    else if (database) await signalInDatabase(database, this, name, value);
+    else return this.#client.sendSignal(this.queue, this, name, value, call).catch(mentionOutbox);
+    return undefined;
+  }
+
+  async #cancelNow(options: CallOptions): Promise<CancelOutcome> {
+    const outcome = await this.#client.cancel(this.queue, this, options).catch(mentionOutbox);
+    const reachedCluster = this.duplicate !== undefined;
+    if (outcome === "not_found" && !reachedCluster) {
+      warnOnce(`a cancel has not found its job in queue "${this.queue}"; ${outboxHint}`);
+    }
+    return outcome;
   }
 
   toString(): string {
@@ -87,6 +117,11 @@ export class TaskHandle<Result = unknown> {
   toJSON(): string {
     return this.toString();
   }
+}
+
+function mentionOutbox(cause: unknown): never {
+  if (!hasReason(cause, "not_found")) throw cause;
+  throw new AlmanacError("not_found", `${cause.message}; ${outboxHint}`, { remedy: cause.remedy, cause });
 }
 
 export function parseHandle<Result>(client: Almanac, text: string): TaskHandle<Result> {

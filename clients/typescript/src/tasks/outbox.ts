@@ -1,25 +1,31 @@
-import { invalid } from "../errors.js";
+import { AlmanacError, invalid } from "../errors.js";
 import { encodeEvent, type NewEvent } from "../events.js";
+import { checkName, encodeStored } from "../stored.js";
 import type { Transaction } from "../transaction.js";
 import { decodeText, type Optional, toDate } from "../values.js";
-
-/** A PostgreSQL connection, such as a client of `pg`. All values that it receives are strings. */
-export interface Database {
-  query(text: string, values: string[]): PromiseLike<unknown>;
-}
+import { warnOnce } from "../warnings.js";
+import { adapt, type DatabaseTransaction, sqlState } from "./database.js";
 
 /** The transaction with which a change commits. Set at most one of the two. */
-export type InTransaction = Optional<{ tx: Transaction; database: Database }>;
+export type InTransaction = Optional<{ tx: Transaction; database: DatabaseTransaction }>;
 
-export function checkTransaction({ tx, database }: InTransaction): void {
+/** An option that is present but undefined is usually a transaction that the caller has lost. */
+export function checkTransaction(options: InTransaction): void {
+  const { tx, database } = options;
   if (tx !== undefined && database !== undefined) throw invalid("tx and database must not both be set");
   if (tx !== undefined && typeof tx?.publish !== "function") {
     throw invalid("tx must be a transaction of Almanac", "for PostgreSQL, use the option database");
   }
-  if (database !== undefined && typeof database?.query !== "function") {
-    throw invalid("database must have the method query(text, values)");
+  if (database !== undefined && adapt(database).isPool) {
+    warnOnce("database is a pool, so no rollback can undo the call; pass a transaction, or its own connection");
+  }
+  if (tx || database) return;
+  for (const name of ["tx", "database"].filter((name) => name in options)) {
+    warnOnce(`${name} is undefined, so no rollback can undo the call; pass a transaction, or omit the option`);
   }
 }
+
+const undefinedFunction = "42883";
 
 const publishAll = `
   SELECT count(almanac.publish($1::text, e.payload, id => e.id, key => e.key, at => e.at,
@@ -28,12 +34,42 @@ const publishAll = `
     AS e(payload text, id text, key text, at timestamptz, delay_ms bigint, replace boolean, headers jsonb)`;
 
 /** Writes events to the outbox in one statement. */
-export async function publishInDatabase(database: Database, topic: string, events: NewEvent[]): Promise<void> {
-  await database.query(publishAll, [topic, JSON.stringify(events.map(toRow))]);
+export async function publishInDatabase(
+  database: DatabaseTransaction,
+  topic: string,
+  events: NewEvent[],
+): Promise<void> {
+  await adapt(database).query(publishAll, [topic, JSON.stringify(events.map(toRow))]);
 }
 
-export async function cancelInDatabase(database: Database, topic: string, id: string, key = ""): Promise<void> {
-  await database.query("SELECT count(almanac.cancel($1::text, $2::text, nullif($3::text, '')))", [topic, id, key]);
+interface JobAddress {
+  readonly queue: string;
+  readonly id: string;
+  readonly key: string | undefined;
+}
+
+export async function cancelInDatabase(database: DatabaseTransaction, job: JobAddress): Promise<void> {
+  const statement = "SELECT count(almanac.cancel($1::text, $2::text, nullif($3::text, '')))";
+  await adapt(database).query(statement, [job.queue, job.id, job.key ?? ""]);
+}
+
+export async function signalInDatabase(
+  database: DatabaseTransaction,
+  job: JobAddress,
+  name: string,
+  value: unknown,
+): Promise<void> {
+  const statement = `
+    SELECT count(almanac.signal($1::text, $2::text, $3::text, nullif($4::text, '')::json, nullif($5::text, '')))`;
+  const json = decodeText(encodeStored(`signal "${checkName(name)}"`, value));
+  try {
+    await adapt(database).query(statement, [job.queue, job.id, name, json, job.key ?? ""]);
+  } catch (cause) {
+    if (sqlState(cause) !== undefinedFunction) throw cause;
+    const message = "the outbox lacks the function almanac.signal, so its schema must be applied again";
+    const remedy = 'upgrade the relays, and then apply the output of "almanac outbox schema"';
+    throw new AlmanacError("unimplemented", message, { remedy, cause });
+  }
 }
 
 function toRow(options: NewEvent): object {

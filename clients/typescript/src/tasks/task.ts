@@ -38,7 +38,8 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     this.queue = queue;
     this.name = name;
     this.#definition = definition;
-    this.#transaction = { tx, database };
+    // `using` warns about a property that is present but undefined.
+    this.#transaction = tx || database ? { tx, database } : {};
     // V8 copies an object much faster if the copy gains no property, so `id` is always present.
     this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: name } };
   }
