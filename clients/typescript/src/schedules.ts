@@ -1,5 +1,5 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
-import { AlmanacError } from "./errors.js";
+import { AlmanacError, invalid } from "./errors.js";
 import { decodeHeaders, type EventHeaders, encodeHeaders } from "./events.js";
 import type * as api from "./gen/almanac/v1/schedules_pb.js";
 import { type Duration, durationField, encodeValue, noBytes, type Optional, toDate, type Value } from "./values.js";
@@ -14,6 +14,8 @@ export type ScheduleDefinition = Optional<{
   every: Duration;
   /** Publishes the runs that an outage has delayed by over a minute, instead of skipping them. */
   catchUp: boolean;
+  /** If false, a run is skipped while an earlier one is unfinished. The default is true. */
+  overlap: boolean;
   payload: Value;
   headers: EventHeaders;
 }>;
@@ -23,7 +25,7 @@ export interface Schedule {
   readonly paused: boolean;
   /** The time of the next run; undefined if the schedule is paused or has no further run. */
   readonly next: Date | undefined;
-  /** The number of runs that were skipped after outages. */
+  /** The number of runs that were skipped after outages, or to avoid an overlap. */
   readonly skipped: number;
   /** Only `getSchedule` fills in the payload and the headers. */
   readonly definition: ScheduleDefinition & { readonly payload: Uint8Array };
@@ -32,9 +34,10 @@ export interface Schedule {
 export function encodeDefinition(
   definition: ScheduleDefinition,
 ): MessageInitShape<typeof api.ScheduleDefinitionSchema> {
-  const { cron = "", timeZone = "", every, catchUp = false, payload = "", headers } = definition;
+  const { cron = "", timeZone = "", every, catchUp = false, overlap = true, payload = "", headers } = definition;
+  if (typeof overlap !== "boolean") throw invalid("overlap must be true or false");
   const contents = { payload: encodeValue(payload), headers: encodeHeaders(headers) };
-  return { cron, timeZone, everyMs: durationField(every) ?? 0n, catchUpAll: catchUp, ...contents };
+  return { cron, timeZone, everyMs: durationField(every) ?? 0n, catchUpAll: catchUp, noOverlap: !overlap, ...contents };
 }
 
 export function decodeSchedule(schedule: api.Schedule | undefined): Schedule {
@@ -50,6 +53,7 @@ export function decodeSchedule(schedule: api.Schedule | undefined): Schedule {
       timeZone: definition?.timeZone || undefined,
       every: Number(definition?.everyMs) || undefined,
       catchUp: definition?.catchUpAll,
+      overlap: !definition?.noOverlap,
       payload: definition?.payload ?? noBytes,
       headers: decodeHeaders(definition?.headers ?? []),
     },

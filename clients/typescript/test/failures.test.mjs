@@ -68,7 +68,10 @@ test("the first line of a stored error names the step", async () => {
   ]) {
     await assert.rejects((await start(handler, { attempts: 1 })).result(), { error });
   }
-  const hung = await start((job) => job.step("slow", () => aborted(job.signal)), { attempts: 1, timeout: 50 });
+  const hung = await start((job) => job.step("slow", () => aborted(job.signal).then(nothing)), {
+    attempts: 1,
+    timeout: 50,
+  });
   await assert.rejects(hung.result(), { error: /time limit of 50 ms \(in step "slow"\)$/, job: `${hung}` });
 });
 

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Almanac, AlmanacError, GiveUp, Suspension } from "@almanacdb/client";
 import { Events } from "@almanacdb/client/api/events";
-import { clientThrough, collect, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
+import { clientAtLevel, clientThrough, collect, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const ref = { id: "j" };
@@ -335,12 +335,7 @@ test("the error for a missing outcome names both causes", async () => {
 });
 
 test("below feature level 6, a worker with results takes no job, and a step fails", async (t) => {
-  const client = await clientThrough(t, node, async ({ method, forward }) => {
-    const response = await forward();
-    if (method !== "Level") return response;
-    const headers = [...response.headers].filter(([name]) => name !== "content-length");
-    return new Response(Uint8Array.of(8, 5), { headers }); // level: 5
-  });
+  const client = await clientAtLevel(t, node, 5);
   const worker = await start("level", fail, { client });
   await assert.rejects(worker.done, /feature level 6/);
   await assert.rejects(client.serve([client.queue("level").task("a", fail).queue]).done, /feature level 6/);

@@ -8,6 +8,7 @@ import { GroupMode } from "@almanacdb/client/api/policy";
 import {
   aborted,
   captureWarnings,
+  clientAtLevel,
   clientThrough,
   collect,
   deferred,
@@ -432,4 +433,14 @@ test("a handle says whether its job was dropped as a duplicate, also after a los
   assert.equal((await named.enqueueMany([[]]))[0].duplicate, true);
   assert.equal((await named.using({ replace: true }).enqueue()).duplicate, false);
   assert.equal((await client.transaction((tx) => named.using({ tx }).enqueue())).duplicate, undefined);
+});
+
+test("the runs of a rule without overlap do not pile up, and an older cluster refuses it", async (t) => {
+  const declare = (client, overlap) => client.queue("sweeps").task("a", fail, { every: "5m", overlap }).queue;
+  await assert.rejects(declare(await clientAtLevel(t, node, 6), false).sync(), /feature level 7/);
+  await declare(node.client).sync();
+  await declare(node.client, false).sync();
+  await declare(await denying(t, "Put"), false).sync();
+  await node.advance("1h");
+  await until(async () => (await node.client.getSchedule("sweeps", "task.a")).skipped >= 10);
 });

@@ -26,7 +26,7 @@ export type QueueOptions = Retries &
 
 /** The retries default to those of the queue. With `cron` or `every`, the task runs without arguments. */
 export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
-  Pick<ScheduleDefinition, "cron" | "timeZone" | "every" | "catchUp"> &
+  Pick<ScheduleDefinition, "cron" | "timeZone" | "every" | "catchUp" | "overlap"> &
   Optional<{
     /** The time limit of each attempt. The default is the worker's. */
     timeout: Duration;
@@ -58,9 +58,11 @@ export function checkTaskOptions(options: TaskOptions): void {
   rejectUnknown("task", options);
   checkRetries(options);
   jobTimeout(options.timeout);
-  const { cron, every, timeZone, catchUp, parse } = options;
+  const { cron, every, timeZone, catchUp, overlap, parse } = options;
   if (cron !== undefined && every !== undefined) throw invalid("cron and every must not both be set");
-  if (!isScheduled(options) && (timeZone ?? catchUp) !== undefined) throw invalid("timeZone and catchUp need a rule");
+  if (!isScheduled(options) && (timeZone ?? catchUp ?? overlap) !== undefined) {
+    throw invalid("timeZone, catchUp and overlap need a rule");
+  }
   if (parse !== undefined && typeof parse !== "function") throw invalid("parse must be a function");
 }
 

@@ -107,8 +107,8 @@ export async function syncRules(
   for (const [task, { options }] of tasks) {
     if (!isScheduled(options)) continue;
     const name = schedulePrefix + task;
-    const { cron, timeZone, every, catchUp } = options;
-    const rule = { cron, timeZone, every, catchUp, headers: { [taskHeader]: task, [cronHeader]: "1" } };
+    const { cron, timeZone, every, catchUp, overlap } = options;
+    const rule = { cron, timeZone, every, catchUp, overlap, headers: { [taskHeader]: task, [cronHeader]: "1" } };
     if (!sameRule(rule, existing.get(name) ?? {})) await client.putSchedule(topic, name, { ...rule, signal });
     existing.delete(name);
   }
