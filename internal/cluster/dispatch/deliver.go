@@ -73,9 +73,14 @@ func (d *Dispatcher) Pump(
 	// The partitions of a session share its credits. A rotation could fall into step with a
 	// member's rhythm, and so starve some of them.
 	d.rand.Shuffle(len(d.busy), func(i, j int) { d.busy[i], d.busy[j] = d.busy[j], d.busy[i] })
+	bytes := 0
 	for _, l := range d.busy {
 		if !l.ready(nowMS) {
 			continue
+		}
+		if bytes >= d.opts.BatchBytes { // Other ranges get their turn, and gateways can revoke credits.
+			more = true
+			break
 		}
 		opts := d.opts
 		if l.limited() {
@@ -103,7 +108,11 @@ func (d *Dispatcher) Pump(
 			}
 			confirmed = true
 		}
-		if d.deliver(now, nowMS, l, picked, emit); l.limited() {
+		for i := range picked {
+			bytes += picked[i].event.Weight()
+		}
+		d.deliver(now, nowMS, l, picked, emit)
+		if l.limited() {
 			d.limits.holderOf(l.group.Group).use(l, picked)
 		}
 		l.setAsideBacklog()
@@ -154,11 +163,24 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		s.sent += uint64(share)
 		picked = picked[share:]
 		if recorded || s.emitted < out.First {
-			d.AfterRecording(func() { s.emit(out, emit) })
+			s.emitAfterRecording(out, emit)
 		} else {
 			s.emit(out, emit)
 		}
 	}
+}
+
+// emitAfterRecording keeps a batch in memory until its deliveries are in the log.
+func (s *session) emitAfterRecording(out Batch, emit func(Batch)) {
+	bytes := 0
+	for i := range out.Deliveries {
+		bytes += out.Deliveries[i].Event.Weight()
+	}
+	s.unemitted += bytes
+	s.parent.AfterRecording(func() {
+		s.unemitted -= bytes
+		s.emit(out, emit)
+	})
 }
 
 func (s *session) emit(out Batch, emit func(Batch)) {

@@ -29,6 +29,7 @@ type session struct {
 	granted    uint64 // total number of flow-control credits granted since the session opened
 	sent       uint64 // number of deliveries since the session opened
 	emitted    uint64 // like `sent`, but without the deliveries that still wait to be recorded
+	unemitted  int    // the size of those deliveries, in bytes
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
 	refused    uint64 // every claim that has failed is numbered below this
 	unsettled  int    // deliveries that are in flight
@@ -62,6 +63,9 @@ func (s *session) progressed(now clock.Mono) {
 func (s *session) credit() int {
 	// The events of a silent client would probably wait for a whole ack deadline.
 	if s.state != sessionActive || s.clientSilent {
+		return 0
+	}
+	if s.unemitted >= s.parent.opts.BatchBytes {
 		return 0
 	}
 	if s.window.enabled() {
@@ -146,6 +150,9 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat = n.Heartbeat
 		s.progressed(now)
+	}
+	if len(n.Returned) > 0 {
+		s.granted = s.sent // A gateway that lacks memory revokes its credits with a lower total.
 	}
 	s.granted = max(s.granted, n.Granted)
 	s.window.update(&n)
