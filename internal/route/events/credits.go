@@ -51,6 +51,10 @@ type turn struct {
 
 func (l *rangeSubscription) asked() bool { return l.supply == supplyAsked }
 
+// delivering reports whether the range is asked, and its buffer has room for another delivery. The
+// caller must hold sub.mu.
+func (l *rangeSubscription) delivering() bool { return l.asked() && l.allowed() > l.received }
+
 func (l *rangeSubscription) awaitsTurn() bool {
 	return l.supply == supplyDrained || l.supply == supplyBacklogged
 }
@@ -58,6 +62,14 @@ func (l *rangeSubscription) awaitsTurn() bool {
 // expectsDeliveries reports whether any range is asked. The caller must hold mu.
 func (s *Subscription) expectsDeliveries() bool {
 	return slices.ContainsFunc(s.ranges, (*rangeSubscription).asked)
+}
+
+// nextTurnEnd returns a channel that is closed when any range's turn ends. The caller must hold mu.
+func (s *Subscription) nextTurnEnd() <-chan struct{} {
+	if s.turnEnded == nil {
+		s.turnEnded = make(chan struct{})
+	}
+	return s.turnEnded
 }
 
 // unreserved returns the credits for which no delivery is buffered or expected. It is negative if
@@ -136,6 +148,10 @@ func (l *rangeSubscription) beginTurn(n int) {
 func (l *rangeSubscription) endTurn(result supply) {
 	l.supply = result
 	l.turn.timer.Stop()
+	if s := l.sub; s.turnEnded != nil {
+		close(s.turnEnded)
+		s.turnEnded = nil
+	}
 	if l.turn.extra {
 		return
 	}
@@ -199,6 +215,9 @@ func (l *rangeSubscription) useCredits(n int) {
 	l.unusedCredit -= n
 	switch {
 	case l.unusedCredit > 0:
+		if l.sub.hasLargeEvents() && l.throttle == nil {
+			l.turn.rechecks = 0 // The leader gets a few credits at a time, and responds to each grant.
+		}
 	case l.asked():
 		l.endTurn(supplyBacklogged)
 	default:

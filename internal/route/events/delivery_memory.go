@@ -2,6 +2,13 @@ package events
 
 import "github.com/almanacdb/almanac/internal/network/wire"
 
+// A delivery occupies Options.Deliveries from its arrival until it has been sent to the client.
+// Credits count events and not bytes, so the gateway estimates sizes from the latest deliveries.
+
+// largeBytes is the size from which an event is too expensive to request on the chance that it
+// fits. A subscription that holds more than this must also leave a quarter of the memory to others.
+const largeBytes = 64 << 10
+
 // memoryState tracks whether the node has enough memory to buffer more deliveries from a range. It
 // works like a circuit breaker.
 type memoryState uint8
@@ -9,7 +16,7 @@ type memoryState uint8
 const (
 	memoryAvailable memoryState = iota
 	memoryProbing               // memory ran out earlier; request a single delivery as a probe
-	memoryExhausted             // memory ran out; grant no more credits until the next periodic refresh
+	memoryExhausted             // memory ran out; grant no more credits until probeMemory
 )
 
 // allowed returns how many of the client's credits can be passed on to the leader. The caller must
@@ -23,17 +30,72 @@ func (l *rangeSubscription) allowed() uint64 {
 	if share == nil {
 		return min(l.granted, l.throttle.limit())
 	}
+	least := l.sentCredit
+	if l.sub.hasLargeEvents() {
+		least = l.received // This revokes the credits that were meant for small events.
+	}
 	may := l.received - uint64(l.held)
 	switch l.memory {
 	case memoryExhausted:
-		return l.sentCredit
+		return least
 	case memoryProbing:
 		may++
 	default:
 		budget := min(max(share.Limit()/32, 64<<10), 4<<20)
 		may += uint64(max(1, budget/int64(l.sub.average)))
 	}
-	return max(l.sentCredit, min(l.granted, may, l.throttle.limit()))
+	return max(least, min(l.granted, may, l.throttle.limit()))
+}
+
+func (s *Subscription) hasLargeEvents() bool { return s.average > largeBytes }
+
+// leavesReserve reports whether the subscription can hold n more bytes without taking the memory
+// that is left to those with small needs. The caller must hold mu.
+func (s *Subscription) leavesReserve(n int) bool {
+	pool := s.gateway.opts.Deliveries
+	if pool == nil || s.reserved+n <= largeBytes {
+		return true
+	}
+	quarter := pool.Limit() / 4
+	return pool.Used() <= quarter || pool.Used()+int64(n) <= 3*quarter
+}
+
+// reserve takes n bytes, and reports whether they were available. The caller must hold mu.
+func (s *Subscription) reserve(n int) bool {
+	if !s.leavesReserve(n) || !s.gateway.opts.Deliveries.Take(n) {
+		return false
+	}
+	s.reserved += n
+	return true
+}
+
+// reserveBatch takes the memory for as many deliveries as fit, and returns their number. The caller
+// must hold mu.
+func (s *Subscription) reserveBatch(each []int, sum int) (n int) {
+	if s.hasFullBuffer() {
+		return 0
+	}
+	if s.reserve(sum) {
+		return len(each)
+	}
+	for n < len(each) && s.reserve(each[n]) {
+		n++
+	}
+	return n
+}
+
+// free undoes reserve. The caller must hold mu.
+func (s *Subscription) free(n int) {
+	s.reserved -= n
+	s.gateway.opts.Deliveries.Put(n)
+	if n > largeBytes {
+		signal(s.gateway.memoryFreed)
+	}
+}
+
+// mayRequest reports whether a leader should read another event. The caller must hold mu.
+func (s *Subscription) mayRequest() bool {
+	return !s.hasLargeEvents() || (s.leavesReserve(s.average) && !s.hasFullBuffer())
 }
 
 // hasFullBuffer reports whether the subscription uses about a quarter of the memory that all share.
@@ -56,12 +118,30 @@ func (s *Subscription) weigh(deliveries []wire.Delivery) (each []int, sum int) {
 	return each, sum
 }
 
+// checkMemory withholds new credits if their deliveries would not fit. The caller must hold sub.mu.
+func (l *rangeSubscription) checkMemory() {
+	if !l.sub.mayRequest() && l.allowed() > l.sentCredit {
+		l.memory = memoryExhausted
+		l.sub.poke()
+	}
+}
+
+// awaitedMemory returns the channel that signals free memory, or nil if the range needs none.
+func (l *rangeSubscription) awaitedMemory() <-chan struct{} {
+	l.sub.mu.Lock()
+	defer l.sub.mu.Unlock()
+	if l.memory != memoryExhausted {
+		return nil
+	}
+	return l.sub.gateway.memoryFreed
+}
+
 // probeMemory is called after the node ran out of memory for deliveries. It allows a single
 // delivery, to test whether memory is available again.
 func (l *rangeSubscription) probeMemory() {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	if l.memory == memoryExhausted {
+	if l.memory == memoryExhausted && l.sub.mayRequest() {
 		l.memory = memoryProbing
 	}
 }

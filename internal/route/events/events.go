@@ -50,6 +50,8 @@ type Gateway struct {
 	topics     topicCache
 	background background
 	links      sync.Map // from base.NodeID to *peerLink
+	// memoryFreed wakes the range that has waited longest for opts.Deliveries. Its capacity is 1.
+	memoryFreed chan struct{}
 	// leaderRespondedAt is when any session last got a response, as a clock.Mono.
 	leaderRespondedAt atomic.Int64
 }
@@ -59,7 +61,7 @@ func New(o Options) *Gateway {
 	if o.Attempt == 0 {
 		o.Attempt = time.Second
 	}
-	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers}
+	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers, memoryFreed: make(chan struct{}, 1)}
 	g.publishes.Weigh, g.publishes.Limit = func(p *publishPart) int { return p.bytes }, commandBytes
 	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, maxAcksPerCommand
 	g.records.Weigh, g.records.Limit = func(p *recordsPart) int { return p.bytes }, commandBytes

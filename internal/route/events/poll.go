@@ -132,6 +132,7 @@ func (s *Subscription) takeFor(p *Poll, demand int) ([]wire.Delivery, []*receipt
 	n := 0
 	for size := 0; n < min(p.Events, len(s.queue)) && size < p.Bytes; n++ {
 		size += s.queue[n].delivery.Event.Weight()
+		s.sending += s.queue[n].bytes
 	}
 	receipts := s.requestReceipts(n)
 	out := s.dequeue(n, p.Name)

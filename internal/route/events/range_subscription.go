@@ -69,12 +69,7 @@ type sessionState struct {
 	pause           wire.Pause
 }
 
-func (l *rangeSubscription) poke() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
-}
+func (l *rangeSubscription) poke() { signal(l.wake) }
 
 // grant adds credit. The caller holds sub.mu.
 func (l *rangeSubscription) grant(n int) {
@@ -130,15 +125,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	}
 	l.missed(first)
 	each, sum := s.weigh(deliveries)
-	n := len(deliveries)
-	if s.hasFullBuffer() {
-		n = 0
-	} else if !s.gateway.opts.Deliveries.Take(sum) {
-		n = 0
-		for n < len(deliveries) && s.gateway.opts.Deliveries.Take(each[n]) {
-			n++
-		}
-	}
+	n := s.reserveBatch(each, sum)
 	now := s.gateway.store.Clock().Mono()
 	for i := range n {
 		s.queue = append(s.queue, queued{
@@ -266,6 +253,10 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 		case <-retry:
 		case <-refresh.C:
 			l.probeMemory()
+		case <-l.awaitedMemory():
+			l.probeMemory()
+			l.poke()
+			continue
 		case <-l.wake:
 			if over, needsRefresh := l.pendingWork(); over {
 				return
@@ -391,7 +382,7 @@ func (l *rangeSubscription) end() wire.SessionClose {
 			keep = append(keep, q)
 			continue
 		}
-		s.gateway.opts.Deliveries.Put(q.bytes)
+		s.free(q.bytes)
 		l.held--
 		l.unusedCredit++
 		l.giveBack(q.number, q.number+1)
@@ -414,6 +405,7 @@ func (l *rangeSubscription) end() wire.SessionClose {
 func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
+	l.checkMemory()
 	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0 || l.refreshDue
 }
 

@@ -2,6 +2,7 @@ package events
 
 import (
 	"cmp"
+	"container/list"
 	"context"
 	"slices"
 	"sync"
@@ -43,7 +44,8 @@ type Subscription struct {
 	releasing     bool                 // each range runs ensureReleased, in place of its session
 	limited       bool                 // see Limited
 	limitsChanged bool                 // Next has yet to report that
-	sending       int                  // bytes reserved for the deliveries that Next last returned
+	reserved      int                  // bytes reserved for deliveries that are buffered or being sent
+	sending       int                  // the part of that for the deliveries that Next last returned
 	average       int                  // moving average of the size of a delivery, in bytes
 	latestSize    int                  // the average in the latest batch alone, or 0
 	err           error                // set once the subscription has ended
@@ -56,6 +58,8 @@ type Subscription struct {
 	sent          uint64               // deliveries sent to the client of a subscription with a window
 	pingedAt      clock.Mono           // when the client last sent a ping, or 0
 	changed       chan struct{}        // wakes up Next; capacity 1
+	polls         list.List            // the wake channels of the waiting polls, oldest first
+	turnEnded     chan struct{}        // see nextTurnEnd; nil if no poll waits for that
 	idleSince     clock.Mono           // when the last poll ended
 }
 
@@ -230,9 +234,19 @@ func (s *Subscription) Refuse() {
 	s.giveBackSoon()
 }
 
+// poke wakes the poll that is first in line, or else Next. The caller must hold mu.
 func (s *Subscription) poke() {
+	if first := s.polls.Front(); first != nil {
+		signal(first.Value.(chan struct{}))
+	} else {
+		signal(s.changed)
+	}
+}
+
+// signal wakes one receiver of a channel whose capacity is 1.
+func signal(c chan<- struct{}) {
 	select {
-	case s.changed <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }
@@ -294,6 +308,9 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	if n < len(s.queue) {
 		s.giveBackSoon()
 	}
+	for i := range n {
+		s.sending += s.queue[i].bytes
+	}
 	return s.dequeue(n, s.identity.Name), nil
 }
 
@@ -303,7 +320,6 @@ func (s *Subscription) dequeue(n int, name string) []wire.Delivery {
 	for i := range out {
 		q := &s.queue[i]
 		out[i] = q.delivery
-		s.sending += q.bytes
 		q.from.pass(ClaimOf(&q.delivery), q.number, name)
 		if q.from.held--; q.from.allowed() > q.from.sentCredit || q.from.throttle != nil {
 			q.from.poke()
@@ -348,7 +364,7 @@ func findDelivered(d *wire.Delivery) *wire.EventRead {
 
 // release frees the memory of the deliveries that the client has received. The caller holds mu.
 func (s *Subscription) release() {
-	s.gateway.opts.Deliveries.Put(s.sending)
+	s.free(s.sending)
 	s.sending = 0
 }
 
@@ -376,7 +392,7 @@ func (s *Subscription) giveBack() {
 	for n < len(s.queue) && (unwanted || now.Sub(s.queue[n].at) >= prefetchHold) {
 		q := &s.queue[n]
 		n++
-		s.gateway.opts.Deliveries.Put(q.bytes)
+		s.free(q.bytes)
 		q.from.held--
 		q.from.returnWithoutCredit(q.number, q.number+1)
 	}
@@ -386,10 +402,10 @@ func (s *Subscription) giveBack() {
 
 func (s *Subscription) fail(err error) {
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	if s.err == nil {
 		s.err = err
 	}
-	s.mu.Unlock()
 	s.poke()
 }
 
