@@ -88,9 +88,11 @@ var Methods = auth.Methods{
 	almanacv1.Records_Write_FullMethodName:    auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Records_Await_FullMethodName:    auth.Metered(onTopic(rbac.Publish)),
-	almanacv1.Records_AwaitAll_FullMethodName: auth.Metered(onTopic(rbac.Publish)),
 	almanacv1.Records_Describe_FullMethodName: auth.Metered(auth.Needs(describeRecordGrants)),
 	almanacv1.Records_Signal_FullMethodName:   auth.Metered(onTopic(rbac.Publish)),
+	almanacv1.Records_AwaitAll_FullMethodName: {
+		Rule: onTopic(rbac.Publish), Metering: auth.Counted, Stream: admission.PollStream,
+	},
 
 	almanacv1.Keyspaces_Create_FullMethodName: auth.Recorded(auth.Needs(createKeyspaceGrants),
 		"name", "replicas", "split_bytes", "ranges", "split_at", "if_not_exists", "in", "leaders_in",
