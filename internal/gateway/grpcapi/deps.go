@@ -87,6 +87,8 @@ type Events interface {
 	Subscribe(
 		ctx context.Context, topic, group string, as events.NewGroup, who events.Identity,
 	) (subscriber.Subscription, error)
+	// Poll is events.Gateway.Poll, for subscriptions that Subscribe has returned.
+	Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) (_ []events.Polled, release func())
 }
 
 // Groups manages consumer groups and their dead-letter queues, for the Groups and DeadLetters
@@ -207,6 +209,15 @@ type Catalogue interface {
 func EventsOf(g *events.Gateway) Events { return eventsOf{g} }
 
 type eventsOf struct{ *events.Gateway }
+
+// Poll implements Events.
+func (e eventsOf) Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) ([]events.Polled, func()) {
+	list := make([]*events.Subscription, len(from))
+	for i, s := range from {
+		list[i] = s.(*events.Subscription)
+	}
+	return e.Gateway.Poll(ctx, list, p)
+}
 
 // Subscribe implements Events.
 func (e eventsOf) Subscribe(

@@ -38,7 +38,7 @@ type eventValidator struct {
 
 // eventsServer is the Events service.
 type eventsServer struct {
-	almanacv1.UnimplementedEventsServer
+	almanacv1.UnsafeEventsServer
 	*errorEncoder
 	*eventValidator
 	events      Events

@@ -504,7 +504,15 @@ func (s *subscription) Grant(n int) {
 	}
 }
 
-func (s *subscription) Poll(ctx context.Context, p events.Poll) (batch []wire.Delivery, err error) {
+func (r *routes) Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) ([]events.Polled, func()) {
+	results := make([]events.Polled, len(from))
+	for i, s := range from {
+		results[i].Deliveries, results[i].Err = s.(*subscription).poll(ctx, p)
+	}
+	return results, func() {}
+}
+
+func (s *subscription) poll(ctx context.Context, p events.Poll) (batch []wire.Delivery, err error) {
 	for wait := time.After(p.Wait); len(batch) < p.Events && (len(batch) == 0 || len(s.feed) > 0); {
 		select {
 		case <-ctx.Done():

@@ -1,12 +1,16 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/gateway/subscriber"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -18,91 +22,236 @@ const (
 	// timeout. maxReceiveWait is the longest timeout that a client can set.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
+	maxReceiveSources  = 1000
 )
+
+// polledGroup is one group of a poll, and its result.
+type polledGroup struct {
+	membership
+	mustExist bool
+	receiver  *receiver
+	fresh     bool // the group was looked up during this poll
+	events.Polled
+}
+
+func (g *polledGroup) grant() rbac.Grant { return rbac.OnTopic(rbac.Subscribe, g.topic) }
 
 // Receive implements almanacv1.EventsServer.
 func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName,
-		rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
-	ctx, cancel := s.untilIsolated(ctx)
-	defer cancel()
-	resp, err := s.receive(ctx, r)
-	if len(resp.GetEvents()) == 0 {
-		err = events.IsolationOr(ctx, err)
+	limits, err := pollLimits(ctx, r.Max, r.WaitMs, r.Member)
+	if err != nil {
+		return nil, s.status(err)
 	}
-	// If the caller lost its permission during the call, drop the collected events. They are
-	// redelivered after their ack deadline.
-	if denied := done(); denied != nil {
-		return nil, s.status(denied)
+	g := &polledGroup{membership: membership{r.Topic, r.Group}, mustExist: r.MustExist}
+	if err := s.receive(ctx, almanacv1.Events_Receive_FullMethodName, []*polledGroup{g}, limits); err != nil {
+		return nil, s.status(err)
 	}
-	if err != nil && s.stopping.Err() != nil {
-		err = errStopping()
+	if g.Err != nil {
+		return nil, s.status(g.Err)
 	}
-	return resp, s.status(err)
+	return &almanacv1.ReceiveResponse{Events: g.messages()}, nil
 }
 
-func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	p := events.Poll{Events: int(max(r.Max, 1)), Bytes: apimsg.MaxDeliveryBytes, Wait: defaultReceiveWait}
-	if r.WaitMs != nil {
-		p.Wait = time.Duration(*r.WaitMs) * time.Millisecond
+// ReceiveAny implements almanacv1.EventsServer.
+func (s *eventsServer) ReceiveAny(
+	ctx context.Context, r *almanacv1.ReceiveAnyRequest,
+) (*almanacv1.ReceiveAnyResponse, error) {
+	groups, err := s.receiveAny(ctx, r)
+	if err != nil {
+		return nil, s.status(err)
 	}
-	if p.Events > apimsg.MaxDeliveries || p.Wait < 0 || p.Wait > maxReceiveWait {
-		return nil, fault.New(fault.Invalid, "the wait time (%v) or the number of events (%d) is out of range",
-			p.Wait, p.Events).
-			WithRemedy("request at most %d events, and wait between 0 and %v", apimsg.MaxDeliveries, maxReceiveWait)
-	}
-	var err error
-	if p.Name, err = apimsg.MemberName(ctx, r.Member); err != nil {
-		return nil, err
-	}
-	for m := (membership{r.Topic, r.Group}); ; {
-		member := s.receivers.acquire(m, nil)
-		fresh := member == nil
-		if fresh {
-			if member, err = s.joinPolls(ctx, m, r.MustExist); err != nil {
-				return nil, err
+	var results []*almanacv1.ReceiveResult
+	unavailable := 0
+	for i, g := range groups {
+		switch {
+		case g.Err != nil:
+			results = append(results, &almanacv1.ReceiveResult{Index: uint32(i), Error: s.message(g.Err)})
+			if fault.KindOf(g.Err) == fault.Unavailable {
+				unavailable++
 			}
-		}
-		batch, err := member.Poll(ctx, p)
-		// The topic or group may have been deleted since an earlier poll. This poll then joins the
-		// group that now has its name.
-		deleted := fault.KindOf(err) == fault.NotFound
-		if deleted {
-			s.receivers.discard(m, member, true)
-		}
-		s.receivers.release(m, member, batch)
-		if err == nil {
-			return receiveResponse(batch, member), nil
-		}
-		if fresh || !deleted {
-			return nil, err
+		case len(g.Deliveries) > 0:
+			results = append(results, &almanacv1.ReceiveResult{Index: uint32(i), Events: g.messages()})
 		}
 	}
+	if unavailable == len(groups) {
+		return nil, s.status(groups[0].Err)
+	}
+	return &almanacv1.ReceiveAnyResponse{Results: results}, nil
 }
 
-// joinPolls subscribes to a group, and acquires its receiver.
-func (s *eventsServer) joinPolls(ctx context.Context, m membership, mustExist bool) (*receiver, error) {
-	sub, err := s.events.Subscribe(ctx, m.topic, m.group,
-		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, MustExist: mustExist},
-		events.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
+func (s *eventsServer) receiveAny(ctx context.Context, r *almanacv1.ReceiveAnyRequest) ([]*polledGroup, error) {
+	limits, err := pollLimits(ctx, r.Max, r.WaitMs, r.Member)
 	if err != nil {
 		return nil, err
 	}
-	s.receivers.known.put(m, groupIDs{sub.Topic().ID, sub.Group().ID})
-	r := s.receivers.acquire(m, sub)
-	if r == nil || r.Subscription != sub { // the node is stopping, or another poll was faster
-		sub.Close()
+	groups, err := polledGroups(r.Sources)
+	if err != nil {
+		return nil, err
 	}
-	if r == nil {
-		return nil, errStopping()
+	allowed, err := s.authorizeEach(ctx, groups)
+	if err != nil {
+		return nil, err
 	}
-	return r, nil
+	err = s.receive(ctx, almanacv1.Events_ReceiveAny_FullMethodName, allowed, limits)
+	if fault.KindOf(err) == fault.PermissionDenied { // A revocation concerns only some of the groups.
+		_, err = s.authorizeEach(ctx, allowed)
+	}
+	return groups, err
 }
 
-// receiveResponse converts deliveries to a response. Each delivery gets an ID with which the client
-// can update it.
-func receiveResponse(batch []wire.Delivery, to *receiver) *almanacv1.ReceiveResponse {
-	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
-	apimsg.SetDeliveryIDs(list, batch, to.Group().ID, to.Member())
-	return &almanacv1.ReceiveResponse{Events: list}
+// pollLimits validates the fields that both kinds of poll have.
+func pollLimits(ctx context.Context, maxEvents uint32, waitMS *int64, member string) (p events.Poll, err error) {
+	p = events.Poll{Events: int(max(maxEvents, 1)), Bytes: apimsg.MaxDeliveryBytes, Wait: defaultReceiveWait}
+	if waitMS != nil {
+		p.Wait = time.Duration(*waitMS) * time.Millisecond
+	}
+	if p.Events > apimsg.MaxDeliveries || p.Wait < 0 || p.Wait > maxReceiveWait {
+		return p, fault.New(fault.Invalid, "the wait time (%v) or the number of events (%d) is out of range",
+			p.Wait, p.Events).
+			WithRemedy("request at most %d events, and wait between 0 and %v", apimsg.MaxDeliveries, maxReceiveWait)
+	}
+	p.Name, err = apimsg.MemberName(ctx, member)
+	return p, err
+}
+
+// polledGroups validates the sources of a ReceiveAnyRequest.
+func polledGroups(sources []*almanacv1.ReceiveSource) ([]*polledGroup, error) {
+	if len(sources) == 0 || len(sources) > maxReceiveSources {
+		return nil, fault.New(fault.Invalid, "a poll must have 1 to %d sources, but has %d",
+			maxReceiveSources, len(sources))
+	}
+	groups := make([]*polledGroup, len(sources))
+	seen := make(map[membership]bool, len(sources))
+	for i, source := range sources {
+		m := membership{source.GetTopic(), source.GetGroup()}
+		if seen[m] {
+			return nil, fault.New(fault.Invalid, "the poll lists group %.255q of topic %.255q twice", m.group, m.topic)
+		}
+		seen[m] = true
+		groups[i] = &polledGroup{membership: m, mustExist: source.GetMustExist()}
+	}
+	return groups, nil
+}
+
+// authorizeEach returns the groups that the caller may poll. The others get their denial.
+func (s *eventsServer) authorizeEach(ctx context.Context, groups []*polledGroup) ([]*polledGroup, error) {
+	allowed := make([]*polledGroup, 0, len(groups))
+	for _, g := range groups {
+		err := s.authorizer.Authorize(ctx, almanacv1.Events_ReceiveAny_FullMethodName, auth.Always(g.grant()), nil)
+		switch {
+		case err == nil:
+			allowed = append(allowed, g)
+		case fault.KindOf(err) == fault.PermissionDenied:
+			g.Polled = events.Polled{Err: err}
+		default:
+			return nil, err
+		}
+	}
+	return allowed, nil
+}
+
+// receive polls the groups, and stores their results in them. It returns an error that concerns the
+// whole call. If the caller loses a permission meanwhile, it must not get the collected events,
+// which are then redelivered after their ack deadline.
+func (s *eventsServer) receive(call context.Context, method string, groups []*polledGroup, limits events.Poll) error {
+	grants := make([]rbac.Grant, len(groups))
+	for i, g := range groups {
+		grants[i] = g.grant()
+	}
+	ctx, done := s.authorizer.Watch(call, method, grants...)
+	ctx, cancel := s.untilIsolated(ctx)
+	defer cancel()
+	release := s.pollGroups(ctx, groups, limits)
+	var aborted error
+	switch {
+	case s.stopping.Err() != nil:
+		aborted = errStopping()
+	case ctx.Err() != nil:
+		aborted = events.IsolationOr(ctx, events.PollError(ctx))
+	}
+	if aborted != nil {
+		for _, g := range groups {
+			g.Err = nil // It would only repeat that the call was aborted.
+		}
+	}
+	denied := done()
+	if !slices.ContainsFunc(groups, func(g *polledGroup) bool { return len(g.Deliveries) > 0 }) {
+		release()
+		return cmp.Or(denied, aborted)
+	}
+	context.AfterFunc(call, release) // The call's context ends when its response has been sent.
+	return denied
+}
+
+// pollGroups returns the function that frees the memory of the deliveries.
+//
+// A topic or group may have been deleted since another poll joined it. That is no error yet,
+// because another one may now have its name. If other groups have waited, the next poll finds out.
+func (s *eventsServer) pollGroups(ctx context.Context, groups []*polledGroup, limits events.Poll) (release func()) {
+	for {
+		release = s.pollReceivers(ctx, groups, limits)
+		waited, outdated := false, false
+		for _, g := range groups {
+			waited = waited || g.Err == nil
+			if fault.KindOf(g.Err) == fault.NotFound && !g.fresh {
+				outdated = true
+				g.Err = nil
+			}
+		}
+		if waited || !outdated {
+			return release
+		}
+		release()
+	}
+}
+
+// pollReceivers polls the receivers that the groups have now, and creates the missing ones.
+func (s *eventsServer) pollReceivers(ctx context.Context, groups []*polledGroup, limits events.Poll) (release func()) {
+	for _, g := range groups {
+		g.receiver, g.fresh = s.receivers.acquire(g.membership, func() (subscriber.Subscription, error) {
+			return s.events.Subscribe(s.stopping, g.topic, g.group,
+				events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, MustExist: g.mustExist},
+				events.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
+		})
+	}
+	joined := make([]*polledGroup, 0, len(groups))
+	subscriptions := make([]subscriber.Subscription, 0, len(groups))
+	for _, g := range groups {
+		if g.receiver == nil {
+			g.Err = errStopping()
+			continue
+		}
+		g.Err = g.receiver.await(ctx, g.membership, len(groups) > 1)
+		if g.Err != nil {
+			g.fresh = g.fresh || g.mustExist // Its own join would have failed too.
+			s.receivers.release(g.membership, g.receiver, 0)
+			continue
+		}
+		joined = append(joined, g)
+		subscriptions = append(subscriptions, g.receiver.sub)
+	}
+	results, release := s.events.Poll(ctx, subscriptions, limits)
+	for i, g := range joined {
+		g.Polled = results[i]
+		if fault.KindOf(g.Err) == fault.NotFound {
+			s.receivers.discard(g.membership, g.receiver, true)
+		}
+		s.receivers.release(g.membership, g.receiver, g.deadlineMS())
+	}
+	return release
+}
+
+// deadlineMS returns the ack deadline of the group's last delivery, or 0.
+func (g *polledGroup) deadlineMS() int64 {
+	if len(g.Deliveries) == 0 {
+		return 0
+	}
+	return g.Deliveries[len(g.Deliveries)-1].DeadlineMS
+}
+
+// messages converts the deliveries. Each gets an ID with which the client can update it.
+func (g *polledGroup) messages() []*almanacv1.Delivery {
+	list := apimsg.Deliveries(g.Deliveries).GetDeliveries().GetEvents()
+	apimsg.SetDeliveryIDs(list, g.Deliveries, g.receiver.sub.Group().ID, g.receiver.sub.Member())
+	return list
 }

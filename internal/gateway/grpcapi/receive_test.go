@@ -52,7 +52,7 @@ func TestReceive(t *testing.T) {
 		}
 		req := &almanacv1.ReceiveRequest{Topic: "orders", Group: "g", Max: 3}
 		for _, want := range []int{3, 2, 0} { // the last answer comes when the time to wait is over
-			got, err := s.events.receive(t.Context(), req)
+			got, err := s.events.Receive(t.Context(), req)
 			if err != nil || len(got.Events) != want {
 				t.Fatalf("got %v, %v; want %d events", got, err, want)
 			}
@@ -69,7 +69,7 @@ func TestReceive(t *testing.T) {
 		for _, bad := range []*almanacv1.ReceiveRequest{
 			{Max: 1001}, {WaitMs: new(int64(-1))}, {WaitMs: new(int64(60_001))},
 		} {
-			if _, err := s.events.receive(t.Context(), bad); fault.KindOf(err) != fault.Invalid {
+			if _, err := s.events.Receive(t.Context(), bad); detail(t, err).Reason != fault.Invalid.String() {
 				t.Errorf("%v: %v", bad, err)
 			}
 		}

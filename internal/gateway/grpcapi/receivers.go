@@ -1,11 +1,14 @@
 package grpcapi
 
 import (
+	"context"
 	"sync"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
-	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 )
 
 // receiverGrace is how long a receiver outlasts the ack deadline after its last poll.
@@ -17,6 +20,7 @@ type membership struct{ topic, group string }
 // receivers holds one subscription for each group that clients poll through this node.
 type receivers struct {
 	known knownGroups
+	joins sync.WaitGroup
 
 	mu     sync.Mutex
 	groups map[membership]*receiver
@@ -26,43 +30,89 @@ type receivers struct {
 // receiver is a subscription that polls share. After the last poll, it stays open for an ack
 // deadline, because the group has members as long as clients may be working on its events.
 type receiver struct {
-	subscriber.Subscription
+	created time.Time
+	joined  chan struct{} // closed once either `sub` or `err` is set
+	sub     subscriber.Subscription
+	err     error
 
 	// receivers.mu guards these fields.
-	polls      int
+	polls      int         // also counts the goroutine that joins the group
 	deadlineMS int64       // the longest ack deadline so far
 	expire     *time.Timer // set while there are no polls
 }
 
-// acquire returns the group's receiver for one poll. If there is none, it stores `fresh`, which may
-// be nil.
-func (x *receivers) acquire(m membership, fresh subscriber.Subscription) *receiver {
+// acquire returns the group's receiver for one poll, or nil if the node is stopping. A fresh
+// receiver calls `subscribe` in the background, so that the poll's other groups need not wait.
+func (x *receivers) acquire(m membership, subscribe func() (subscriber.Subscription, error)) (r *receiver, fresh bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	r := x.groups[m]
-	if r == nil && fresh != nil && !x.ended {
-		if x.groups == nil {
-			x.groups = make(map[membership]*receiver)
-		}
-		r = &receiver{Subscription: fresh, deadlineMS: fresh.Group().Policy.AckDeadlineMS}
-		x.groups[m] = r
+	if x.ended {
+		return nil, false
 	}
-	if r != nil {
-		if r.polls++; r.expire != nil {
-			r.expire.Stop()
-		}
+	r = x.groups[m]
+	fresh = r == nil
+	if fresh {
+		r = x.create(m, subscribe)
 	}
+	r.polls++
+	if r.expire != nil {
+		r.expire.Stop()
+	}
+	return r, fresh
+}
+
+// create adds a receiver. The caller must hold mu.
+func (x *receivers) create(m membership, subscribe func() (subscriber.Subscription, error)) *receiver {
+	r := &receiver{created: time.Now(), joined: make(chan struct{}), polls: 1}
+	if x.groups == nil {
+		x.groups = make(map[membership]*receiver)
+	}
+	x.groups[m] = r
+	x.joins.Go(func() {
+		defer close(r.joined)
+		sub, err := subscribe()
+		if err != nil {
+			r.err = err
+			x.discard(m, r, true)
+			return
+		}
+		r.sub = sub
+		x.known.put(m, groupIDs{sub.Topic().ID, sub.Group().ID})
+		x.release(m, r, sub.Group().Policy.AckDeadlineMS)
+	})
 	return r
 }
 
-// release ends a poll that has received the given deliveries.
-func (x *receivers) release(m membership, r *receiver, batch []wire.Delivery) {
+// await waits until the receiver has joined its group. If the poll has other groups, it does not
+// wait for a join that has already taken long.
+func (r *receiver) await(ctx context.Context, m membership, hasOthers bool) error {
+	select {
+	case <-r.joined:
+		return r.err
+	default:
+	}
+	var overdue <-chan time.Time
+	if hasOthers {
+		overdue = time.After(time.Until(r.created.Add(membertime.LeaderSilence)))
+	}
+	select {
+	case <-r.joined:
+		return r.err
+	case <-ctx.Done():
+		return events.PollError(ctx)
+	case <-overdue:
+		return fault.New(fault.Unavailable, "the node is still joining group %q of topic %q", m.group, m.topic).
+			WithRemedy("poll again, and run `almanac cluster status` if the error persists")
+	}
+}
+
+// release ends a poll whose deliveries have the given ack deadline, which is 0 if it has none.
+func (x *receivers) release(m membership, r *receiver, deadlineMS int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if len(batch) > 0 {
-		r.deadlineMS = max(r.deadlineMS, batch[len(batch)-1].DeadlineMS)
-	}
-	if r.polls--; r.polls == 0 && x.groups[m] == r {
+	r.deadlineMS = max(r.deadlineMS, deadlineMS)
+	r.polls--
+	if r.polls == 0 && x.groups[m] == r {
 		r.expire = time.AfterFunc(time.Duration(r.deadlineMS)*time.Millisecond+receiverGrace, func() {
 			x.discard(m, r, false)
 		})
@@ -77,21 +127,24 @@ func (x *receivers) discard(m membership, r *receiver, failed bool) {
 		delete(x.groups, m)
 	}
 	x.mu.Unlock()
-	if ends {
-		r.Detach()
+	if ends && r.sub != nil {
+		r.sub.Detach()
 	}
 }
 
-// end ends all receivers, and admits no new ones.
+// end ends all receivers, and admits no new ones. The caller must have cancelled the joins.
 func (x *receivers) end() {
 	x.mu.Lock()
-	defer x.mu.Unlock()
 	x.ended = true
+	x.mu.Unlock()
+	x.joins.Wait()
+	x.mu.Lock()
+	defer x.mu.Unlock()
 	for _, r := range x.groups {
 		if r.expire != nil {
 			r.expire.Stop()
 		}
-		r.Detach()
+		r.sub.Detach()
 	}
 	x.groups = nil
 }

@@ -18,7 +18,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -105,8 +104,6 @@ type Subscription interface {
 	// Ping handles a ping. It reports whether to respond, or returns an Unavailable error if the
 	// member must continue on another stream.
 	Ping(active bool) (pong bool, err error)
-	// Poll is used instead of Grant, Next and Taken if the member polls.
-	Poll(ctx context.Context, p events.Poll) ([]wire.Delivery, error)
 	// Detach is like Close, but leaves the deliveries to a member that can continue without this
 	// subscription.
 	Detach()

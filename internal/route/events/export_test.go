@@ -1,8 +1,11 @@
 package events
 
 import (
+	"context"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
@@ -28,6 +31,13 @@ func PartitionsSpan(t base.TopicID, from, to base.Partition) base.Span {
 		Start: keys.Partition(base.PartitionID{Topic: t, Partition: from}),
 		End:   keys.Partition(base.PartitionID{Topic: t, Partition: to}),
 	}
+}
+
+// Poll polls only this subscription, for a client that reads its response at once.
+func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
+	results, release := s.gateway.Poll(ctx, []*Subscription{s}, p)
+	release()
+	return results[0].Deliveries, results[0].Err
 }
 
 // Throttled reports whether any of the subscription's sessions is throttled.

@@ -10,13 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// All clients that poll a group through one node share a subscription. Its credit is the sum of the
-// events that the waiting polls ask for.
+// A poll visits its groups in order of priority. It passes on to the next group only when the
+// leaders have no more events for it, and then waits in line at all groups that it has passed.
 
 const (
 	// maxLinger limits how long a poll that has an event waits for more, after minPollWait.
 	maxLinger = 10 * time.Millisecond
-	// minPollWait gives the leaders time to deliver the events that are already due.
+	// minPollWait gives idle ranges time to deliver the events that were just published.
 	minPollWait = 50 * time.Millisecond
 )
 
@@ -28,117 +28,115 @@ type Poll struct {
 	Name   string // the client's name in lists of running events
 }
 
-// Poll waits for deliveries, and starts their ack deadlines. It returns none if the time runs out,
-// or if their leader has just changed. It fails if the time runs out while the node reaches no
-// leader of the topic. The subscription's member must be one that polls.
-func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
-	demand := s.beginPoll(&p)
-	out, receipts, err := s.awaitDeliveries(ctx, &p, demand)
-	// On a slow link, receipts wait behind the rest of the demand, which the next poll can use.
-	defer s.endPoll(max(demand-len(out), 0))
-	out = confirmed(ctx, out, receipts)
-	s.traceDeliveries(out)
-	return out, err
+// Polled is the result of a poll for one subscription. At most one of its fields is set.
+type Polled struct {
+	Deliveries []wire.Delivery
+	Err        error
 }
 
-// beginPoll adds the demand of a poll to the credits.
-func (s *Subscription) beginPoll(p *Poll) (demand int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	demand = p.Events
-	if s.latestSize > 0 {
-		demand = min(demand, p.Bytes/s.latestSize+1)
+// Poll waits for deliveries from any of the subscriptions, whose members must poll, and starts
+// their ack deadlines. It prefers the earlier subscriptions, and returns a result for each. There
+// are no deliveries if the time runs out, or if their leader has just changed. A subscription has
+// an error if it has ended, or if the time runs out while the node reaches no leader of its topic.
+//
+// The caller must call `release` once it has sent the deliveries, which frees their memory.
+func (g *Gateway) Poll(ctx context.Context, from []*Subscription, limits Poll) (_ []Polled, release func()) {
+	p := &poll{
+		left: limits, clock: g.store.Clock(), began: g.store.Clock().Mono(),
+		wake: make(chan struct{}, 1), sources: make([]pollSource, len(from)),
 	}
-	s.credit += demand
-	return demand
-}
-
-// endPoll withdraws the credits that a poll has not used.
-func (s *Subscription) endPoll(unused int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.credit -= unused
-	s.passOn()
-}
-
-// passOn leaves the buffered deliveries to the other polls, or else to the group. The caller must
-// hold mu.
-func (s *Subscription) passOn() {
-	s.idleSince = s.gateway.store.Clock().Mono()
-	if s.credit > 0 {
-		s.poke() // The signal that woke this poll was meant for the next one too.
-	} else if len(s.queue) > 0 {
-		s.giveBackSoon()
+	for i, s := range from {
+		p.sources[i].sub = s
 	}
+	err := p.collect(ctx)
+	for i := range p.sources {
+		p.sources[i].stopWaiting(p, err)
+	}
+	results := make([]Polled, len(from))
+	for i := range p.sources {
+		results[i] = p.sources[i].confirm(ctx)
+	}
+	return results, p.release
 }
 
-// awaitDeliveries returns when the poll is full, when it has all that the ranges are expected to
-// deliver, or when its time is up.
-func (s *Subscription) awaitDeliveries(ctx context.Context, p *Poll, demand int) ([]wire.Delivery, []*receipt, error) {
-	now := s.gateway.store.Clock().Mono
-	began := now()
-	var lingerUntil clock.Mono
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// poll is one call of Gateway.Poll.
+type poll struct {
+	left        Poll // the limits, less what the poll has taken
+	clock       clock.Clock
+	began       clock.Mono
+	lingerUntil clock.Mono // 0 until the poll has seen a delivery
+	hasEvents   bool
+	sources     []pollSource
+	wake        chan struct{} // signals a change of a subscription; capacity 1
+}
+
+// pollPause says how long a poll sleeps unless it is woken. The zero value ends the poll.
+type pollPause struct {
+	until     clock.Mono
+	turnEnded <-chan struct{} // may be nil
+}
+
+// collect takes deliveries until the poll is full, until it has all that the ranges are expected to
+// deliver, or until its time is up.
+func (p *poll) collect(ctx context.Context) error {
 	for {
-		if err := s.takeCongestion(); err != nil {
-			return nil, nil, err
+		now := p.clock.Mono()
+		pause := p.visitSources(now)
+		if pause.until <= now {
+			return nil
 		}
-		s.divideCredits()
-		wait := began.Add(max(p.Wait, minPollWait)).Sub(now())
-		switch {
-		case len(s.queue) > 0:
-			if lingerUntil == 0 {
-				lingerUntil = max(began.Add(minPollWait), now().Add(maxLinger))
-			}
-			wait = lingerUntil.Sub(now())
-			if wait <= 0 || len(s.queue) >= demand || !s.expectsDeliveries() {
-				out, receipts := s.takeFor(p, demand)
-				return out, receipts, nil
-			}
-		case s.err != nil:
-			return nil, nil, s.err
-		case wait > 0:
-		case s.expectsDeliveries() && now().Sub(began) < membertime.Contact:
-			wait = maxLinger // An empty response would be wrong. Another poll may get the signal.
-		default:
-			return nil, nil, s.checkLeaders(now())
-		}
-		if err := s.awaitChange(ctx, wait); err != nil {
-			return nil, nil, err
+		select {
+		case <-ctx.Done():
+			return PollError(ctx)
+		case <-time.After(pause.until.Sub(now)):
+		case <-pause.turnEnded:
+		case <-p.wake:
 		}
 	}
 }
 
-// awaitChange releases mu while it waits. The caller must hold mu.
-func (s *Subscription) awaitChange(ctx context.Context, limit time.Duration) error {
-	s.mu.Unlock()
-	defer s.mu.Lock()
-	select {
-	case <-ctx.Done():
-		if ctx.Err() == context.DeadlineExceeded {
-			return fault.Wrap(fault.Deadline, ctx.Err(), "the poll timed out before its wait had ended").
-				WithRemedy("allow the call more time than its wait")
+func (p *poll) visitSources(now clock.Mono) pollPause {
+	waiting := false
+	for i := range p.sources {
+		source := &p.sources[i]
+		if pause, passed := source.visit(p, now); !passed {
+			return pause
 		}
-		return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
-	case <-time.After(limit):
-	case <-s.changed:
+		waiting = waiting || source.state != sourceDone
 	}
-	return nil
+	if p.hasEvents || !waiting {
+		return pollPause{}
+	}
+	return pollPause{until: p.began.Add(max(p.left.Wait, minPollWait))}
 }
 
-// takeFor passes buffered deliveries to a poll. The caller must hold mu.
-func (s *Subscription) takeFor(p *Poll, demand int) ([]wire.Delivery, []*receipt) {
-	n := 0
-	for size := 0; n < min(p.Events, len(s.queue)) && size < p.Bytes; n++ {
-		size += s.queue[n].delivery.Event.Weight()
-		s.sending += s.queue[n].bytes
+// patience returns the time until which the poll waits for deliveries that a leader has announced.
+// That can exceed the poll's wait, because an empty response would be wrong.
+func (p *poll) patience() clock.Mono {
+	if p.hasEvents {
+		return p.lingerUntil
 	}
-	receipts := s.requestReceipts(n)
-	out := s.dequeue(n, p.Name)
-	s.noteTaken(n)
-	s.release()
-	s.credit -= min(n, demand)
-	s.passOn()
-	return out, receipts
+	return p.began.Add(membertime.Contact)
+}
+
+// noteDelivery starts the time within which the poll fills its batch.
+func (p *poll) noteDelivery(now clock.Mono) {
+	if p.lingerUntil == 0 {
+		p.lingerUntil = max(p.began.Add(minPollWait), now.Add(maxLinger))
+	}
+}
+
+func (p *poll) release() {
+	for i := range p.sources {
+		p.sources[i].release()
+	}
+}
+
+// PollError returns the error of a poll whose context has ended.
+func PollError(ctx context.Context) error {
+	if ctx.Err() == context.DeadlineExceeded {
+		return fault.Wrap(fault.Deadline, ctx.Err(), "the poll timed out before its wait had ended").
+			WithRemedy("allow the call more time than its wait")
+	}
+	return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
 }

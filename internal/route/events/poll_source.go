@@ -1,0 +1,165 @@
+package events
+
+import (
+	"container/list"
+	"context"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// All clients that poll a group through one node share a subscription. Its credit is the sum of the
+// events that the waiting polls ask for.
+
+// pollSource is the part of a poll that concerns one subscription. Only the poll's goroutine uses
+// it.
+type pollSource struct {
+	sub        *Subscription
+	state      sourceState
+	place      *list.Element // in sub.polls, while the state is sourceAsked or sourceEmpty
+	demand     int           // the poll's part of sub.credit
+	deliveries []wire.Delivery
+	receipts   []*receipt
+	bytes      int // memory reserved for the deliveries
+	err        error
+}
+
+// sourceState only ever increases.
+type sourceState uint8
+
+const (
+	sourceUnvisited sourceState = iota
+	sourceAsked                 // later sources wait until the leaders have responded
+	sourceEmpty                 // the leaders had no event, and the poll waits for a new one
+	sourceDone                  // the poll has its deliveries, or its error
+)
+
+// visit takes the subscription's deliveries if they are complete. It reports whether the poll may
+// pass on to the next source, and otherwise returns the poll's pause.
+func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
+	if x.state == sourceDone {
+		return pollPause{}, true
+	}
+	s := x.sub
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if x.state == sourceUnvisited {
+		x.enter(p)
+	}
+	if err := s.takeCongestion(); err != nil {
+		x.leave(err)
+		return pollPause{}, true
+	}
+	s.divideCredits()
+	switch {
+	case len(s.queue) > 0:
+		p.noteDelivery(now)
+		full := len(s.queue) >= min(x.demand, p.left.Events)
+		if !full && now < p.lingerUntil && slices.ContainsFunc(s.ranges, (*rangeSubscription).delivering) {
+			return pollPause{p.lingerUntil, s.nextTurnEnd()}, false
+		}
+		x.take(p)
+		return pollPause{}, !full && p.left.Bytes > 0 && !s.expectsDeliveries()
+	case s.err != nil:
+		x.leave(s.err)
+	case x.state == sourceAsked && s.expectsDeliveries() && (p.hasEvents || now < p.patience()):
+		return pollPause{p.patience(), s.nextTurnEnd()}, false
+	default:
+		x.state = sourceEmpty
+	}
+	return pollPause{}, true
+}
+
+// enter puts the poll in line, and adds its demand to the credits. The caller must hold sub.mu.
+func (x *pollSource) enter(p *poll) {
+	s := x.sub
+	x.state = sourceAsked
+	x.place = s.polls.PushBack(p.wake)
+	x.demand = p.left.Events
+	if s.latestSize > 0 {
+		x.demand = min(x.demand, p.left.Bytes/s.latestSize+1)
+	}
+	s.credit += x.demand
+}
+
+// leave takes the poll out of the line. The caller must hold sub.mu.
+func (x *pollSource) leave(err error) {
+	x.state = sourceDone
+	x.err = err
+	x.sub.polls.Remove(x.place)
+	// On a slow link, receipts wait behind the rest of the demand, which the next poll can use.
+	if len(x.deliveries) > 0 {
+		x.withdraw(min(len(x.deliveries), x.demand))
+	} else {
+		x.withdraw(x.demand)
+	}
+}
+
+// withdraw lowers the poll's demand, and leaves the buffered deliveries to the other polls, or else
+// to the group. The caller must hold sub.mu.
+func (x *pollSource) withdraw(n int) {
+	s := x.sub
+	x.demand -= n
+	s.credit -= n
+	s.idleSince = s.gateway.store.Clock().Mono()
+	if s.credit > 0 {
+		s.poke() // The signal that woke this poll was meant for the next one too.
+	} else if len(s.queue) > 0 {
+		s.giveBackSoon()
+	}
+}
+
+// take passes buffered deliveries to the poll. The caller must hold sub.mu.
+func (x *pollSource) take(p *poll) {
+	s := x.sub
+	n := 0
+	for ; n < min(p.left.Events, len(s.queue)) && p.left.Bytes > 0; n++ {
+		p.left.Bytes -= s.queue[n].delivery.Event.Weight()
+		x.bytes += s.queue[n].bytes
+	}
+	p.left.Events -= n
+	p.hasEvents = true
+	x.receipts = s.requestReceipts(n)
+	x.deliveries = s.dequeue(n, p.left.Name)
+	s.noteTaken(n)
+	x.leave(nil)
+}
+
+// stopWaiting ends the wait of a source without deliveries. `aborted` is the error with which the
+// poll's context has ended, or nil.
+func (x *pollSource) stopWaiting(p *poll, aborted error) {
+	if x.state == sourceUnvisited || x.state == sourceDone {
+		return
+	}
+	x.sub.mu.Lock()
+	defer x.sub.mu.Unlock()
+	if aborted != nil {
+		x.leave(aborted)
+	} else {
+		x.leave(x.sub.checkLeaders(p.clock.Mono()))
+	}
+}
+
+// confirm waits for the receipts of the deliveries, and returns the source's result.
+func (x *pollSource) confirm(ctx context.Context) Polled {
+	if len(x.deliveries) == 0 {
+		return Polled{Err: x.err}
+	}
+	deliveries := confirmed(ctx, x.deliveries, x.receipts)
+	x.sub.traceDeliveries(deliveries)
+	x.sub.mu.Lock()
+	defer x.sub.mu.Unlock()
+	x.withdraw(x.demand)
+	return Polled{Deliveries: deliveries}
+}
+
+// release frees the memory of the deliveries.
+func (x *pollSource) release() {
+	if x.bytes == 0 {
+		return
+	}
+	x.sub.mu.Lock()
+	defer x.sub.mu.Unlock()
+	x.sub.free(x.bytes)
+}
