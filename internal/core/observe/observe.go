@@ -263,11 +263,12 @@ const (
 	Range                      // the limit on concurrent requests to one range
 	UserRate                   // the rate limit of a user
 	KeyspaceQuota              // the quota of a keyspace
+	Polls                      // the limit on open polls and streams over HTTP
 	Shares                     // the number of Share values
 )
 
 // String returns the resource's label value in metrics.
-func (s Share) String() string { return [Shares]string{"memory", "range", "rate", "quota"}[s] }
+func (s Share) String() string { return [Shares]string{"memory", "range", "rate", "quota", "polls"}[s] }
 
 // Connections holds the connection counters of a port:
 //   - Idle counts the connections that were closed because they sent nothing.

@@ -331,7 +331,8 @@ var (
 		"Client calls that this node is currently handling. Excludes calls within streams.")
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
 		"Requests that this node rejected, by reason: `memory` (the memory budget for requests is exhausted), "+
-			"`range` (the range is overloaded), `rate` (a user's rate limit) or `quota` (a keyspace's quota).")
+			"`range` (the range is overloaded), `polls` (too many polls or streams are open over HTTP), "+
+			"`rate` (a user's rate limit) or `quota` (a keyspace's quota).")
 	slowRequests = counted("almanac_slow_requests_total", counter, "requests", nil,
 		"Requests that took longer than `--slow-request`, including those that the log omits.")
 	spansDropped = counted("almanac_trace_spans_dropped_total", counter, "spans", nil,

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
@@ -99,7 +98,7 @@ func (x *exchange) connect() error {
 	if x.streamType != "" {
 		return x.serveStream(method, fill, x.encodeStreamMessage)
 	}
-	if method == almanacv1.Events_Receive_FullMethodName || method == almanacv1.Records_Await_FullMethodName {
+	if pollMethods[method] {
 		release, err := x.acquireStreamSlot(method)
 		if err != nil {
 			return err

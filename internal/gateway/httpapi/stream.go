@@ -88,6 +88,13 @@ func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	return x.frame("", line), err
 }
 
+// pollMethods are the unary methods that occupy their connection like a stream.
+var pollMethods = map[string]bool{
+	almanacv1.Events_Receive_FullMethodName:    true,
+	almanacv1.Events_ReceiveAny_FullMethodName: true,
+	almanacv1.Records_Await_FullMethodName:     true,
+}
+
 // watchMethods are the streams that can stay open for as long as their clients like.
 var watchMethods = map[string]bool{
 	almanacv1.KV_Watch_FullMethodName:       true,
@@ -129,6 +136,9 @@ func (x *exchange) acquireSlot(open *atomic.Int64, limit int, scope string) (rel
 	count := open.Add(1)
 	if count > int64(limit) {
 		release()
+		if x.opts.OnStreamRejected != nil {
+			x.opts.OnStreamRejected()
+		}
 		// A client that keeps retrying must not occupy the connections that are left for acks.
 		x.w.Header().Set("Connection", "close")
 		return nil, fault.New(fault.Busy,

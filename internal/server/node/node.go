@@ -51,6 +51,8 @@ type Node struct {
 
 	// certProblems lists the problems that were found when the certificate files were last checked.
 	certProblems atomic.Pointer[[]string]
+	// pollRejectedAt is when the HTTP API last had no slot for a poll or a stream.
+	pollRejectedAt atomic.Pointer[time.Time]
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup

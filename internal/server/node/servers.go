@@ -206,6 +206,7 @@ func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 		n.opts.ClientTimeout
 	o.Authenticates = n.admin.AccessControlEnabled
 	o.Stream = n.admin.Stream
+	o.OnStreamRejected = n.notePollRejected
 	return httpapi.New(o)
 }
 

@@ -44,6 +44,9 @@ func (m *member) problems() []string {
 	if problem := m.quarantineProblem(); problem != "" {
 		list = append(list, problem)
 	}
+	if problem := m.rejectedPollsProblem(); problem != "" {
+		list = append(list, problem)
+	}
 	if disk := m.store.DiskHealth(); disk.Slow() {
 		list = append(list, fmt.Sprintf(
 			"the disk of node %d is stalled or very slow: a write has waited for %.1f s; check or replace the disk",
