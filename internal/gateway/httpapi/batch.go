@@ -28,6 +28,7 @@ func isBatch(r *http.Request) bool {
 // serveBatch executes the calls of the StreamRequest that `fill` reads. Like unary calls, they all
 // have time limits, so a batch needs no stream slot.
 func (x *exchange) serveBatch(fill func(proto.Message) error) error {
+	x.isWrite = true // Only decoding would show whether the calls are all reads.
 	var request almanacv1.StreamRequest
 	if err := fill(&request); err != nil {
 		return err

@@ -37,6 +37,7 @@ func (x *exchange) body() ([]byte, error) {
 // larger than `limit` bytes. The argument `kind` is "value" or "payload", and appears in error
 // messages.
 func (x *exchange) content(kind string, limit int) ([]byte, error) {
+	x.isWrite = true
 	return x.bodyUpTo(int64(limit), func() error {
 		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
 			WithRemedy("split the %s, or store it elsewhere and send a reference to it", kind)
@@ -44,41 +45,77 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 }
 
 // bodyUpTo reads an HTTP body of at most `limit` bytes, and reserves memory as the data arrives.
-//
-// Many clients miss an error response that arrives while they are still sending. If the body is too
-// large, bodyUpTo therefore reads and discards up to maxBody bytes before it fails. It fails
-// immediately if the declared length exceeds maxBody.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
+	body, err := x.readBody(min(limit, maxBody), tooLarge)
+	if err != nil && fault.KindOf(err) != fault.Cancelled {
+		x.releaseMemory()
+		x.discardBody()
+	}
+	return body, err
+}
+
+func (x *exchange) readBody(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if unknown
-	if size > maxBody {
+	if size > limit {
 		return nil, tooLarge()
 	}
-	var b bytes.Buffer
-	if size <= limit {
-		b.Grow(int(max(size, 0)) + bytes.MinRead)
+	if err := x.admitWrite(size); err != nil {
+		return nil, err
 	}
-	for read := int64(0); ; {
-		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.MaxWait))
-		keep, to := max(size, read) <= limit, io.Discard
-		if keep {
-			to = &b
-		}
-		n, err := io.CopyN(to, x.r.Body, chunkBytes)
-		if read += n; keep && read <= limit {
-			if full := x.memory.Hold(int(n)); full != nil {
-				return nil, full
-			}
-		}
-		switch {
-		case read > maxBody, err != nil && max(size, read) > limit:
+	var b bytes.Buffer
+	b.Grow(int(max(size, 0)) + bytes.MinRead)
+	for complete := false; !complete; {
+		n, err := x.readChunk(&b)
+		complete = errors.Is(err, io.EOF)
+		if int64(b.Len()) > limit {
 			return nil, tooLarge()
-		case errors.Is(err, io.EOF):
-			_ = x.control.SetReadDeadline(time.Time{})
-			return b.Bytes(), nil
-		case err != nil:
+		}
+		if err != nil && !complete {
 			return nil, fault.Wrap(fault.Cancelled, err, "cannot read the request body")
 		}
+		if size < 0 { // The first chunk shows whether the body is large.
+			size = assumedWriteBytes
+			if complete {
+				size = n
+			}
+			if err := x.admitWrite(size); err != nil {
+				return nil, err
+			}
+		}
+		if err := x.memory.Hold(int(n)); err != nil {
+			return nil, err
+		}
 	}
+	_ = x.control.SetReadDeadline(time.Time{})
+	return b.Bytes(), nil
+}
+
+// admitWrite applies the server's writeLimiter if the request is a write.
+func (x *exchange) admitWrite(bodyBytes int64) (err error) {
+	if x.isWrite {
+		x.write, err = x.writes.admit(bodyBytes)
+	}
+	return err
+}
+
+// discardBody reads the rest of a rejected request, unless it exceeds maxBody. Otherwise net/http
+// would close the connection, and a client that is still sending would miss the error response. It
+// could then not know that its request had no effect.
+func (x *exchange) discardBody() {
+	if x.r.ContentLength > maxBody {
+		return
+	}
+	for range maxBody / chunkBytes {
+		if _, err := x.readChunk(io.Discard); err != nil {
+			return
+		}
+	}
+}
+
+// readChunk copies the next chunk of the body. It returns io.EOF if the body ends within the chunk.
+func (x *exchange) readChunk(to io.Writer) (int64, error) {
+	_ = x.control.SetReadDeadline(time.Now().Add(x.opts.MaxWait))
+	return io.CopyN(to, x.r.Body, chunkBytes)
 }
 
 // respond sends a response with a complete body.

@@ -72,6 +72,7 @@ type Server struct {
 	calls       map[string]call   // unary methods, by path
 	streams     map[string]stream // streaming methods, by path
 	crossOrigin *http.CrossOriginProtection
+	writes      writeLimiter
 
 	openAwaits  atomic.Int64 // number of polls for results, which have their own limit
 	openStreams atomic.Int64 // number of streams and long polls in progress
@@ -101,6 +102,7 @@ func New(o Options) *Server {
 		calls:       make(map[string]call),
 		streams:     make(map[string]stream),
 		crossOrigin: http.NewCrossOriginProtection(),
+		writes:      newWriteLimiter(o.MemoryLimiter),
 	}
 	s.stopCtx, s.cancelRequests = context.WithCancel(context.Background())
 	return s
@@ -191,6 +193,8 @@ type exchange struct {
 	w           http.ResponseWriter
 	control     *http.ResponseController
 	memory      *admission.Call
+	write       admittedWrite
+	isWrite     bool   // the body brings new data, so the writeLimiter must admit it
 	streamType  string // media type of a streaming response
 	marksEnd    bool   // whether a complete stream ends with endMarker
 	public      bool   // the path needs no credentials
@@ -214,9 +218,10 @@ func (x *exchange) admitAndServe(serve func() error) error {
 	defer context.AfterFunc(x.stopCtx, cancel)()
 	var err error
 	if x.memory, err = x.opts.MemoryLimiter.Enter(); err != nil {
+		x.discardBody()
 		return err
 	}
-	defer x.memory.Leave()
+	defer x.releaseMemory()
 	x.r = x.r.WithContext(ctx)
 	// Clear the read deadline, because a call may run for longer than the server's read timeout.
 	_ = x.control.SetReadDeadline(time.Time{})
@@ -224,6 +229,12 @@ func (x *exchange) admitAndServe(serve func() error) error {
 		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.MaxWait))
 	}
 	return err
+}
+
+// releaseMemory releases everything that the request has reserved so far.
+func (x *exchange) releaseMemory() {
+	x.memory.Leave()
+	x.write.release()
 }
 
 // checkOriginAndHost rejects cross-site requests and DNS rebinding attacks. A web page could use
@@ -270,6 +281,7 @@ func (x *exchange) checkOriginAndHost() error {
 
 // call invokes a unary method. The callback `fill` populates the request message.
 func (x *exchange) call(method string, fill func(proto.Message) error) (proto.Message, error) {
+	x.isWrite = writeMethods[method]
 	c, ctx := x.calls[method], admission.With(x.r.Context(), x.memory)
 	reply, err := c.handle(c.service, ctx, func(to any) error {
 		m := to.(proto.Message)
