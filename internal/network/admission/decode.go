@@ -7,12 +7,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/protodecode"
 )
 
 // A nested message can take two bytes in a request and a hundred times as much once it is decoded,
 // so a call reserves that memory before it decodes a large request.
 
 const (
+	minMessageBytes     = 2
 	decodedMessageBytes = 192
 	// uncountedRequestBytes is the size up to which counting would cost more than it protects.
 	uncountedRequestBytes = 64 << 10
@@ -26,26 +28,46 @@ const (
 // HoldMessages reserves the memory for decoding n messages. It returns the same errors as Hold.
 func (c *Call) HoldMessages(n int) error { return c.Hold(n * decodedMessageBytes) }
 
+// admit reserves the memory for an encoded request, and for the command that will be built from it.
+func (c *Call) admit(request []byte, m proto.Message) error {
+	if err := c.Hold(2 * len(request)); err != nil {
+		return err
+	}
+	if len(request) <= uncountedRequestBytes {
+		return nil
+	}
+	return c.HoldMessages(countMessages(request, m.ProtoReflect().Descriptor(), 0))
+}
+
 // streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a
 // rejection ends the whole stream, and a temporary shortage of memory must not do that.
 type streamLimit struct{ pool *Pool }
 
-// HoldMessages returns a TooLarge error if n messages exceed the limit.
-func (l streamLimit) HoldMessages(n int) error {
+// admit returns a TooLarge error if an encoded request has too many nested messages.
+func (l streamLimit) admit(request []byte, m proto.Message) error {
 	if l.pool == nil {
 		return nil
 	}
-	if limit := max(maxCallBytes(l.pool), minStreamDecodeBytes) / decodedMessageBytes; int64(n) > limit {
+	limit := int(max(maxCallBytes(l.pool), minStreamDecodeBytes) / decodedMessageBytes)
+	if len(request)/minMessageBytes <= limit {
+		return nil
+	}
+	if n := countMessages(request, m.ProtoReflect().Descriptor(), 0); n > limit {
 		return fault.New(fault.TooLarge, "a message on the stream has %d nested messages, but this node allows only %d",
 			n, limit).WithRemedy("send smaller batches, or give the node more memory with --memory")
 	}
 	return nil
 }
 
+// admitter decides whether a request may be decoded into the message m.
+type admitter interface {
+	admit(request []byte, m proto.Message) error
+}
+
 // incoming is a request that the codec decodes only if there is memory for it.
 type incoming struct {
 	message  proto.Message
-	memory   interface{ HoldMessages(n int) error }
+	memory   admitter
 	rejected error
 }
 
@@ -61,29 +83,30 @@ func Message(m any) any {
 	return m
 }
 
+// joinBuffers holds the buffers in which the frames of a request are joined. A pool clears each
+// buffer that it reuses, and gRPC's default pool has no size between 32 KiB and 1 MiB.
+var joinBuffers = mem.NewTieredBufferPool(4<<10, 16<<10, 32<<10, 64<<10, 128<<10, 256<<10, 512<<10, 1<<20)
+
 // Unmarshal implements encoding.CodecV2.
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	in, ok := v.(*incoming)
-	switch {
-	case !ok:
+	if !ok {
 		return c.CodecV2.Unmarshal(data, v)
-	case data.Len() <= uncountedRequestBytes:
-		return c.CodecV2.Unmarshal(data, in.message)
 	}
-	whole := data.MaterializeToBuffer(mem.DefaultBufferPool())
+	whole := data.MaterializeToBuffer(joinBuffers)
 	defer whole.Free()
-	n := countMessages(whole.ReadOnlyData(), in.message.ProtoReflect().Descriptor(), 0)
-	if in.rejected = in.memory.HoldMessages(n); in.rejected != nil {
+	in.rejected = in.memory.admit(whole.ReadOnlyData(), in.message)
+	if in.rejected != nil {
 		return nil // gRPC would report an error of the codec as an internal one
 	}
-	return proto.Unmarshal(whole.ReadOnlyData(), in.message)
+	return protodecode.Unmarshal(whole.ReadOnlyData(), in.message)
 }
 
 // countMessages returns the number of messages that are nested in an encoded message, or an upper
 // bound. It stops at malformed data, as the decoder does.
 func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count int) {
 	if depth == maxCountedDepth {
-		return len(b) / 2
+		return len(b) / minMessageBytes
 	}
 	for fields := d.Fields(); len(b) > 0; {
 		number, kind, n := protowire.ConsumeField(b)

@@ -32,3 +32,15 @@ func FuzzUnmarshal(f *testing.F) {
 		}
 	})
 }
+
+func TestCodecRefusesRequestBeforeDecodingIt(t *testing.T) {
+	b, _ := proto.Marshal(&almanacv1.PutRequest{Value: make([]byte, 1000)})
+	limiter := &MemoryLimiter{Bytes: NewPool(1 << 20)}
+	limiter.Bytes.Hold(1<<20 - len(b))
+	request := &almanacv1.PutRequest{}
+	in := &incoming{message: request, memory: limiter.Begin()}
+	err := codec{encoding.GetCodecV2("proto")}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, in)
+	if err != nil || in.rejected == nil || request.Value != nil {
+		t.Errorf("decoded %d bytes, with the error %v and the rejection %v", len(request.Value), err, in.rejected)
+	}
+}

@@ -82,16 +82,11 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 		}
 		defer call.Leave()
 		receive := func(m any) error {
-			if err := r.Waits.receive(s, call, m); err != nil {
-				if kind := fault.KindOf(err); kind == fault.Busy || kind == fault.TooLarge {
-					return r.Status(s.Context(), err)
-				}
-				return err
-			}
-			if err := call.Received(m); err != nil {
+			err := r.Waits.receive(s, call, m)
+			if kind := fault.KindOf(err); kind == fault.Busy || kind == fault.TooLarge {
 				return r.Status(s.Context(), err)
 			}
-			return nil
+			return err
 		}
 		reply, err := handle(impl, With(s.Context(), call), receive, around)
 		if err != nil {

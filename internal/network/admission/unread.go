@@ -167,8 +167,11 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64, scarce bool) map[Cutter]str
 // calls of the same connection are already waiting, or if the request needs too much memory. Any
 // other error comes from the stream.
 func (w *Waits) receive(s grpc.ServerStream, call *Call, m any) error {
-	if w == nil {
-		return s.RecvMsg(m)
+	if w == nil { // The server may lack the codec.
+		if err := s.RecvMsg(m); err != nil {
+			return err
+		}
+		return call.Received(m)
 	}
 	maxWaiting := call.in.maxWaitingCalls()
 	x := wait{lowMemory: true}

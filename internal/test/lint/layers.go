@@ -69,6 +69,7 @@ var siblingImports = map[string][]string{
 	"disk/certs":        {"datadir"},
 	"disk/archive":      {"datadir"},
 
+	"network/admission": {"protodecode"},
 	"network/auth":      {"admission"},
 	"network/transport": {"wire", "socket"},
 	"network/relay":     {"transport", "wire"},
