@@ -18,7 +18,7 @@ func encodePublish(pub *timeline.Publish) (p parts) {
 		p.partition(pub.Batches[i].Partition)
 		size += 2*binary.MaxVarintLen32 + maxPartBytes*len(pub.Batches[i].Parts)
 		for j := range pub.Batches[i].Events {
-			size += pub.Batches[i].Events[j].Weight() // an upper bound on the encoded size
+			size += pub.Batches[i].Events[j].MaxEncodedBytes()
 		}
 	}
 	p.reserveEnvelope(size)
@@ -68,8 +68,10 @@ func decodePublish(d bodyDecoder) (*timeline.Publish, error) {
 		batch := &p.Batches[i]
 		batch.Partition = d.partition()
 		batch.Events = codec.Make[timeline.NewEvent](&d.Reader, 7)
+		var previous []timeline.Header
 		for j := range batch.Events {
-			timeline.ReadNewEvent(&d.Reader, &batch.Events[j])
+			timeline.ReadNewEvent(&d.Reader, &batch.Events[j], previous)
+			previous = batch.Events[j].Headers
 		}
 	}
 	if d.Len() > 0 { // any remaining bytes are the optional request IDs

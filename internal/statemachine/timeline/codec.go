@@ -98,10 +98,19 @@ func AppendHeaders(b []byte, headers []Header) []byte {
 }
 
 // ReadHeaders decodes an event's headers. It returns nil if there are none.
-func ReadHeaders(r *codec.Reader) []Header {
+func ReadHeaders(r *codec.Reader) []Header { return readHeadersAfter(r, nil) }
+
+// readHeadersAfter reuses the names of the previous event's headers, which are usually the same.
+func readHeadersAfter(r *codec.Reader, previous []Header) []Header {
 	headers := codec.Make[Header](r, 2)
 	for i := range headers {
-		headers[i] = Header{Name: r.Text(), Value: r.Bytes()}
+		name := r.Bytes()
+		if i < len(previous) && previous[i].Name == string(name) {
+			headers[i].Name = previous[i].Name
+		} else {
+			headers[i].Name = string(name)
+		}
+		headers[i].Value = r.Bytes()
 	}
 	return headers
 }

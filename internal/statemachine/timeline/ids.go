@@ -112,26 +112,23 @@ func (p *partition) bucketKey(in bucket) []byte {
 func (p *partition) findID(
 	r storage.Reader, used buckets, clockMS int64, id string,
 ) (taken takenID, ok bool, err error) {
-	found, err := p.findIDs(r, used, clockMS, []string{id})
+	found := make(map[string]takenID)
+	err = p.findIDs(r, used, clockMS, []string{id}, found)
 	taken, ok = found[id]
 	return taken, ok, err
 }
 
-// findIDs returns the unexpired deduplication entries for the given message IDs. Entries are
+// findIDs adds the unexpired deduplication entries of the given message IDs to `found`. Entries are
 // grouped into buckets by expiry time. Only the buckets in the set `used` are read.
 //
 // findIDs sorts the slice `ids` in place, because lookups are faster in key order. It calls Get for
 // each ID instead of using an iterator. Nearly all IDs are absent, and Get can detect that without
 // searching the store.
 func (p *partition) findIDs(
-	r storage.Reader, used buckets, clockMS int64, ids []string,
-) (found map[string]takenID, err error) {
+	r storage.Reader, used buckets, clockMS int64, ids []string, found map[string]takenID,
+) error {
 	slices.Sort(ids)
-	if used == 0 || len(ids) == 0 {
-		return nil, nil
-	}
-	found = make(map[string]takenID)
-	err = used.each(func(level uint8) error {
+	return used.each(func(level uint8) error {
 		now := bucketAt(level, clockMS)
 		for _, in := range [...]bucket{now, now.next()} {
 			if !used.has(in) {
@@ -149,7 +146,6 @@ func (p *partition) findIDs(
 		}
 		return nil
 	})
-	return found, err
 }
 
 func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenID, ok bool, err error) {
@@ -164,15 +160,18 @@ func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenI
 
 // findTaken looks up which of the events' message IDs are already in use. It stores the IDs in
 // a.ids, and their deduplication entries in a.taken. Call it before writing any of the events.
-func (a *publisher) findTaken(events []NewEvent) (err error) {
+func (a *publisher) findTaken(events []NewEvent) error {
 	a.ids = a.ids[:0]
 	for i := range events {
 		if id := events[i].MessageID; id != "" {
 			a.ids = append(a.ids, id)
 		}
 	}
-	a.taken, err = a.p.findIDs(a.v, a.meta.Buckets, a.clockMS, a.ids)
-	return err
+	if a.taken == nil {
+		a.taken = make(map[string]takenID, len(a.ids))
+	}
+	clear(a.taken) // All partitions of a command use the same map.
+	return a.p.findIDs(a.v, a.meta.Buckets, a.clockMS, a.ids, a.taken)
 }
 
 // take marks a message ID as used until the time freeMS, by creating a deduplication entry. The
@@ -184,9 +183,6 @@ func (a *publisher) take(id string, freeMS int64, at located) {
 			a.expired = append(a.expired, expiredID{id, at})
 		}
 		return
-	}
-	if a.taken == nil {
-		a.taken = make(map[string]takenID, len(a.ids))
 	}
 	a.taken[id] = takenID{in: bucketFor(a.clockMS, freeMS), freeMS: freeMS, located: at, fresh: true}
 }

@@ -140,7 +140,7 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	switch kind := r.Byte(); kind {
 	case itemPublish:
 		it.Publish = new(NewEvent)
-		ReadNewEvent(r, it.Publish)
+		ReadNewEvent(r, it.Publish, nil)
 	case itemCancel, itemCancelIfPending, itemCancelIfUnfinished:
 		it.Cancel = new(Ref)
 		it.IfPending = kind != itemCancel
@@ -160,6 +160,13 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	default:
 		r.Fail("an item has the unknown kind %d", kind)
 	}
+}
+
+// MaxEncodedBytes returns an upper bound on the bytes that AppendNewEvent appends.
+func (e *NewEvent) MaxEncodedBytes() int {
+	lengths := 5 + 2*len(e.Headers)
+	const numbers, flagBytes = 4, 1
+	return e.Contents() + lengths*binary.MaxVarintLen32 + numbers*binary.MaxVarintLen64 + flagBytes
 }
 
 // AppendNewEvent appends the encoding of e to b. ReadNewEvent decodes it.
@@ -193,10 +200,10 @@ const (
 )
 
 // ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's
-// input.
-func ReadNewEvent(r *codec.Reader, e *NewEvent) {
+// input. The headers of the previous event in a list, if any, save allocations.
+func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
 	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
-	e.Headers = ReadHeaders(r)
+	e.Headers = readHeadersAfter(r, previous)
 	e.Payload = r.Bytes()
 	e.DueMS, e.DelayMS = r.Varint(), r.Varint()
 	flags := r.Byte()
