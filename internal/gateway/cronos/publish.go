@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"unicode/utf8"
 
 	"golang.org/x/sync/errgroup"
@@ -178,14 +179,14 @@ func (s *eventServer) divide(
 // newEvent validates and converts an event. latestMS is the latest allowed due time.
 func (s *eventServer) newEvent(e *cronosdb.Event, allowDuplicate bool, latestMS int64) (timeline.NewEvent, error) {
 	to := timeline.NewEvent{MessageID: e.GetMessageId(), Payload: e.GetPayload(), DueMS: e.GetScheduleTs()}
+	to.Headers = headersOf(e.GetMeta())
 	metaBytes := 0
-	for name, value := range e.GetMeta() {
-		to.Headers = append(to.Headers, timeline.Header{Name: name, Value: []byte(value)})
-		if metaBytes += len(name) + len(value); name == partitionKey {
-			to.OrderingKey = []byte(value)
+	for _, h := range to.Headers {
+		metaBytes += len(h.Name) + len(h.Value)
+		if h.Name == partitionKey {
+			to.OrderingKey = h.Value
 		}
 	}
-	slices.SortFunc(to.Headers, func(a, b timeline.Header) int { return cmp.Compare(a.Name, b.Name) })
 	switch maxBytes := min(maxPayloadBytes, s.opts.Limits.PayloadBytes); {
 	case e == nil:
 		return to, fault.New(fault.Invalid, "event is required")
@@ -206,6 +207,16 @@ func (s *eventServer) newEvent(e *cronosdb.Event, allowDuplicate bool, latestMS 
 		return to, err
 	}
 	return to, nil
+}
+
+// headersOf converts an event's metadata to headers, sorted by name.
+func headersOf(meta map[string]string) []timeline.Header {
+	headers := make([]timeline.Header, 0, len(meta))
+	for name, value := range meta {
+		headers = append(headers, timeline.Header{Name: name, Value: []byte(value)})
+	}
+	slices.SortFunc(headers, func(a, b timeline.Header) int { return strings.Compare(a.Name, b.Name) })
+	return headers
 }
 
 // publishTopic stores the results of the batch's events.

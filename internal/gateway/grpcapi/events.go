@@ -349,8 +349,8 @@ func (s *eventsServer) publishResponse(
 			"the outcome of the publish is unknown: the node got %d results for %d events", len(results), count)
 	}
 	all := make([]struct {
-		published        almanacv1.Published
-		position, handle almanacv1.Position
+		published almanacv1.Published
+		position  almanacv1.Position
 	}, len(results))
 	resp := &almanacv1.PublishResponse{Results: make([]*almanacv1.Published, len(results))}
 	for i := range results {
@@ -362,9 +362,12 @@ func (s *eventsServer) publishResponse(
 			continue
 		}
 		to.Duplicate = p.Outcome == timeline.OutcomeDuplicate
-		to.Position, to.Handle = &all[i].position, &all[i].handle
+		to.Position = &all[i].position
 		to.Position.DueMs, to.Position.Sequence = p.Position.DueMS, p.Position.Seq
-		to.Handle.DueMs, to.Handle.Sequence = p.Handle.DueMS, p.Handle.Seq
+		to.Handle = to.Position
+		if p.Handle != p.Position {
+			to.Handle = &almanacv1.Position{DueMs: p.Handle.DueMS, Sequence: p.Handle.Seq}
+		}
 	}
 	return resp, nil
 }

@@ -1,7 +1,6 @@
 package events
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -258,11 +257,7 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 				WithRemedy("give all events the same ordering key")
 		}
 	}
-	byPartition := func(a, b int) int { return cmp.Compare(p.results[a].Partition, p.results[b].Partition) }
-	if !slices.IsSortedFunc(indexes, byPartition) {
-		indexes = slices.Clone(indexes)
-		slices.SortStableFunc(indexes, byPartition)
-	}
+	indexes = p.sortByPartition(indexes)
 	var chains []publishChain
 	at := 0 // index of the publishChain that received the previous event
 	var key []byte
@@ -286,6 +281,24 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 		chains[at].add(id, key, i, p.withTraceparent(e, p.origin(i), &p.topic), e.Weight())
 	}
 	return chains, nil
+}
+
+// sortByPartition returns the indexes in the order of their events' partitions, and keeps their
+// order within each partition. Sorting integers is several times faster than a stable sort.
+func (p *publication) sortByPartition(indexes []int) []int {
+	if len(indexes) < 2 {
+		return indexes
+	}
+	order := make([]uint64, len(indexes))
+	for n, i := range indexes {
+		order[n] = uint64(p.results[i].Partition)<<32 | uint64(n)
+	}
+	slices.Sort(order)
+	sorted := make([]int, len(indexes))
+	for n, key := range order {
+		sorted[n] = indexes[uint32(key)]
+	}
+	return sorted
 }
 
 // publishChain holds the events of a publish request that go to one range. The events are divided
