@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"regexp"
+	"slices"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -19,7 +20,8 @@ import (
 )
 
 const (
-	cronosPublishers = 16
+	cronosPublishers = 90
+	cronosDelay      = 5 * time.Second
 	cronosBatch      = 100
 	idleSubscribers  = 400
 )
@@ -29,62 +31,89 @@ func (p *plan) cronos() {
 	theirs, ours := ph.add(idleSubscribersMeasure(false)), ph.add(idleSubscribersMeasure(true))
 	p.row("cronos", fmt.Sprintf("heap and stacks of %d idle subscribers, CronosDB's API vs. almanac.v1", idleSubscribers),
 		memory, ours.as("memory"), theirs.as("memory"), ratioAtMost(1))
-	m := ph.add(cronosPublishMeasure(true))
-	p.row("cronos", fmt.Sprintf("publish in batches of %d with IDs, CronosDB's API vs. almanac.v1", cronosBatch),
+	m := ph.add(measure{system: almanac, name: "cronos-publish", run: measureCronosPublish})
+	p.row("cronos", fmt.Sprintf("publish batches of %d with IDs and headers, CronosDB's API vs. almanac.v1", cronosBatch),
 		perSecond, m.as("rate"), m.as("own"), ratioAtLeast(0.9))
-	m = ph.add(cronosPublishMeasure(false))
-	p.row("cronos", "the same without deduplication", perSecond, m.as("rate"), m.as("own"), noTarget)
 	p.phases = append(p.phases, ph)
 }
 
-// cronosPublishMeasure publishes to topics of eight partitions. Publishing slows down as the store
-// grows, so the figure "own" is the mean rate of almanac.v1 before and after.
-func cronosPublishMeasure(deduplicate bool) measure {
-	name := fmt.Sprint("cronos-deduplicate-", deduplicate)
-	return measure{system: almanac, name: name, run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
-		var runs [3]figures
-		for i := range runs {
-			events, done, err := c.topic(ctx, fmt.Sprint(name, "-", i), client.TopicOptions{})
-			if err != nil {
-				return nil, err
-			}
-			events.IDs = deduplicate
-			request := events.Publish(workload.AtOnce)
-			if i == 1 {
-				request = cronosPublish(events)
-			}
-			runs[i], err = b.drive(ctx, c, workload.Load{
-				Clients: cronosPublishers, Batch: cronosBatch, Rate: b.fixedRate(12_000), Seed: 1, Request: request,
-			})
-			if done(); err != nil {
-				return nil, err
-			}
+// measureCronosPublish runs the workload of CronosDB's benchmark. Publishing slows down as the
+// store grows, so the figure "own" is the mean rate of almanac.v1 before and after.
+func measureCronosPublish(ctx context.Context, b *bench, c *cluster) (figures, error) {
+	var runs [3]figures
+	for i, publish := range []batchPublisher{publishNatively, publishAsCronos, publishNatively} {
+		events, done, err := c.topic(ctx, fmt.Sprint("cronos-publish-", i), client.TopicOptions{Partitions: 8})
+		if err != nil {
+			return nil, err
 		}
-		runs[1]["own"] = (runs[0]["rate"] + runs[2]["rate"]) / 2
-		return runs[1], nil
-	}}
-}
-
-func cronosPublish(events *workload.Events) func(int) workload.Request {
-	var next atomic.Int64
-	return func(i int) workload.Request {
-		api := cronosdb.NewEventServiceClient(events.Publishers[i%len(events.Publishers)].Conn())
-		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
-			r := &cronosdb.PublishBatchRequest{Events: make([]*cronosdb.Event, n), AllowDuplicate: !events.IDs}
-			for k := range r.Events {
-				number := next.Add(1)
-				r.Events[k] = &cronosdb.Event{
-					MessageId:  fmt.Sprintf("%016x", uint64(number)*0x9e3779b97f4a7c15),
-					ScheduleTs: 1, Payload: events.Payloads.Value(number), Topic: events.Topic,
-				}
-			}
-			response, err := api.PublishBatch(ctx, r)
-			if err == nil && !response.Success {
-				err = errors.New(response.Error)
-			}
-			return int(response.GetPublishedCount()), err
+		runs[i], err = b.drive(ctx, c, workload.Load{
+			Clients: cronosPublishers, Batch: cronosBatch, Rate: b.fixedRate(12_000), Seed: 1,
+			Request: cronosRequests(events, publish),
+		})
+		done()
+		if err != nil {
+			return nil, err
 		}
 	}
+	runs[1]["own"] = (runs[0]["rate"] + runs[2]["rate"]) / 2
+	return runs[1], nil
+}
+
+// cronosRequests gives each event an ID, three headers and its own partition key. As in CronosDB's
+// benchmark, a publisher repeats one payload, and numbers its events.
+func cronosRequests(events *workload.Events, publish batchPublisher) func(int) workload.Request {
+	var sequences [cronosPublishers]atomic.Int64
+	return func(i int) workload.Request {
+		through := events.Publishers[i%len(events.Publishers)]
+		publisher := strconv.Itoa(i)
+		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
+			due := time.Now().Add(cronosDelay)
+			batch := make([]client.NewEvent, n)
+			for k := range batch {
+				sequence := strconv.FormatInt(sequences[i].Add(1), 10)
+				key := "order-" + publisher + "-" + sequence
+				batch[k] = client.NewEvent{
+					MessageID:   key + "-" + strconv.FormatInt(due.UnixNano(), 10),
+					OrderingKey: []byte(key),
+					Payload:     events.Payloads.Value(int64(i)),
+					Due:         due,
+					Headers: []client.Header{
+						{Name: "partition_key", Value: []byte(key)},
+						{Name: "producer", Value: []byte(publisher)},
+						{Name: "sequence", Value: []byte(sequence)},
+					},
+				}
+			}
+			return publish(ctx, through, events.Topic, batch)
+		}
+	}
+}
+
+// batchPublisher publishes a batch through one of the APIs, and returns how many events it stored.
+type batchPublisher func(ctx context.Context, c *client.Client, topic string, batch []client.NewEvent) (int, error)
+
+func publishNatively(ctx context.Context, c *client.Client, topic string, batch []client.NewEvent) (int, error) {
+	results, err := c.Events.Publish(ctx, topic, batch...)
+	stored := slices.DeleteFunc(results, func(p client.Published) bool { return p.Err != nil })
+	return len(stored), err
+}
+
+func publishAsCronos(ctx context.Context, c *client.Client, topic string, batch []client.NewEvent) (int, error) {
+	r := &cronosdb.PublishBatchRequest{Events: make([]*cronosdb.Event, len(batch))}
+	for i, e := range batch {
+		meta := make(map[string]string)
+		for _, h := range e.Headers {
+			meta[h.Name] = string(h.Value)
+		}
+		r.Events[i] = &cronosdb.Event{
+			MessageId: e.MessageID, ScheduleTs: e.Due.UnixMilli(), Payload: e.Payload, Topic: topic, Meta: meta,
+		}
+	}
+	response, err := cronosdb.NewEventServiceClient(c.Conn()).PublishBatch(ctx, r)
+	if err == nil && !response.Success {
+		err = errors.New(response.Error)
+	}
+	return int(response.GetPublishedCount()), err
 }
 
 // idleSubscribersMeasure measures the memory of a node that has no subscribers yet.
