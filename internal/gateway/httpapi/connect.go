@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/protodecode"
 )
 
 // codecs maps each supported media type to its message encoding.
@@ -23,7 +24,7 @@ var codecs = map[string]struct {
 	unmarshal func([]byte, proto.Message) error
 }{
 	"application/json":  {marshalLine, unmarshalJSON},
-	"application/proto": {proto.Marshal, proto.Unmarshal},
+	"application/proto": {proto.Marshal, protodecode.Unmarshal},
 }
 
 // marshalLine encodes a message as JSON with a trailing newline, so that it prints well in a
