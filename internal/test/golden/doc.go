@@ -10,4 +10,7 @@
 //
 // This builds the release from the repository's history, runs the scenario on its nodes, stops them
 // and archives their directories.
+//
+// TestRecordJobs likewise records unfinished workflows and an outbox with waiting rows, which the
+// current worker and relay must finish. It needs PostgreSQL.
 package golden

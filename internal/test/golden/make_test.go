@@ -47,6 +47,8 @@ var releases = []release{
 	{name: "2026-12-29", commit: "d69513a0", scenario: (*scenario).format10, inspect: (*inspector).format10},
 	{name: "0.1.0", commit: "c6877999", scenario: (*scenario).format11, inspect: (*inspector).format10},
 	{name: "0.1.0-unfinalized", commit: "c6877999", from: "2026-12-29"},
+	{name: "0.2.0", commit: "df54e383", scenario: (*scenario).format12, inspect: (*inspector).format10},
+	{name: "0.2.0-unfinalized", commit: "df54e383", from: "0.1.0"},
 }
 
 // origin returns the release that wrote the data and the expected results.
@@ -413,6 +415,16 @@ func (s *scenario) format11() {
 	})
 	s.must(err)
 	s.format10()
+}
+
+// format12 adds a protected topic, and a rule that counts from the month's end. TestRecordJobs
+// covers the records of jobs.
+func (s *scenario) format12() {
+	s.format11()
+	_, err := s.c.Events.AlterTopic(s.ctx(), &almanacv1.AlterTopicRequest{Name: "jobs", Protected: new(true)})
+	s.must(err)
+	_, err = s.c.Schedules.Put(s.ctx(), "scheduled", "rule", client.ScheduleDefinition{Cron: "0 9 L-3 * *"})
+	s.must(err)
 }
 
 const annsPassword = "correct horse"

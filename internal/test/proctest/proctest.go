@@ -35,16 +35,32 @@ func Build(dir string, flags ...string) (string, error) {
 // path.
 func BuildRelease(t *testing.T, commit string) (program string) {
 	t.Helper()
-	dir := t.TempDir()
-	program = filepath.Join(dir, "almanac")
-	for _, step := range [][]string{
-		{"git", "clone", "--quiet", "--shared", "--no-checkout", "../../..", dir + "/src"},
-		{"git", "-C", dir + "/src", "checkout", "--quiet", commit},
-		{"env", "CGO_ENABLED=0", "go", "build", "-C", dir + "/src", "-trimpath", "-o", program, "./cmd/almanac"},
+	return BuildIn(t, CheckOut(t, commit), "cmd/almanac")
+}
+
+// CheckOut returns a temporary source tree with a commit of the repository's history.
+func CheckOut(t *testing.T, commit string) (source string) {
+	t.Helper()
+	source = t.TempDir()
+	for _, args := range [][]string{
+		{"clone", "--quiet", "--shared", "--no-checkout", "../../..", source},
+		{"-C", source, "checkout", "--quiet", commit},
 	} {
-		if out, err := exec.Command(step[0], step[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%s: %v\n%s\nThis test needs the history of the repository.", strings.Join(step, " "), err, out)
+		if out, err := exec.Command("git", args...).CombinedOutput(); err != nil {
+			t.Fatalf("git %s: %v\n%s\nThis test needs the history of the repository.", strings.Join(args, " "), err, out)
 		}
+	}
+	return source
+}
+
+// BuildIn builds the command in a folder of a source tree, and returns the path of its binary.
+func BuildIn(t *testing.T, source, folder string) (program string) {
+	t.Helper()
+	program = filepath.Join(t.TempDir(), filepath.Base(folder))
+	build := exec.Command("go", "build", "-C", source, "-trimpath", "-o", program, "./"+folder)
+	build.Env = append(build.Environ(), "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %v\n%s", build, err, out)
 	}
 	return program
 }

@@ -1,0 +1,79 @@
+// Command record leaves unfinished jobs in a cluster, and waiting rows in an outbox. It is built
+// in the source tree of a release. Its arguments are a node's address and the URL of a database.
+package main
+
+import (
+	"context"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/connector/outbox"
+	"github.com/almanacdb/almanac/internal/test/golden/testdata/shop"
+)
+
+func main() {
+	ctx, cancel := context.WithTimeout(context.Background(), shop.Nap/2)
+	defer cancel()
+	c := must(client.Open(ctx, client.Options{Endpoints: []string{os.Args[1]}}))
+	conn := must(pgx.Connect(ctx, os.Args[2]))
+	must(conn.Exec(ctx, outbox.Schema))
+	database := client.SQL(conn.Exec)
+	viaOutbox := func(id, item string) client.Handle[string] {
+		return must(shop.Pack.Using(client.EnqueueOptions{ID: id, Database: database}).Enqueue(ctx, c, item))
+	}
+
+	must(shop.Order.Using(client.EnqueueOptions{ID: "with-children"}).Enqueue(ctx, c, []string{"pen", "slow", "ink"}))
+	must(shop.Order.Using(client.EnqueueOptions{ID: "after-children"}).Enqueue(ctx, c, []string{"pen"}))
+	viaOutbox("awaits-signal", "costly")
+	unwanted := viaOutbox("unwanted", "costly")
+
+	running, stop := context.WithCancel(ctx)
+	relay := outbox.NewRelay(must(outbox.Open(ctx, os.Args[2])), c, outbox.Options{})
+	var services sync.WaitGroup
+	services.Go(func() { check(relay.Run(running)) })
+	services.Go(func() { check(shop.Serve(running, c, "old")) })
+	for !atRest(ctx, c) {
+		<-time.After(50 * time.Millisecond)
+	}
+	stop()
+	services.Wait()
+
+	viaOutbox("in-outbox", "book")
+	check(unwanted.CancelIn(ctx, database))
+}
+
+// atRest reports whether all eight jobs have either succeeded, or reached their last wait.
+func atRest(ctx context.Context, c *client.Client) bool {
+	succeeded, waits := 0, 0
+	for e, err := range c.Events.List(ctx, "shop", client.EventFilter{All: true}, 0) {
+		check(err)
+		record := must(c.Records.Describe(ctx, &almanacv1.RecordsDescribeRequest{
+			Topic: "shop", Group: client.QueueGroup, Event: &almanacv1.EventRef{MessageId: e.MessageID}, Steps: true,
+		}))
+		if record.Status == almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
+			succeeded++
+		}
+		for _, step := range record.Steps {
+			if step.Name == "nap" || step.Name == "approval" {
+				waits++
+			}
+		}
+	}
+	return succeeded == 3 && waits == 4
+}
+
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
