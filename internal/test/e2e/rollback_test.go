@@ -18,6 +18,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -154,6 +155,7 @@ func (u *upgrading) works(when string) {
 	u.useChangedFeatures()
 	if u.hasWorkflows {
 		u.passWorkflowOn(when)
+		u.awaitResults(when)
 	}
 	u.progress(u.keys, 100)
 	u.delivers(u.events, 30)
@@ -188,15 +190,9 @@ func (u *upgrading) passWorkflowOn(when string) {
 		_, _, err = client.WaitFor[bool](ctx, "finish", 0)
 		return started, err
 	})
-	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
-	var worker sync.WaitGroup
-	defer worker.Wait()
+	stop := u.serve(handler)
 	defer stop()
-	worker.Go(func() {
-		if err := u.Client.Serve(ctx, client.ServeOptions{}, handler); err != nil {
-			t.Errorf("%s, the worker fails: %v", when, err)
-		}
-	})
+	ctx := poll.Context(t, time.Minute)
 	if id := u.waiting.Event().MessageID; id != "" {
 		if _, err := u.waiting.SendSignal(ctx, "finish", true); err != nil {
 			t.Fatal(err)
@@ -211,9 +207,48 @@ func (u *upgrading) passWorkflowOn(when string) {
 		t.Fatal(err)
 	}
 	poll.True(t, "the job's step and wait", func() bool {
-		record, _ := u.waiting.Describe(ctx)
+		record, _ := u.Client.Records.Describe(ctx, &almanacv1.RecordsDescribeRequest{
+			Topic: queue.Name(), Group: client.QueueGroup, Event: &almanacv1.EventRef{MessageId: when}, Steps: true,
+		})
 		return len(record.GetSteps()) == 2
 	})
+}
+
+// awaitResults waits through each node for two jobs that end only later.
+func (u *upgrading) awaitResults(when string) {
+	task := client.NewTask[int, int](client.NewQueue("results", client.QueueOptions{}), "echo", client.TaskOptions{})
+	stop := u.serve(task.Handler(func(_ context.Context, n int) (int, error) { return n, nil }))
+	defer stop()
+	ctx := poll.Context(u.t, time.Minute)
+	var waits sync.WaitGroup
+	defer waits.Wait()
+	for _, n := range u.Nodes {
+		c := u.NewClient(client.Options{Endpoints: []string{n.Address}})
+		handles, err := task.Using(client.EnqueueOptions{Delay: 200 * time.Millisecond}).EnqueueAll(ctx, c, []int{0, 1})
+		if err != nil {
+			u.t.Fatal(err)
+		}
+		for want, handle := range handles {
+			waits.Go(func() {
+				if got, err := handle.Result(ctx); err != nil || got != want {
+					u.t.Errorf("%s, node %d returns the result %d, %v; want %d", when, n.Index, got, err, want)
+				}
+			})
+		}
+	}
+}
+
+// serve starts a worker.
+func (u *upgrading) serve(handler client.TaskHandler) (stop func()) {
+	ctx, cancel := context.WithCancel(u.t.Context())
+	done := make(chan error)
+	go func() { done <- u.Client.Serve(ctx, client.ServeOptions{}, handler) }()
+	return func() {
+		cancel()
+		if err := <-done; err != nil {
+			u.t.Errorf("the worker has failed: %v", err)
+		}
+	}
 }
 
 // switchTo restarts nodes with another binary, one after the other.
