@@ -446,3 +446,16 @@ func TestServeWarnsOfAnUnlimitedRetentionUnlessItIsStated(t *testing.T) {
 	equal(t, run(0), 0)
 	k.wantWarnings("keeps its finished jobs forever")
 }
+
+func TestServeAppliesNoOverlapToAnExistingRule(t *testing.T) {
+	k := startTasks(t)
+	for _, want := range []bool{false, true, false} {
+		nightly := client.NewTask[int, int](mail, "nightly", client.TaskOptions{Cron: "@daily", NoOverlap: want})
+		stop := k.serve(nightly.Handler(zero))
+		k.wantResult(k.enqueue(nightly, 0), 0)
+		stop()
+		equal(t, must(k.c.Schedules.Get(k.ctx, "mail", "task.nightly"))(t).NoOverlap, want)
+	}
+	plain := client.NewTask[int, int](mail, "plain", client.TaskOptions{NoOverlap: true})
+	wantError(t, errorOf(plain.Enqueue(k.ctx, k.c, 0)), "needs a cron rule")
+}

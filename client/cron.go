@@ -74,7 +74,7 @@ func (q *servedQueue) putCronRule(ctx context.Context, d *declaration) error {
 		return nil
 	}
 	_, err = q.c.Schedules.Put(ctx, q.name, cronPrefix+d.name, ScheduleDefinition{
-		Cron: d.options.Cron, TimeZone: d.options.TimeZone,
+		Cron: d.options.Cron, TimeZone: d.options.TimeZone, NoOverlap: d.options.NoOverlap,
 		Headers: []Header{{headerTask, []byte(d.name)}, {headerCron, []byte("1")}},
 	})
 	return err
@@ -88,7 +88,7 @@ func sameTimes(stored *Schedule, o *TaskOptions) bool {
 		fields = fields[:6]
 	}
 	sameZone := strings.EqualFold(cmp.Or(stored.TimeZone, "UTC"), cmp.Or(o.TimeZone, "UTC"))
-	return sameZone && stored.Cron == strings.Join(fields, " ")
+	return sameZone && stored.NoOverlap == o.NoOverlap && stored.Cron == strings.Join(fields, " ")
 }
 
 func isCronRule(s *Schedule) bool { return headerValue(s.Headers, headerCron) == "1" }

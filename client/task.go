@@ -24,6 +24,9 @@ type TaskOptions struct {
 	// Cron and TimeZone also run the task on a schedule, with the zero argument. They are those of
 	// [ScheduleDefinition].
 	Cron, TimeZone string
+	// NoOverlap skips a run of the cron rule while the previous one is unfinished, so that runs
+	// neither overlap nor pile up while no worker runs.
+	NoOverlap bool
 }
 
 // Task is the declaration of a kind of job with the argument A and the result R, which travel as
@@ -93,6 +96,8 @@ func (d *declaration) check() error {
 		return errInvalid("task %q: Backoff must not exceed MaxBackoff", d.name)
 	case o.TimeZone != "" && o.Cron == "":
 		return errInvalid("task %q: a time zone needs a cron rule", d.name)
+	case o.NoOverlap && o.Cron == "":
+		return errInvalid("task %q: NoOverlap needs a cron rule", d.name)
 	}
 	return nil
 }

@@ -24,7 +24,7 @@ func main() {
 
 func run(ctx context.Context, c *client.Client) error {
 	sub, err := join(ctx, c)
-	fmt.Println("The job runs at 03:00 UTC. Try: almanac dev advance 3d")
+	fmt.Println("The job runs at 03:00 UTC. Try: almanac dev advance 1d")
 	for err == nil {
 		err = runNext(ctx, sub, func(due time.Time) { fmt.Println("the report of", due.Format(time.DateOnly)) })
 	}
@@ -36,7 +36,9 @@ func join(ctx context.Context, c *client.Client) (*client.Subscription, error) {
 	if _, err := c.Events.CreateTopic(ctx, "jobs", client.TopicOptions{IfNotExists: true}); err != nil {
 		return nil, err
 	}
-	if _, err := c.Schedules.Put(ctx, "jobs", "report", client.ScheduleDefinition{Cron: "0 3 * * *"}); err != nil {
+	// With NoOverlap, the runs do not pile up while all machines are down.
+	nightly := client.ScheduleDefinition{Cron: "0 3 * * *", NoOverlap: true}
+	if _, err := c.Schedules.Put(ctx, "jobs", "report", nightly); err != nil {
 		return nil, err
 	}
 	return c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "jobs", Group: "workers", Prefetch: 1})

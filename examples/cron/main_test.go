@@ -17,7 +17,9 @@ func TestTwoMachinesRunEachNightOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		go func() {
-			for runNext(ctx, sub, func(due time.Time) { runs <- due }) == nil {
+			var last time.Time
+			for runNext(ctx, sub, func(due time.Time) { last = due }) == nil && sub.Flush(ctx) == nil {
+				runs <- last // Only after the ack is the next run not skipped.
 			}
 		}()
 	}
