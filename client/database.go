@@ -65,7 +65,7 @@ func (db Database) exec(ctx context.Context, c *Client, query string, args ...an
 	err := db(context.WithValue(ctx, clientKey{}, cmp.Or(c, noClient)), query, args...)
 	if e, ok := errors.AsType[sqlError](err); ok {
 		if code := e.SQLState(); code == undefinedFunction || code == invalidSchemaName {
-			return fmt.Errorf("%w; apply the output of `almanac outbox schema` to the database again", err)
+			return fmt.Errorf("%w; apply `almanac outbox schema` again, as the role that installed it", err)
 		}
 	}
 	return err
