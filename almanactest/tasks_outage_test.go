@@ -2,7 +2,9 @@ package almanactest_test
 
 import (
 	"context"
+	"net"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -94,4 +96,30 @@ func TestHandleReportsATakenIDButNotAResend(t *testing.T) {
 	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), true)
 	o.Replace = true
 	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), false)
+}
+
+func TestWorkersWaitForAClusterThatIsDownAtTheirStart(t *testing.T) {
+	k := startTasks(t)
+	o := client.WorkOptions{SubscribeOptions: client.SubscribeOptions{Topic: "mail", Group: client.QueueGroup}}
+	for _, worker := range []func(context.Context, *client.Client) error{
+		func(ctx context.Context, c *client.Client) error { return c.Serve(ctx, client.ServeOptions{}, doubler) },
+		func(ctx context.Context, c *client.Client) error {
+			return client.WorkWithResults(ctx, c, o, func(context.Context, *client.Event) (int, error) { return 2, nil })
+		},
+	} {
+		var warned atomic.Bool
+		dialer := grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			if !warned.Load() {
+				return nil, syscall.ECONNREFUSED
+			}
+			return new(net.Dialer).DialContext(ctx, "tcp", address)
+		})
+		c := connect(t, k.Server, client.Options{
+			DialOptions: []grpc.DialOption{dialer}, RetryFor: time.Millisecond, Warn: func(string) { warned.Store(true) },
+		})
+		h := k.enqueue(double, 1)
+		stop := background(t, func(ctx context.Context) error { return worker(ctx, c) })
+		k.wantResult(h, 2)
+		stop()
+	}
 }

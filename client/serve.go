@@ -23,6 +23,7 @@ type Middleware func(ctx context.Context, e *Event, next func(context.Context) e
 
 // Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
 // creates their queues, and applies the stated settings and cron rules. It never undoes a pause.
+// If the cluster is down, Serve warns and waits for it.
 //
 // Queues have priority in the order of their first handlers: a free slot takes a job from the first
 // queue that has delivered one. Later queues can therefore starve.
@@ -44,7 +45,7 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(e, o.Middleware) })
 	var groups []SubscribeOptions
 	for i, q := range queues {
-		if err := q.setUp(ctx); err != nil {
+		if err := c.awaitCluster(ctx, func() error { return q.setUp(ctx) }); err != nil {
 			return unlessStopped(ctx, fmt.Errorf("cannot set up queue %q: %w", q.name, err))
 		}
 		byName[q.name] = q

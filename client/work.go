@@ -49,6 +49,8 @@ var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their t
 // An event whose [Event.Unanswered] is at least 2 may be crashing its workers. A process runs one
 // such event at a time, and snoozes the others.
 //
+// If the cluster is down at the start, Work warns and waits for it.
+//
 // When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
 // and returns nil. It returns an error if the subscription fails, or [ErrWorkerStuck].
 func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {

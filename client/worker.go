@@ -73,13 +73,31 @@ func unlessStopped(ctx context.Context, err error) error {
 	return err
 }
 
+// awaitCluster repeats a part of a worker's start for as long as the cluster is down.
+func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
+	for n := 0; ; n++ {
+		err := start()
+		e, ok := errors.AsType[*Error](err)
+		down := ok && (transient(e) || e.Reason == ReasonUnknownOutcome)
+		if !down || sleep(ctx, c.opts.pause(n), nil) != nil {
+			return err
+		}
+		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",
+			err, cmp.Or(e.Remedy, RemedyUnreachable)))
+	}
+}
+
 // join returns the subscriptions that it has opened, also after an error.
 func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions) (subs []*Subscription, _ error) {
 	for _, o := range groups {
 		if o.Prefetch <= 0 {
 			o.Prefetch = w.concurrency
 		}
-		s, err := c.Events.Subscribe(ctx, o)
+		var s *Subscription
+		err := c.awaitCluster(ctx, func() (err error) {
+			s, err = c.Events.Subscribe(ctx, o)
+			return err
+		})
 		if err != nil {
 			return subs, err
 		}
