@@ -254,15 +254,20 @@ func hashChild(e *NewEvent) childHash {
 
 // sortObjectKeys returns JSON in a canonical form, and any other payload as it is.
 func sortObjectKeys(payload []byte) []byte {
-	if !json.Valid(payload) || !utf8.Valid(payload) {
+	value, ok := decodeExactly(payload)
+	if !ok {
 		return payload
 	}
-	decoder := json.NewDecoder(bytes.NewReader(payload))
-	decoder.UseNumber() // Large integers would be rounded to the same float.
-	var value any
-	_ = decoder.Decode(&value) // Neither call can fail for valid JSON.
-	sorted, _ := json.Marshal(value)
+	sorted, _ := json.Marshal(value) // A decoded value can always be encoded.
 	return sorted
+}
+
+// decodeExactly decodes JSON without rounding its numbers or repairing its text.
+func decodeExactly(data []byte) (value any, ok bool) {
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	err := decoder.Decode(&value)
+	return value, err == nil && json.Valid(data) && utf8.Valid(data)
 }
 
 // matchOutcomes puts the outcomes of the published children into the order of this attempt's

@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"fmt"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -60,4 +61,16 @@ func TestChildBatchOmitsHashesThatDoNotFit(t *testing.T) {
 	children := slices.Repeat([]NewEvent{{OrderingKey: make([]byte, 189)}}, 1000)
 	batch := must[childBatch](t)(publishChildren(&Tx{transaction: new(transaction)}, "t", children))
 	must[[]byte](t)(encodeValue("the batch", batch, maxValueBytes))
+}
+
+func FuzzSortObjectKeys(f *testing.F) {
+	f.Add([]byte(`{"b": [1e3], "a": "<"}`))
+	f.Add([]byte("1 2"))
+	f.Fuzz(func(t *testing.T, payload []byte) {
+		sorted := sortObjectKeys(payload)
+		want, wasJSON := decodeExactly(payload)
+		if got, isJSON := decodeExactly(sorted); isJSON != wasJSON || !reflect.DeepEqual(got, want) {
+			t.Errorf("%q became %q", payload, sorted)
+		}
+	})
 }
