@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -17,11 +18,11 @@ import (
 
 // ReadEvents runs an event query against a consistent snapshot of the local replica's storage. The
 // caller must first wait until the replica has applied the log up to a read index; see
-// AwaitReadIndex.
-func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventReadReply, error) {
+// AwaitReadIndex. A query for records reserves their size from `memory`.
+func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead, memory timeline.Memory) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
-	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req)
+	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req, memory)
 	if err == nil && s.Level() < timeline.WaitingLevel {
 		for i := range reply.Resets {
 			reply.Resets[i].WaitingEffect = timeline.WaitingEffect{} // The gateway may be unable to decode it.
@@ -55,7 +56,7 @@ func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {
 }
 
 func readEvents(
-	snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, req *wire.EventRead,
+	snapshot storage.Reader, sizes timeline.Sizes, r base.RangeID, req *wire.EventRead, memory timeline.Memory,
 ) (*wire.EventReadReply, error) {
 	st, err := stateOf(snapshot, r)
 	if err != nil {
@@ -92,7 +93,7 @@ func readEvents(
 		reply.Schedules, err = timeline.ReadSchedules(snapshot, req.Topic, req.From, req.To, clockMS, req.Schedules)
 		return reply, err
 	case req.Records != nil:
-		page, err := timeline.ReadRecords(snapshot, req.Topic, clockMS, req.Records)
+		page, err := timeline.ReadRecords(snapshot, req.Topic, clockMS, req.Records, memory)
 		reply.Records = &page
 		return reply, err
 	case req.Unfinished != nil:
@@ -153,11 +154,13 @@ func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			done(nil, h.store.redirect(err, c.Range, req.Span()))
 			return
 		}
-		h.serveRead(c, req.Scans(), done, func(reserve func(int) error) ([]byte, error) {
-			if err := reserve(2 * timeline.MaxPageBytes); err != nil { // the page, plus its encoded copy
-				return nil, err
+		h.serveRead(c, req.Scans(), done, func(memory *admission.Call) ([]byte, error) {
+			if req.Records == nil {
+				if err := memory.Hold(2 * timeline.MaxPageBytes); err != nil { // the page, plus its encoded copy
+					return nil, err
+				}
 			}
-			reply, err := h.store.ReadEvents(c.Range, req)
+			reply, err := h.store.ReadEvents(c.Range, req, memory)
 			if err != nil {
 				return nil, err
 			}

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -115,8 +116,8 @@ func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			done(nil, err)
 			return
 		}
-		h.serveRead(c, m.Scans(), done, func(reserve func(int) error) ([]byte, error) {
-			reply, err := h.store.Serve(reserve, c.Range, &m, at, path)
+		h.serveRead(c, m.Scans(), done, func(memory *admission.Call) ([]byte, error) {
+			reply, err := h.store.Serve(memory.Hold, c.Range, &m, at, path)
 			if err != nil {
 				return nil, err
 			}

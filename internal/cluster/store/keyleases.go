@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/statestore"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
@@ -27,14 +28,14 @@ func (h handlers) keyLeases(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			fail(err)
 			return
 		}
-		h.serveRead(c, false, done, func(reserve func(int) error) ([]byte, error) {
+		h.serveRead(c, false, done, func(memory *admission.Call) ([]byte, error) {
 			reply, err := s.readKeyLeases(c.Range, &m)
 			if err != nil {
 				return nil, s.redirect(err, c.Range, m.Span)
 			}
 			reply.Elapsed = elapsed
 			b := reply.Append(nil)
-			return b, reserve(len(b))
+			return b, memory.Hold(len(b))
 		})
 	}}
 	if m.Span.IsPoint() && lease.ValidKey(m.Span.Start) {

@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -39,7 +40,7 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Dura
 // call c. A scan must first wait for a slot (see BeginScan). It waits for at most half of the
 // call's timeout, so that the caller receives a Busy error instead of timing out.
 func (h handlers) serveRead(
-	c *wire.Call, scans bool, done rpc.Done, read func(reserve func(bytes int) error) ([]byte, error),
+	c *wire.Call, scans bool, done rpc.Done, read func(memory *admission.Call) ([]byte, error),
 ) {
 	h.store.opts.After(0, func() {
 		if scans {
@@ -52,6 +53,6 @@ func (h handlers) serveRead(
 		}
 		call := h.store.opts.Reads.Begin()
 		defer call.Leave()
-		done(read(call.Hold))
+		done(read(call))
 	})
 }

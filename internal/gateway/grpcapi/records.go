@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -121,12 +120,10 @@ func (s *recordsServer) read(
 	if len(found.List) == 0 {
 		return nil, found.Incomplete, events.IsolationOr(ctx, err)
 	}
-	size := 0
 	for i := range found.List {
 		records = append(records, recordMessage(&found.List[i], q, found.NowMS))
-		size += found.List[i].Weight()
 	}
-	return records, found.Incomplete, admission.Hold(ctx, size)
+	return records, found.Incomplete, nil
 }
 
 func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almanacv1.JobRecord {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -48,7 +49,7 @@ type Records struct {
 }
 
 // ReadRecords reads jobs from all their ranges at once. An unavailable range fails the call only if
-// no other has a job to return.
+// no other has a job to return. The admission.Call of ctx holds the memory of the result.
 func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Records, err error) {
 	if err := g.requireRecords(ctx); err != nil {
 		return found, err
@@ -116,16 +117,18 @@ func (x *recordsRead) run(ctx, waiting context.Context) (all Records, err error)
 	if err != nil {
 		return all, err
 	}
+	var readers sync.WaitGroup
+	defer readers.Wait() // A reader must not reserve memory after its call has ended.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	waiting, stopWaiting := context.WithCancel(waiting)
 	defer stopWaiting()
 	results := make(chan rangeRecords, len(ranges))
 	for _, jobs := range ranges {
-		go func() {
+		readers.Go(func() {
 			found, err := x.awaitRange(ctx, waiting, jobs, recordsBytes/len(ranges))
 			results <- rangeRecords{found, err}
-		}()
+		})
 	}
 	var linger <-chan time.Time
 	size := 0

@@ -7,13 +7,15 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // ReadEvents runs a linearizable query on the events of one range. If this node has an up-to-date
 // replica of the range, that replica serves the query. Otherwise the leader serves it. ReadEvents
-// fails with WrongRange if the requested partitions are in several ranges.
+// fails with WrongRange if the requested partitions are in several ranges. Records are reserved
+// from the admission.Call of ctx.
 func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
 	if req.Count != nil && req.Count.Exact {
@@ -53,6 +55,9 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 						if err == nil {
 							err = x.Decode(b)
 						}
+						if err == nil && x.Records != nil {
+							err = x.Records.Hold(req.Records, admission.CallOf(ctx))
+						}
 						handleReply(x, err)
 					})
 				})
@@ -82,7 +87,7 @@ func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadRe
 		}
 		defer end()
 	}
-	return r.store.ReadEvents(q.route.Desc.Range, req)
+	return r.store.ReadEvents(q.route.Desc.Range, req, admission.CallOf(q.ctx))
 }
 
 // exactCountTimeout is the timeout of an exact count, which scans every event.

@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -54,12 +55,36 @@ func (j *JobView) Weight() int {
 	return Weight(contents, len(j.Steps)+len(j.Signals))
 }
 
+// Memory is the budget from which a read reserves bytes.
+type Memory interface {
+	Hold(bytes int) error
+	Release(bytes int)
+}
+
+// responseCopies counts the data of a response and its encoding.
+const responseCopies = 2
+
+// Selects reports whether the query asks for more of a job than its status and position.
+func (q *RecordQuery) Selects(j *JobView) bool { return !q.OnlyEnded || j.Status.Ended() }
+
+// Hold reserves memory as ReadRecords does, for a page that another node has read.
+func (p *RecordPage) Hold(q *RecordQuery, memory Memory) error {
+	size := 0
+	for i := range p.Jobs {
+		if q.Selects(&p.Jobs[i]) {
+			size += p.Jobs[i].Weight()
+		}
+	}
+	return memory.Hold(responseCopies * size)
+}
+
 // recordReader reads the jobs of one group.
 type recordReader struct {
 	*RecordQuery
 	r       storage.Reader
 	topic   base.TopicID
 	clockMS int64
+	memory  Memory
 	p       *partition
 	g       Group
 }
@@ -88,20 +113,30 @@ func AnySettled(r storage.Reader, topic base.TopicID, q *RecordQuery) (bool, err
 	return false, nil
 }
 
-// ReadRecords answers a query.
-func ReadRecords(r storage.Reader, topic base.TopicID, clockMS int64, q *RecordQuery) (page RecordPage, err error) {
-	x := recordReader{RecordQuery: q, r: r, topic: topic, clockMS: clockMS}
+// ReadRecords answers a query. It reserves memory for the selected jobs, which the caller must
+// release once it has sent them. If memory runs out after the first of them, the page ends early.
+func ReadRecords(
+	r storage.Reader, topic base.TopicID, clockMS int64, q *RecordQuery, memory Memory,
+) (page RecordPage, err error) {
+	// The size of a result is unknown until it has been read.
+	if err := memory.Hold(MaxValueBytes); err != nil {
+		return page, err
+	}
+	defer memory.Release(MaxValueBytes)
+	x := recordReader{RecordQuery: q, r: r, topic: topic, clockMS: clockMS, memory: memory}
 	for i, size := 0, 0; i < len(q.Jobs) && size <= q.Bytes; i++ {
 		if ok, err := x.open(q.Jobs[i].Partition); !ok {
 			return page, err
 		}
 		j, err := x.view(&q.Jobs[i].Ref)
+		outOfMemory := fault.KindOf(err) == fault.Busy || fault.KindOf(err) == fault.TooLarge
+		if outOfMemory && size > 0 {
+			break
+		}
 		if err != nil {
 			return page, err
 		}
-		if q.OnlyEnded && !j.Status.Ended() {
-			j = JobView{Status: j.Status, Position: j.Position}
-		} else {
+		if q.Selects(&j) {
 			size += j.Weight()
 		}
 		page.Jobs = append(page.Jobs, j)
@@ -133,8 +168,14 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 		record = nil // A replay or a reset has restarted the job.
 	}
 	j.addRecord(record)
-	if x.Entries && err == nil {
+	switch {
+	case err != nil:
+	case !x.Selects(&j):
+		j = JobView{Status: j.Status, Position: j.Position}
+	case x.Entries:
 		err = x.addEntries(&j, record, handle)
+	default:
+		err = x.memory.Hold(responseCopies * j.Weight())
 	}
 	return j, err
 }
@@ -195,9 +236,22 @@ func (j *JobView) addRecord(r *jobRecord) {
 	j.Error, j.Failures = "", 0
 }
 
+// entriesWeight returns what the record's entries add to the weight of a view. r may be nil.
+func (r *jobRecord) entriesWeight() int {
+	if r == nil {
+		return 0
+	}
+	return int(r.nameBytes+r.valueBytes) + int(r.entries)*overhead
+}
+
+// addEntries reserves memory for the whole view, and then reads its steps and signals.
 func (x *recordReader) addEntries(j *JobView, record *jobRecord, handle base.Position) error {
 	signals, err := x.p.readRecord(x.r, noGroup, handle)
 	if err != nil {
+		return err
+	}
+	size := j.Weight() + record.entriesWeight() + signals.entriesWeight()
+	if err := x.memory.Hold(responseCopies * size); err != nil {
 		return err
 	}
 	j.Signals, err = x.p.readEntries(x.r, noGroup, signals)

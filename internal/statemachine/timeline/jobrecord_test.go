@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -42,7 +43,8 @@ func (w *waitingWorld) want(o Outcome, p base.Position, write RecordWrite) {
 
 func (w *waitingWorld) job(ref Ref) JobView {
 	page, err := ReadRecords(w.v, testPartition.Topic, w.nowMS,
-		&RecordQuery{Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true})
+		&RecordQuery{Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true},
+		&budget{limit: math.MaxInt})
 	w.check(err)
 	return page.Jobs[0]
 }
