@@ -61,7 +61,7 @@ func (l *leaderState) fenceFailures(now clock.Mono, p *Proposal) error {
 // endDeliveries ends all sessions. Their gateways and the rejected requests find the next leader.
 func (l *leaderState) endDeliveries(cause *fault.Error) {
 	l.events.EndAll(cause, l.r.emit)
-	l.awaited.respondToAll()
+	l.awaited.closeAll()
 	rejectAll(l.recording, cause)
 	l.recording = nil
 }

@@ -36,6 +36,7 @@ func (h handlers) register() {
 	p.Handle(wire.MethodDeliveryStatuses, h.deliveryStatuses)
 	p.Handle(wire.MethodJobs, h.jobs)
 	p.Handle(wire.MethodAwaitJobs, h.awaitJobs)
+	p.Handle(wire.MethodWatchJobs, h.watchJobs)
 	p.Handle(wire.MethodTimestamps, h.timestamps)
 	p.Handle(wire.MethodClockSample, h.clockSample)
 	p.Handle(wire.MethodReplicaCreate, h.create)

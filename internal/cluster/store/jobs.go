@@ -4,6 +4,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
@@ -25,14 +26,40 @@ func (h handlers) jobs(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.Submit(c.Range, item)
 }
 
-// awaitJobs serves wire.MethodAwaitJobs.
+// awaitJobs serves wire.MethodAwaitJobs, which nodes send below command.EndedJobsLevel.
 func (h handlers) awaitJobs(_ base.NodeID, c *wire.Call, done rpc.Done) {
-	item := &replica.AwaitJobs{Until: h.peers.Deadline(c)}
-	if err := item.Request.Decode(c.Body); err != nil {
+	var q wire.EventRead
+	if err := q.Decode(c.Body); err != nil {
 		done(nil, err)
 		return
 	}
-	id, span := c.Range, item.Request.Span()
-	item.Done = func(err error) { done(nil, h.store.redirect(h.store.failIfCorrupt(err), id, span)) }
+	if q.Records == nil {
+		done(nil, fault.New(fault.Invalid, "the request must name the awaited jobs"))
+		return
+	}
+	watch := wire.WatchJobs{Topic: q.Topic, Group: q.Records.Group, From: q.From, To: q.To, Jobs: q.Records.Jobs}
+	h.submitWatch(c, watch, func(_ []byte, err error) { done(nil, err) })
+}
+
+// watchJobs serves wire.MethodWatchJobs.
+func (h handlers) watchJobs(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	var watch wire.WatchJobs
+	if err := watch.Decode(c.Body); err != nil {
+		done(nil, err)
+		return
+	}
+	h.submitWatch(c, watch, done)
+}
+
+func (h handlers) submitWatch(c *wire.Call, watch wire.WatchJobs, done rpc.Done) {
+	id := c.Range
+	item := &replica.AwaitJobs{Request: watch, Until: h.peers.Deadline(c)}
+	item.Done = func(ended wire.EndedJobs, err error) {
+		if err != nil {
+			done(nil, h.store.redirect(h.store.failIfCorrupt(err), id, item.Request.Span()))
+			return
+		}
+		done(ended.Append(nil), nil)
+	}
 	h.store.Submit(id, item)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -22,6 +23,9 @@ type Records interface {
 	WriteRecords(ctx context.Context, writes []*events.RecordWrite) error
 	SendSignal(ctx context.Context, id base.RequestID, topic string, s *events.Signal) (timeline.Outcome, error)
 	ReadRecords(ctx context.Context, q *events.RecordQuery) (events.Records, error)
+	StreamEndedJobs(
+		ctx context.Context, q *events.RecordQuery, memory *admission.MemoryLimiter, send func(events.Records) error,
+	) error
 }
 
 // recordsServer is the Records service.
@@ -77,13 +81,9 @@ func describeRecordGrants(r *almanacv1.RecordsDescribeRequest) ([]rbac.Grant, er
 func (s *recordsServer) Await(
 	ctx context.Context, r *almanacv1.RecordsAwaitRequest,
 ) (*almanacv1.RecordsAwaitResponse, error) {
-	if ms := r.GetWaitMs(); ms < 0 || ms > maxReceiveWait.Milliseconds() {
-		return nil, s.status(fault.New(fault.Invalid, "the wait time is %d ms, but must be between 0 and %v",
-			ms, maxReceiveWait))
-	}
-	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: defaultReceiveWait}
-	if r.WaitMs != nil {
-		q.Wait = time.Duration(*r.WaitMs) * time.Millisecond
+	q, err := awaitQuery(r)
+	if err != nil {
+		return nil, s.status(err)
 	}
 	ctx, done := s.deliveries.authorizer.Watch(ctx, almanacv1.Records_Await_FullMethodName,
 		rbac.OnTopic(rbac.Publish, r.Topic))
@@ -100,19 +100,72 @@ func (s *recordsServer) Await(
 	return &almanacv1.RecordsAwaitResponse{Records: records, Incomplete: incomplete}, s.status(err)
 }
 
-func (s *recordsServer) read(
-	ctx context.Context, q *events.RecordQuery, refs ...*almanacv1.EventRef,
-) (records []*almanacv1.JobRecord, incomplete bool, err error) {
+// AwaitAll implements almanacv1.RecordsServer.
+func (s *recordsServer) AwaitAll(r *almanacv1.RecordsAwaitRequest, stream almanacv1.Records_AwaitAllServer) error {
+	return s.status(s.awaitAll(r, stream))
+}
+
+func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almanacv1.Records_AwaitAllServer) error {
+	q, err := awaitQuery(r)
+	if err != nil {
+		return err
+	}
+	if err := completeQuery(q, r.Events); err != nil {
+		return err
+	}
+	admitted, err := s.deliveries.memory.Enter()
+	if err != nil {
+		return err
+	}
+	defer admitted.Leave()
+	if err := admitted.Received(r); err != nil {
+		return err
+	}
+	ctx, cancel := s.deliveries.untilIsolated(stream.Context())
+	defer cancel()
+	defer context.AfterFunc(s.deliveries.stopping, cancel)()
+	err = s.records.StreamEndedJobs(ctx, q, s.deliveries.memory.Part(), func(found events.Records) error {
+		return stream.Send(&almanacv1.RecordsAwaitResponse{Records: recordMessages(found, q)})
+	})
+	if s.deliveries.stopping.Err() != nil {
+		return errStopping()
+	}
+	// A revoked permission cancels ctx, and must not look like the end of the wait.
+	return events.IsolationOr(ctx, cmp.Or(err, ctx.Err()))
+}
+
+func awaitQuery(r *almanacv1.RecordsAwaitRequest) (*events.RecordQuery, error) {
+	if ms := r.GetWaitMs(); ms < 0 || ms > maxReceiveWait.Milliseconds() {
+		return nil, fault.New(fault.Invalid, "the wait time is %d ms, but must be between 0 and %v", ms, maxReceiveWait)
+	}
+	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: defaultReceiveWait}
+	if r.WaitMs != nil {
+		q.Wait = time.Duration(*r.WaitMs) * time.Millisecond
+	}
+	return q, nil
+}
+
+// completeQuery validates a query, and adds its jobs.
+func completeQuery(q *events.RecordQuery, refs []*almanacv1.EventRef) (err error) {
 	err = cmp.Or(catalogue.CheckName("topic", q.Topic), catalogue.CheckName("group", q.Group), checkJobCount(len(refs)))
 	if err != nil {
-		return nil, false, err
+		return err
 	}
 	q.Events = make([]events.Ref, len(refs))
 	for i, m := range refs {
 		q.Events[i], err = eventRef(m)
 		if err != nil {
-			return nil, false, err
+			return err
 		}
+	}
+	return nil
+}
+
+func (s *recordsServer) read(
+	ctx context.Context, q *events.RecordQuery, refs ...*almanacv1.EventRef,
+) (records []*almanacv1.JobRecord, incomplete bool, err error) {
+	if err := completeQuery(q, refs); err != nil {
+		return nil, false, err
 	}
 	ctx, cancel := s.deliveries.untilIsolated(ctx)
 	defer cancel()
@@ -120,10 +173,14 @@ func (s *recordsServer) read(
 	if len(found.List) == 0 {
 		return nil, found.Incomplete, events.IsolationOr(ctx, err)
 	}
+	return recordMessages(found, q), found.Incomplete, nil
+}
+
+func recordMessages(found events.Records, q *events.RecordQuery) (list []*almanacv1.JobRecord) {
 	for i := range found.List {
-		records = append(records, recordMessage(&found.List[i], q, found.NowMS))
+		list = append(list, recordMessage(&found.List[i], q, found.NowMS))
 	}
-	return records, found.Incomplete, nil
+	return list
 }
 
 func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almanacv1.JobRecord {

@@ -78,6 +78,8 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"JobsRequest":       bodies[JobsRequest](),
 		"Permits":           bodies[Permits](),
 		"Jobs":              bodies[Jobs](),
+		"WatchJobs":         bodies[WatchJobs](),
+		"EndedJobs":         bodies[EndedJobs](),
 		"PartsRequest":      bodies[PartsRequest](),
 		"Parts":             bodies[Parts](),
 		"SnapshotKeepalive": bodies[SnapshotKeepalive](),

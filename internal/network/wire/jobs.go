@@ -49,6 +49,58 @@ type Job struct {
 	Member              string
 }
 
+// WatchJobs asks a range's leader which of some jobs have ended. The leader remembers the jobs
+// between the requests of a watch. It requires the feature level command.EndedJobsLevel.
+type WatchJobs struct {
+	ID       uint64 // chosen at random by the sender; with 0, the first response closes the watch
+	Topic    base.TopicID
+	Group    base.GroupID
+	From, To base.Partition    // the partitions [From, To), which must all be in one range
+	Jobs     []timeline.JobRef // by position; only the first request has them
+	Seen     uint32            // the number of ends that the sender has received
+}
+
+// Span returns the smallest key span that contains all of the watched partitions.
+func (x *WatchJobs) Span() base.Span {
+	return (&EventRead{Topic: x.Topic, From: x.From, To: x.To}).Span()
+}
+
+// Append implements Body.
+func (x *WatchJobs) Append(b []byte) []byte {
+	b = codec.AppendNumbers(b, x.ID, uint64(x.Topic), uint64(x.Group), uint64(x.From), uint64(x.To), uint64(x.Seen))
+	return appendJobRefs(b, x.Jobs)
+}
+
+// Decode implements Body.
+func (x *WatchJobs) Decode(b []byte) error {
+	d := codec.NewReader(b)
+	*x = WatchJobs{
+		ID: d.Uvarint(), Topic: base.TopicID(d.Uvarint()), Group: base.GroupID(d.Uvarint()),
+		From: base.Partition(d.Uint32()), To: base.Partition(d.Uint32()), Seen: d.Uint32(), Jobs: readJobRefs(&d),
+	}
+	return d.End("WatchJobs")
+}
+
+// EndedJobs is the response to WatchJobs.
+type EndedJobs struct {
+	Indexes []uint32 // in the first request's Jobs
+	Open    bool     // the leader still watches the other jobs
+}
+
+// Append implements Body.
+func (x *EndedJobs) Append(b []byte) []byte {
+	b = codec.AppendList(b, x.Indexes, func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) })
+	return codec.AppendBool(b, x.Open)
+}
+
+// Decode implements Body.
+func (x *EndedJobs) Decode(b []byte) error {
+	d := codec.NewReader(b)
+	x.Indexes = codec.List(&d, 1, func(d *codec.Reader, i *uint32) { *i = d.Uint32() })
+	x.Open = d.Bool()
+	return d.End("EndedJobs")
+}
+
 func appendUnfinishedQuery(b []byte, q *timeline.UnfinishedQuery) []byte {
 	b = binary.AppendUvarint(b, uint64(q.Group))
 	b = codec.AppendPosition(b, q.After)
@@ -87,7 +139,11 @@ func readUnfinishedPage(d *codec.Reader) *timeline.UnfinishedPage {
 func appendRecordQuery(b []byte, q *timeline.RecordQuery) []byte {
 	b = codec.AppendNumbers(b, uint64(q.Group), uint64(q.NowMS))
 	b = append(appendInts(b, q.Bytes), flags(q.Entries, q.OnlyEnded))
-	return codec.AppendList(b, q.Jobs, func(b []byte, j *timeline.JobRef) []byte {
+	return appendJobRefs(b, q.Jobs)
+}
+
+func appendJobRefs(b []byte, jobs []timeline.JobRef) []byte {
+	return codec.AppendList(b, jobs, func(b []byte, j *timeline.JobRef) []byte {
 		return timeline.AppendRef(codec.AppendNumbers(b, uint64(j.Partition)), &j.Ref)
 	})
 }
@@ -95,9 +151,13 @@ func appendRecordQuery(b []byte, q *timeline.RecordQuery) []byte {
 func readRecordQuery(d *codec.Reader) *timeline.RecordQuery {
 	q := &timeline.RecordQuery{Group: base.GroupID(d.Uvarint()), NowMS: int64(d.Uvarint()), Bytes: int(d.Varint())}
 	readFlags(d, &q.Entries, &q.OnlyEnded)
-	q.Jobs = codec.List(d, 4, func(d *codec.Reader, j *timeline.JobRef) {
+	q.Jobs = readJobRefs(d)
+	return q
+}
+
+func readJobRefs(d *codec.Reader) []timeline.JobRef {
+	return codec.List(d, 4, func(d *codec.Reader, j *timeline.JobRef) {
 		j.Partition = base.Partition(d.Uint32())
 		timeline.ReadRef(d, &j.Ref)
 	})
-	return q
 }

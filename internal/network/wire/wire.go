@@ -123,6 +123,7 @@ const (
 	MethodSnapshotKeepalive Method = 57 // body: SnapshotKeepalive; reply: empty
 
 	MethodAwaitJobs Method = 58 // body: EventRead with Records, sent to the leader; reply: empty
+	MethodWatchJobs Method = 59 // body: WatchJobs, sent to the leader; reply: EndedJobs
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

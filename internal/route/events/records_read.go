@@ -51,43 +51,88 @@ type Records struct {
 // ReadRecords reads jobs from all their ranges at once. An unavailable range fails the call only if
 // no other has a job to return. The admission.Call of ctx holds the memory of the result.
 func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Records, err error) {
-	if err := g.requireRecords(ctx); err != nil {
-		return found, err
-	}
-	waiting, stop := context.WithTimeout(ctx, q.Wait)
-	defer stop()
-	err = g.onTopic(ctx, q.Topic, func(t *catalogue.Topic) (err error) {
-		read := func(group base.GroupID) (Records, error) {
-			x := &recordsRead{gateway: g, query: q, topic: t, group: group}
-			return x.run(ctx, waiting)
-		}
-		if cached := g.topics.group(t, q.Group); cached != 0 {
-			found, err = read(cached)
-			if fault.KindOf(err) != fault.NotFound {
-				return err
-			}
-		}
-		group, err := g.awaitGroup(ctx, waiting, t, q.Group)
-		if err != nil {
-			return err
-		}
-		g.topics.putGroup(t, q.Group, group)
-		found, err = read(group)
+	x := newRecordsRead(g, q)
+	err = x.onGroup(ctx, func(waiting context.Context) (err error) {
+		found, err = x.run(ctx, waiting)
 		return err
 	})
 	found.NowMS = g.store.Timestamps().OracleTime()
 	return found, err
 }
 
-// awaitGroup looks up a group until `waiting` ends. A caller can ask for a result before the first
-// worker has created the group.
-func (g *Gateway) awaitGroup(ctx, waiting context.Context, t *catalogue.Topic, name string) (base.GroupID, error) {
+// recordsRead is the state of one RecordQuery.
+type recordsRead struct {
+	gateway *Gateway
+	query   *RecordQuery
+	jobs    []*queriedJob // in the query's order
+	// keepAlive is called whenever the cluster has responded during a wait.
+	keepAlive func() error
+
+	// onGroup sets these fields for each attempt.
+	topic *catalogue.Topic
+	group base.GroupID
+}
+
+// queriedJob is one job of a RecordQuery. Only the goroutine of its range changes it.
+type queriedJob struct {
+	index     int // in RecordQuery.Events
+	partition base.Partition
+	position  base.Position // as of the last read
+	sent      bool          // StreamEndedJobs has sent it
+}
+
+func newRecordsRead(g *Gateway, q *RecordQuery) *recordsRead {
+	x := &recordsRead{gateway: g, query: q, keepAlive: func() error { return nil }}
+	for i := range q.Events {
+		x.jobs = append(x.jobs, &queriedJob{index: i})
+	}
+	return x
+}
+
+// onGroup resolves the query's topic and group, and calls `read` with a context that ends with the
+// query's wait. It calls it again if a cached ID was stale.
+func (x *recordsRead) onGroup(ctx context.Context, read func(waiting context.Context) error) error {
+	g, q := x.gateway, x.query
+	if err := g.requireRecords(ctx); err != nil {
+		return err
+	}
+	// The router would report a deadline early, and with the error of an unavailable range.
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+	if q.Wait == 0 {
+		stop()
+	} else {
+		defer time.AfterFunc(q.Wait, stop).Stop()
+	}
+	return g.onTopic(ctx, q.Topic, func(t *catalogue.Topic) (err error) {
+		x.topic, x.group = t, g.topics.group(t, q.Group)
+		if x.group != 0 {
+			if err := read(waiting); fault.KindOf(err) != fault.NotFound {
+				return err
+			}
+		}
+		x.group, err = x.awaitGroup(ctx, waiting)
+		if err != nil {
+			return err
+		}
+		g.topics.putGroup(t, q.Group, x.group)
+		return read(waiting)
+	})
+}
+
+// awaitGroup looks up the group until `waiting` ends. A caller can ask for a result before the
+// first worker has created the group.
+func (x *recordsRead) awaitGroup(ctx, waiting context.Context) (base.GroupID, error) {
+	g, t := x.gateway, x.topic
 	for {
-		group, err := g.group(ctx, t, name)
+		group, err := g.group(ctx, t, x.query.Group)
 		if fault.KindOf(err) != fault.NotFound {
 			return group.ID, err
 		}
 		if current, failed := g.Topic(ctx, t.Name); failed != nil || current.ID != t.ID {
+			return 0, err
+		}
+		if err := x.keepAlive(); err != nil {
 			return 0, err
 		}
 		select {
@@ -98,14 +143,6 @@ func (g *Gateway) awaitGroup(ctx, waiting context.Context, t *catalogue.Topic, n
 	}
 }
 
-// recordsRead is one attempt of ReadRecords.
-type recordsRead struct {
-	gateway *Gateway
-	query   *RecordQuery
-	topic   *catalogue.Topic
-	group   base.GroupID
-}
-
 // rangeRecords is the result of one range.
 type rangeRecords struct {
 	Records
@@ -113,7 +150,7 @@ type rangeRecords struct {
 }
 
 func (x *recordsRead) run(ctx, waiting context.Context) (all Records, err error) {
-	ranges, err := x.byRange(ctx)
+	ranges, err := x.byRange(ctx, x.jobs)
 	if err != nil {
 		return all, err
 	}
@@ -161,21 +198,20 @@ func (x *recordsRead) run(ctx, waiting context.Context) (all Records, err error)
 	return all, err
 }
 
-// byRange returns an empty Record for each job, grouped by range and sorted by partition.
-func (x *recordsRead) byRange(ctx context.Context) (ranges [][]Record, err error) {
-	jobs := make([]Record, len(x.query.Events))
-	for i := range jobs {
-		p, err := x.query.Events[i].partition(x.topic)
+// byRange returns the jobs grouped by range and sorted by partition.
+func (x *recordsRead) byRange(ctx context.Context, jobs []*queriedJob) (ranges [][]*queriedJob, err error) {
+	for _, j := range jobs {
+		j.partition, err = x.query.Events[j.index].partition(x.topic)
 		if err != nil {
 			return nil, err
 		}
-		jobs[i] = Record{Index: i, Partition: p}
 	}
-	slices.SortStableFunc(jobs, func(a, b Record) int { return cmp.Compare(a.Partition, b.Partition) })
-	parts, err := x.gateway.parts(ctx, x.topic, part{jobs[0].Partition, jobs[len(jobs)-1].Partition + 1})
+	byPartition := func(a, b *queriedJob) int { return cmp.Compare(a.partition, b.partition) }
+	jobs = slices.SortedStableFunc(slices.Values(jobs), byPartition)
+	parts, err := x.gateway.parts(ctx, x.topic, partitionsOf(jobs))
 	for _, p := range parts {
 		n := 0
-		for n < len(jobs) && jobs[n].Partition < p.to {
+		for n < len(jobs) && jobs[n].partition < p.to {
 			n++
 		}
 		if n > 0 {
@@ -186,67 +222,88 @@ func (x *recordsRead) byRange(ctx context.Context) (ranges [][]Record, err error
 	return ranges, err
 }
 
+// partitionsOf returns the partitions from the first to the last of some sorted jobs.
+func partitionsOf(jobs []*queriedJob) part {
+	return part{jobs[0].partition, jobs[len(jobs)-1].partition + 1}
+}
+
+// hasSplit reports whether err means that some sorted jobs are no longer in one range.
+func hasSplit(err error, jobs []*queriedJob) bool {
+	return fault.KindOf(err) == fault.WrongRange && jobs[0].partition != jobs[len(jobs)-1].partition
+}
+
 // awaitRange reads the jobs of one range until it has one to return, or `waiting` ends.
-func (x *recordsRead) awaitRange(ctx, waiting context.Context, jobs []Record, bytes int) (Records, error) {
+func (x *recordsRead) awaitRange(ctx, waiting context.Context, jobs []*queriedJob, bytes int) (Records, error) {
 	for {
-		found, err := x.readRange(ctx, jobs, bytes)
-		if err == nil && len(found.List) == 0 && !found.Incomplete {
+		found, unread, err := x.readRange(ctx, jobs, bytes)
+		if err == nil && len(found) == 0 && len(unread) == 0 {
 			if waiting.Err() != nil {
-				return found, nil
+				return Records{}, nil
 			}
-			byPosition := func(j *Record) timeline.Ref { return timeline.Ref{Position: j.Position} }
-			err = x.gateway.router.AwaitJobs(waiting, x.request(jobs, byPosition))
+			_, err = x.gateway.router.WatchJobs(waiting, x.watchRequest(jobs))
 			if err == nil {
 				continue
 			}
 			if waiting.Err() != nil || fault.KindOf(err) == fault.Deadline {
-				return found, nil
+				return Records{}, nil
 			}
 		}
-		if fault.KindOf(err) == fault.WrongRange && len(jobs) > 1 { // The range has split.
+		if hasSplit(err, jobs) {
 			return Records{Incomplete: true}, nil
 		}
-		return found, err
+		return Records{List: found, Incomplete: len(unread) > 0}, err
 	}
 }
 
-func (x *recordsRead) request(jobs []Record, refOf func(*Record) timeline.Ref) *wire.EventRead {
+// watchRequest names jobs of one range by the positions that readRange has found.
+func (x *recordsRead) watchRequest(jobs []*queriedJob) *wire.WatchJobs {
+	refs := make([]timeline.JobRef, len(jobs))
+	for i, j := range jobs {
+		refs[i] = timeline.JobRef{Partition: j.partition, Ref: timeline.Ref{Position: j.position}}
+	}
+	p := partitionsOf(jobs)
+	return &wire.WatchJobs{Topic: x.topic.ID, Group: x.group, From: p.from, To: p.to, Jobs: refs}
+}
+
+func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead {
 	q := &timeline.RecordQuery{
-		Group: x.group, Entries: x.query.Entries, OnlyEnded: x.query.OnlyEnded,
+		Group: x.group, Entries: x.query.Entries, OnlyEnded: x.query.OnlyEnded, Bytes: bytes,
 		Jobs: make([]timeline.JobRef, len(jobs)), NowMS: x.gateway.store.Timestamps().OracleTime(),
 	}
-	for i := range jobs {
-		q.Jobs[i] = timeline.JobRef{Partition: jobs[i].Partition, Ref: refOf(&jobs[i])}
+	for i, j := range jobs {
+		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].Ref}
 	}
-	return &wire.EventRead{Topic: x.topic.ID, From: jobs[0].Partition, To: jobs[len(jobs)-1].Partition + 1, Records: q}
+	p := partitionsOf(jobs)
+	return &wire.EventRead{Topic: x.topic.ID, From: p.from, To: p.to, Records: q}
 }
 
-// readRange fills in the jobs of one range, and returns those that the query selects.
-func (x *recordsRead) readRange(ctx context.Context, jobs []Record, bytes int) (found Records, err error) {
-	request := x.request(jobs, func(j *Record) timeline.Ref { return x.query.Events[j.Index].Ref })
-	request.Records.Bytes = bytes
+// readRange reads a page of one range's jobs. It returns those that the query selects, and the jobs
+// after the page.
+func (x *recordsRead) readRange(
+	ctx context.Context, jobs []*queriedJob, bytes int,
+) (found []Record, unread []*queriedJob, err error) {
+	request := x.readRequest(jobs, bytes)
 	reply, err := x.gateway.router.ReadEvents(ctx, request)
 	if err != nil {
-		return found, err
+		return nil, nil, err
 	}
 	views := reply.Records.Jobs
 	if len(views) == 0 {
-		return found, groupDeleted(x.query.Group)
+		return nil, nil, groupDeleted(x.query.Group)
 	}
-	found.Incomplete = len(views) < len(jobs)
-	for i := range views {
-		j := &jobs[i]
-		j.JobView = views[i]
-		if x.query.Running && j.Status == timeline.StatusReady {
-			if err := x.checkRunning(ctx, j); err != nil {
-				return found, err
+	for i, view := range views {
+		jobs[i].position = view.Position
+		record := Record{JobView: view, Index: jobs[i].index, Partition: jobs[i].partition}
+		if x.query.Running && view.Status == timeline.StatusReady {
+			if err := x.checkRunning(ctx, &record); err != nil {
+				return nil, nil, err
 			}
 		}
-		if j.Status.Ended() || !x.query.OnlyEnded {
-			found.List = append(found.List, *j)
+		if request.Records.Selects(&view) {
+			found = append(found, record)
 		}
 	}
-	return found, nil
+	return found, jobs[len(views):], nil
 }
 
 func (x *recordsRead) checkRunning(ctx context.Context, j *Record) error {

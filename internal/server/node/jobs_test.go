@@ -29,7 +29,9 @@ type polled struct {
 }
 
 func startPolled(t *testing.T, count, payloadBytes int, policy *almanacv1.GroupPolicy) *polled {
-	n := start(t, testOptions(t.TempDir()))
+	o := testOptions(t.TempDir())
+	o.HTTPAPI = true
+	n := start(t, o)
 	p := &polled{
 		Client: connect(t, n), node: n, t: t, ctx: poll.Context(t, 2*time.Minute),
 		events: almanacv1.NewEventsClient(rawConnection(t, n.Address())),

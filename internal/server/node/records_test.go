@@ -3,6 +3,8 @@ package node
 import (
 	"context"
 	"fmt"
+	"io"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -34,12 +36,43 @@ func (p *polled) write(writes ...*almanacv1.RecordWrite) []*almanacv1.RecordWrit
 	return r.Results
 }
 
-// awaitAll returns the ended jobs with the IDs from 0 to count-1.
-func (p *polled) awaitAll(count int) (map[string]*almanacv1.JobRecord, error) {
-	request := &almanacv1.RecordsAwaitRequest{Topic: "t", Group: "g"}
+// awaitRequest names the jobs with the IDs from 0 to count-1.
+func awaitRequest(count int) *almanacv1.RecordsAwaitRequest {
+	request := &almanacv1.RecordsAwaitRequest{Topic: "t", Group: "g", WaitMs: new(int64(60_000))}
 	for i := range count {
 		request.Events = append(request.Events, &almanacv1.EventRef{MessageId: fmt.Sprint(i)})
 	}
+	return request
+}
+
+// streamAll returns the ended jobs of an awaitRequest from one call of AwaitAll.
+func (p *polled) streamAll(count int) (map[string]*almanacv1.JobRecord, error) {
+	stream, err := p.records().AwaitAll(p.ctx, awaitRequest(count))
+	if err != nil {
+		return nil, err
+	}
+	ended := map[string]*almanacv1.JobRecord{}
+	for {
+		r, err := stream.Recv()
+		if err == io.EOF {
+			return ended, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		for _, record := range r.Records {
+			id := fmt.Sprint(record.Index)
+			if ended[id] != nil {
+				return nil, fmt.Errorf("job %s was sent twice", id)
+			}
+			ended[id] = record
+		}
+	}
+}
+
+// awaitAll is like streamAll, but repeats Await.
+func (p *polled) awaitAll(count int) (map[string]*almanacv1.JobRecord, error) {
+	request := awaitRequest(count)
 	ended := map[string]*almanacv1.JobRecord{}
 	for len(request.Events) > 0 {
 		r, err := p.records().Await(p.ctx, request)
@@ -55,15 +88,23 @@ func (p *polled) awaitAll(count int) (map[string]*almanacv1.JobRecord, error) {
 	return ended, nil
 }
 
-// Together, the results exceed both one command and one response.
 func TestRecordsAwaitReturnsEveryEndAcrossSplit(t *testing.T) {
+	testEveryEndAcrossSplit(t, (*polled).awaitAll)
+}
+
+func TestRecordsAwaitAllReturnsEveryEndAcrossSplit(t *testing.T) {
+	testEveryEndAcrossSplit(t, (*polled).streamAll)
+}
+
+// Together, the results exceed both one command and one response.
+func testEveryEndAcrossSplit(t *testing.T, await func(*polled, int) (map[string]*almanacv1.JobRecord, error)) {
 	t.Parallel()
 	p := startPolled(t, 14, 1, &almanacv1.GroupPolicy{})
 	var ended map[string]*almanacv1.JobRecord
 	done := make(chan error)
 	go func() {
 		var err error
-		ended, err = p.awaitAll(len(p.deliveries))
+		ended, err = await(p, len(p.deliveries))
 		done <- err
 	}()
 	p.check(p.cluster.Split(p.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 1}))
@@ -96,6 +137,73 @@ func TestRecordsAwaitReturnsEveryEndAcrossSplit(t *testing.T) {
 		if got := fmt.Sprint(written[i].Outcome, r.Status, " ", strings.TrimSpace(string(r.Result))); got != want {
 			t.Errorf("job %d: %s, want %s", i, got, want)
 		}
+	}
+}
+
+func TestRecordsAreReadOnlyWithinTheMemoryBudget(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	p.write(&almanacv1.RecordWrite{DeliveryId: p.deliveries[0].Id, Action: finishAction, Value: []byte("small")})
+	want := func(code codes.Code, httpStatus int) {
+		t.Helper()
+		refs := awaitRequest(1).Events
+		errs := map[string]error{}
+		_, errs["Await"] = p.awaitAll(1)
+		_, errs["AwaitAll"] = p.streamAll(1)
+		_, errs["Load"] = p.records().Load(p.ctx, &almanacv1.RecordsLoadRequest{Topic: "t", Group: "g", Events: refs})
+		_, errs["Describe"] = p.records().Describe(p.ctx,
+			&almanacv1.RecordsDescribeRequest{Topic: "t", Group: "g", Event: refs[0]})
+		for method, err := range errs {
+			if got := p.readOverHTTP(method); grpcstatus.Code(err) != code || got != httpStatus {
+				t.Errorf("%s: %v over gRPC and %d over HTTP, want %v and %d", method, err, got, code, httpStatus)
+			}
+		}
+	}
+	// The remainder suffices for this result, but the node cannot know that before it has read it.
+	pool := p.node.memory.requests
+	taken := int(pool.Limit()) - timeline.MaxValueBytes
+	pool.Hold(taken)
+	want(codes.ResourceExhausted, http.StatusTooManyRequests)
+	pool.Put(taken)
+	want(codes.OK, http.StatusOK)
+	poll.Until(t, 10*time.Second, "the release of all memory", func(context.Context) int64 { return pool.Used() })
+}
+
+// readOverHTTP asks for the job with the ID 0, and returns the response's status.
+func (p *polled) readOverHTTP(method string) int {
+	body := `{"topic": "t", "group": "g", "events": [{"messageId": "0"}]}`
+	if method == "Describe" {
+		body = `{"topic": "t", "group": "g", "event": {"messageId": "0"}}`
+	}
+	url := "http://" + p.node.HTTPAddress() + "/almanac.v1.Records/" + method
+	r, err := http.NewRequestWithContext(p.ctx, http.MethodPost, url, strings.NewReader(body))
+	p.check(r, err)
+	r.Header = http.Header{"Content-Type": {"application/json"}, "Accept": {"application/x-ndjson"}}
+	r.Close = true
+	response, err := http.DefaultClient.Do(r)
+	p.check(response, err)
+	defer response.Body.Close()
+	return response.StatusCode
+}
+
+// A node of this size allows a connection only 32 ordinary streams.
+func TestRecordsAwaitAllServesManyStreamsUntilTheNodeStops(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	streams := make([]almanacv1.Records_AwaitAllClient, 150)
+	for i := range streams {
+		var err error
+		streams[i], err = p.records().AwaitAll(p.ctx, awaitRequest(2))
+		p.check(nil, err)
+		p.check(streams[i].Recv()) // The second job is unknown.
+	}
+	stop(p.node)
+	var err error
+	for err == nil {
+		_, err = streams[0].Recv()
+	}
+	if !strings.Contains(err.Error(), "shutting down") {
+		t.Errorf("the stream ended with %v", err)
 	}
 }
 

@@ -98,19 +98,24 @@ func (x *recordReader) open(p base.Partition) (ok bool, err error) {
 	return err == nil && !x.g.Deleted(), err
 }
 
-// AnySettled reports whether one of the jobs, which must be given by position, is acked or dead.
-func AnySettled(r storage.Reader, topic base.TopicID, q *RecordQuery) (bool, error) {
-	x := recordReader{RecordQuery: q, r: r, topic: topic}
-	for _, job := range q.Jobs {
-		if ok, err := x.open(job.Partition); !ok {
-			return true, err
+// SettledJobs returns the indexes of the jobs that are acked or dead, or whose group is deleted.
+// The jobs must be given by position.
+func SettledJobs(r storage.Reader, topic base.TopicID, group base.GroupID, jobs []JobRef) (settled []int, err error) {
+	x := recordReader{RecordQuery: &RecordQuery{Group: group}, r: r, topic: topic}
+	for i, job := range jobs {
+		var state GroupState
+		exists, err := x.open(job.Partition)
+		if exists {
+			state, err = x.p.deliveryState(r, &x.g, job.Position)
 		}
-		state, err := x.p.deliveryState(r, &x.g, job.Position)
-		if state.DeliveryState == Acked || state.DeliveryState == DeadLettered || err != nil {
-			return true, err
+		if err != nil {
+			return nil, err
+		}
+		if !exists || state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
+			settled = append(settled, i)
 		}
 	}
-	return false, nil
+	return settled, nil
 }
 
 // ReadRecords answers a query. It reserves memory for the selected jobs, which the caller must
