@@ -6,6 +6,7 @@ import type {
   MessageShape,
 } from "@bufbuild/protobuf";
 import { create } from "@bufbuild/protobuf";
+import { inHandler } from "./attempt.js";
 import { type CallOptions, type Policy, policyOf } from "./call.js";
 import { checkResult } from "./callbacks.js";
 import { Connection } from "./connection.js";
@@ -40,15 +41,15 @@ import { ResultPoller } from "./results.js";
 import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
 import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
 import type { Credentials } from "./session.js";
+import type { Source } from "./source.js";
 import { parseHandle, type TaskHandle } from "./tasks/handle.js";
 import { Queue } from "./tasks/queue.js";
 import { type ServeOptions, taskSources } from "./tasks/serve.js";
 import type { QueueOptions } from "./tasks/settings.js";
 import { createGroup, createTopic, type GroupOptions, type TopicOptions } from "./topics.js";
 import { currentRevision, type Transaction, transact } from "./transaction.js";
-import { Updater } from "./updater.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
-import { inHandler, PollingWorker, type Source, type Worker, type WorkerOptions } from "./worker.js";
+import { PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
 
 export type AlmanacOptions = Credentials &
   Optional<{
@@ -442,13 +443,12 @@ export class Almanac implements AsyncDisposable {
 
   #work<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
     checkOptions("work", options);
-    const updater = new Updater(this.#connection, topic, group);
-    return this.#startWorker([{ updater, runner, results: options.results ?? false }], options);
+    return this.#startWorker([{ topic, group, runner, results: options.results ?? false }], options);
   }
 
   #startWorker<T>(sources: Source<T>[], options: WorkerOptions<T>): Worker {
     if (this.#closing) throw closedError();
-    const worker: Worker = new PollingWorker(sources, options, () => this.#workers.delete(worker));
+    const worker: Worker = new PollingWorker(this.#connection, sources, options, () => this.#workers.delete(worker));
     this.#workers.add(worker);
     return worker;
   }

@@ -1,9 +1,9 @@
 import { Abort, onAbort, sleep } from "./abort.js";
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
-import { type AlmanacError, cancelled, TransportError } from "./errors.js";
+import { type AlmanacError, cancelled, hasReason, TransportError } from "./errors.js";
 import type { Attempt } from "./http.js";
-import { afterUnknownOutcome, backoff, Failure, mayRetry, ruleFor } from "./retry.js";
+import { afterUnknownOutcome, backoff, Failure, isOutage, mayRetry, ruleFor } from "./retry.js";
 import type { Rotation } from "./rotation.js";
 import { noResponse } from "./session.js";
 import { SilenceTimer } from "./silence.js";
@@ -32,6 +32,8 @@ export interface Policy extends CallOptions {
   readonly nodes?: Rotation;
   /** Aborting the response would lose jobs, so it may outlast the timeout while it is arriving. */
   readonly awaitsResponse?: boolean;
+  /** After an outage, the call fails over and throws, because its caller will send another request. */
+  readonly callerRetries?: boolean;
 }
 
 /** Takes only the options of a call, so that no other one is mistaken for a part of the policy. */
@@ -130,9 +132,10 @@ export class Call {
     this.uncertain ||= outcome === "unknown" && this.#policy.kind !== "read";
     if (this.#interruption()) return; // the next attempt reports it
     const endpointFailed = outcome === "not sent" || error instanceof TransportError || ruleFor(error).failOver;
-    // A worker has no other calls that could reveal a node in a minority.
-    const workerTimedOut = this.#policy.nodes && error.reason === "deadline_exceeded";
-    if (endpointFailed || workerTimedOut) this.#nodes.failOver(attempt.endpoint);
+    // A worker has no other calls that could reveal a node in a minority, and a node limits its polls.
+    const workerMoves = this.#policy.nodes && hasReason(error, "deadline_exceeded", "busy");
+    if (endpointFailed || workerMoves) this.#nodes.failOver(attempt.endpoint);
+    if (this.#policy.callerRetries && session.established && isOutage(error)) throw error;
 
     const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
     const next = now() + delay;

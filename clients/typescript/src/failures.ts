@@ -14,9 +14,9 @@ export function describeFailure(error: unknown, step: string | undefined): strin
 }
 
 /** The default of a worker's `onError`. */
-export function logError(groups: string, error: unknown, job?: Job): void {
+export function logError(group: string, error: unknown, job?: Job): void {
   const place = job ? `, ${describeJob(job)}${inStep(job.steps?.originOf(error))}` : "";
-  console.error("%s", `almanac: worker of ${groups}${place}:`, error);
+  console.error("%s", `almanac: worker of ${group}${place}:`, error);
 }
 
 function describeJob(job: Job): string {

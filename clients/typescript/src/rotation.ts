@@ -17,6 +17,11 @@ export class Rotation {
     if (this.current === from) this.#index++;
   }
 
+  /** Moves to the node of another rotation. */
+  follow(other: Rotation): void {
+    this.#index = other.#index;
+  }
+
   /** Returns a rotation that starts at the same node, and moves on its own. */
   fork(): Rotation {
     return new Rotation(this.#endpoints, this.#index);

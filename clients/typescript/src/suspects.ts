@@ -26,10 +26,11 @@ let lastSeen = Number.NEGATIVE_INFINITY;
 /** A poll counts as open until the cluster has confirmed the snoozes of its suspects. */
 const openPolls = new Set<Promise<unknown>>();
 
-/** The promises of both functions resolve when the worker has reported the job's result. */
-interface Actions {
-  run(delivery: Delivery, mayStart?: Promise<unknown>): Promise<void>;
-  skip(delivery: Delivery, update: Update): Promise<void>;
+/** A job of a poll. The promises of both functions resolve when the worker has reported its result. */
+export interface Arrival {
+  readonly delivery: Delivery;
+  run(mayStart?: Promise<unknown>): Promise<void>;
+  skip(update: Update): Promise<void>;
 }
 
 /** Returns the end of the current pause, if there is one. No poll may start during a pause. */
@@ -42,39 +43,35 @@ export function expectsSuspects(): boolean {
   return slotTaken || now() - lastSeen < returnTime;
 }
 
-/**
- * Runs the jobs of a poll that has just started, except for the suspects that must wait. It returns
- * all deliveries.
- */
-export async function admit(poll: Promise<Delivery[]>, actions: Actions): Promise<Delivery[]> {
-  const dispatched = poll.then((deliveries) => dispatch(deliveries, actions));
+/** Runs the jobs of a poll that has just started, except for the suspects that must wait. */
+export async function admit(poll: Promise<Arrival[]>): Promise<void> {
+  const dispatched = poll.then(dispatch);
   const confirmed = dispatched.then((snoozes) => Promise.all(snoozes));
   const close = (): boolean => openPolls.delete(confirmed);
   openPolls.add(confirmed);
   confirmed.then(close, close);
   await dispatched;
-  return poll;
 }
 
 /** Returns the snoozes that it has started. */
-function dispatch(deliveries: Delivery[], actions: Actions): Promise<void>[] {
+function dispatch(arrivals: Arrival[]): Promise<void>[] {
   const snoozes = [];
-  for (const delivery of deliveries) {
+  for (const { delivery, run, skip } of arrivals) {
     if (delivery.unanswered < suspectThreshold) {
-      void actions.run(delivery);
+      void run();
       continue;
     }
     lastSeen = now();
-    if (slotTaken) snoozes.push(actions.skip(delivery, snoozeFor(delivery)));
-    else runSuspect(delivery, actions);
+    if (slotTaken) snoozes.push(skip(snoozeFor(delivery)));
+    else runSuspect(run);
   }
   return snoozes;
 }
 
-function runSuspect(delivery: Delivery, actions: Actions): void {
+function runSuspect(run: Arrival["run"]): void {
   slotTaken = true;
   const mayStart = settlesWithin(Promise.allSettled(openPolls), confirmationTimeout);
-  const answered = actions.run(delivery, mayStart);
+  const answered = run(mayStart);
   pause = mayStart.then(async () => {
     await settlesWithin(answered, maxPause);
     pause = undefined;

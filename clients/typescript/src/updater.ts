@@ -36,7 +36,6 @@ export const maxCallTimeout = 30_000;
 
 /** Makes the calls for a worker's deliveries. Concurrent jobs share their requests. */
 export class Updater {
-  #nodes: Rotation | undefined;
   readonly resends: Resends;
   readonly #fallbacks: Map<number, Updater>;
   /** The part of the ack deadline for which a first attempt waits. */
@@ -65,21 +64,12 @@ export class Updater {
     readonly connection: Connection,
     readonly topic: string,
     readonly group: string,
+    readonly nodes: Rotation,
     parent?: Updater,
   ) {
-    this.#nodes = parent?.nodes.fork();
     this.resends = parent?.resends ?? new Resends();
     this.#fallbacks = parent ? parent.#fallbacks : new Map();
     this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
-  }
-
-  /**
-   * A worker fails over on its own, because a node may have lost only its topic's leaders. It starts
-   * at the node that its setup has reached.
-   */
-  get nodes(): Rotation {
-    this.#nodes ??= this.connection.nodes.fork();
-    return this.#nodes;
   }
 
   /**
@@ -87,7 +77,8 @@ export class Updater {
    * may be unavailable, so they must neither delay nor move any other calls.
    */
   fallback(partition: number): Updater {
-    const updater = this.#fallbacks.get(partition) ?? new Updater(this.connection, this.topic, this.group, this);
+    const updater =
+      this.#fallbacks.get(partition) ?? new Updater(this.connection, this.topic, this.group, this.nodes.fork(), this);
     this.#fallbacks.set(partition, updater);
     return updater;
   }

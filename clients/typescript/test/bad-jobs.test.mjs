@@ -81,7 +81,7 @@ test("a suspect that blocks the event loop leaves no poll open for other suspect
   await prepare("idle", [], 5);
   let open = 0;
   const client = await clientThrough(t, node, async ({ method, forward }) => {
-    if (method !== "Receive") return forward();
+    if (method !== "ReceiveAny") return forward();
     open++;
     return forward().finally(() => open--);
   });

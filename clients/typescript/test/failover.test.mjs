@@ -4,19 +4,16 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 import {
   DeliveryAction,
-  ReceiveResponseSchema,
+  ReceiveAnyResponseSchema,
   UpdateDeliveriesRequestSchema,
   UpdateDeliveriesResponseSchema,
 } from "@almanacdb/client/api/events";
 import { RecordsWriteRequestSchema, RecordsWriteResponseSchema } from "@almanacdb/client/api/records";
-import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
-import { clientThrough, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
-const protobuf = { "content-type": "application/proto" };
 const timedOut = { error: { detail: { reason: "deadline_exceeded" } } };
-
-const respond = (schema, fields) => new Response(toBinary(schema, create(schema, fields)), { headers: protobuf });
 
 test("a blocked event loop does not lose the response to a poll", async () => {
   const { client } = node;
@@ -60,7 +57,7 @@ test("a deadline counts from the start of the poll", async (t) => {
     const response = await forward();
     if (method === "UpdateDeliveries") extended = true;
     // That is less than a poll's wait, but more than a third of the deadline.
-    if (method === "Receive") await sleep(800);
+    if (method === "ReceiveAny") await sleep(800);
     return response;
   });
   const extendedFirst = deferred();
@@ -75,7 +72,7 @@ test("a job is extended before it starts if other handlers have blocked the even
   for (const id of "abc") await node.client.publish("queue", "", { id });
   let updates = 0;
   const client = await clientThrough(t, node, ({ method, forward }) => {
-    if (method === "UpdateDeliveries" || method === "Receive") updates++;
+    if (method === "UpdateDeliveries" || method === "ReceiveAny") updates++;
     return forward();
   });
   const seen = [];
@@ -131,7 +128,7 @@ test("an ack is repeated after its deadline", async (t) => {
   let state = "waiting";
   const client = await clientThrough(t, node, async ({ method, body, forward }) => {
     if (state === "waiting") return forward();
-    if (method !== "UpdateDeliveries") return sleep(100, new Response(null, { headers: protobuf }));
+    if (method !== "UpdateDeliveries") return sleep(100, respond(ReceiveAnyResponseSchema));
     const { updates } = fromBinary(UpdateDeliveriesRequestSchema, body);
     if (state === "late" && updates.some(({ action }) => action === DeliveryAction.ACK)) acked.resolve();
     return respond(UpdateDeliveriesResponseSchema, { results: updates.map(() => timedOut) });
@@ -208,7 +205,7 @@ test("an update that fails on its own moves to another node, but the polls stay"
   const acked = deferred();
   const start = (name) =>
     proxy(t, node, ({ method, forward }) => {
-      if (method === "Receive") polled.add(name);
+      if (method === "ReceiveAny") polled.add(name);
       if (method !== "UpdateDeliveries") return forward();
       if (!polled.has(name)) return forward().finally(acked.resolve);
       return respond(UpdateDeliveriesResponseSchema, { results: [timedOut] });
@@ -228,7 +225,7 @@ test("the polls start at the node that the setup has reached", async (t) => {
   const start = (name) =>
     proxy(t, node, ({ method, forward }) => {
       failing ??= name;
-      if (method === "Receive") polled.resolve(name);
+      if (method === "ReceiveAny") polled.resolve(name);
       return name === failing ? new Response("", { status: 503 }) : forward();
     });
   const client = new Almanac({ endpoints: [await start("a"), await start("b")] });
@@ -248,9 +245,9 @@ test("the extensions of different partitions share no request", async (t) => {
   const requests = [];
   const client = await clientThrough(t, node, async ({ method, body, forward }) => {
     const response = await forward();
-    if (method === "Receive") {
-      const { events } = fromBinary(ReceiveResponseSchema, new Uint8Array(await response.clone().arrayBuffer()));
-      for (const { id, partition } of events) partitions.set(id, partition);
+    if (method === "ReceiveAny") {
+      const { results } = fromBinary(ReceiveAnyResponseSchema, new Uint8Array(await response.clone().arrayBuffer()));
+      for (const { id, partition } of results[0]?.events ?? []) partitions.set(id, partition);
     } else if (method === "UpdateDeliveries") {
       const { updates } = fromBinary(UpdateDeliveriesRequestSchema, body);
       requests.push(updates.filter((u) => u.action === DeliveryAction.EXTEND).map((u) => partitions.get(u.id)));

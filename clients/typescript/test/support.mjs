@@ -5,6 +5,7 @@ import { after, before } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 import { startDevNode } from "@almanacdb/client/testing";
+import { create, toBinary } from "@bufbuild/protobuf";
 
 /** Starts one node for the tests of a file. */
 export function sharedNode() {
@@ -69,6 +70,9 @@ export const clientAtLevel = (t, node, level) =>
     const headers = [...response.headers].filter(([name]) => name !== "content-length");
     return new Response(Uint8Array.of(8, level), { headers });
   });
+
+export const respond = (schema, fields) =>
+  new Response(toBinary(schema, create(schema, fields)), { headers: { "content-type": "application/proto" } });
 
 export const rejection = (reason, fields) => Response.json({ error: "injected", reason, ...fields }, { status: 400 });
 

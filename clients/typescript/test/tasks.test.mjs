@@ -252,19 +252,9 @@ test("an unchanged rule is not written again, however it is spelled", async (t) 
   }
 });
 
-/** A slow node can answer a poll before it has found any job. This client's node never does. */
-const withPromptNode = (t, hasJobs) =>
-  clientThrough(t, node, async ({ method, forward }) => {
-    for (;;) {
-      const response = await forward();
-      if (method !== "Receive" || !response || !hasJobs()) return response;
-      if ((await response.clone().arrayBuffer()).byteLength > 0) return response;
-    }
-  });
-
-test("a free slot takes a job of the first queue that has one", async (t) => {
+test("a free slot takes a job of the first queue that has one", async () => {
   const order = [];
-  const client = await withPromptNode(t, () => order.length < 3);
+  const { client } = node;
   const [high, low] = ["high", "low"].map((name) => client.queue(name, { partitions: 1 }));
   const urgent = high.task("a", (_job, name) => order.push(name));
   const bulk = low.task("a", (_job, name) => order.push(name));
@@ -276,9 +266,9 @@ test("a free slot takes a job of the first queue that has one", async (t) => {
   assert.deepEqual(order, ["a", "b", "c", "y", "z"]);
 });
 
-test("large jobs keep their priority", async (t) => {
+test("large jobs keep their priority", async () => {
   const order = [];
-  const client = await withPromptNode(t, () => order.length < 30);
+  const { client } = node;
   const queues = ["large", "small"].map((name) => client.queue(name, { partitions: 1 }));
   const [large, small] = queues.map((queue) => queue.task("a", () => order.push(queue.name)));
   for (let i = 0; i < 30; i++) await large.enqueue("x".repeat(200_000));

@@ -86,7 +86,7 @@ test("stop releases the jobs of an idle worker's poll that is in flight", async 
   let worker;
   let polls = 0;
   const client = await clientThrough(t, node, async ({ method, forward }) => {
-    if (method !== "Receive") return forward();
+    if (method !== "ReceiveAny") return forward();
     if (++polls === 1) return new Response("", { headers: { "content-type": "application/proto" } });
     const response = await forward();
     void worker.stop();
@@ -102,7 +102,7 @@ test("stop releases the jobs of an idle worker's poll that is in flight", async 
 test("a stopping worker does not repeat a failed poll", async (t) => {
   let polls = 0;
   const client = await clientThrough(t, node, ({ method, forward }) => {
-    if (method !== "Receive") return forward();
+    if (method !== "ReceiveAny") return forward();
     polls++;
     void worker.stop();
   });
@@ -115,7 +115,7 @@ test("a proxy's rejection ends a worker only before its first successful poll", 
   await prepare("proxied", ["a"], { maxAttempts: 1 });
   const faults = { Receive: [404, 0, 404, 401, 403, 400], UpdateDeliveries: [404, 401, 403] };
   const client = await clientThrough(t, node, ({ method, forward }) => {
-    const status = faults[method]?.shift();
+    const status = method === "ReceiveAny" ? 404 : faults[method]?.shift();
     return status ? new Response("<html>", { status }) : forward();
   });
   const start = (options) => client.work("proxied", "g", () => {}, options);
@@ -190,7 +190,7 @@ test("an outage does not count as a failure of a transactional job", async (t) =
 test("a worker survives a failed poll, but not a missing topic", async (t) => {
   let polls = 0;
   const client = await clientThrough(t, node, ({ method, forward }) =>
-    method === "Receive" && ++polls === 1 ? rejection("disk_full") : forward(),
+    method === "ReceiveAny" && ++polls === 1 ? rejection("disk_full") : forward(),
   );
   const errors = [];
   const worker = client.work("missing", "g", () => {}, { onError: (error) => errors.push(error.reason) });

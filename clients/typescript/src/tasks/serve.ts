@@ -1,4 +1,5 @@
 import type { Almanac } from "../almanac.js";
+import { jobTimeout } from "../attempt.js";
 import { checkResult } from "../callbacks.js";
 import { AlmanacError, invalid } from "../errors.js";
 import { taskHeader } from "../events.js";
@@ -6,9 +7,10 @@ import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { GiveUp, type Job, Snooze, taskName } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import { ackOnReturn } from "../runners.js";
-import { type Update, Updater } from "../updater.js";
+import type { Source } from "../source.js";
+import type { Update } from "../updater.js";
 import type { Optional } from "../values.js";
-import { jobTimeout, type Source, type WorkerOptions } from "../worker.js";
+import type { WorkerOptions } from "../worker.js";
 import { decodeArgs, group } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
@@ -60,7 +62,8 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
   return {
-    updater: new Updater(queue.client.connection, queue.name, group),
+    topic: queue.name,
+    group,
     runner: ackOnReturn(keyspace, (job) => run({ queue: queue.name, task: taskName(job), job }, 0), true),
     results: true,
     prepare(stopping) {

@@ -1,10 +1,10 @@
+import { jobTimeout } from "../attempt.js";
 import { invalid } from "../errors.js";
 import type { Job } from "../job.js";
 import { rejectUnknown } from "../options.js";
 import type { ScheduleDefinition } from "../schedules.js";
 import type { GroupOptions, TopicOptions } from "../topics.js";
 import { type Duration, millis, type Optional } from "../values.js";
-import { jobTimeout } from "../worker.js";
 
 type Retries = Optional<{
   /** The number of failures after which a job is dead. The default of 36 lasts about a day. */

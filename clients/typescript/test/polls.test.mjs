@@ -1,0 +1,103 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Almanac } from "@almanacdb/client";
+import {
+  Events,
+  ReceiveAnyRequestSchema,
+  ReceiveAnyResponseSchema,
+  ReceiveRequestSchema,
+} from "@almanacdb/client/api/events";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
+
+const node = sharedNode();
+const run = async (task) => (await task.enqueue()).result();
+
+/** Starts a worker for queues with one task each, which returns its queue's name by default. */
+function serve(client, names, options, handler) {
+  const queues = names.map((name) => client.queue(name, { partitions: 1 }));
+  const tasks = queues.map((queue) => queue.task("a", handler ?? (() => queue.name)));
+  return { tasks, worker: client.serve(queues, { onError() {}, ...options }) };
+}
+
+test("a worker has one poll open, for all its queues and its free slots", async (t) => {
+  const polls = [];
+  let open = 0;
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    if (method !== "ReceiveAny") return forward();
+    const { sources, max } = fromBinary(ReceiveAnyRequestSchema, body);
+    open++;
+    polls.push({ open, request: `${sources.map(({ topic }) => topic)} ${max}` });
+    return forward().finally(() => open--);
+  });
+  const finish = deferred();
+  const { tasks, worker } = serve(client, ["c", "a", "b"], { concurrency: 5 }, () => finish.promise);
+  await Promise.all(tasks.map((task) => task.enqueue()));
+  await until(() => polls.at(-1)?.request === "c,a,b 2").finally(finish.resolve);
+  await worker.stop();
+  assert.ok(polls.every(({ open }) => open === 1));
+});
+
+test("an error of one queue does not stop the others, but a worker without any queue ends", async () => {
+  const reported = deferred();
+  const { tasks, worker } = serve(node.client, ["deleted", "kept"], { onError: reported.resolve });
+  await Promise.all(tasks.map(run));
+  await node.client.call(Events.method.deleteTopic, { name: "deleted" });
+  assert.equal((await reported.promise).reason, "not_found");
+  assert.equal(await run(tasks[1]), "kept");
+  await tasks[0].queue.sync();
+  assert.equal(await run(tasks[0]), "deleted");
+
+  const ended = assert.rejects(worker.done, { reason: "not_found" });
+  for (const name of ["deleted", "kept"]) await node.client.call(Events.method.deleteTopic, { name });
+  await ended;
+});
+
+for (const [reason, refuse] of Object.entries({
+  busy: () => rejection("busy"),
+  unavailable: () => respond(ReceiveAnyResponseSchema, { results: [{ error: { detail: { reason: "unavailable" } } }] }),
+})) {
+  test(`a poll that meets "${reason}" moves its worker to another node`, async (t) => {
+    let refusing;
+    const intercept = ({ method, headers, forward }) => {
+      if (method !== "ReceiveAny") return forward();
+      refusing ??= headers.host;
+      return headers.host === refusing ? refuse() : forward();
+    };
+    const client = new Almanac({ endpoints: [await proxy(t, node, intercept), await proxy(t, node, intercept)] });
+    assert.equal(await run(serve(client, [reason]).tasks[0]).finally(() => client.close()), reason);
+  });
+}
+
+test("a worker asks an older node for each queue in order, until the upgrade", async (t) => {
+  let upgraded = false;
+  const asked = [];
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    if (method === "ReceiveAny" && !upgraded) return rejection("unimplemented");
+    if (method !== "Receive") return forward();
+    const { topic } = fromBinary(ReceiveRequestSchema, body);
+    if (topic === "failing") return rejection("unavailable");
+    asked.push(topic);
+    return forward();
+  });
+  const handler = (job) => void asked.push(`job ${job.id}`);
+  const { tasks, worker } = serve(client, ["failing", "high", "middle", "low"], {}, handler);
+  for (const task of tasks.slice(1)) await run(task);
+  await run(tasks[2].using({ id: "x" }));
+  await run(tasks[3].using({ id: "y" }));
+  assert.match(asked.join(), /high,middle,job x,(high,middle,low,)+job y/);
+  upgraded = true;
+  await run(tasks[0]);
+  await worker.stop();
+});
+
+test("a worker waits for a cluster that is down at its start", async (t) => {
+  let up = false;
+  const client = await clientThrough(t, node, ({ forward }) => up && forward(), { timeout: "1s" });
+  const onError = () => {
+    up = true;
+  };
+  const { worker } = serve(client, ["late"], { onError });
+  assert.equal(await run(node.client.queue("late", { partitions: 1 }).task("a")), "late");
+  await worker.stop();
+});
