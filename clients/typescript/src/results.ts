@@ -1,20 +1,26 @@
+import { create } from "@bufbuild/protobuf";
 import { onAbort, sleep } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
-import type { CallOptions } from "./call.js";
+import type { CallOptions, Policy } from "./call.js";
 import { nextTurn, startTimer, stopTimer } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, cancelled, hasReason } from "./errors.js";
 import { type EventRef, encodeRef } from "./events.js";
-import { type JobRecord, Records } from "./gen/almanac/v1/records_pb.js";
+import { type JobRecord, Records, RecordsAwaitRequestSchema } from "./gen/almanac/v1/records_pb.js";
 import { backoff, isOutage } from "./retry.js";
 import { withTraceparent } from "./trace.js";
 import { millis } from "./values.js";
 
-/** A node that hangs is noticed after the wait and a third of the timeout. */
+/** A node that hangs is noticed after a silence of the wait and a third of the timeout. */
 const pollWait = 5000;
 const pollTimeout = 9000;
-/** The number of open polls that have room for more jobs. Beyond it, they are merged. */
-const maxPartialPolls = 8;
+/** A stream can wait longer, because the node sends empty messages meanwhile. */
+const streamWait = 20_000;
+/** A poll with fewer waiters is small, and may be merged. */
+const smallPollSize = 500;
+/** With this many small polls open, new waiters are delayed until one ends, or until a merge. */
+const maxSmallPolls = 8;
+const mergeDelay = 20;
 
 interface Waiter {
   readonly event: ReturnType<typeof encodeRef>;
@@ -24,6 +30,7 @@ interface Waiter {
 }
 
 interface Poll {
+  /** The waiters that have no answer yet. */
   readonly waiters: Set<Waiter>;
   readonly abort: AbortController;
 }
@@ -33,9 +40,11 @@ export class ResultPoller {
   readonly #connection: Connection;
   readonly #topic: string;
   readonly #group: string;
-  /** The waiters that are in no poll. The next turn of the event loop sends them. */
+  /** The waiters that are in no poll. */
   readonly #queued = new Set<Waiter>();
-  readonly #partialPolls = new Set<Poll>();
+  readonly #polls = new Set<Poll>();
+  #flushScheduled = false;
+  #mergeTimer: NodeJS.Timeout | undefined;
   #failures = 0;
   #outage: unknown;
 
@@ -56,7 +65,8 @@ export class ResultPoller {
       waiter.reject(new AlmanacError("deadline_exceeded", "the job has not ended in time", { cause: this.#outage }));
     });
     const removeListener = onAbort(signal, () => waiter.reject(cancelled(signal)));
-    this.#enqueue(waiter);
+    this.#queued.add(waiter);
+    this.#scheduleFlush();
     try {
       return await ended;
     } finally {
@@ -64,12 +74,6 @@ export class ResultPoller {
       removeListener();
       this.#remove(waiter);
     }
-  }
-
-  #enqueue(waiter: Waiter): void {
-    // A poll for several callers belongs to the trace of none of them.
-    if (this.#queued.size === 0) void nextTurn().then(() => withTraceparent(undefined, () => this.#flush()));
-    this.#queued.add(waiter);
   }
 
   #remove(waiter: Waiter): void {
@@ -80,13 +84,33 @@ export class ResultPoller {
     if (poll.waiters.size === 0) poll.abort.abort();
   }
 
-  #flush(): void {
-    if (this.#queued.size === 0) return;
-    if (this.#partialPolls.size >= maxPartialPolls) {
-      const smallest = [...this.#partialPolls].reduce((a, b) => (b.waiters.size < a.waiters.size ? b : a));
-      this.#close(smallest);
-      smallest.abort.abort();
+  #scheduleFlush(): void {
+    if (this.#flushScheduled || this.#queued.size === 0) return;
+    this.#flushScheduled = true;
+    void nextTurn().then(() => {
+      this.#flushScheduled = false;
+      if (this.#smallPolls().length < maxSmallPolls) this.#flush();
+      else this.#mergeTimer ??= startTimer(mergeDelay, () => this.#merge());
+    });
+  }
+
+  #smallPolls(): Poll[] {
+    return [...this.#polls].filter(({ waiters }) => waiters.size < smallPollSize);
+  }
+
+  /** Size-tiered merging: a waiter only moves to a much larger poll, so it is resent O(log n) times. */
+  #merge(): void {
+    for (const poll of this.#smallPolls().sort((a, b) => a.waiters.size - b.waiters.size)) {
+      if (poll.waiters.size > 2 * this.#queued.size) break;
+      this.#close(poll);
+      poll.abort.abort();
     }
+    this.#flush();
+  }
+
+  #flush(): void {
+    stopTimer(this.#mergeTimer);
+    this.#mergeTimer = undefined;
     let batch: Waiter[] = [];
     let bytes = 0;
     for (const waiter of this.#queued) {
@@ -101,37 +125,68 @@ export class ResultPoller {
       bytes += size;
     }
     this.#queued.clear();
-    this.#partialPolls.add(this.#open(batch));
+    if (batch.length > 0) this.#open(batch);
   }
 
-  #open(waiters: Waiter[]): Poll {
+  #open(waiters: Waiter[]): void {
     const poll = { waiters: new Set(waiters), abort: new AbortController() };
     for (const waiter of waiters) waiter.poll = poll;
-    void this.#run(poll, waiters);
-    return poll;
+    this.#polls.add(poll);
+    // A poll for several callers belongs to the trace of none of them.
+    void withTraceparent(undefined, () => this.#run(poll, waiters));
   }
 
   /** Queues the poll's remaining waiters for another one. */
   #close(poll: Poll): void {
-    this.#partialPolls.delete(poll);
-    for (const waiter of poll.waiters) this.#enqueue(waiter);
+    this.#polls.delete(poll);
+    for (const waiter of poll.waiters) this.#queued.add(waiter);
     poll.waiters.clear();
   }
 
   async #run(poll: Poll, waiters: Waiter[]): Promise<void> {
-    const events = waiters.map(({ event }) => event);
-    const request = { topic: this.#topic, group: this.#group, events, waitMs: BigInt(pollWait) };
-    const { signal } = poll.abort;
-    const policy = { kind: "read", patient: true, timeout: pollTimeout, wait: pollWait, signal } as const;
-    try {
-      const { records } = await this.#connection.call(Records.method.await, request, policy);
+    const answer = (records: JobRecord[]): void => {
       this.#failures = 0;
       this.#outage = undefined;
-      for (const record of records) waiters[record.index]?.resolve(record);
+      for (const record of records) {
+        const waiter = waiters[record.index] as Waiter;
+        poll.waiters.delete(waiter); // `#remove` would abort the stream, and so close its connection.
+        waiter.resolve(record);
+      }
+    };
+    try {
+      await this.#await(poll, waiters, answer);
     } catch (error) {
-      if (!signal.aborted) await this.#handleFailure(poll, error);
+      if (poll.waiters.size > 0) await this.#handleFailure(poll, error);
     }
     this.#close(poll);
+    this.#scheduleFlush();
+  }
+
+  /** A unary call ends at the first result. It serves a lone caller, and nodes up to 0.2.0. */
+  async #await({ abort }: Poll, waiters: Waiter[], answer: (records: JobRecord[]) => void): Promise<void> {
+    const events = waiters.map(({ event }) => event);
+    const request = create(RecordsAwaitRequestSchema, { topic: this.#topic, group: this.#group, events });
+    const policy: Policy = {
+      kind: "read",
+      patient: true,
+      timeout: pollTimeout,
+      wait: pollWait,
+      signal: abort.signal,
+      callerRetries: true,
+    };
+    if (waiters.length > 1) {
+      try {
+        request.waitMs = BigInt(streamWait);
+        for await (const { records } of this.#connection.stream(Records.method.awaitAll, request, policy)) {
+          answer(records);
+        }
+        return;
+      } catch (error) {
+        if (!hasReason(error, "unimplemented")) throw error;
+      }
+    }
+    request.waitMs = BigInt(pollWait);
+    answer((await this.#connection.call(Records.method.await, request, policy)).records);
   }
 
   async #handleFailure(poll: Poll, error: unknown): Promise<void> {

@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { buffer } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
 import { after, before } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
@@ -49,7 +50,8 @@ export async function proxy(t, node, intercept) {
     const forward = () => fetch(`http://${node.endpoint}${url}`, { method: "POST", headers, body }).catch(() => {});
     const reply = await intercept({ method: url.split("/").at(-1), headers, body, forward });
     if (!reply) return response.destroy();
-    response.writeHead(reply.status, Object.fromEntries(reply.headers)).end(Buffer.from(await reply.arrayBuffer()));
+    response.writeHead(reply.status, Object.fromEntries(reply.headers));
+    await pipeline(reply.body ?? [], response).catch(() => {});
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());

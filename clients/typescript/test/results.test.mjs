@@ -1,0 +1,58 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { RecordsAwaitRequestSchema } from "@almanacdb/client/api/records";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientThrough, rejection, sharedNode, until } from "./support.mjs";
+
+const node = sharedNode();
+
+function enqueue(client, queue, count) {
+  const task = client.queue(queue, { partitions: 1 }).task("echo");
+  return task.enqueueMany(Array.from({ length: count }, (_, i) => [i]));
+}
+
+const serve = (queue, handler = (_job, i) => i) =>
+  node.client.serve([node.client.queue(queue).task("echo", handler).queue]);
+
+test("callers that arrive and are answered one by one send their IDs only a few times", async (t) => {
+  let ids = 0;
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    if (method.startsWith("Await")) ids += fromBinary(RecordsAwaitRequestSchema, body).events.length;
+    return forward();
+  });
+  const results = [];
+  for (const handle of await enqueue(client, "linear", 300)) {
+    results.push(handle.result({ timeout: "2m" }));
+    await setImmediate();
+  }
+  serve("linear", (_job, i) => Promise.resolve(results[i - 1]).then(() => i));
+  assert.deepEqual(await Promise.all(results), [...results.keys()]);
+  assert.ok(ids < 12 * results.length, `${ids} IDs`);
+});
+
+test("after a broken stream, only the unanswered callers ask again", async (t) => {
+  const sizes = [];
+  const client = await clientThrough(t, node, async ({ method, body, forward }) => {
+    if (method !== "AwaitAll") return forward();
+    sizes.push(fromBinary(RecordsAwaitRequestSchema, body).events.length);
+    if (sizes.length === 2) return rejection("busy");
+    if (sizes.length > 2) return forward();
+    const line = { records: [{ index: 1, status: "JOB_STATUS_SUCCEEDED", result: btoa("1") }] };
+    return new Response(`${JSON.stringify(line)}\n`, { headers: { "content-type": "application/x-ndjson" } });
+  });
+  const results = Promise.all((await enqueue(client, "broken", 3)).map((handle) => handle.result()));
+  await until(() => sizes.length >= 3);
+  serve("broken");
+  assert.deepEqual(await results, [0, 1, 2]);
+  assert.deepEqual(sizes.slice(0, 3), [3, 2, 2]);
+});
+
+test("results arrive from a node that has no stream for them", async (t) => {
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "AwaitAll" ? rejection("unimplemented") : forward(),
+  );
+  const handles = await enqueue(client, "older", 3);
+  serve("older");
+  assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [0, 1, 2]);
+});
