@@ -1,7 +1,7 @@
 import { startTimer, stopTimer } from "./clock.js";
 import type { AlmanacError } from "./errors.js";
 
-/** Ends one attempt. An AbortController would cost as much as the rest of a small call. */
+/** Ends a call or an attempt. An AbortController would cost as much as the rest of a small call. */
 export class Abort {
   #reason: AlmanacError | undefined;
   readonly listeners = new Set<() => void>();
@@ -50,7 +50,7 @@ function listenTo(signal: AbortSignal): Set<() => void> {
 }
 
 /** Waits for a time, or until one of the signals aborts. */
-export async function sleep(ms: number, ...signals: (AbortSignal | undefined)[]): Promise<void> {
+export async function sleep(ms: number, ...signals: (Abort | AbortSignal | undefined)[]): Promise<void> {
   let removeListeners: (() => void)[] = [];
   let timer: NodeJS.Timeout | undefined;
   await new Promise<void>((resolve) => {

@@ -32,7 +32,7 @@ import { Schedules } from "./gen/almanac/v1/schedules_pb.js";
 import type { Job } from "./job.js";
 import type { Change, Entry, InKeyspace, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
 import * as keys from "./keys.js";
-import { requireFeature } from "./level.js";
+import { noOverlap, requireFeature } from "./level.js";
 import { checkOptions, rejectUnknown } from "./options.js";
 import { Publisher } from "./publisher.js";
 import type { JobState, SignalOutcome } from "./records.js";
@@ -378,7 +378,7 @@ export class Almanac implements AsyncDisposable {
   async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
     checkOptions("putSchedule", options);
     const request = { topic, name, definition: encodeDefinition(options) };
-    if (request.definition.noOverlap) await requireFeature(this.#connection, "schedules without overlap", options);
+    if (request.definition.noOverlap) await requireFeature(this.#connection, noOverlap, options);
     return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
   }
 

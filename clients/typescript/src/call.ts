@@ -17,7 +17,8 @@ export type CallOptions = Optional<{
 }>;
 
 /** What the retry loop must know about a call. */
-export interface Policy extends CallOptions {
+export interface Policy extends Pick<CallOptions, "timeout"> {
+  readonly signal?: Abort | AbortSignal | undefined;
   /** A write is repeatable if it has a request ID, or if it is idempotent. A read always is. */
   readonly kind: "read" | "idempotent" | "write";
   /** The call waits for a rate limit, because giving up would lose earlier work. */

@@ -65,7 +65,8 @@ export class Connection {
     policy: Policy,
     check?: (response: MessageShape<O>, uncertain: boolean) => void,
   ): Promise<MessageShape<O>> {
-    const request = { ...create(method.input, init) } as MessageShape<I> & { requestId?: RequestId | undefined };
+    const message = create(method.input, init) as MessageShape<I> & { requestId?: RequestId | undefined };
+    const request = message === init ? { ...message } : message; // The caller's own message must not change.
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
     const call = new Call(this, policy, needsId || policy.kind !== "write");
     for (;;) {
@@ -73,7 +74,10 @@ export class Connection {
       const earlierId = request.requestId;
       try {
         await this.session.prepare(attempt);
-        if (needsId) request.requestId = { ...(request.requestId ?? this.session.ids.next()), again: call.uncertain };
+        if (needsId) {
+          request.requestId = earlierId ? { ...earlierId } : this.session.ids.next();
+          request.requestId.again = call.uncertain;
+        }
         const body = encode(method.input, request);
         const shared =
           this.session.level >= batchLevel ? await this.#multiplexer.send(attempt, method, body) : undefined;

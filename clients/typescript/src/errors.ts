@@ -98,7 +98,7 @@ export function closedError(): AlmanacError {
   return new AlmanacError("closed", "the client is closed");
 }
 
-export function cancelled(signal: AbortSignal | undefined): AlmanacError {
+export function cancelled(signal?: Pick<AbortSignal, "reason">): AlmanacError {
   return new AlmanacError("cancelled", "the call was aborted", { cause: signal?.reason });
 }
 

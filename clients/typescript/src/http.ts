@@ -1,7 +1,7 @@
 import * as http from "node:http";
 import * as https from "node:https";
-import { finished } from "node:stream/promises";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 import type { DescMethod } from "@bufbuild/protobuf";
 import { type Abort, onAbort } from "./abort.js";
 import { now } from "./clock.js";
@@ -24,6 +24,10 @@ export interface Attempt {
   token?: string | undefined;
 }
 
+interface Address extends Pick<http.RequestOptions, "host" | "port"> {
+  readonly pathPrefix: string;
+}
+
 /** Behind some proxies, only this line distinguishes a complete stream from a broken one. */
 const endMarker = '{"@end":true}';
 
@@ -34,6 +38,8 @@ const idleTimeout = 4000;
 export class Http {
   readonly #plain: http.Agent;
   readonly #secure: https.Agent;
+  /** Parsing a URL for each request would be a large part of its cost. */
+  readonly #addresses = new Map<string, Address>();
   readonly #onTime: (clusterTime: number) => void;
 
   constructor(tls: TlsOptions | undefined, onTime: (clusterTime: number) => void) {
@@ -115,15 +121,16 @@ export class Http {
     if (traceparent) headers.traceparent = traceparent;
     if (token) headers.authorization = `Bearer ${token}`;
     if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - now()), 1)}`;
-    const url = `${endpoint}/${method.parent.typeName}/${method.name}`;
+    const { host, port, pathPrefix } = this.#addressOf(endpoint);
+    const path = `${pathPrefix}/${method.parent.typeName}/${method.name}`;
     const [protocol, agent] = endpoint.startsWith("https:") ? [https, this.#secure] : [http, this.#plain];
     const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
-      const request = protocol.request(url, { method: "POST", headers, agent }, resolve).on("error", reject);
+      const request = protocol.request({ host, port, path, method: "POST", headers, agent }, resolve);
       const removeListener = onAbort(signal, () => {
         reject(signal.reason);
         request.destroy();
       });
-      request.on("close", removeListener).end(body);
+      request.on("error", reject).on("close", removeListener).end(body);
     });
 
     const { statusCode = 0, headers: received } = response;
@@ -133,6 +140,17 @@ export class Http {
     const error = parseError(await readAll(response, attempt));
     throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, statusCode);
   }
+
+  #addressOf(endpoint: string): Address {
+    let address = this.#addresses.get(endpoint);
+    if (!address) {
+      const url = new URL(endpoint);
+      const { hostname, port } = urlToHttpOptions(url);
+      address = { host: hostname, port, pathPrefix: endpoint.slice(url.origin.length) };
+      this.#addresses.set(endpoint, address);
+    }
+    return address;
+  }
 }
 
 async function readAll(response: http.IncomingMessage, { signal, onBytes }: Attempt): Promise<Uint8Array> {
@@ -141,7 +159,10 @@ async function readAll(response: http.IncomingMessage, { signal, onBytes }: Atte
     chunks.push(chunk);
     onBytes?.();
   });
-  await finished(response);
+  await new Promise((resolve, reject) => {
+    if (response.destroyed) reject(new Error("the response was cut short"));
+    response.on("end", resolve).on("error", reject);
+  });
   signal.throwIfAborted(); // An aborted response can look complete.
   return new Uint8Array(Buffer.concat(chunks));
 }

@@ -3,7 +3,7 @@ import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "./gen/almanac/v1/records_pb.js";
-import { requireRecords } from "./level.js";
+import { hasFeature, jobRecords, requireFeature } from "./level.js";
 import { backoff, isOutage } from "./retry.js";
 import { type Answer, maxCallTimeout, type RecordChange, type Updater } from "./updater.js";
 import { enumName } from "./values.js";
@@ -93,8 +93,9 @@ export class Lease {
   }
 
   /** An earlier release rejects the calls for records in a way that looks like an outage. */
-  requireRecords(): Promise<void> {
-    return this.whileHeld(({ connection }) => requireRecords(connection, this.abort.signal));
+  async requireRecords(): Promise<void> {
+    if (hasFeature(this.#updater.connection, jobRecords)) return; // The first use of the signal is expensive.
+    await this.whileHeld(({ connection }) => requireFeature(connection, jobRecords, { signal: this.abort.signal }));
   }
 
   /** Reads the job's record. Like `write`, it throws if the job is lost. */

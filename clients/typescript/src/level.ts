@@ -3,24 +3,26 @@ import type { Connection } from "./connection.js";
 import { AlmanacError } from "./errors.js";
 import { Cluster } from "./gen/almanac/v1/cluster_pb.js";
 
-const levels = { "the steps and results of jobs": 6, "schedules without overlap": 7 };
+interface Feature {
+  readonly name: string;
+  readonly level: number;
+}
+
+export const jobRecords: Feature = { name: "the steps and results of jobs", level: 6 };
+export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
 
 /** Throws unless the cluster has a feature, whose fields an older node might silently ignore. */
-export async function requireFeature(
-  connection: Connection,
-  feature: keyof typeof levels,
-  options: CallOptions,
-): Promise<void> {
-  const atLeast = levels[feature];
-  if (connection.session.level >= atLeast) return;
+export async function requireFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<void> {
+  if (hasFeature(connection, feature)) return;
+  const atLeast = feature.level;
   const { level } = await connection.call(Cluster.method.level, { atLeast }, policyOf("read", options));
   connection.session.raiseLevel(level);
   if (level >= atLeast) return;
-  const message = `${feature} need feature level ${atLeast}, but the cluster has ${level}`;
+  const message = `${feature.name} need feature level ${atLeast}, but the cluster has ${level}`;
   const remedy = 'upgrade all nodes, and then run "almanac cluster finalize"';
   throw new AlmanacError("unimplemented", message, { remedy });
 }
 
-export function requireRecords(connection: Connection, signal: AbortSignal): Promise<void> {
-  return requireFeature(connection, "the steps and results of jobs", { signal });
+export function hasFeature(connection: Connection, feature: Feature): boolean {
+  return connection.session.level >= feature.level;
 }

@@ -1,4 +1,4 @@
-import { onAbort } from "./abort.js";
+import { Abort, onAbort } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
 import { attemptShare, type CallOptions } from "./call.js";
 import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
@@ -84,7 +84,7 @@ export class Publisher {
     let wake = (): void => {};
     do {
       await nextTurn(); // lets the callers of the last batch publish again
-      const batch = takeBatch(queue, [...inFlight].flat());
+      const batch = takeBatch(queue, inFlight);
       inFlight.add(batch);
       void this.#send(topic, batch).then(() => {
         inFlight.delete(batch);
@@ -105,11 +105,14 @@ export class Publisher {
   async #send(topic: string, waiters: Waiter[]): Promise<void> {
     const batch = waiters.filter(({ state }) => state === "queued"); // the others have given up
     if (batch.length === 0) return;
-    const abandoned = new AbortController();
+    const abandoned = new Abort();
     const onGiveUp = (): void => {
-      if (batch.every(({ state }) => state === "done")) abandoned.abort();
+      if (batch.every(({ state }) => state === "done")) abandoned.abort(cancelled());
     };
-    for (const waiter of batch) Object.assign(waiter, { state: "sent", onGiveUp });
+    for (const waiter of batch) {
+      waiter.state = "sent";
+      waiter.onGiveUp = onGiveUp;
+    }
     let answered = false;
     const record = ({ results }: PublishResponse, uncertain: boolean): void => {
       answered = true;
@@ -138,7 +141,7 @@ export class Publisher {
     const request = { topic, events: batch.map(({ event }) => event) };
     // A request for several callers belongs to the trace of none of them.
     const traceparent = batch.length === 1 ? batch[0]?.event.traceparent : "";
-    const policy = { kind: "write", timeout, firstAttemptTimeout, signal: abandoned.signal } as const;
+    const policy = { kind: "write", timeout, firstAttemptTimeout, signal: abandoned } as const;
     try {
       await withTraceparent(traceparent, () => this.#connection.call(Events.method.publish, request, policy, record));
     } catch (thrown) {
@@ -154,8 +157,11 @@ export class Publisher {
 }
 
 /** Removes the next batch from a queue. It skips lanes with an undecided event in flight. */
-function takeBatch(queue: Waiter[], inFlight: Waiter[]): Waiter[] {
-  const busy = new Set(inFlight.filter(({ state }) => state !== "done").map(({ lane }) => lane));
+function takeBatch(queue: Waiter[], inFlight: Set<Waiter[]>): Waiter[] {
+  const busy = new Set<string>();
+  for (const sent of inFlight) {
+    for (const { state, lane } of sent) if (state !== "done") busy.add(lane);
+  }
   const batch: Waiter[] = [];
   let kept = 0;
   let bytes = 0;
@@ -163,7 +169,7 @@ function takeBatch(queue: Waiter[], inFlight: Waiter[]): Waiter[] {
   for (const waiter of queue) {
     if (waiter.state === "done") continue;
     const skip: boolean = full || (waiter.lane !== "" && busy.has(waiter.lane));
-    if (!skip) bytes += maxEncodedSize(waiter.event);
+    if (!skip && queue.length > 1) bytes += maxEncodedSize(waiter.event);
     full ||= !skip && !fitsBatch(batch.length + 1, bytes);
     if (skip || full) queue[kept++] = waiter;
     else batch.push(waiter);

@@ -1,5 +1,5 @@
 import { create } from "@bufbuild/protobuf";
-import { onAbort, sleep } from "./abort.js";
+import { Abort, onAbort, sleep } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
 import type { CallOptions, Policy } from "./call.js";
 import { nextTurn, startTimer, stopTimer } from "./clock.js";
@@ -32,7 +32,7 @@ interface Waiter {
 interface Poll {
   /** The waiters that have no answer yet. */
   readonly waiters: Set<Waiter>;
-  readonly abort: AbortController;
+  readonly abort: Abort;
 }
 
 /** Waits for the ends of one group's jobs. All callers share a few long polls. */
@@ -81,7 +81,7 @@ export class ResultPoller {
     const { poll } = waiter;
     if (!poll?.waiters.has(waiter)) return;
     poll.waiters.delete(waiter);
-    if (poll.waiters.size === 0) poll.abort.abort();
+    if (poll.waiters.size === 0) poll.abort.abort(cancelled());
   }
 
   #scheduleFlush(): void {
@@ -103,7 +103,7 @@ export class ResultPoller {
     for (const poll of this.#smallPolls().sort((a, b) => a.waiters.size - b.waiters.size)) {
       if (poll.waiters.size > 2 * this.#queued.size) break;
       this.#close(poll);
-      poll.abort.abort();
+      poll.abort.abort(cancelled());
     }
     this.#flush();
   }
@@ -129,7 +129,7 @@ export class ResultPoller {
   }
 
   #open(waiters: Waiter[]): void {
-    const poll = { waiters: new Set(waiters), abort: new AbortController() };
+    const poll = { waiters: new Set(waiters), abort: new Abort() };
     for (const waiter of waiters) waiter.poll = poll;
     this.#polls.add(poll);
     // A poll for several callers belongs to the trace of none of them.
@@ -171,7 +171,7 @@ export class ResultPoller {
       patient: true,
       timeout: pollTimeout,
       wait: pollWait,
-      signal: abort.signal,
+      signal: abort,
       callerRetries: true,
     };
     if (waiters.length > 1) {
@@ -192,7 +192,7 @@ export class ResultPoller {
   async #handleFailure(poll: Poll, error: unknown): Promise<void> {
     if (isOutage(error) && this.#connection.session.established) {
       this.#outage = error;
-      return sleep(backoff(this.#failures++), poll.abort.signal, this.#connection.closed);
+      return sleep(backoff(this.#failures++), poll.abort, this.#connection.closed);
     }
     const waiters = [...poll.waiters];
     poll.waiters.clear();

@@ -2,7 +2,7 @@ import { sleep } from "./abort.js";
 import { settlesWithin } from "./clock.js";
 import type { Connection } from "./connection.js";
 import type { Job } from "./job.js";
-import { requireRecords } from "./level.js";
+import { jobRecords, requireFeature } from "./level.js";
 import { backoff, isTransient } from "./retry.js";
 import type { Runner } from "./runners.js";
 import type { Update } from "./updater.js";
@@ -46,7 +46,7 @@ export async function setUp<T>(
       }
     }
   };
-  if (source.results) await persist(() => requireRecords(connection, stopping));
+  if (source.results) await persist(() => requireFeature(connection, jobRecords, { signal: stopping }));
   await persist(() => source.prepare?.(stopping));
   const applied = persist(() => source.applyRules?.(stopping));
   if (await settlesWithin(applied, rangePatience)) await applied;
