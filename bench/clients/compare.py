@@ -17,6 +17,10 @@ as the runs of Almanac and DBOS do. A call of a Restate service does neither.
 enqueue and process-tasks are like publish and process, but use tasks. process-with-results runs
 jobs with IDs through `work`, and stores their results.
 
+The table lone has the settings with which most programs start. In lone-enqueue, one caller adds
+one task at a time. one-slot and ten-slots are like process-tasks with that concurrency. In
+lone-result, one caller awaits each result from a worker with ten slots in the same process.
+
 sleep puts a million jobs to sleep on a node with 512 MiB, and then watches the node. It takes
 minutes, so only `--table sleep` runs it.
 """
@@ -171,6 +175,19 @@ def print_tasks(rows: list[Row]) -> None:
             print(f"| {title} | {' | '.join(rate(run(phase)) for phase in phases)} |", flush=True)
 
 
+def print_lone(rows: list[Row]) -> None:
+    phases = {
+        "lone-enqueue": "one caller enqueues",
+        "one-slot": "a worker with one slot",
+        "ten-slots": "a worker with ten slots",
+        "lone-result": "enqueue, and await the result",
+    }
+    systems = {title: run for name, title, run in rows if name in ("bullmq", "typescript")}
+    print(f"\n| per second | {' | '.join(systems)} |\n|---|{'--:|' * len(systems)}")
+    for phase, title in phases.items():
+        print(f"| {title} | {' | '.join(rate(run(phase)) for run in systems.values())} |", flush=True)
+
+
 def print_sleep(rows: list[Row]) -> None:
     print("\n| sleeping jobs | resident memory | share of a core |\n|--:|--:|--:|")
     for name, _, run in rows:
@@ -179,7 +196,13 @@ def print_sleep(rows: list[Row]) -> None:
                 print(f"| {use['jobs']:,} | {use['bytes'] / 2**20:.0f} MiB | {use['cores']:.1%} |")
 
 
-DEFAULT_TABLES = {"jobs": print_jobs, "transactions": print_transactions, "steps": print_steps, "tasks": print_tasks}
+DEFAULT_TABLES = {
+    "jobs": print_jobs,
+    "transactions": print_transactions,
+    "steps": print_steps,
+    "tasks": print_tasks,
+    "lone": print_lone,
+}
 TABLES = {**DEFAULT_TABLES, "sleep": print_sleep}
 
 

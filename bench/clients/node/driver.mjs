@@ -25,7 +25,7 @@ const systems = {
     const almanac = new Almanac({ endpoints: [address] });
     await almanac.createTopic("bench");
     await almanac.createGroup("bench", "workers");
-    const task = almanac.queue("bench").task("job");
+    const task = almanac.queue("bench", { retention: 0 }).task("job");
     return {
       add: (payload, delay) => almanac.publish("bench", payload, { delay }),
       addBulk: (payloads) =>
@@ -67,9 +67,10 @@ const systems = {
       tasks: {
         enqueue: (n) => task.enqueue({ n }),
         addBulk: (payloads) => task.enqueueMany(payloads.map((payload) => [payload])),
-        work(handler) {
+        call: async (n) => (await task.enqueue({ n })).result(),
+        work(handler, slots = concurrency) {
           task.implement((_job, payload) => handler(payload));
-          const worker = almanac.serve([task.queue], { concurrency });
+          const worker = almanac.serve([task.queue], { concurrency: slots });
           return () => worker.stop();
         },
       },
@@ -88,19 +89,31 @@ const systems = {
   },
 
   async bullmq() {
-    const { Queue, Worker } = await import("bullmq");
+    const { Queue, QueueEvents, Worker } = await import("bullmq");
     const [host, port] = address.split(":");
     const connection = { host, port: Number(port) };
     const queue = new Queue("bench", { connection, defaultJobOptions: { removeOnComplete: true } });
     await queue.waitUntilReady();
+    const work = (handler, slots = concurrency) => {
+      const worker = new Worker("bench", async (job) => handler(job.data), { connection, concurrency: slots });
+      return () => worker.close();
+    };
+    const opts = { removeOnComplete: false }; // A task keeps its result.
+    let events;
     return {
       add: (data, delay) => queue.add("job", data, { delay }),
       addBulk: (payloads) => queue.addBulk(payloads.map((data) => ({ name: "job", data }))),
-      work(handler) {
-        const worker = new Worker("bench", async (job) => handler(job.data), { connection, concurrency });
-        return () => worker.close();
+      work,
+      tasks: {
+        enqueue: (n) => queue.add("job", { n }, opts),
+        addBulk: (payloads) => queue.addBulk(payloads.map((data) => ({ name: "job", data, opts }))),
+        async call(n) {
+          events ??= new QueueEvents("bench", { connection, lastEventId: "0" });
+          return (await queue.add("job", { n }, opts)).waitUntilFinished(events);
+        },
+        work,
       },
-      close: () => queue.close(),
+      close: () => Promise.all([queue.close(), events?.close()]),
     };
   },
 
@@ -180,15 +193,15 @@ async function until(condition) {
   while (!condition()) await sleep(2);
 }
 
-/** Calls a function from 64 callers. The first second only warms up the compiler and the connections. */
-async function callConcurrently(call) {
+/** Calls a function in a loop. The first second only warms up the compiler and the connections. */
+async function callConcurrently(call, callers = 64) {
   let n = 0;
   const run = async (duration) => {
     const [start, before] = [performance.now(), n];
     const caller = async () => {
       while (since(start) < duration) await call(n++);
     };
-    await Promise.all(Array.from({ length: 64 }, caller));
+    await Promise.all(Array.from({ length: callers }, caller));
     return { jobs: n - before, seconds: since(start) };
   };
   await run(1);
@@ -231,6 +244,14 @@ const phases = {
   "process-with-results": (queue) => phases.process(queue.withResults, "done"),
   "process-tasks": (queue) => phases.process(queue.tasks, "done"),
   steps: async (queue) => callConcurrently(await startRuns(queue)),
+  "lone-enqueue": (queue) => callConcurrently(queue.tasks.enqueue, 1),
+  "one-slot": (queue) => phases.process(queue.tasks, "done", 1),
+  "ten-slots": (queue) => phases.process(queue.tasks, "done", 10),
+
+  "lone-result"({ tasks }) {
+    const stop = tasks.work(() => "done", 10);
+    return callConcurrently(tasks.call, 1).finally(stop);
+  },
 
   async "single-run"(queue) {
     const run = await startRuns(queue);
@@ -244,7 +265,7 @@ const phases = {
     return { latency_ms: latencies };
   },
 
-  async process(queue, result) {
+  async process(queue, result, slots) {
     const total = Math.ceil(10 * seconds) * 1000;
     for (let n = 0; n < total; n += 1000) await queue.addBulk(Array.from({ length: 1000 }, (_, i) => ({ n: n + i })));
     let start;
@@ -253,7 +274,7 @@ const phases = {
       start ??= performance.now();
       jobs++;
       return result;
-    });
+    }, slots);
     await until(() => jobs >= total || since(start) >= seconds);
     await stop();
     return { jobs, seconds: since(start) };
