@@ -3,10 +3,10 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
 
-const { name, endpoints, user, password, ca, cert, key, crashAt } = JSON.parse(process.argv[3]);
+const { name, endpoints, user, password, ca, cert, key, crashAt, timeoutMs } = JSON.parse(process.argv[3]);
 const pem = (path) => path && readFileSync(path);
 const tls = ca && { ca: pem(ca), cert: pem(cert), key: pem(key) };
-const almanac = new Almanac({ endpoints, user, password, tls, timeout: "60s" });
+const almanac = new Almanac({ endpoints, user, password, tls, timeout: timeoutMs || "60s" });
 
 const terminated = new AbortController();
 process.on("SIGTERM", () => terminated.abort());
@@ -51,6 +51,20 @@ async function runWorkflow(job) {
   job.progress(1);
   pass("after progress");
   return `${value} ${reply} ${child.value}`;
+}
+
+function declareTasks() {
+  const queue = almanac.queue(name);
+  const double = queue.task("double", (_job, n) => 2 * n);
+  const sum = queue.task("sum", async (job, numbers) => {
+    const calls = numbers.map((n) => [n]);
+    return (await double.runAll(job, "parts", calls)).reduce((total, { value }) => total + value, 0);
+  });
+  const greet = queue.task("greet", async (job) => `hello ${await job.waitFor("name")}`);
+  const decline = () => Promise.reject(new Error("declined"));
+  const fail = queue.task("fail", (job) => job.step("charge", decline), { attempts: 2 });
+  queue.task("tick", () => {}, { cron: "0 0 1 1 *", timeZone: "Europe/Berlin", overlap: false });
+  return { queue, double, sum, greet, fail };
 }
 
 const programs = {
@@ -106,6 +120,45 @@ const programs = {
     const worker = almanac.work(name, "workers", runWorkflow, { results: true });
     console.log("result", await almanac.result(name, "workers", { id: "parent" }));
     await worker.stop();
+  },
+
+  serve() {
+    const { queue } = declareTasks();
+    console.log("serving");
+    return untilTerminated(almanac.serve([queue], { concurrency: 10 }));
+  },
+
+  async enqueue() {
+    const { double, sum, greet, fail } = declareTasks();
+    const print = async (label, ...handles) => {
+      const outcomes = await Promise.all(
+        handles.map((handle) => handle.result().catch((error) => error.status ?? error)),
+      );
+      console.log(`got ${label} ${outcomes.join(" ")}`);
+    };
+    const named = double.using({ id: "a/b c" });
+    const handles = [await named.enqueue(21), await named.enqueue(0)];
+    for (const handle of handles) console.log(`got handle ${handle} ${handle.duplicate}`);
+    await print("double", handles[1]);
+    await print("all", ...(await double.enqueueMany([[1], [2], [3]])));
+    await print("sum", await sum.enqueue([1, 2, 3]));
+    const greeting = await greet.enqueue();
+    await greeting.sendSignal("name", "Ada");
+    await print("greet", greeting);
+    await print("fail", await fail.using({ id: "fail" }).enqueue());
+    const delayed = await double.using({ delay: "1h" }).enqueue(1);
+    await delayed.cancel();
+    await print("cancel", delayed);
+  },
+
+  priorities() {
+    const nap = (job, ms) => {
+      console.log("start", job.id);
+      return sleep(ms);
+    };
+    const queues = [almanac.queue(name), almanac.queue(`${name}-low`)];
+    for (const queue of queues) queue.task("nap", nap);
+    return untilTerminated(almanac.serve(queues));
   },
 
   async mirror() {
