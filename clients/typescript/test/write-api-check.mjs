@@ -6,6 +6,9 @@ import { join } from "node:path";
 
 const [released, current, output] = process.argv.slice(2);
 
+/** Arguments for the generic types whose parameters have no defaults. */
+const typeArguments = { Stored: "<{ at: Date }>", TaskHandler: "<[], void>" };
+
 /** Copies declarations in a form in which the compiler compares two copies by their structure. */
 function copyDeclarations(from, to) {
   cpSync(from, to, { recursive: true });
@@ -31,7 +34,8 @@ for (const module of ["index", "testing"]) {
   ];
   // The assignment above would still compile without an optional field.
   for (const name of exportedTypes(readFileSync(join(released, `${module}.d.ts`), "utf8"))) {
-    lines.push(`export const fieldsOf${name} = (key: keyof Released.${name}): keyof Current.${name} => key;`);
+    const type = name + (typeArguments[name] ?? "");
+    lines.push(`export const fieldsOf${name} = (key: keyof Released.${type}): keyof Current.${type} => key;`);
   }
   writeFileSync(join(output, `${module}.ts`), lines.join("\n"));
 }
