@@ -162,8 +162,11 @@ export class ResultPoller {
     this.#scheduleFlush();
   }
 
-  /** A unary call ends at the first result. It serves a lone caller, and nodes up to 0.2.0. */
-  async #await({ abort }: Poll, waiters: Waiter[], answer: (records: JobRecord[]) => void): Promise<void> {
+  /**
+   * The unary call ends at the first result. It serves a lone caller, and replaces a stream that has
+   * failed, as it does on nodes up to 0.2.0 and behind a proxy that buffers responses.
+   */
+  async #await(poll: Poll, waiters: Waiter[], answer: (records: JobRecord[]) => void): Promise<void> {
     const events = waiters.map(({ event }) => event);
     const request = create(RecordsAwaitRequestSchema, { topic: this.#topic, group: this.#group, events });
     const policy: Policy = {
@@ -171,7 +174,7 @@ export class ResultPoller {
       patient: true,
       timeout: pollTimeout,
       wait: pollWait,
-      signal: abort,
+      signal: poll.abort,
       callerRetries: true,
     };
     if (waiters.length > 1) {
@@ -181,8 +184,8 @@ export class ResultPoller {
           answer(records);
         }
         return;
-      } catch (error) {
-        if (!hasReason(error, "unimplemented")) throw error;
+      } catch {
+        if (poll.waiters.size < waiters.length) return; // The next poll asks only for the rest.
       }
     }
     request.waitMs = BigInt(pollWait);

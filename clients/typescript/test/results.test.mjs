@@ -34,6 +34,7 @@ test("callers that arrive and are answered one by one send their IDs only a few 
 test("after a broken stream, only the unanswered callers ask again", async (t) => {
   const sizes = [];
   const client = await clientThrough(t, node, async ({ method, body, forward }) => {
+    if (method === "Await" && sizes.length === 2) return rejection("busy");
     if (method !== "AwaitAll") return forward();
     sizes.push(fromBinary(RecordsAwaitRequestSchema, body).events.length);
     if (sizes.length === 2) return rejection("busy");
@@ -48,11 +49,13 @@ test("after a broken stream, only the unanswered callers ask again", async (t) =
   assert.deepEqual(sizes.slice(0, 3), [3, 2, 2]);
 });
 
-test("results arrive from a node that has no stream for them", async (t) => {
-  const client = await clientThrough(t, node, ({ method, forward }) =>
-    method === "AwaitAll" ? rejection("unimplemented") : forward(),
-  );
-  const handles = await enqueue(client, "older", 3);
-  serve("older");
-  assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [0, 1, 2]);
-});
+for (const reason of ["unimplemented", "unavailable"]) {
+  test(`results arrive although every stream is ${reason}`, async (t) => {
+    const client = await clientThrough(t, node, ({ method, forward }) =>
+      method === "AwaitAll" ? rejection(reason) : forward(),
+    );
+    const handles = await enqueue(client, reason, 3);
+    serve(reason);
+    assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [0, 1, 2]);
+  });
+}
