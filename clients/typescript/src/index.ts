@@ -1,7 +1,7 @@
-export { Almanac, type AlmanacOptions, PublishManyError } from "./almanac.js";
-export type { CallOptions } from "./call.js";
-export type { Child } from "./children.js";
-export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./errors.js";
+export { Almanac, type AlmanacOptions, PublishManyError } from "./client.js";
+export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./core/errors.js";
+export type { Stored } from "./core/stored.js";
+export type { Duration, Key, Value } from "./core/values.js";
 export type {
   CancelOutcome,
   EventFilter,
@@ -16,21 +16,21 @@ export type {
   RescheduleOutcome,
   Standing,
   StoredEvent,
-} from "./events.js";
-export type { TlsOptions } from "./http.js";
-export { GiveUp, type Job, Snooze } from "./job.js";
-export type { Change, Entry, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
-export { type FailedStatus, JobError, type JobState, type JobStatus, type SignalOutcome } from "./records.js";
-export type { Schedule, ScheduleDefinition } from "./schedules.js";
-export type { Stored } from "./stored.js";
-export { Suspension } from "./suspension.js";
+} from "./events/events.js";
+export { type FailedStatus, JobError, type JobState, type JobStatus, type SignalOutcome } from "./events/records.js";
+export type { Schedule, ScheduleDefinition } from "./events/schedules.js";
+export type { GroupOptions, TopicOptions } from "./events/topics.js";
+export type { Change, Entry, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys/keys.js";
+export type { Child } from "./steps/children.js";
+export { Suspension } from "./steps/suspension.js";
 export type { Database, DatabaseTransaction } from "./tasks/database.js";
 export type { TaskHandle } from "./tasks/handle.js";
 export type { Queue } from "./tasks/queue.js";
 export type { Middleware, ServeOptions, TaskCall } from "./tasks/serve.js";
 export type { QueueOptions, TaskHandler, TaskOptions } from "./tasks/settings.js";
 export type { EnqueueOptions, Task } from "./tasks/task.js";
-export type { GroupOptions, TopicOptions } from "./topics.js";
-export type { PendingPublish, Transaction } from "./transaction.js";
-export type { Duration, Key, Value } from "./values.js";
-export type { Worker, WorkerOptions } from "./worker.js";
+export type { PendingPublish, Transaction } from "./transactions/transaction.js";
+export type { CallOptions } from "./transport/call.js";
+export type { TlsOptions } from "./transport/http.js";
+export { GiveUp, type Job, Snooze } from "./worker/job.js";
+export type { Worker, WorkerOptions } from "./worker/worker.js";

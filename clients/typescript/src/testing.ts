@@ -1,16 +1,16 @@
 import { spawn } from "node:child_process";
 import type { Socket } from "node:net";
-import { sleep } from "./abort.js";
-import { Almanac } from "./almanac.js";
-import { now, startTimer, stopTimer } from "./clock.js";
-import { AlmanacError, hasReason } from "./errors.js";
-import type { EventRef } from "./events.js";
+import { Almanac } from "./client.js";
+import { sleep } from "./core/abort.js";
+import { now, startTimer, stopTimer } from "./core/clock.js";
+import { AlmanacError, hasReason } from "./core/errors.js";
+import { checkOptions } from "./core/options.js";
+import { type Duration, millis, type Optional, timeField, toDate } from "./core/values.js";
+import type { EventRef } from "./events/events.js";
+import type { JobState } from "./events/records.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
-import { checkOptions } from "./options.js";
-import type { JobState } from "./records.js";
 import { group as taskGroup } from "./tasks/format.js";
 import type { TaskHandle } from "./tasks/handle.js";
-import { type Duration, millis, type Optional, timeField, toDate } from "./values.js";
 
 export type DevNodeOptions = Optional<{
   /** The cluster's first time. The default is now. */

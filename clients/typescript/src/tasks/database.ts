@@ -1,4 +1,4 @@
-import { invalid } from "../errors.js";
+import { invalid } from "../core/errors.js";
 
 // The package depends on no database library, so it recognizes each by its methods.
 

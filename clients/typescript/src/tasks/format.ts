@@ -1,7 +1,7 @@
 import { randomUUID } from "node:crypto";
-import { wallTime } from "../clock.js";
-import { invalid } from "../errors.js";
-import { decodeStored, encodeStored } from "../stored.js";
+import { wallTime } from "../core/clock.js";
+import { invalid } from "../core/errors.js";
+import { decodeStored, encodeStored } from "../core/stored.js";
 
 // The format of tasks, which all clients share. docs/developing/tasks.md specifies it.
 

@@ -1,9 +1,9 @@
-import { AlmanacError, invalid } from "../errors.js";
-import { encodeEvent, type NewEvent } from "../events.js";
-import { checkName, encodeStored } from "../stored.js";
-import type { Transaction } from "../transaction.js";
-import { decodeText, type Optional, toDate } from "../values.js";
-import { warnOnce } from "../warnings.js";
+import { AlmanacError, invalid } from "../core/errors.js";
+import { checkName, encodeStored } from "../core/stored.js";
+import { decodeText, type Optional, toDate } from "../core/values.js";
+import { warnOnce } from "../core/warnings.js";
+import { encodeEvent, type NewEvent } from "../events/events.js";
+import type { Transaction } from "../transactions/transaction.js";
 import { adapt, type DatabaseTransaction, sqlState } from "./database.js";
 
 /** The transaction with which a change commits. Set at most one of the two. */

@@ -1,8 +1,8 @@
-import type { Almanac } from "../almanac.js";
-import { hasReason, invalid } from "../errors.js";
-import { rejectUnknown } from "../options.js";
-import { checkName } from "../stored.js";
-import type { Optional } from "../values.js";
+import type { Almanac } from "../client.js";
+import { hasReason, invalid } from "../core/errors.js";
+import { rejectUnknown } from "../core/options.js";
+import { checkName } from "../core/stored.js";
+import type { Optional } from "../core/values.js";
 import {
   checkQueueOptions,
   checkTaskOptions,

@@ -1,10 +1,10 @@
-import { jobTimeout } from "../attempt.js";
-import { invalid } from "../errors.js";
-import type { Job } from "../job.js";
-import { rejectUnknown } from "../options.js";
-import type { ScheduleDefinition } from "../schedules.js";
-import type { GroupOptions, TopicOptions } from "../topics.js";
-import { type Duration, millis, type Optional } from "../values.js";
+import { invalid } from "../core/errors.js";
+import { rejectUnknown } from "../core/options.js";
+import { type Duration, millis, type Optional } from "../core/values.js";
+import type { ScheduleDefinition } from "../events/schedules.js";
+import type { GroupOptions, TopicOptions } from "../events/topics.js";
+import { jobTimeout } from "../worker/attempt.js";
+import type { Job } from "../worker/job.js";
 
 type Retries = Optional<{
   /** The number of failures after which a job is dead. The default of 36 lasts about a day. */

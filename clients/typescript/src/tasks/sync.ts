@@ -1,13 +1,13 @@
 import { create, equals, type MessageInitShape } from "@bufbuild/protobuf";
-import { hasReason } from "../errors.js";
-import { taskHeader } from "../events.js";
+import { hasReason } from "../core/errors.js";
+import { warnOnce } from "../core/warnings.js";
+import { taskHeader } from "../events/events.js";
+import { encodeDefinition, type ScheduleDefinition } from "../events/schedules.js";
+import { differences, groupRequest, groupSettings, topicRequest, updateTopic } from "../events/topics.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
 import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
-import { encodeDefinition, type ScheduleDefinition } from "../schedules.js";
-import { differences, groupRequest, groupSettings, topicRequest, updateTopic } from "../topics.js";
-import { warnOnce } from "../warnings.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, isScheduled } from "./settings.js";

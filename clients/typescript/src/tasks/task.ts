@@ -1,6 +1,8 @@
-import { checkHandler } from "../callbacks.js";
-import type { Child } from "../children.js";
-import { invalid } from "../errors.js";
+import { checkHandler } from "../core/callbacks.js";
+import { invalid } from "../core/errors.js";
+import { rejectUnknown } from "../core/options.js";
+import type { Stored } from "../core/stored.js";
+import { checkText, type Optional } from "../core/values.js";
 import {
   decodeHeaders,
   type EventHeaders,
@@ -8,12 +10,10 @@ import {
   encodeHeaders,
   type Published,
   taskHeader,
-} from "../events.js";
-import type { Job } from "../job.js";
-import { rejectUnknown } from "../options.js";
-import type { Stored } from "../stored.js";
-import { TransactionRun } from "../transaction.js";
-import { checkText, type Optional } from "../values.js";
+} from "../events/events.js";
+import type { Child } from "../steps/children.js";
+import { TransactionRun } from "../transactions/transaction.js";
+import type { Job } from "../worker/job.js";
 import { encodeArgs, group, newId } from "./format.js";
 import { TaskHandle } from "./handle.js";
 import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";

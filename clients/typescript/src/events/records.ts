@@ -1,0 +1,96 @@
+import type { MessageInitShape } from "@bufbuild/protobuf";
+import { shareAcrossCopies } from "../core/copies.js";
+import { AlmanacError } from "../core/errors.js";
+import { checkName, decodeStored, encodeStored } from "../core/stored.js";
+import { enumName, toDate } from "../core/values.js";
+import * as api from "../gen/almanac/v1/records_pb.js";
+import { type EventRef, encodeRef } from "./events.js";
+
+/**
+ * The ends of a job that have no result. A "finished" job has no stored outcome, and an "unknown"
+ * one has not been published or has expired.
+ */
+export type FailedStatus = "dead" | "cancelled" | "finished" | "unknown";
+
+/** A job that sleeps or waits for a signal is "snoozed". */
+export type JobStatus = "pending" | "ready" | "running" | "backoff" | "snoozed" | "succeeded" | FailedStatus;
+
+/** A signal is "late" if its event is cancelled, or all groups have finished it. */
+export type SignalOutcome = "sent" | "duplicate" | "late";
+
+export interface JobState<Result = unknown> {
+  readonly status: JobStatus;
+  /** The last value that the handler has passed to `job.progress`. */
+  readonly progress: unknown;
+  readonly result: Result | undefined;
+  /** The last error of a job that is dead or unfinished; may be empty. */
+  readonly error: string;
+  /** The number of failures since the last new step. */
+  readonly failures: number;
+  /** When a job that is pending, in backoff or snoozed becomes ready. */
+  readonly next: Date | undefined;
+}
+
+const failures: Record<FailedStatus, [message: string, remedy: string]> = {
+  dead: ["the job is dead", 'fix the cause, and run "almanac event retry"'],
+  cancelled: ["the job was cancelled", ""],
+  finished: [
+    "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired",
+    "start its worker with { results: true }, or raise the topic's retention",
+  ],
+  unknown: ["the job does not exist, or has expired", "if it has an ordering key, pass { id, key }"],
+};
+
+/** A job has ended without a result. The reason is "job_failed". */
+export class JobError extends AlmanacError {
+  override name = "JobError";
+  /** The string of the task handle whose `result` has thrown this error. */
+  declare job?: string;
+
+  constructor(
+    readonly status: FailedStatus,
+    /** The last error of a dead job; otherwise empty. */
+    readonly error: string,
+  ) {
+    const [message, remedy] = failures[status] ?? ["the job has ended", ""];
+    super("job_failed", error ? `${message}: ${error}` : message, { remedy });
+  }
+}
+shareAcrossCopies(JobError, "JobError");
+
+export function decodeState<Result>(record: api.JobRecord | undefined): JobState<Result> {
+  if (!record) throw new AlmanacError("internal", "the response lacks the job");
+  return {
+    status: enumName(api.JobStatus, record.status),
+    progress: decodeStored(record.progress),
+    result: decodeStored(record.result),
+    error: record.error,
+    failures: record.failures,
+    next: record.nextMs === 0n ? undefined : toDate(record.nextMs),
+  };
+}
+
+/** Tells how a job has ended. A result is empty if undefined, and absent if its worker stores none. */
+export function endStatus({ status, result }: api.JobRecord): "succeeded" | FailedStatus {
+  return status === api.JobStatus.SUCCEEDED && result === undefined ? "finished" : enumName(api.JobStatus, status);
+}
+
+/** Returns the result of a job that has ended, or throws its JobError. */
+export function decodeResult<Result>(record: api.JobRecord): Result {
+  const status = endStatus(record);
+  if (status === "succeeded") return decodeStored(record.result);
+  throw new JobError(status, record.error);
+}
+
+export function encodeSignal(
+  topic: string,
+  event: EventRef,
+  name: string,
+  value: unknown,
+): MessageInitShape<typeof api.RecordsSignalRequestSchema> {
+  return { topic, event: encodeRef(event), name: checkName(name), value: encodeStored(`signal "${name}"`, value) };
+}
+
+export function decodeSignalOutcome(outcome: api.RecordOutcome): SignalOutcome {
+  return outcome === api.RecordOutcome.DONE ? "sent" : enumName(api.RecordOutcome, outcome);
+}

@@ -1,0 +1,174 @@
+import type { MessageInitShape } from "@bufbuild/protobuf";
+import { invalid } from "../core/errors.js";
+import { type Duration, durationField, type Optional, timeField } from "../core/values.js";
+import { warnOnce } from "../core/warnings.js";
+import { type CreateTopicRequestSchema, Events, StartRule, type Topic } from "../gen/almanac/v1/events_pb.js";
+import { type GroupStartSchema, Groups, type GroupsCreateRequestSchema } from "../gen/almanac/v1/groups_pb.js";
+import { GroupMode, type GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
+import { type CallOptions, policyOf } from "../transport/call.js";
+import type { Connection } from "../transport/connection.js";
+
+export type TopicOptions = Optional<{
+  /** The default is 8. The number cannot change later. */
+  partitions: number;
+  /** How long events are kept after their due time. The default is forever. */
+  retention: Duration;
+  /** How long the topic remembers a message ID. The default is 7 days. */
+  dedupWindow: Duration;
+  /** Applies the stated settings if the topic exists with others. */
+  update: boolean;
+}>;
+
+export type GroupOptions = Optional<{
+  /** Runs the events of each ordering key one at a time, in order. */
+  ordered: boolean;
+  /** How long a job waits for a worker that has crashed. The default is 30 s. */
+  ackDeadline: Duration;
+  /** The number of failures after which a job becomes a dead letter. The default is 5. */
+  maxAttempts: number;
+  /** The number of deliveries after which a job becomes a dead letter. The default is 20. */
+  maxDeliveries: number;
+  /**
+   * The delay after the first failure, which doubles up to `maxBackoff`. The defaults are 1 s and 5
+   * m.
+   */
+  backoff: Duration;
+  maxBackoff: Duration;
+  /** The number of jobs that all workers together may hold. By default, there is no limit. */
+  maxInFlight: number;
+  /** The number of jobs per second that all workers together are sent; `30 / 60` is 30 a minute. */
+  rateEvents: number;
+  /** The number of jobs with the same ordering key that may run at a time. */
+  keyInFlight: number;
+  /** How long dead letters are kept. The default is until they are purged. */
+  deadRetention: Duration;
+  /** The group's first event. The default is "earliest". */
+  start: "earliest" | "latest" | Date;
+  /** Applies the stated settings if the group exists with others. */
+  update: boolean;
+}>;
+
+export async function createTopic(
+  connection: Connection,
+  name: string,
+  options: TopicOptions & CallOptions,
+): Promise<void> {
+  const call = policyOf("idempotent", options);
+  const { topic, created } = await connection.call(Events.method.createTopic, topicRequest(name, options), call);
+  if (!created && topic) await updateTopic(connection, topic, options);
+}
+
+export function topicRequest(name: string, options: TopicOptions): MessageInitShape<typeof CreateTopicRequestSchema> {
+  const { retentionMs = 0n, dedupWindowMs } = topicSettings(options);
+  return { name, partitions: options.partitions ?? 0, ifNotExists: true, retentionMs, dedupWindowMs };
+}
+
+/** Applies the stated settings that differ, or warns about them unless `update` is set. */
+export async function updateTopic(
+  connection: Connection,
+  topic: Topic,
+  options: TopicOptions & CallOptions,
+): Promise<void> {
+  const { name } = topic;
+  const settings = topicSettings(options);
+  const fixed = differences({ partitions: options.partitions || undefined }, topic);
+  if (needsUpdate(`topic "${name}"`, fixed, differences(settings, topic), options.update)) {
+    await connection.call(Events.method.alterTopic, { name, ...settings }, policyOf("idempotent", options));
+  }
+}
+
+function topicSettings(options: TopicOptions) {
+  return { retentionMs: durationField(options.retention), dedupWindowMs: durationField(options.dedupWindow) };
+}
+
+export async function createGroup(
+  connection: Connection,
+  topic: string,
+  group: string,
+  options: GroupOptions & CallOptions,
+): Promise<void> {
+  const call = policyOf("idempotent", options);
+  const response = await connection.call(Groups.method.create, groupRequest(topic, group, options), call);
+  const existing = response.group?.policy;
+  if (response.created || !existing) return;
+  if (options.start !== undefined && response.otherStart) {
+    warnOnce(`group "${group}" of topic "${topic}" exists with another start; to move it, use "almanac group reset"`);
+  }
+  await updateGroup(connection, topic, group, existing, options);
+}
+
+export function groupRequest(
+  topic: string,
+  group: string,
+  options: GroupOptions,
+): MessageInitShape<typeof GroupsCreateRequestSchema> {
+  const { ordered, start = "earliest" } = options;
+  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...groupSettings(options) };
+  return { topic, group, ifNotExists: true, start: encodeStart(start), policy };
+}
+
+/** Applies the stated settings that differ, or warns about them unless `update` is set. */
+async function updateGroup(
+  connection: Connection,
+  topic: string,
+  group: string,
+  existing: GroupPolicy,
+  options: GroupOptions & CallOptions,
+): Promise<void> {
+  const settings = groupSettings(options);
+  const fixed = differences({ ordered: options.ordered }, { ordered: existing.mode === GroupMode.ORDERED });
+  if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
+    await connection.call(Groups.method.alter, { topic, group, policy: settings }, policyOf("idempotent", options));
+  }
+}
+
+export function groupSettings(options: GroupOptions) {
+  return {
+    ackDeadlineMs: durationField(options.ackDeadline),
+    maxAttempts: options.maxAttempts,
+    maxDeliveries: options.maxDeliveries,
+    backoffMs: durationField(options.backoff),
+    backoffMaxMs: durationField(options.maxBackoff),
+    maxInFlight: countField("maxInFlight", options.maxInFlight),
+    rateEvents: options.rateEvents,
+    keyInFlight: countField("keyInFlight", options.keyInFlight),
+    deadRetentionMs: durationField(options.deadRetention),
+  };
+}
+
+function encodeStart(start: "earliest" | "latest" | Date): MessageInitShape<typeof GroupStartSchema> {
+  if (typeof start !== "string") return { atMs: timeField(start) };
+  const rule = { earliest: StartRule.EARLIEST, latest: StartRule.LATEST }[start];
+  if (rule === undefined) throw invalid(`the start "${start}" is unknown`, 'use "earliest", "latest" or a Date');
+  return { rule };
+}
+
+/** Describes each stated field that the existing object has with another value. */
+export function differences(stated: Record<string, unknown>, existing: Record<string, unknown>): string[] {
+  return Object.entries(stated).flatMap(([field, wanted]) => {
+    const actual = existing[field] ?? 0;
+    if (Number(wanted ?? actual) === Number(actual)) return [];
+    const option = field.replace(/Ms$/, "").replace("backoffMax", "maxBackoff");
+    const unit = field.endsWith("Ms") ? " ms" : "";
+    return `${option} ${actual}${unit} instead of ${wanted}${unit}`;
+  });
+}
+
+/** Reports whether to alter an existing object. It warns about the settings that stay different. */
+function needsUpdate(object: string, fixed: string[], changeable: string[], update = false): boolean {
+  if (fixed.length > 0) {
+    const message = `${object} exists with ${fixed.join(", ")}, which cannot change`;
+    const remedy = "use another name, or delete it first";
+    if (update) throw invalid(message, remedy);
+    warnOnce(`${message}; ${remedy}`);
+  }
+  if (changeable.length > 0 && !update) {
+    warnOnce(`${object} exists with ${changeable.join(", ")}; to apply the new settings, pass { update: true }`);
+  }
+  return changeable.length > 0 && update;
+}
+
+function countField(name: string, count: number | undefined): number | undefined {
+  if (count === undefined || count === count >>> 0) return count;
+  throw invalid(`${name} is ${count}`, "use a whole number such as 20, or 0 for no limit");
+}

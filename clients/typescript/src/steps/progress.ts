@@ -1,0 +1,48 @@
+import { sleep } from "../core/abort.js";
+import { encodeStored } from "../core/stored.js";
+import { RecordAction } from "../gen/almanac/v1/records_pb.js";
+import type { Lease } from "../worker/lease.js";
+import { checkLimit } from "./permanent.js";
+
+const maxBytes = 4096;
+/** Each update is a write to the cluster's log. */
+const interval = 250;
+
+/** Writes the latest progress of a job, one write at a time. */
+export class ProgressWriter {
+  readonly #lease: Lease;
+  readonly #onError: (error: unknown) => void;
+  readonly #flushing = new AbortController();
+  #unsent: Uint8Array | undefined;
+  #writing: Promise<void> | undefined;
+
+  constructor(lease: Lease, onError: (error: unknown) => void) {
+    this.#lease = lease;
+    this.#onError = onError;
+  }
+
+  set(value: unknown): void {
+    this.#unsent = checkLimit(() => encodeStored("the progress", value, maxBytes));
+    this.#writing ??= this.#write();
+  }
+
+  /** Writes the last value without further delay. */
+  async flush(): Promise<void> {
+    this.#flushing.abort();
+    await this.#writing;
+  }
+
+  async #write(): Promise<void> {
+    while (this.#unsent) {
+      const value = this.#unsent;
+      this.#unsent = undefined;
+      try {
+        await this.#lease.write({ action: RecordAction.PROGRESS, value });
+      } catch (error) {
+        if (!this.#lease.abort.signal.aborted) this.#onError(error);
+      }
+      await sleep(interval, this.#flushing.signal);
+    }
+    this.#writing = undefined;
+  }
+}

@@ -1,0 +1,110 @@
+import { AsyncLocalStorage } from "node:async_hooks";
+import { now, settlesWithin } from "../core/clock.js";
+import { AlmanacError, invalid } from "../core/errors.js";
+import { type Duration, millis } from "../core/values.js";
+import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
+import { describeFailure } from "./failures.js";
+import { GiveUp, type Job, Snooze } from "./job.js";
+import type { Lease } from "./lease.js";
+import type { Run } from "./runners.js";
+import type { Source } from "./source.js";
+import type { Answer, Update } from "./updater.js";
+
+export const release: Update = { action: DeliveryAction.RELEASE };
+
+const maxJobTimeout = millis("24d"); // Node's timers cannot wait longer.
+/** How long a handler may take to end after its time limit. */
+const abandonDelay = 5000;
+
+const currentHandler = new AsyncLocalStorage<Run>();
+
+/** Reports whether a running handler, of any worker, has made the current call. */
+export function inHandler(): boolean {
+  return currentHandler.getStore()?.running ?? false;
+}
+
+/** Runs the handler of one delivery, and decides the answer to it. */
+export class JobAttempt<T> implements Run {
+  running = true;
+  timeoutError?: AlmanacError;
+  /** The handler, if it has ignored its time limit and is still running. */
+  abandoned: Promise<unknown> | undefined;
+
+  constructor(
+    readonly source: Source<T>,
+    readonly job: Job<T>,
+    readonly lease: Lease,
+    readonly onError: (error: unknown) => void,
+  ) {}
+
+  /** Returns undefined if the handler's transaction has already answered. It never throws. */
+  async run(
+    workerTimeout: number | undefined,
+    stopping: AbortSignal,
+    mayStart?: Promise<unknown>,
+  ): Promise<Answer | undefined> {
+    const { source, job, lease } = this;
+    try {
+      if (lease.stale && !(await lease.confirm())) return this.#releaseLost();
+      lease.start();
+      // Most jobs skip this block, and so never pay for the creation of their signal.
+      if (mayStart) {
+        await mayStart;
+        if (job.signal.aborted) return release;
+      }
+      if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost();
+      if (stopping.aborted) return release;
+      const timeout = source.timeout?.(job) ?? workerTimeout;
+      const started = now();
+      const result = currentHandler.run(this, source.runner, job, this);
+      if (timeout === undefined || (await settlesWithin(result, started + timeout - now()))) return await result;
+      return await this.#timeOut(result, timeout);
+    } catch (error) {
+      return this.#answerTo(error);
+    } finally {
+      this.running = false;
+    }
+  }
+
+  async #timeOut(handler: Promise<unknown>, timeout: number): Promise<Update> {
+    const error = new AlmanacError("job_timeout", `the job exceeded its time limit of ${timeout} ms`);
+    const text = describeFailure(error.message, this.job.steps?.originOf(error));
+    this.timeoutError = error;
+    this.lease.abort.abort(error);
+    this.onError(error);
+    // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
+    if (!(await settlesWithin(handler, abandonDelay))) this.abandoned = handler;
+    return this.#fail(text);
+  }
+
+  #answerTo(error: unknown): Update {
+    const { job, lease } = this;
+    if (error instanceof Snooze) {
+      if (error.cause) this.onError(error.cause);
+      return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
+    }
+    const interrupted = job.signal.aborted && !lease.blocked;
+    const permanent = error instanceof GiveUp || job.steps?.exceedsLimit(error);
+    if (interrupted && !permanent) return release; // The job itself has not failed.
+    this.onError(error);
+    const text = describeFailure(error, job.steps?.originOf(error));
+    return permanent ? { action: DeliveryAction.GIVE_UP, error: text } : this.#fail(text);
+  }
+
+  #fail(error: string): Update {
+    return { action: DeliveryAction.NACK, ...this.source.retry?.(this.job, this.lease.failures + 1), error };
+  }
+
+  #releaseLost(): Update {
+    const remedy = "raise the group's ack deadline if the link is slow, or if handlers block the event loop";
+    this.onError(new AlmanacError("job_lost", "the job was lost before it could start", { remedy }));
+    return release;
+  }
+}
+
+export function jobTimeout(timeout: Duration | undefined): number | undefined {
+  if (timeout === undefined) return undefined;
+  const ms = millis(timeout);
+  if (ms > 0 && ms <= maxJobTimeout) return ms;
+  throw invalid("the timeout of jobs must be positive, and at most 24 days", "omit it to run jobs without a limit");
+}

@@ -1,0 +1,44 @@
+import { inspect } from "node:util";
+import { maxNameBytes } from "../core/stored.js";
+import { type Job, taskName } from "./job.js";
+
+/** The cluster keeps this much of an error. */
+const maxErrorBytes = 1024;
+
+/** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */
+export function describeFailure(error: unknown, step: string | undefined): string {
+  const [firstLine = "", ...rest] = truncate(print(error), maxErrorBytes).split("\n");
+  const suffix = inStep(step);
+  const summary = truncate(firstLine, maxErrorBytes - Buffer.byteLength(suffix)) + suffix;
+  return truncate([summary, ...rest].join("\n"), maxErrorBytes);
+}
+
+/** The default of a worker's `onError`. */
+export function logError(group: string, error: unknown, job?: Job): void {
+  const place = job ? `, ${describeJob(job)}${inStep(job.steps?.originOf(error))}` : "";
+  console.error("%s", `almanac: worker of ${group}${place}:`, error);
+}
+
+function describeJob(job: Job): string {
+  const name = job.id ? `job ${JSON.stringify(job.id)}` : `job ${job.handle} of partition ${job.partition}`;
+  const task = taskName(job);
+  return task ? `task ${JSON.stringify(task)}, ${name}` : name;
+}
+
+function inStep(step: string | undefined): string {
+  // The failure may be that the name is too long, or is no string.
+  return step === undefined ? "" : ` (in step ${JSON.stringify(truncate(print(step), maxNameBytes))})`;
+}
+
+function print(value: unknown): string {
+  try {
+    return typeof value === "string" ? value : inspect(value);
+  } catch {
+    return "the handler threw a value that cannot be printed"; // Otherwise the process would end.
+  }
+}
+
+function truncate(text: string, maxBytes: number): string {
+  const { read } = new TextEncoder().encodeInto(text, new Uint8Array(Math.max(maxBytes, 0)));
+  return text.slice(0, read).toWellFormed();
+}

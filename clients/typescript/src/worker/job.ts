@@ -1,0 +1,156 @@
+import { shareAcrossCopies } from "../core/copies.js";
+import { invalid } from "../core/errors.js";
+import type { Stored } from "../core/stored.js";
+import { parseTraceparent, type SpanContext } from "../core/tracing.js";
+import { type Duration, delayMillis, millis, type Optional } from "../core/values.js";
+import { EventData, formatHandle, type Handle, taskHeader } from "../events/events.js";
+import type { Delivery } from "../gen/almanac/v1/events_pb.js";
+import type { Child, Children } from "../steps/children.js";
+import { markHandled } from "../steps/rejections.js";
+import type { Steps } from "../steps/steps.js";
+import type { Transaction } from "../transactions/transaction.js";
+import type { Lease } from "./lease.js";
+
+/** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
+export class Job<T = unknown> extends EventData<T> implements Handle {
+  readonly partition: number;
+  /**
+   * With `partition`, it is the same in every attempt, and so is an idempotency key. After a
+   * reschedule, it identifies the same event as `Published.handle`, but is not equal to it.
+   */
+  readonly handle: string;
+  /** The number of this delivery, starting at 1. Snoozing and releasing also raise it. */
+  readonly attempt: number;
+  /** The number of earlier deliveries whose worker went away or missed the deadline. */
+  readonly unanswered: number;
+  readonly #lease: Lease;
+  #steps: Steps | undefined;
+
+  /** @internal */
+  constructor(delivery: Delivery, lease: Lease) {
+    super(delivery);
+    this.partition = delivery.partition;
+    this.handle = formatHandle(delivery.position);
+    this.attempt = delivery.attempt;
+    this.unanswered = delivery.unanswered;
+    this.#lease = lease;
+  }
+
+  /** The number of deliveries that have failed or missed their deadline since the last new step. */
+  get failures(): number {
+    return this.#lease.failures;
+  }
+
+  /**
+   * Aborts when the handler should stop. Its reason is an AlmanacError: "job_lost" if the event was
+   * cancelled or another worker may now run it, "job_timeout" at the worker's time limit, and
+   * "cancelled" if the timeout of `stop` has passed. Code that blocks the event loop must read this
+   * property for each check, because no timer can abort the signal meanwhile.
+   */
+  get signal(): AbortSignal {
+    return this.#lease.signal;
+  }
+
+  /** The span that published the job, if the event records one. Link the handler's span to it. */
+  get spanContext(): SpanContext | undefined {
+    return parseTraceparent(Buffer.from(this.headers.traceparent ?? []).toString());
+  }
+
+  /**
+   * Runs a function at least once, and stores its value as JSON. A later attempt gets that value
+   * instead. The idempotency key is the same in every attempt.
+   */
+  step<Value>(name: string, run: (idempotencyKey: string) => Value): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().step(name, run);
+  }
+
+  /** A step whose changes through `tx` commit with its value, so they happen exactly once. */
+  transaction<Value>(name: string, run: (tx: Transaction) => Value): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().transaction(name, run);
+  }
+
+  /** Suspends the job for up to 365 days. Afterwards, the handler runs again from the top. */
+  sleep(name: string, duration: Duration): Promise<void> {
+    return this.#requireSteps().sleep(name, duration);
+  }
+
+  /**
+   * Suspends the job until it has the signal with this name. It returns the signal's value, null if
+   * the signal has none, or undefined after the timeout.
+   */
+  waitFor<Value = unknown>(name: string): Promise<Value>;
+  waitFor<Value = unknown>(name: string, options: Optional<{ timeout: Duration }>): Promise<Value | undefined>;
+  waitFor(name: string, options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
+    return this.#requireSteps().waitFor(name, options);
+  }
+
+  /**
+   * Publishes up to 1,000 jobs exactly once, and suspends this job until the group has ended them
+   * all. It returns the result or the JobError of each, like Promise.allSettled.
+   */
+  runAll<Result = unknown>(
+    name: string,
+    topic: string,
+    group: string,
+    children: Iterable<Child>,
+  ): Promise<PromiseSettledResult<Result>[]> {
+    return this.runChildren(name, { topic, group, events: children });
+  }
+
+  /** @internal */
+  runChildren<Result>(name: string, children: Children): Promise<PromiseSettledResult<Result>[]> {
+    return this.#requireSteps().runAll(name, children);
+  }
+
+  /** Sets a value of up to 4 KiB for `getJob`. The worker writes the latest four times a second. */
+  progress(value: unknown): void {
+    this.#requireSteps().progress(value);
+  }
+
+  /** @internal */
+  enableSteps(steps: Steps): void {
+    this.#steps = steps;
+  }
+
+  /** @internal */
+  get steps(): Steps | undefined {
+    return this.#steps;
+  }
+
+  #requireSteps(): Steps {
+    if (this.#steps) return this.#steps;
+    const remedy = "use work, and call job.transaction";
+    throw markHandled(invalid("workInTransaction supports neither steps nor progress", remedy));
+  }
+}
+
+/** Returns the name of a job's task, or "" if it has none. */
+export function taskName(job: Job): string {
+  try {
+    return job.header(taskHeader) ?? "";
+  } catch {
+    return ""; // It is not UTF-8.
+  }
+}
+
+const maxSnooze = millis("365d");
+
+/** Throw this from a handler to run the job again after up to 365 days. It is not a failure. */
+export class Snooze extends Error {
+  override name = "Snooze";
+  /** The delay in milliseconds. */
+  readonly delay: number;
+
+  constructor(delay: Duration) {
+    super(`the job was snoozed for ${delayMillis(delay)} ms`);
+    this.delay = delayMillis(delay);
+    if (this.delay > maxSnooze) throw invalid("a snooze must not exceed 365 days", "publish a new event instead");
+  }
+}
+shareAcrossCopies(Snooze, "Snooze");
+
+/** Throw this from a handler to move the job to the dead-letter queue, without further attempts. */
+export class GiveUp extends Error {
+  override name = "GiveUp";
+}
+shareAcrossCopies(GiveUp, "GiveUp");

@@ -1,0 +1,96 @@
+import { checkHandler, checkResult } from "../core/callbacks.js";
+import { AlmanacError } from "../core/errors.js";
+import { encodeStored } from "../core/stored.js";
+import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
+import { RecordAction } from "../gen/almanac/v1/records_pb.js";
+import { Steps } from "../steps/steps.js";
+import { isSuspension } from "../steps/suspension.js";
+import { type Transaction, type TransactionRun, transact } from "../transactions/transaction.js";
+import type { Connection } from "../transport/connection.js";
+import { isOutage } from "../transport/retry.js";
+import { GiveUp, type Job, Snooze } from "./job.js";
+import type { Lease } from "./lease.js";
+import type { Answer } from "./updater.js";
+
+/** The state of one call of a runner. */
+export interface Run {
+  readonly lease: Lease;
+  /** Reports an error that does not fail the job. */
+  readonly onError: (error: unknown) => void;
+  running: boolean;
+  /** Set once the job has exceeded its time limit. */
+  timeoutError?: AlmanacError;
+}
+
+/** Runs a job's handler, and returns the answer to report, or undefined if there is none. */
+export type Runner<T> = (job: Job<T>, run: Run) => Promise<Answer | undefined>;
+
+export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unknown, results: boolean): Runner<T> {
+  checkHandler(handler);
+  return async (job, { lease, onError }) => {
+    const steps = new Steps(lease, keyspace, onError);
+    job.enableSteps(steps);
+    let result: unknown;
+    let failure: { error: unknown } | undefined;
+    try {
+      result = checkResult(await handler(job));
+    } catch (error) {
+      failure = { error };
+    }
+    const suspend = await steps.end();
+    if (suspend) {
+      if (failure && !isSuspension(failure.error)) onError(failure.error);
+      return { record: suspend };
+    }
+    if (failure) throw failure.error;
+    steps.throwIfIncomplete();
+    if (!steps.interrupted) steps.reportFailure();
+    if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
+    // The handler may have caught the error of a step that the signal has prevented.
+    if (steps.interrupted) throw job.signal.reason;
+    await lease.requireRecords();
+    const value = results ? encodeResult(result) : undefined;
+    return { record: { action: RecordAction.FINISH, value } };
+  };
+}
+
+/** Gives up on an error, because a retry would repeat finished work only to fail again. */
+function encodeResult(result: unknown): Uint8Array {
+  try {
+    return encodeStored("the job's result", result);
+  } catch (cause) {
+    throw Object.assign(new GiveUp(`the handler has finished, but its result is unusable: ${cause}`), { cause });
+  }
+}
+
+export function ackInTransaction<T>(
+  connection: Connection,
+  keyspace: string,
+  handler: (job: Job<T>, tx: Transaction) => unknown,
+): Runner<T> {
+  checkHandler(handler);
+  return async (job, run) => {
+    const { topic, group, deliveryId } = run.lease.receipt;
+    let returned = false;
+    const body = async (tx: TransactionRun): Promise<void> => {
+      returned = false;
+      if (run.timeoutError) throw run.timeoutError;
+      tx.ack(topic, group, deliveryId);
+      checkResult(await handler(job, tx));
+      if (run.timeoutError) throw run.timeoutError; // The cluster would accept the late ack.
+      returned = true;
+    };
+    try {
+      await transact(connection, keyspace, body, {});
+    } catch (error) {
+      // The ack is the commit's first item. If it is refused, the job is already settled or lost,
+      // unless the group is at a limit.
+      const refused = returned && error instanceof AlmanacError ? error.refused : undefined;
+      if (refused?.index === 0 && refused.answer !== "window_full") return undefined;
+      // Neither that limit nor an outage is the fault of the job, so neither counts as a failure.
+      if (refused?.index === 0 || isOutage(error)) throw Object.assign(new Snooze("1s"), { cause: error });
+      throw error;
+    }
+    return undefined;
+  };
+}

@@ -1,0 +1,54 @@
+import { sleep } from "../core/abort.js";
+import { settlesWithin } from "../core/clock.js";
+import type { Connection } from "../transport/connection.js";
+import { jobRecords, requireFeature } from "../transport/level.js";
+import { backoff, isTransient } from "../transport/retry.js";
+import type { Job } from "./job.js";
+import type { Runner } from "./runners.js";
+import type { Update } from "./updater.js";
+
+/** A group whose jobs a worker runs. */
+export interface Source<T> {
+  readonly topic: string;
+  readonly group: string;
+  readonly runner: Runner<T>;
+  /** Whether the runner stores results. */
+  readonly results: boolean;
+  /** Creates the group. Without it, the first poll does so. */
+  prepare?(stopping: AbortSignal): Promise<void>;
+  /** Follows `prepare`. It needs all ranges, so the polls wait only briefly for it. */
+  applyRules?(stopping: AbortSignal): Promise<void>;
+  /** Overrides the worker's time limit. */
+  timeout?(job: Job<T>): number | undefined;
+  /** Overrides the group's retry policy. `failures` includes the current one. */
+  retry?(job: Job<T>, failures: number): Update;
+}
+
+/** How long a call that may need an unavailable range holds up the jobs of the others. */
+export const rangePatience = 5000;
+
+/** Resolves once a source may be polled, or the worker is stopping. It waits through outages. */
+export async function setUp<T>(
+  connection: Connection,
+  source: Source<T>,
+  stopping: AbortSignal,
+  onError: (error: unknown) => void,
+): Promise<void> {
+  const persist = async (action: () => Promise<void> | undefined): Promise<void> => {
+    for (let failures = 0; !stopping.aborted; failures++) {
+      try {
+        return await action();
+      } catch (error) {
+        if (stopping.aborted) return;
+        if (!isTransient(error)) throw error;
+        onError(error);
+        await sleep(backoff(failures), stopping);
+      }
+    }
+  };
+  if (source.results) await persist(() => requireFeature(connection, jobRecords, { signal: stopping }));
+  await persist(() => source.prepare?.(stopping));
+  const applied = persist(() => source.applyRules?.(stopping));
+  if (await settlesWithin(applied, rangePatience)) await applied;
+  else applied.catch(onError);
+}

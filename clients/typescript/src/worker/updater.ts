@@ -1,0 +1,129 @@
+import { AlmanacError, itemError } from "../core/errors.js";
+import { AckOutcome, type Delivery, DeliveryAction, Events, type Settled } from "../gen/almanac/v1/events_pb.js";
+import { type JobRecord, type RecordAction, RecordOutcome, Records } from "../gen/almanac/v1/records_pb.js";
+import { Batcher } from "../transport/batch.js";
+import type { Policy } from "../transport/call.js";
+import type { Connection } from "../transport/connection.js";
+import type { Rotation } from "../transport/rotation.js";
+import { Resends } from "./resends.js";
+
+export interface Update {
+  readonly action: DeliveryAction;
+  readonly durationMs?: bigint;
+  readonly error?: string;
+}
+
+/** A write to a job's record. */
+export interface RecordChange {
+  readonly action: RecordAction;
+  readonly name?: string;
+  readonly value?: Uint8Array | undefined;
+  readonly durationMs?: bigint | undefined;
+  readonly awaited?: string[];
+}
+
+/** What ends a delivery. */
+export type Answer = Update | { readonly record: RecordChange };
+
+type UpdateBatcher = Batcher<Update & { id: string }, Settled>;
+
+/** Covers the tags and the numbers of an item. */
+const itemOverhead = 32;
+/** Bounds the connections that the extensions of a topic with many partitions need. */
+const extensionBatchers = 16;
+const minAttemptTimeout = 500;
+export const maxCallTimeout = 30_000;
+
+/** Makes the calls for a worker's deliveries. Concurrent jobs share their requests. */
+export class Updater {
+  readonly resends: Resends;
+  readonly #fallbacks: Map<number, Updater>;
+  /** The part of the ack deadline for which a first attempt waits. */
+  readonly #share: number;
+  /** The group's ack deadline, as of the latest call. */
+  #ackDeadline = 0;
+
+  /** Extensions are batched by partition, because a response waits for its slowest range. */
+  readonly #updates = new Map<number | "answers", UpdateBatcher>();
+
+  readonly #writes = new Batcher(async (writes: (RecordChange & { deliveryId: string })[]) => {
+    const request = { topic: this.topic, group: this.group, writes };
+    return (await this.connection.call(Records.method.write, request, this.#policy())).results;
+  });
+
+  readonly #loads = new Batcher(async (deliveries: Delivery[]) => {
+    const events = deliveries.map(({ partition, position }) => ({ partition, handle: position }));
+    const request = { topic: this.topic, group: this.group, events };
+    const { records } = await this.connection.call(Records.method.load, request, { ...this.#policy(), kind: "read" });
+    const results: JobRecord[] = [];
+    for (const record of records) results[record.index] = record;
+    return results;
+  });
+
+  constructor(
+    readonly connection: Connection,
+    readonly topic: string,
+    readonly group: string,
+    readonly nodes: Rotation,
+    parent?: Updater,
+  ) {
+    this.resends = parent?.resends ?? new Resends();
+    this.#fallbacks = parent ? parent.#fallbacks : new Map();
+    this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
+  }
+
+  /**
+   * Returns the updater for the jobs of a partition after one of their calls has failed. Their range
+   * may be unavailable, so they must neither delay nor move any other calls.
+   */
+  fallback(partition: number): Updater {
+    const updater =
+      this.#fallbacks.get(partition) ?? new Updater(this.connection, this.topic, this.group, this.nodes.fork(), this);
+    this.#fallbacks.set(partition, updater);
+    return updater;
+  }
+
+  async send({ id, deadlineMs, partition }: Delivery, update: Update): Promise<AckOutcome> {
+    this.#ackDeadline = Number(deadlineMs);
+    const bytes = Buffer.byteLength(update.error ?? "") + id.length + itemOverhead;
+    const key = update.action === DeliveryAction.EXTEND ? partition % extensionBatchers : "answers";
+    const result = await this.#batcherFor(key).add({ id, ...update }, bytes);
+    if (result?.error) throw itemError(result.error);
+    if (result?.outcome === AckOutcome.WINDOW_FULL) {
+      throw new AlmanacError("busy", "the group has reached its limit of retries or of acks out of order");
+    }
+    return result?.outcome ?? AckOutcome.UNSPECIFIED;
+  }
+
+  async write({ id, deadlineMs }: Delivery, change: RecordChange): Promise<RecordOutcome> {
+    this.#ackDeadline = Number(deadlineMs);
+    const names = change.name ?? change.awaited?.join() ?? "";
+    const bytes = (change.value?.length ?? 0) + Buffer.byteLength(names) + id.length + itemOverhead;
+    const result = await this.#writes.add({ deliveryId: id, ...change }, bytes);
+    if (result?.error) throw itemError(result.error);
+    return result?.outcome ?? RecordOutcome.UNSPECIFIED;
+  }
+
+  /** Returns undefined if the node has omitted the record. */
+  async load(delivery: Delivery): Promise<JobRecord | undefined> {
+    this.#ackDeadline = Number(delivery.deadlineMs);
+    return this.#loads.add(delivery, itemOverhead);
+  }
+
+  #batcherFor(key: number | "answers"): UpdateBatcher {
+    let batcher = this.#updates.get(key);
+    batcher ??= new Batcher(async (updates) => {
+      const request = { topic: this.topic, group: this.group, updates };
+      return (await this.connection.call(Events.method.updateDeliveries, request, this.#policy())).results;
+    });
+    this.#updates.set(key, batcher);
+    return batcher;
+  }
+
+  #policy(): Policy {
+    // If a node hangs, an update must reach another one well before the job's deadline.
+    const timeout = Math.min(Math.max(this.#ackDeadline, 1000), maxCallTimeout);
+    const firstAttemptTimeout = Math.max(timeout * this.#share, minAttemptTimeout);
+    return { kind: "idempotent", patient: true, timeout, firstAttemptTimeout, nodes: this.nodes };
+  }
+}
