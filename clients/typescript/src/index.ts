@@ -2,6 +2,7 @@ export { Almanac, type AlmanacOptions, PublishManyError } from "./client.js";
 export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./core/errors.js";
 export type { Stored } from "./core/stored.js";
 export type { Duration, Key, Value } from "./core/values.js";
+export { GiveUp, Snooze } from "./core/verdicts.js";
 export type {
   CancelOutcome,
   EventFilter,
@@ -32,5 +33,5 @@ export type { EnqueueOptions, Task } from "./tasks/task.js";
 export type { PendingPublish, Transaction } from "./transactions/transaction.js";
 export type { CallOptions } from "./transport/call.js";
 export type { TlsOptions } from "./transport/http.js";
-export { GiveUp, type Job, Snooze } from "./worker/job.js";
+export type { Job } from "./worker/job.js";
 export type { Worker, WorkerOptions } from "./worker/worker.js";

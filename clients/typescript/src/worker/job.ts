@@ -1,8 +1,7 @@
-import { shareAcrossCopies } from "../core/copies.js";
 import { invalid } from "../core/errors.js";
 import type { Stored } from "../core/stored.js";
 import { parseTraceparent, type SpanContext } from "../core/tracing.js";
-import { type Duration, delayMillis, millis, type Optional } from "../core/values.js";
+import type { Duration, Optional } from "../core/values.js";
 import { EventData, formatHandle, type Handle, taskHeader } from "../events/events.js";
 import type { Delivery } from "../gen/almanac/v1/events_pb.js";
 import type { Child, Children } from "../steps/children.js";
@@ -132,25 +131,3 @@ export function taskName(job: Job): string {
     return ""; // It is not UTF-8.
   }
 }
-
-const maxSnooze = millis("365d");
-
-/** Throw this from a handler to run the job again after up to 365 days. It is not a failure. */
-export class Snooze extends Error {
-  override name = "Snooze";
-  /** The delay in milliseconds. */
-  readonly delay: number;
-
-  constructor(delay: Duration) {
-    super(`the job was snoozed for ${delayMillis(delay)} ms`);
-    this.delay = delayMillis(delay);
-    if (this.delay > maxSnooze) throw invalid("a snooze must not exceed 365 days", "publish a new event instead");
-  }
-}
-shareAcrossCopies(Snooze, "Snooze");
-
-/** Throw this from a handler to move the job to the dead-letter queue, without further attempts. */
-export class GiveUp extends Error {
-  override name = "GiveUp";
-}
-shareAcrossCopies(GiveUp, "GiveUp");

@@ -1,6 +1,7 @@
 import { checkHandler, checkResult } from "../core/callbacks.js";
 import { AlmanacError } from "../core/errors.js";
 import { encodeStored } from "../core/stored.js";
+import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import { Steps } from "../steps/steps.js";
@@ -8,7 +9,7 @@ import { isSuspension } from "../steps/suspension.js";
 import { type Transaction, type TransactionRun, transact } from "../transactions/transaction.js";
 import type { Connection } from "../transport/connection.js";
 import { isOutage } from "../transport/retry.js";
-import { GiveUp, type Job, Snooze } from "./job.js";
+import type { Job } from "./job.js";
 import type { Lease } from "./lease.js";
 import type { Answer } from "./updater.js";
 
