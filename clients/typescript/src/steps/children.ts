@@ -7,7 +7,7 @@ import type { NewEvent } from "../events/events.js";
 import { endStatus, type FailedStatus, JobError } from "../events/records.js";
 import { Records } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
-import type { Lease } from "../worker/lease.js";
+import type { HeldJob } from "./held-job.js";
 import { type HeldRecord, Waiting } from "./held-record.js";
 import { hashChild, pairChildren } from "./pairing.js";
 import { markPermanent } from "./permanent.js";
@@ -49,7 +49,7 @@ const minDelay = 100;
 const maxDelay = 60_000;
 
 export async function runAll<T>(
-  lease: Lease,
+  job: HeldJob,
   record: HeldRecord,
   name: string,
   children: Children,
@@ -64,22 +64,22 @@ export async function runAll<T>(
   }
   const listed = events.map(hashChild);
   const { topic, group } = children;
-  if (children.prepare) await lease.whileHeld(children.prepare);
+  if (children.prepare) await job.whileHeld(children.prepare);
   const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, topic, events, listed)));
-  return collect(lease, record, name, { ...manifest, topic, group, listed });
+  return collect(job, record, name, { ...manifest, topic, group, listed });
 }
 
 /** Copies the outcomes into steps, because the children may expire before the parent ends. */
-async function collect<T>(lease: Lease, record: HeldRecord, name: string, batch: Batch): Promise<Collected<T>> {
+async function collect<T>(job: HeldJob, record: HeldRecord, name: string, batch: Batch): Promise<Collected<T>> {
   const outcomes: Outcome[] = [];
   let current: Outcome[] | undefined;
   for (let n = 0; outcomes.length < batch.keys.length; n++) {
     let chunk = record.stored(chunkName(name, n));
     if (!chunk) {
-      current ??= await readOutcomes(lease, batch);
+      current ??= await readOutcomes(job, batch);
       if (!current) {
         const delay = Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay);
-        return new Waiting(delay, () => collect<T>(lease, record, name, batch));
+        return new Waiting(delay, () => collect<T>(job, record, name, batch));
       }
       const rest = current.slice(outcomes.length);
       chunk = await record.step(chunkName(name, n), () => firstChunk(rest));
@@ -135,17 +135,17 @@ function publish(tx: Transaction, topic: string, events: NewEvent[], hashes: str
 }
 
 /** Returns undefined if a child has not ended. */
-async function readOutcomes(lease: Lease, batch: Batch): Promise<Outcome[] | undefined> {
+async function readOutcomes(job: HeldJob, batch: Batch): Promise<Outcome[] | undefined> {
   const { topic, originalTopic, group, idPrefix, keys } = batch;
   const outcomes: Outcome[] = [];
-  const policy = { kind: "read", patient: true, signal: lease.abort.signal } as const;
+  const policy = { kind: "read", patient: true, signal: job.abort.signal } as const;
   let unread = [...keys.entries()];
   for (;;) {
     const events = unread.map(([i, key]) => ({
       messageId: `${idPrefix}-${i}`,
       orderingKey: Buffer.from(key, "base64"),
     }));
-    const { records, incomplete } = await lease.whileHeld(({ connection }) =>
+    const { records, incomplete } = await job.whileHeld(({ connection }) =>
       connection.call(Records.method.await, { topic, group, events, waitMs: 0n }, policy),
     );
     for (const record of records) {

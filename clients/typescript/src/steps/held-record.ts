@@ -7,8 +7,7 @@ import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } 
 import { type Transaction, type TransactionRun, transact } from "../transactions/transaction.js";
 import type { Connection } from "../transport/connection.js";
 import { isOutage } from "../transport/retry.js";
-import type { Lease } from "../worker/lease.js";
-import type { RecordChange } from "../worker/updater.js";
+import type { HeldJob, RecordChange } from "./held-job.js";
 import { markPermanent } from "./permanent.js";
 
 /** The result of a call that is not over. */
@@ -34,15 +33,15 @@ const kinds: Partial<Record<StepState, Kind>> = {
 
 /** The record of a running job. Each operation returns what is stored under its name, or stores it. */
 export class HeldRecord {
-  readonly #lease: Lease;
+  readonly #job: HeldJob;
   readonly #keyspace: string;
   readonly #key: string;
   readonly #loadedAtMs: bigint;
   readonly #steps = new Map<string, JobStep>();
   readonly #signals = new Map<string, Uint8Array>();
 
-  constructor(lease: Lease, keyspace: string, record: JobRecord) {
-    this.#lease = lease;
+  constructor(job: HeldJob, keyspace: string, record: JobRecord) {
+    this.#job = job;
     this.#keyspace = keyspace;
     this.#key = record.key;
     this.#loadedAtMs = record.nowMs;
@@ -77,9 +76,9 @@ export class HeldRecord {
   async transaction(name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
     const stored = this.stored(name);
     if (stored) return stored;
-    const outcome = await this.#lease.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    const outcome = await this.#job.whileHeld(({ connection }) => this.#commit(connection, name, run));
     if ("error" in outcome) throw outcome.error;
-    this.#lease.failures = 0;
+    this.#job.failures = 0;
     return outcome;
   }
 
@@ -107,10 +106,10 @@ export class HeldRecord {
 
   async #write(change: RecordChange & { name: string }): Promise<RecordOutcome> {
     const isNew = !this.#steps.has(change.name);
-    const outcome = await this.#lease.write(change).catch((error) => {
+    const outcome = await this.#job.write(change).catch((error) => {
       throw underlyingReason(error) === "too_large" ? markPermanent(error) : error;
     });
-    if (isNew) this.#lease.failures = 0;
+    if (isNew) this.#job.failures = 0;
     return outcome;
   }
 
@@ -124,15 +123,15 @@ export class HeldRecord {
     const body = async (tx: TransactionRun): Promise<Uint8Array> => {
       latest = tx;
       const value = encodeStep(name, await run(tx));
-      tx.step({ ...this.#lease.receipt, name, value });
+      tx.step({ ...this.#job.receipt, name, value });
       return value;
     };
     try {
-      return await transact(connection, this.#keyspace, body, { signal: this.#lease.abort.signal });
+      return await transact(connection, this.#keyspace, body, { signal: this.#job.abort.signal });
     } catch (error) {
-      this.#lease.abort.signal.throwIfAborted();
+      this.#job.abort.signal.throwIfAborted();
       const refused = error instanceof AlmanacError ? error.refused : undefined;
-      if (refused?.index === 0 && refused.answer === "late") throw this.#lease.lose("its delivery has ended");
+      if (refused?.index === 0 && refused.answer === "late") throw this.#job.lose("its delivery has ended");
       // If the step has committed before, the cluster refuses it, unless the function has already
       // failed because it has read that commit's writes.
       await this.#reload();
@@ -152,7 +151,7 @@ export class HeldRecord {
   }
 
   async #reload(): Promise<void> {
-    this.#merge(await this.#lease.load());
+    this.#merge(await this.#job.load());
   }
 
   /** Concurrent loads can return in any order, so none may remove a name. */

@@ -1,7 +1,7 @@
 import { sleep } from "../core/abort.js";
 import { encodeStored } from "../core/stored.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
-import type { Lease } from "../worker/lease.js";
+import type { HeldJob } from "./held-job.js";
 import { checkLimit } from "./permanent.js";
 
 const maxBytes = 4096;
@@ -10,14 +10,14 @@ const interval = 250;
 
 /** Writes the latest progress of a job, one write at a time. */
 export class ProgressWriter {
-  readonly #lease: Lease;
+  readonly #job: HeldJob;
   readonly #onError: (error: unknown) => void;
   readonly #flushing = new AbortController();
   #unsent: Uint8Array | undefined;
   #writing: Promise<void> | undefined;
 
-  constructor(lease: Lease, onError: (error: unknown) => void) {
-    this.#lease = lease;
+  constructor(job: HeldJob, onError: (error: unknown) => void) {
+    this.#job = job;
     this.#onError = onError;
   }
 
@@ -37,9 +37,9 @@ export class ProgressWriter {
       const value = this.#unsent;
       this.#unsent = undefined;
       try {
-        await this.#lease.write({ action: RecordAction.PROGRESS, value });
+        await this.#job.write({ action: RecordAction.PROGRESS, value });
       } catch (error) {
-        if (!this.#lease.abort.signal.aborted) this.#onError(error);
+        if (!this.#job.abort.signal.aborted) this.#onError(error);
       }
       await sleep(interval, this.#flushing.signal);
     }

@@ -8,9 +8,8 @@ import { checkName, decodeStored } from "../core/stored.js";
 import { type Duration, delayMillis, millis, type Optional } from "../core/values.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
-import type { Lease } from "../worker/lease.js";
-import type { RecordChange } from "../worker/updater.js";
 import { type Children, runAll } from "./children.js";
+import type { HeldJob, RecordChange } from "./held-job.js";
 import { HeldRecord, Waiting } from "./held-record.js";
 import { checkLimit, isPermanent, markPermanent } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
@@ -45,7 +44,7 @@ const enclosingStep = new AsyncLocalStorage<{ steps: Steps; name: string; runnin
 export class Steps {
   /** Whether a call has failed after the job's signal aborted. */
   interrupted = false;
-  readonly #lease: Lease;
+  readonly #job: HeldJob;
   readonly #keyspace: string;
   readonly #onError: (error: unknown) => void;
   readonly #names = new Set<string>();
@@ -63,8 +62,8 @@ export class Steps {
   #skipped = false;
   #ended = false;
 
-  constructor(lease: Lease, keyspace: string, onError: (error: unknown) => void) {
-    this.#lease = lease;
+  constructor(job: HeldJob, keyspace: string, onError: (error: unknown) => void) {
+    this.#job = job;
     this.#keyspace = keyspace;
     this.#onError = onError;
   }
@@ -94,13 +93,13 @@ export class Steps {
   }
 
   runAll<T>(name: string, children: Children): Promise<PromiseSettledResult<T>[]> {
-    const run = (record: HeldRecord) => runAll<T>(this.#lease, record, name, children);
+    const run = (record: HeldRecord) => runAll<T>(this.#job, record, name, children);
     return this.#call(name, run, (outcomes) => outcomes);
   }
 
   progress(value: unknown): void {
     if (this.#ended || this.#halt?.kind === "suspension") return;
-    this.#progress ??= new ProgressWriter(this.#lease, this.#onError);
+    this.#progress ??= new ProgressWriter(this.#job, this.#onError);
     this.#progress.set(value);
   }
 
@@ -114,7 +113,7 @@ export class Steps {
     this.#haltFor({ kind: "end" });
     if (this.#inFlight.size > 0 || this.#progress) {
       await new Promise<unknown>((resolve) => {
-        onAbort(this.#lease.abort.signal, () => resolve(undefined));
+        onAbort(this.#job.abort.signal, () => resolve(undefined));
         void Promise.allSettled([...this.#inFlight.keys(), this.#progress?.flush()]).then(resolve);
       });
     }
@@ -159,13 +158,13 @@ export class Steps {
     this.#unsettled++;
     try {
       this.#claim(name);
-      this.#record ??= this.#lease.load().then((record) => new HeldRecord(this.#lease, this.#keyspace, record));
+      this.#record ??= this.#job.load().then((record) => new HeldRecord(this.#job, this.#keyspace, record));
       const value = await this.#track(name, this.#record.then(run));
       return decode(value instanceof Waiting ? await this.#block(name, value) : value);
     } catch (thrown) {
       const error = markHandled(thrown);
       if (!this.#errors.has(error)) this.#errors.set(error, name);
-      this.interrupted ||= this.#lease.abort.signal.aborted;
+      this.interrupted ||= this.#job.abort.signal.aborted;
       this.#haltFor({ kind: "failure", error });
       throw error;
     } finally {
@@ -232,7 +231,7 @@ export class Steps {
 
   #claim(name: string): void {
     checkLimit(() => checkName(name));
-    if (this.#lease.signal.aborted) throw this.#lease.signal.reason;
+    if (this.#job.signal.aborted) throw this.#job.signal.reason;
     const outer = enclosingStep.getStore();
     if (outer?.steps === this && outer.running) {
       throw invalid(`"${name}" is inside the step "${outer.name}"`, "move it out of that step's function");

@@ -1,5 +1,4 @@
 import { inspect } from "node:util";
-import type { Almanac } from "../client.js";
 import { sleep } from "../core/abort.js";
 import { now } from "../core/clock.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
@@ -11,6 +10,7 @@ import { JobError, type JobState, type SignalOutcome } from "../events/records.j
 import type { Transaction } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
 import { backoff } from "../transport/retry.js";
+import type { Backend } from "./backend.js";
 import type { DatabaseTransaction } from "./database.js";
 import { group } from "./format.js";
 import { cancelInDatabase, checkTransaction, type InTransaction, signalInDatabase } from "./outbox.js";
@@ -27,10 +27,10 @@ export class TaskHandle<Result = unknown> {
    * earlier job. It is undefined in a transaction, and for a rebuilt handle.
    */
   readonly duplicate: boolean | undefined;
-  readonly #client: Almanac;
+  readonly #client: Backend;
 
   /** @internal */
-  constructor(client: Almanac, queue: string, id: string, key: string | undefined, duplicate?: boolean) {
+  constructor(client: Backend, queue: string, id: string, key: string | undefined, duplicate?: boolean) {
     this.#client = client;
     this.queue = queue;
     this.id = id;
@@ -124,7 +124,7 @@ function mentionOutbox(cause: unknown): never {
   throw new AlmanacError("not_found", `${cause.message}; ${outboxHint}`, { remedy: cause.remedy, cause });
 }
 
-export function parseHandle<Result>(client: Almanac, text: string): TaskHandle<Result> {
+export function parseHandle<Result>(client: Backend, text: string): TaskHandle<Result> {
   try {
     const [queue, id, key, ...rest] = text.split("/").map(decodeURIComponent);
     if (queue && id && rest.length === 0) return new TaskHandle(client, queue, id, key);

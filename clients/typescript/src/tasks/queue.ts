@@ -1,8 +1,8 @@
-import type { Almanac } from "../client.js";
 import { hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { checkName } from "../core/stored.js";
 import type { Optional } from "../core/values.js";
+import type { Backend } from "./backend.js";
 import {
   checkQueueOptions,
   checkTaskOptions,
@@ -13,13 +13,14 @@ import {
   type TaskOptions,
 } from "./settings.js";
 import { createQueue, syncRules, syncSettings } from "./sync.js";
+// biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
 import { Task } from "./task.js";
 
 /** A topic with the group "workers", and the tasks that this program has declared for it. */
 export class Queue {
   readonly name: string;
   /** @internal */
-  readonly client: Almanac;
+  readonly client: Backend;
   /** @internal */
   readonly options: QueueOptions;
   /** @internal */
@@ -29,7 +30,7 @@ export class Queue {
   #created: Promise<void> | undefined;
 
   /** @internal */
-  constructor(client: Almanac, name: string, options: QueueOptions) {
+  constructor(client: Backend, name: string, options: QueueOptions) {
     checkQueueOptions(options);
     this.client = client;
     this.name = checkName(name);

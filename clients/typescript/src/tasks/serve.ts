@@ -1,4 +1,3 @@
-import type { Almanac } from "../client.js";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
@@ -12,6 +11,7 @@ import { ackOnReturn } from "../worker/runners.js";
 import type { Source } from "../worker/source.js";
 import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
+import type { Backend } from "./backend.js";
 import { decodeArgs, group } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
@@ -37,7 +37,7 @@ const maxUnknownDelay = 60_000;
 
 /** Returns what a worker needs to run the tasks of some queues. */
 export function taskSources(
-  client: Almanac,
+  client: Backend,
   keyspace: string,
   queues: readonly Queue[],
   options: ServeOptions,

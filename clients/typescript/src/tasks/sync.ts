@@ -8,11 +8,19 @@ import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
 import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
+import type { Backend } from "./backend.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
-import type { Queue } from "./queue.js";
-import { backoffRange, defaults, isScheduled } from "./settings.js";
+import { backoffRange, type Definition, defaults, isScheduled, type QueueOptions } from "./settings.js";
 
 // Every change follows a read, so that a program needs no permission to manage if nothing differs.
+
+/** What a program has stated about a queue. */
+interface Declaration {
+  readonly client: Backend;
+  readonly name: string;
+  readonly options: QueueOptions;
+  readonly tasks: ReadonlyMap<string, Definition>;
+}
 
 /** Leaves room for deliveries that end without counting as a failure. */
 const extraDeliveries = 15;
@@ -21,7 +29,7 @@ const extraDeliveries = 15;
 const deliveryLimit = 1_000_000;
 
 /** Creates what is missing, and alters nothing. */
-export async function createQueue(queue: Queue): Promise<void> {
+export async function createQueue(queue: Declaration): Promise<void> {
   await ensureTopic(queue);
   try {
     await ensureGroup(queue);
@@ -30,7 +38,7 @@ export async function createQueue(queue: Queue): Promise<void> {
   }
 }
 
-export async function syncSettings(queue: Queue, signal?: AbortSignal): Promise<void> {
+export async function syncSettings(queue: Declaration, signal?: AbortSignal): Promise<void> {
   const topic = await ensureTopic(queue, signal);
   await updateTopic(queue.client.connection, topic, { ...queue.options, update: true, signal });
   const keepsEverything = topic.retentionMs === 0n && topic.retentionBytes === 0n;
@@ -42,7 +50,7 @@ export async function syncSettings(queue: Queue, signal?: AbortSignal): Promise<
 }
 
 /** Sends all changes in one request, because some settings are only valid together. */
-async function syncGroup(queue: Queue, signal?: AbortSignal): Promise<void> {
+async function syncGroup(queue: Declaration, signal?: AbortSignal): Promise<void> {
   const { client, name: topic, options } = queue;
   const existing = await ensureGroup(queue, signal);
   const attempts = mostAttempts(queue);
@@ -56,10 +64,10 @@ async function syncGroup(queue: Queue, signal?: AbortSignal): Promise<void> {
   if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
   if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
   if (differences(policy, existing).length === 0) return;
-  await client.call(Groups.method.alter, { topic, group, policy }, { idempotent: true, signal });
+  await client.connection.call(Groups.method.alter, { topic, group, policy }, { kind: "idempotent", signal });
 }
 
-async function ensureTopic({ client, name, options }: Queue, signal?: AbortSignal): Promise<Topic> {
+async function ensureTopic({ client, name, options }: Declaration, signal?: AbortSignal): Promise<Topic> {
   try {
     return (await client.connection.call(Events.method.describeTopic, { name }, { kind: "read", signal }))
       .topic as Topic;
@@ -67,10 +75,11 @@ async function ensureTopic({ client, name, options }: Queue, signal?: AbortSigna
     if (!hasReason(error, "not_found")) throw error;
   }
   const request = topicRequest(name, { ...options, retention: options.retention ?? defaults.retention });
-  return (await client.call(Events.method.createTopic, request, { idempotent: true, signal })).topic as Topic;
+  const response = await client.connection.call(Events.method.createTopic, request, { kind: "idempotent", signal });
+  return response.topic as Topic;
 }
 
-async function ensureGroup(queue: Queue, signal?: AbortSignal): Promise<GroupPolicy> {
+async function ensureGroup(queue: Declaration, signal?: AbortSignal): Promise<GroupPolicy> {
   const { client, name, options } = queue;
   // The group also counts deliveries that never started, so a low limit is left to the workers.
   const maxAttempts = Math.max(mostAttempts(queue), defaults.attempts);
@@ -81,20 +90,21 @@ async function ensureGroup(queue: Queue, signal?: AbortSignal): Promise<GroupPol
     maxAttempts,
     maxDeliveries: deliveriesFor(maxAttempts),
   });
-  return (await client.call(Groups.method.create, request, { idempotent: true, signal })).group?.policy as GroupPolicy;
+  const response = await client.connection.call(Groups.method.create, request, { kind: "idempotent", signal });
+  return response.group?.policy as GroupPolicy;
 }
 
 function deliveriesFor(attempts: number): number {
   return Math.min(attempts + extraDeliveries, deliveryLimit);
 }
 
-function mostAttempts({ options, tasks }: Queue): number {
+function mostAttempts({ options, tasks }: Declaration): number {
   const stated = [...tasks.values()].map((task) => task.options.attempts ?? 0);
   return Math.max(options.attempts ?? defaults.attempts, ...stated);
 }
 
 export async function syncRules(
-  { client, name: topic, tasks }: Queue,
+  { client, name: topic, tasks }: Declaration,
   prune: boolean,
   signal?: AbortSignal,
 ): Promise<void> {

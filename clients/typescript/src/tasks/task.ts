@@ -17,6 +17,7 @@ import type { Job } from "../worker/job.js";
 import { encodeArgs, group, newId } from "./format.js";
 import { TaskHandle } from "./handle.js";
 import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";
+// biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
 import type { Queue } from "./queue.js";
 import type { Definition, TaskHandler } from "./settings.js";
 

@@ -2,11 +2,10 @@ import { Abort, onAbort, sleep } from "../core/abort.js";
 import { now } from "../core/clock.js";
 import { type AlmanacError, cancelled, hasReason, TransportError } from "../core/errors.js";
 import { type Duration, millis, type Optional } from "../core/values.js";
-import type { Connection } from "./connection.js";
 import type { Attempt } from "./http.js";
 import { afterUnknownOutcome, backoff, Failure, isOutage, mayRetry, ruleFor } from "./retry.js";
 import type { Rotation } from "./rotation.js";
-import { noResponse } from "./session.js";
+import { noResponse, type Session } from "./session.js";
 import { SilenceTimer } from "./silence.js";
 
 export type CallOptions = Optional<{
@@ -54,11 +53,20 @@ export function attemptShare(timeout: number): number {
   return Math.max(timeout / 3, minAttemptTimeout);
 }
 
+/** The state that the calls of a connection share. */
+export interface ConnectionState {
+  readonly session: Session;
+  readonly timeout: number;
+  readonly endpoints: readonly string[];
+  readonly nodes: Rotation;
+  readonly closed: AbortSignal;
+}
+
 /** The time limits and the retry state of one call. */
 export class Call {
   /** Whether an attempt of this write may have taken effect. */
   uncertain = false;
-  readonly #connection: Connection;
+  readonly #connection: ConnectionState;
   readonly #policy: Policy;
   readonly #nodes: Rotation;
   readonly #repeatable: boolean;
@@ -74,7 +82,7 @@ export class Call {
   #startTimer = (): void => {};
   #removeListeners: (() => void)[] = [];
 
-  constructor(connection: Connection, policy: Policy, repeatable: boolean) {
+  constructor(connection: ConnectionState, policy: Policy, repeatable: boolean) {
     this.#connection = connection;
     this.#policy = policy;
     this.#nodes = policy.nodes ?? connection.nodes;

@@ -10,7 +10,7 @@ import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
 import { AlmanacError, closedError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import type { RequestId } from "../gen/almanac/v1/request_pb.js";
-import { Call, type Policy } from "./call.js";
+import { Call, type ConnectionState, type Policy } from "./call.js";
 import { isPrivate, parseEndpoint } from "./http.js";
 import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
@@ -21,7 +21,7 @@ import { type Credentials, Session } from "./session.js";
 const batchLevel = 6;
 
 /** Makes calls to a cluster, with retries and with failover between its nodes. */
-export class Connection {
+export class Connection implements ConnectionState {
   readonly session: Session;
   readonly timeout: number;
   readonly endpoints: readonly string[];

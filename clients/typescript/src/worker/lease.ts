@@ -4,9 +4,10 @@ import { AlmanacError } from "../core/errors.js";
 import { enumName } from "../core/values.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
+import type { HeldJob, RecordChange } from "../steps/held-job.js";
 import { hasFeature, jobRecords, requireFeature } from "../transport/level.js";
 import { backoff, isOutage } from "../transport/retry.js";
-import { type Answer, maxCallTimeout, type RecordChange, type Updater } from "./updater.js";
+import { type Answer, maxCallTimeout, type Updater } from "./updater.js";
 
 const maxExtensionInterval = 10_000;
 /** A handler is signalled up to this long before its deadline, so that it can stop in time. */
@@ -16,8 +17,8 @@ const maxOverdueBytes = 64 * 1024;
 
 const resultBytes = (answer: Answer): number => ("record" in answer ? (answer.record.value?.length ?? 0) : 0);
 
-/** Keeps a delivery by extending its ack deadline, until its result has been reported. */
-export class Lease {
+/** Keeps a delivery by extending its ack deadline, and retries its ack or other answer. */
+export class Lease implements HeldJob {
   /** Aborts when the job is lost. */
   readonly abort = new AbortController();
   /** The job's failures as the cluster counts them. A new name in its record resets them. */

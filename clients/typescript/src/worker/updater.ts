@@ -1,6 +1,7 @@
 import { AlmanacError, itemError } from "../core/errors.js";
 import { AckOutcome, type Delivery, DeliveryAction, Events, type Settled } from "../gen/almanac/v1/events_pb.js";
-import { type JobRecord, type RecordAction, RecordOutcome, Records } from "../gen/almanac/v1/records_pb.js";
+import { type JobRecord, RecordOutcome, Records } from "../gen/almanac/v1/records_pb.js";
+import type { RecordChange } from "../steps/held-job.js";
 import { Batcher } from "../transport/batch.js";
 import type { Policy } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
@@ -11,15 +12,6 @@ export interface Update {
   readonly action: DeliveryAction;
   readonly durationMs?: bigint;
   readonly error?: string;
-}
-
-/** A write to a job's record. */
-export interface RecordChange {
-  readonly action: RecordAction;
-  readonly name?: string;
-  readonly value?: Uint8Array | undefined;
-  readonly durationMs?: bigint | undefined;
-  readonly awaited?: string[];
 }
 
 /** What ends a delivery. */

@@ -1,0 +1,29 @@
+import type { AlmanacError } from "../core/errors.js";
+import type { JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
+import type { Connection } from "../transport/connection.js";
+
+/** A write to a job's record. */
+export interface RecordChange {
+  readonly action: RecordAction;
+  readonly name?: string;
+  readonly value?: Uint8Array | undefined;
+  readonly durationMs?: bigint | undefined;
+  readonly awaited?: string[];
+}
+
+/** What steps need from the worker that holds their job. The worker's Lease implements it. */
+export interface HeldJob {
+  /** Aborts when the job is lost. */
+  readonly abort: AbortController;
+  /** The signal of `abort`, after a check of the job's deadline. */
+  readonly signal: AbortSignal;
+  /** Identifies the delivery in a transaction. */
+  readonly receipt: { topic: string; group: string; deliveryId: string };
+  failures: number;
+  load(): Promise<JobRecord>;
+  write(change: RecordChange): Promise<RecordOutcome>;
+  /** Repeats a call through an outage, until the job's signal aborts. */
+  whileHeld<T>(call: (route: { connection: Connection }) => Promise<T>): Promise<T>;
+  /** Signals the handler, and returns the reason. */
+  lose(why: string): AlmanacError;
+}
