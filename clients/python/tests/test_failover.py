@@ -7,7 +7,8 @@ import pytest
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, api
 from almanac._http import Connections, parse_endpoint
-from almanac._lease import Lease, Updater
+from almanac._lease import Lease
+from almanac._updater import Updater
 
 
 def test_rotation_passes_a_repeated_endpoint(proxy, node):

@@ -11,8 +11,8 @@ from almanac import _records, api
 from almanac._failure import describe, gives_up, place_of
 from almanac._job import GiveUp, Job, JobLost, Suspended, is_snooze
 from almanac._json import warn_about_losses
-from almanac._lease import Update
 from almanac._steps import AsyncJob
+from almanac._updater import Update
 
 logger = logging.getLogger("almanac")
 

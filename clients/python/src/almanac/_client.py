@@ -28,7 +28,6 @@ from almanac import (
 from almanac._async_tasks import AsyncHandle, AsyncQueue
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler, mark_transactional
-from almanac._consumer import Source
 from almanac._encoding import (
     Duration,
     Headers,
@@ -61,6 +60,7 @@ from almanac._records import JobInfo, SignalOutcome
 from almanac._results import ResultPoller, within
 from almanac._retry import Effect
 from almanac._session import Session, Settings
+from almanac._source import Source
 from almanac._steps import AsyncJob
 from almanac._task_format import Address
 from almanac._transaction import AsyncTransaction

@@ -5,23 +5,22 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
 from typing import Any
 
 from almanac import _suspects, api
 from almanac._answer import HandlerFailure, answer, answer_error, encode_result
-from almanac._encoding import Duration, time_limit
 from almanac._errors import AlmanacError
 from almanac._failure import in_step
-from almanac._job import Job, JobLost
-from almanac._lease import Lease, Updater
-from almanac._limits import Limits
+from almanac._job import JobLost
+from almanac._lease import Lease
 from almanac._pool import Pool, Slot
-from almanac._retry import RANGE_PATIENCE, backoff, is_outage, stops_worker
+from almanac._retry import RANGE_PATIENCE, is_outage, stops_worker
 from almanac._session import Session
+from almanac._source import Handler, Source
 from almanac._steps import AsyncJob
+from almanac._updater import Update, Updater
 
 logger = logging.getLogger("almanac")
 
@@ -38,30 +37,9 @@ _MAX_LATE_FACTOR = 8
 _PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 _ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
 
-_Handler = Callable[[AsyncJob], Awaitable[object]]
 _Gate = asyncio.Future[Any] | None
 
 current_handler: ContextVar[asyncio.Task[bytes | None] | None] = ContextVar("almanac_handler", default=None)
-
-
-@dataclass(frozen=True)
-class Source:
-    """A group, and how a worker runs its jobs."""
-
-    topic: str
-    group: str
-    handler: _Handler
-    limits: Callable[[Job], Limits]
-    results: bool
-    prepare: Callable[[], Awaitable[None]] | None = None
-    """It must succeed before the first poll."""
-    apply_rules: Callable[[], Awaitable[None]] | None = None
-    """It needs all ranges, so the polls wait only briefly for it."""
-
-    @classmethod
-    def of_group(cls, topic: str, group: str, handler: _Handler, timeout: Duration | None, results: bool) -> "Source":
-        limits = Limits(timeout=time_limit(timeout))
-        return cls(topic, group, handler, lambda _: limits, results)
 
 
 class Consumer:
@@ -240,7 +218,7 @@ class Consumer:
         self._start(job, self._source.handler, slot, may_start)
         self._held[job].add_done_callback(lambda _: self._suspects.release())
 
-    def _start(self, job: AsyncJob, handler: _Handler, slot: Slot | None, may_start: _Gate) -> None:
+    def _start(self, job: AsyncJob, handler: Handler, slot: Slot | None, may_start: _Gate) -> None:
         job._limits = self._source.limits(job)
         confirmation = asyncio.create_task(job._lease.confirm()) if job._lease.stale else None
         started = asyncio.get_running_loop().create_future()
@@ -250,7 +228,7 @@ class Consumer:
     async def _handle(
         self,
         job: AsyncJob,
-        handler: _Handler,
+        handler: Handler,
         slot: Slot | None,
         confirmation: asyncio.Task[bool] | None,
         may_start: _Gate,
@@ -294,14 +272,13 @@ class Consumer:
         self, job: AsyncJob, slot: Slot | None, confirmation: asyncio.Task[bool] | None, started: asyncio.Future[None]
     ) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
-        keeper = None  # It starts only when it is needed, because it costs more than a short job.
         lease = job._lease
         handler, lose = self.running[job], partial(self._lose, job)
         try:
             if confirmation:
                 await asyncio.wait([confirmation])
             if not handler.done():
-                keeper = asyncio.create_task(lease.keep(lose))
+                lease.keep(lose)
                 if not started.done():  # The time limit begins with the handler.
                     either: list[asyncio.Future[Any]] = [started, handler]
                     await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -311,25 +288,8 @@ class Consumer:
                 self._release(slot, handler)
             update = answer(job, handler)
             self._reporting[job] = time.monotonic()
-            deadline, failures = time.monotonic() + self._session.timeout, 0
-            while not job._acked:
-                try:
-                    if isinstance(update, api.RecordWrite):
-                        await self._session.require_records()
-                    await lease.send(update)
-                    break
-                except AlmanacError as error:
-                    out_of_time = time.monotonic() > deadline and (job.lost or self._stopping.done())
-                    if isinstance(update, api.RecordWrite) and not is_outage(error):
-                        update = answer_error(job, error)
-                    elif stops_worker(error, polled=self._polled) or out_of_time:
-                        logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
-                        if is_outage(error):
-                            self._spawn(lease.report_overdue(update))
-                        break
-                keeper = keeper or asyncio.create_task(lease.keep(lose))
-                await asyncio.sleep(backoff(failures))
-                failures += 1
+            if not job._acked:
+                await self._report(job, update)
         except asyncio.CancelledError:  # `asyncio.run` is ending, and has also cancelled the handler.
             job.lost |= not handler.done() or handler.cancelled()
             if handler not in self._pool.abandoned:
@@ -341,8 +301,18 @@ class Consumer:
             del self._held[job]
             self._reporting.pop(job, None)
             self._pool.changed.set()
-            if keeper:
-                keeper.cancel()
+            lease.end()
+
+    async def _report(self, job: AsyncJob, update: Update) -> None:
+        try:
+            await job._lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
+        except AlmanacError as error:
+            if isinstance(update, api.RecordWrite) and not is_outage(error):
+                await self._report(job, answer_error(job, error))
+                return
+            logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+            if is_outage(error):
+                self._spawn(job._lease.report_overdue(update))
 
     def _release(self, slot: Slot, handler: asyncio.Task[object]) -> None:
         if handler.done():

@@ -1,113 +1,26 @@
-"""Keeps a job by extending its ack deadline, and sends the job's updates."""
+"""Keeps a job by extending its ack deadline, and retries its ack."""
 
 import asyncio
-import copy
 import itertools
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
-from almanac import _errors, api
-from almanac._batch import Batcher
+from almanac import api
 from almanac._errors import AlmanacError
-from almanac._method import Method
 from almanac._records import marking_limits
-from almanac._resends import Resends
-from almanac._retry import Effect, backoff, is_outage
-from almanac._rotation import Rotation
-from almanac._session import Session
+from almanac._retry import backoff, is_outage, stops_worker
+from almanac._updater import Update, Updater
 
 _MAX_EXTENSION_INTERVAL = 10
 # A handler is signalled up to this long before its deadline, so that it can stop in time.
 _MAX_STOP_MARGIN = 1
-# A response waits for its slowest range, so partitions do not share requests for extensions. This
-# limit bounds the connections that a larger topic needs.
-_EXTENSION_BATCHERS = 16
-_UPDATE_TIMEOUT = 5
-_MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 _MIN_HEDGE_DELAY = 1
 # A larger result may itself be why its report has failed, on a slow link.
 _MAX_OVERDUE_BYTES = 64 * 1024
 
 T = TypeVar("T")
-Update = api.DeliveryUpdate | api.RecordWrite
-
-
-class Updater:
-    """Sends the updates of one worker in batches."""
-
-    def __init__(self, session: Session, topic: str, group: str, parent: "Updater | None" = None) -> None:
-        self.ack_deadline = 0.0
-        # A worker fails over on its own, because a node may have lost only its topic's leaders.
-        self.nodes: Rotation = copy.copy(parent.nodes if parent else session.nodes)
-        self._load_nodes = copy.copy(self.nodes)
-        self._session = session
-        self.topic = topic
-        self.group = group
-        self._patience = 2 if parent else 1  # A repeat allows for a slow commit.
-        self._fallbacks: dict[int, Updater] = parent._fallbacks if parent else {}
-        self.resends: Resends = parent.resends if parent else Resends()
-        self._batchers: dict[tuple[type[Update], int | None], Batcher[Update, int]] = {}
-        self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
-
-    def fallback(self, partition: int) -> "Updater":
-        """Return the updater for the jobs of a partition after one of their calls has failed.
-
-        Their range may be unavailable, so they must neither delay nor move any other calls.
-        """
-        if partition not in self._fallbacks:
-            self._fallbacks[partition] = Updater(self._session, self.topic, self.group, self)
-        return self._fallbacks[partition]
-
-    def submit(self, update: Update, partition: int) -> asyncio.Future[int]:
-        """Send an update. Extensions never wait behind results."""
-        extends = isinstance(update, api.DeliveryUpdate) and update.action == api.DELIVERY_ACTION_EXTEND
-        key = type(update), partition % _EXTENSION_BATCHERS if extends else None
-        if key not in self._batchers:
-            self._batchers[key] = Batcher(self._send, self._patience * _UPDATE_TIMEOUT)
-        return self._batchers[key].submit(update)
-
-    async def send_last(self, update: Update) -> None:
-        """Try briefly to send an update, after the tasks of the batches have been cancelled."""
-        with suppress(AlmanacError):
-            await self._send([update], _UPDATE_TIMEOUT)
-
-    async def _send(self, updates: Sequence[Update], timeout: float) -> list[int | AlmanacError]:
-        response = await self._session.call(
-            *self._request(updates),
-            Effect.IDEMPOTENT_WRITE,
-            timeout=timeout,
-            # If a node hangs, the update must reach another one well before the job's deadline.
-            first_attempt_timeout=max(self._patience * self.ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
-            patient=True,
-            nodes=self.nodes,
-        )
-        return [_outcome(result) for result in response.results]
-
-    def _request(self, updates: Sequence[Any]) -> tuple[Method[Any, Any], Any]:
-        """Return the call for a batch, whose updates all have the same type."""
-        if isinstance(updates[0], api.RecordWrite):
-            return api.Records.Write, api.RecordsWriteRequest(topic=self.topic, group=self.group, writes=updates)
-        request = api.UpdateDeliveriesRequest(topic=self.topic, group=self.group, updates=updates)
-        return api.Events.UpdateDeliveries, request
-
-    async def _load(self, events: Sequence[api.EventRef], timeout: float) -> list[api.JobRecord | AlmanacError]:
-        request = api.RecordsLoadRequest(topic=self.topic, group=self.group, events=events)
-        response = await self._session.call(
-            api.Records.Load, request, timeout=timeout, patient=True, nodes=self._load_nodes
-        )
-        records = {record.index: record for record in response.records}
-        return [records.get(i) or AlmanacError("busy", "the response omits the record") for i in range(len(events))]
-
-
-def _outcome(result: api.Settled | api.RecordWritten) -> int | AlmanacError:
-    if result.HasField("error"):
-        return _errors.from_item(result.error)
-    if isinstance(result, api.Settled) and result.outcome == api.ACK_OUTCOME_WINDOW_FULL:
-        return AlmanacError("busy", "the group has too many unfinished events")
-    return result.outcome
 
 
 class Lease:
@@ -118,6 +31,7 @@ class Lease:
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
         self._checked_at = -math.inf  # when `confirm` last returned
+        self._keeper: asyncio.Task[None] | None = None
         self._watcher: asyncio.TimerHandle | None = None
         self._watch_at = time.monotonic()
         self._lag = 0.0  # how late `_watch` has been in total, since the last confirmation
@@ -154,6 +68,24 @@ class Lease:
                 return False
             await asyncio.sleep(0)  # The other confirmations of the batch end before any handler starts.
         return self._time_left() > 0
+
+    async def report(self, update: Update, lose: Callable[[], object], may_give_up: Callable[[], bool]) -> None:
+        """Send the job's ack or other result, and retry for at least the client's timeout."""
+        session = self.updater.session
+        deadline = time.monotonic() + session.timeout
+        for failures in itertools.count():
+            try:
+                if isinstance(update, api.RecordWrite):
+                    await session.require_records()
+                await self.send(update)
+                return
+            except AlmanacError as error:
+                rejected = isinstance(update, api.RecordWrite) and not is_outage(error)
+                out_of_time = time.monotonic() > deadline and may_give_up()
+                if rejected or out_of_time or stops_worker(error, polled=True):
+                    raise
+            self.keep(lose)
+            await asyncio.sleep(backoff(failures))
 
     async def report_overdue(self, update: Update) -> None:
         """Repeat a result after its deadline. The next leader accepts it for a few seconds."""
@@ -192,8 +124,19 @@ class Lease:
             self.updater.nodes.fail_over(node)
             raise
 
-    async def keep(self, lose: Callable[[], object]) -> None:
-        """Extend the deadline until cancelled. Call `lose` if that is rejected or late."""
+    def keep(self, lose: Callable[[], object]) -> None:
+        """Extend the deadline until `end`. Call `lose` if that is rejected or late.
+
+        It starts only on demand, because it costs more than a short job.
+        """
+        if not self._keeper:
+            self._keeper = asyncio.create_task(self._keep(lose))
+
+    def end(self) -> None:
+        if self._keeper:
+            self._keeper.cancel()
+
+    async def _keep(self, lose: Callable[[], object]) -> None:
         interval = min(self._duration / 3, _MAX_EXTENSION_INTERVAL)
         self._watch(lose)
         next_attempt, failures = self._confirmed_at + interval, 0

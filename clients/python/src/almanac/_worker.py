@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from almanac import _signals, _tracing
-from almanac._consumer import Consumer, Source, current_handler
+from almanac._consumer import Consumer, current_handler
 from almanac._encoding import Duration, optional_ms
 from almanac._pool import Pool
 from almanac._session import Session
+from almanac._source import Source
 
 
 def in_handler() -> bool:
