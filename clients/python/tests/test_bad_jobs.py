@@ -86,7 +86,7 @@ def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, top
 
     async def block(_):
         await asyncio.sleep(0.1)
-        open_polls.append(len(proxy.bodies("Receive")) - len(returned))
+        open_polls.append(len(proxy.bodies("ReceiveAny")) - len(returned))
         almanac.publish(topic, id="healthy")
         # The job is briefly "running" if the node prefetches it with the credit of an ended poll.
         until(lambda: almanac.get_job(topic, "g", id="healthy").status == "ready")
@@ -99,10 +99,10 @@ def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, top
             await client.result(suspects, "g", ref, timeout=TIMEOUT)
             assert await client.result(topic, "g", id="healthy", timeout=TIMEOUT) == 1
 
-    proxy.faults["Receive"] = record
+    proxy.faults["ReceiveAny"] = record
     asyncio.run(main())
     assert open_polls == [0]
-    assert api.ReceiveRequest.FromString(proxy.bodies("Receive")[-1]).wait_ms == 0
+    assert api.ReceiveAnyRequest.FromString(proxy.bodies("ReceiveAny")[-1]).wait_ms == 0
 
 
 def test_job_fails_at_its_time_limit_without_committing(almanac, topic, until):

@@ -24,7 +24,7 @@ def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
     for each in proxy, second_proxy:
 
         def update(_, forward, each=each):
-            if each.bodies("Receive"):
+            if each.bodies("ReceiveAny"):
                 return 200, failed
             acked.set()
             return forward()
@@ -34,7 +34,7 @@ def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
         almanac.publish(topic, "")
         with almanac.start_worker(topic, "g", lambda _: None):
             assert acked.wait(60)
-    assert not (proxy.bodies("Receive") and second_proxy.bodies("Receive"))
+    assert not (proxy.bodies("ReceiveAny") and second_proxy.bodies("ReceiveAny"))
 
 
 def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, second_proxy):
@@ -44,7 +44,7 @@ def test_unavailable_partition_does_not_move_the_updates_of_another(proxy, secon
 
     async def main():
         async with AsyncAlmanac([proxy.endpoint, second_proxy.endpoint]) as almanac:
-            updater = Updater(almanac._session, "t", "g")
+            updater = Updater(almanac._session, "t", "g", almanac._session.nodes)
             healthy, dead = (Lease(updater, api.Delivery(partition=p, deadline_ms=60_000), 0) for p in (0, 1))
             positions = set()
             for lease in healthy, dead, dead, dead:
@@ -67,7 +67,7 @@ def extend_together(proxy, partitions):
 
     async def main():
         async with AsyncAlmanac([proxy.endpoint]) as almanac:
-            updater = Updater(almanac._session, "t", "g")
+            updater = Updater(almanac._session, "t", "g", almanac._session.nodes)
             leases = [Lease(updater, api.Delivery(id=str(p), partition=p, deadline_ms=60_000), 0) for p in partitions]
             await asyncio.gather(*(lease.confirm() for lease in leases))
 
@@ -143,7 +143,7 @@ def test_polls_start_at_the_node_that_the_setup_has_reached(almanac, node, proxy
     ran = []
     with Almanac([proxy.endpoint, node.endpoint]) as client, client.start_worker(topic, "g", ran.append, results=True):
         until(lambda: ran)
-    assert not proxy.bodies("Receive")
+    assert not proxy.bodies("ReceiveAny")
 
 
 def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, logged):
@@ -159,9 +159,9 @@ def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, pro
                 taken.wait(60)
         return response
 
-    proxy.faults["Receive"] = delay
+    proxy.faults["ReceiveAny"] = delay
     with proxied.start_worker(topic, "g", started.append):
-        until(lambda: started or "before it could start" in logged() or len(proxy.bodies("Receive")) > 5)
+        until(lambda: started or "before it could start" in logged() or len(proxy.bodies("ReceiveAny")) > 5)
     assert not started
 
 
@@ -175,7 +175,7 @@ def test_deadline_counts_from_the_start_of_the_poll(almanac, proxy, proxied, top
         time.sleep(0.8)  # That is less than a poll's wait, but more than a third of the deadline.
         return response
 
-    proxy.faults["Receive"] = delay
+    proxy.faults["ReceiveAny"] = delay
     with proxied.start_worker(topic, "g", lambda _: extended_first.append(bool(proxy.bodies("UpdateDeliveries")))):
         until(lambda: extended_first)
     assert extended_first[0]
@@ -243,7 +243,7 @@ def test_ack_is_repeated_after_its_deadline(almanac, proxy, topic, until, logged
         return 200, api.UpdateDeliveriesResponse(results=[timed_out] * len(updates)).SerializeToString()
 
     def handle(_):
-        proxy.faults["Receive"] = lambda *_: None
+        proxy.faults["ReceiveAny"] = lambda *_: None
         proxy.faults["UpdateDeliveries"] = fail
 
     with Almanac(proxy.endpoint, timeout=1) as client, client.start_worker(topic, "g", handle, concurrency=1):

@@ -445,7 +445,7 @@ def test_below_level_6_worker_with_results_takes_no_job_and_step_fails(proxy, pr
     almanac.publish(topic, id="j")
     with pytest.raises(AlmanacError, match="feature level 6"):
         proxied.work(topic, "g", print, results=True)
-    assert not proxy.bodies("Receive")
+    assert not proxy.bodies("ReceiveAny")
     proxied.start_worker(topic, "g", lambda job: job.step("a", fail))
     with pytest.raises(JobError, match="feature level 6"):
         almanac.result(topic, "g", id="j", timeout=TIMEOUT)

@@ -3,16 +3,14 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from datetime import timedelta
 
 import pytest
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, _consumer, _pool, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, JobError, api
 
 TIMEOUT = 60
 DAY_MS = 86_400_000
-LARGE_JOB = 200_000
 
 
 def add(a, b=0):
@@ -254,71 +252,6 @@ def test_workers_and_producers_need_no_permission_to_manage(almanac_node):
         assert producer.queue("q").reference("t").enqueue().result(TIMEOUT) == 7
 
 
-@pytest.fixture
-def ready(monkeypatch):
-    """The number of ready jobs in each queue, which a test states, and for which polls then wait.
-
-    A slow node can otherwise answer a poll before it has found all jobs.
-    """
-    counts, poll = {}, _consumer.Consumer._poll
-
-    async def complete_poll(self, count, wait):
-        queue = self._source.topic
-        expected = min(count, counts.get(queue, 0))
-        jobs = list(await poll(self, count, wait))
-        while len(jobs) < expected and not self._stopping.done():
-            if sum(job.ByteSize() for job in jobs) >= LARGE_JOB:  # The response may have been full.
-                break
-            jobs += await poll(self, count - len(jobs), wait)
-        if expected:
-            counts[queue] -= len(jobs)
-        return jobs
-
-    monkeypatch.setattr(_consumer.Consumer, "_poll", complete_poll)
-    monkeypatch.setattr(_pool, "_MAX_RESERVATION", TIMEOUT)
-    return counts
-
-
-def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until, ready):
-    # At this rate, a job that the busy worker fetched and returned would not come again.
-    queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
-    order = []
-    tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
-    started, finish = threading.Event(), threading.Event()
-    queues[2].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
-    pool = almanac.start_serving(queues, concurrency=1)._async._pool
-    assert started.wait(TIMEOUT)
-    until(lambda: pool.has_backlog(0) and pool.has_backlog(1))  # Their polls have ended.
-    for task in reversed(tasks):
-        task.enqueue()
-    ready.update({queue.name: 1 for queue in queues})
-    finish.set()
-    until(lambda: len(order) == 3)
-    assert order == [0, 1, 2]
-
-
-@pytest.mark.parametrize(("count", "size", "concurrency"), [(100, 0, 3), (40, LARGE_JOB, 40)], ids=["small", "large"])
-def test_backlog_of_the_first_queue_goes_before_that_of_the_second(node, name, until, ready, count, size, concurrency):
-    order = []
-
-    async def record(rank, _):  # Unlike threads, coroutines start in the order of their jobs.
-        order.append(rank)
-
-    async def main():
-        async with AsyncAlmanac(node.endpoint) as almanac:
-            queues = [almanac.queue(f"{name}-{rank}") for rank in range(2)]
-            first, second = (queue.task()(record) for queue in queues)
-            for _ in range(count):
-                await first.enqueue(0, "x" * size)
-                await second.enqueue(1, "")
-            ready[queues[0].name] = count
-            almanac.start_serving(queues, concurrency=concurrency)
-            await asyncio.to_thread(until, lambda: len(order) == 2 * count)
-
-    asyncio.run(main())
-    assert order == [0] * count + [1] * count
-
-
 def test_command_prunes_a_queue_without_tasks_only_if_it_is_named(node, almanac, name, tmp_path):
     queue = almanac.queue(name)
     queue.task(name="old", cron="@daily")(lambda: None)
@@ -331,22 +264,6 @@ def test_command_prunes_a_queue_without_tasks_only_if_it_is_named(node, almanac,
     assert list(almanac.list_schedules(name))
     subprocess.run([*command, "--queues", name], cwd=tmp_path, check=True)
     assert not list(almanac.list_schedules(name))
-
-
-def test_busy_worker_returns_the_job_that_finds_no_slot(almanac, name, until):
-    first, second = almanac.queue(name), almanac.queue(f"{name}-second")
-    started, finish = threading.Event(), threading.Event()
-    task = first.task(name="t")(lambda: almanac.current_job().failures)
-    second.task(name="holds")(lambda: (started.set(), finish.wait())).enqueue()
-    pool = almanac.start_serving([first, second], concurrency=1)._async._pool
-    try:
-        assert started.wait(TIMEOUT)
-        handle = task.enqueue()
-        until(lambda: pool.has_backlog(0))
-        almanac.start_serving([first])
-        assert handle.result(TIMEOUT) == 0
-    finally:
-        finish.set()
 
 
 def test_mistakes_fail_before_any_request(proxy, proxied):

@@ -78,7 +78,7 @@ def test_stop_releases_the_jobs_of_an_idle_poll(proxy, proxied, topic):
 
     proxied.create_group(topic, "g")
     proxied.publish(topic)
-    proxy.script("Receive", lambda *_: (200, b""), delay)
+    proxy.script("ReceiveAny", lambda *_: (200, b""), delay)
     with proxied.start_worker(topic, "g", jobs.append):
         assert polled.wait(TIMEOUT)
     assert updates(proxy)
@@ -88,13 +88,13 @@ def test_stop_releases_the_jobs_of_an_idle_poll(proxy, proxied, topic):
 def test_stopping_worker_does_not_repeat_a_failed_poll(proxy, topic):
     async def main():
         loop = asyncio.get_running_loop()
-        proxy.faults["Receive"] = lambda *_: loop.call_soon_threadsafe(worker._request_stop) and None
+        proxy.faults["ReceiveAny"] = lambda *_: loop.call_soon_threadsafe(worker._request_stop) and None
         async with AsyncAlmanac(proxy.endpoint) as almanac:
             worker = almanac.start_worker(topic, "g", print)
             await worker.wait()
 
     asyncio.run(main())
-    assert len(proxy.bodies("Receive")) == 1
+    assert len(proxy.bodies("ReceiveAny")) == 1
 
 
 def test_proxy_ends_a_worker_only_before_its_first_successful_poll(proxy, proxied, topic, until):
@@ -102,12 +102,12 @@ def test_proxy_ends_a_worker_only_before_its_first_successful_poll(proxy, proxie
         return lambda *_: (status, b"<html>")
 
     proxied.publish(topic)
-    proxy.script("Receive", answer(403), lambda _, forward: forward(), answer(401), answer(200), answer(403))
+    proxy.script("ReceiveAny", answer(403), lambda _, forward: forward(), answer(401), answer(200), answer(403))
     proxy.script("UpdateDeliveries", answer(404), answer(401), answer(403))
     with pytest.raises(AlmanacError, match=r"^permission_denied"):
         proxied.work(topic, "g", print)
     with proxied.start_worker(topic, "g", lambda _: None):
-        until(lambda: len(proxy.bodies("Receive")) > 5)
+        until(lambda: len(proxy.bodies("ReceiveAny")) > 5)
     assert states(proxied, topic) == ["acked"]
 
 
@@ -164,15 +164,16 @@ def test_signal_stops_all_workers(node, topic):
 
 def shorten_deadlines(_, forward):
     """Make the worker extend early, without the risk that a slow test misses the real deadline."""
-    response = api.ReceiveResponse.FromString(forward()[1])
-    for event in response.events:
-        event.deadline_ms = 1000
+    response = api.ReceiveAnyResponse.FromString(forward()[1])
+    for result in response.results:
+        for event in result.events:
+            event.deadline_ms = 1000
     return 200, response.SerializeToString()
 
 
 @pytest.mark.parametrize("extension", [respond(api.ACK_OUTCOME_EXPIRED), lambda *_: None])
 def test_job_is_lost_if_it_cannot_be_extended(proxy, proxied, topic, until, extension):
-    proxy.faults["Receive"] = shorten_deadlines
+    proxy.faults["ReceiveAny"] = shorten_deadlines
     proxied.publish(topic)
     started = threading.Event()
 
@@ -225,7 +226,7 @@ def test_outage_is_not_a_failure_of_a_transactional_job(proxy, proxied, topic, u
 
 
 def test_worker_survives_errors_until_its_topic_is_missing(proxy, proxied):
-    proxy.script("Receive", lambda *_: (500, b'{"reason": "internal"}'))
+    proxy.script("ReceiveAny", lambda *_: (500, b'{"reason": "internal"}'))
     with pytest.raises(AlmanacError, match=r"^not_found"):
         proxied.work("missing", "g", sys.exit)
 
@@ -288,7 +289,7 @@ def test_logging_handler_can_use_the_client(proxy, proxied, almanac, topic, unti
         def emit(self, record):
             almanac.put(f"{topic}/{record.levelname}", record.getMessage())
 
-    proxy.script("Receive", lambda *_: (500, b'{"reason": "internal"}'))
+    proxy.script("ReceiveAny", lambda *_: (500, b'{"reason": "internal"}'))
     proxied.publish(topic)
     root, handler = logging.getLogger(), Store()
     root.addHandler(handler)

@@ -681,7 +681,7 @@ class AsyncAlmanac:
             state.worker_ended.clear()
             await state.worker_ended.wait()
         await worker.wait()
-        stopping = [other for other in state.workers if other._pool.stopping.done()]
+        stopping = [other for other in state.workers if other._slots.stopping.done()]
         await asyncio.gather(*(other.wait() for other in stopping), return_exceptions=True)
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:

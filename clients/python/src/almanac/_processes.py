@@ -13,9 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from almanac import _bridge, _signals
-from almanac._errors import AlmanacError
+from almanac._feed import retry_setup
 from almanac._queues import QueueSpec
-from almanac._retry import stops_worker
 
 logger = logging.getLogger("almanac")
 
@@ -56,22 +55,10 @@ def run(processes: int | None, *, queues: Sequence[QueueSpec], serve: Callable[[
         return
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):  # Until there are children, a signal simply ends the command.
+        # A wrong setting ends the command, instead of restarting its children forever.
         for queue in queues:
-            _sync(queue)
+            _bridge.run(retry_setup(queue.name, queue.sync_for_workers))
         _supervise(processes)
-
-
-def _sync(queue: QueueSpec) -> None:
-    """Wait for the cluster. A wrong setting must end the command, and not each of its children."""
-    while True:
-        try:
-            _bridge.run(queue.sync_for_workers())
-            return
-        except AlmanacError as error:
-            if stops_worker(error, polled=False):
-                raise
-            logger.warning("The worker of %s retries a failed setup: %s", queue.name, error)
-        time.sleep(_RESTART_INTERVAL)
 
 
 def _stop_with_supervisor(pipe: int) -> None:

@@ -36,6 +36,7 @@ _SLOTS, _MAX_SLOT_TIME = 128, 0.25
 # These calls wait for long, or must not wait behind others, so they need no slot.
 _UNLIMITED = {
     api.Events.Receive.path,
+    api.Events.ReceiveAny.path,
     api.Events.UpdateDeliveries.path,
     api.Transactions.Turn.path,
     api.Records.Write.path,

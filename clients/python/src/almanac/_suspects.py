@@ -14,7 +14,6 @@ import random
 import threading
 import time
 from concurrent.futures import Future
-from typing import Any
 
 from almanac._job import Job, Snooze
 
@@ -61,10 +60,11 @@ class Suspects:
         self._paused_until = time.monotonic() + _CONFIRMATION_TIMEOUT + _MAX_PAUSE
         return True
 
-    async def wait_for_start(self, slot: asyncio.Future[bool]) -> None:
-        """Wait until the admitted suspect has its worker's slot, and no poll is open."""
-        polls: list[asyncio.Future[Any]] = [asyncio.wrap_future(poll) for poll in self._polls.copy()]
-        await asyncio.wait([slot, *polls], timeout=_CONFIRMATION_TIMEOUT)
+    async def wait_for_start(self) -> None:
+        """Wait until no poll is open."""
+        polls = [asyncio.wrap_future(poll) for poll in self._polls.copy()]
+        if polls:
+            await asyncio.wait(polls, timeout=_CONFIRMATION_TIMEOUT)
         self._paused_until = time.monotonic() + _MAX_PAUSE
 
     def release(self) -> None:

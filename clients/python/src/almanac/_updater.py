@@ -25,12 +25,13 @@ Update = api.DeliveryUpdate | api.RecordWrite
 
 
 class Updater:
-    """Sends the updates of one worker in batches."""
+    """Sends the updates of one group in batches."""
 
-    def __init__(self, session: Session, topic: str, group: str, parent: "Updater | None" = None) -> None:
+    def __init__(
+        self, session: Session, topic: str, group: str, nodes: Rotation, parent: "Updater | None" = None
+    ) -> None:
         self.ack_deadline = 0.0
-        # A worker fails over on its own, because a node may have lost only its topic's leaders.
-        self.nodes: Rotation = copy.copy(parent.nodes if parent else session.nodes)
+        self.nodes = nodes
         self._load_nodes = copy.copy(self.nodes)
         self.session = session
         self.topic = topic
@@ -47,7 +48,7 @@ class Updater:
         Their range may be unavailable, so they must neither delay nor move any other calls.
         """
         if partition not in self._fallbacks:
-            self._fallbacks[partition] = Updater(self.session, self.topic, self.group, self)
+            self._fallbacks[partition] = Updater(self.session, self.topic, self.group, copy.copy(self.nodes), self)
         return self._fallbacks[partition]
 
     def submit(self, update: Update, partition: int) -> asyncio.Future[int]:

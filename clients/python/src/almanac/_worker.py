@@ -1,17 +1,33 @@
-"""Starts and stops the consumers that share one pool of slots."""
+"""A worker, which keeps one poll open for its free slots, and passes the jobs to its consumers."""
 
 import asyncio
+import copy
+import logging
 import os
 import socket
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import Any
 
-from almanac import _signals, _tracing
+from almanac import _signals, _suspects, _tracing
 from almanac._consumer import Consumer, current_handler
 from almanac._encoding import Duration, optional_ms
-from almanac._pool import Pool
+from almanac._errors import AlmanacError
+from almanac._feed import Feed
+from almanac._poller import MAX_EVENTS, POLL_WAIT, Poller
+from almanac._retry import RANGE_PATIENCE
 from almanac._session import Session
+from almanac._slots import Slots
 from almanac._source import Source
+
+logger = logging.getLogger("almanac")
+
+# A handler's slot is free while its ack is in flight, but the number of such acks is bounded. Late
+# ones have a bound for each source, so that they neither pile up nor stop the other sources.
+_MAX_HELD_PER_SLOT = 4
+_MAX_LATE_PER_SLOT = 8
+_PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 
 
 def in_handler() -> bool:
@@ -34,11 +50,15 @@ class AsyncWorker:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
         self._pid = os.getpid()
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
-        self._pool = Pool(concurrency, len(sources))
-        self._consumers = [
-            Consumer(session, keyspace, source, self._pool, rank, name or default_name())
-            for rank, source in enumerate(sources)
-        ]
+        self._session = session
+        self._slots = Slots(concurrency)
+        # A worker fails over on its own, because a node may have lost only its topics' leaders.
+        self._nodes = copy.copy(session.nodes)
+        self._poller = Poller(session, self._nodes, name or default_name(), self._slots.stopping)
+        self._consumers = {
+            Feed(source): Consumer(session, keyspace, source, self._slots, self._nodes) for source in sources
+        }
+        self._suspects = _suspects.of_process()
         self._task = asyncio.create_task(self._run())
         on_signal = partial(asyncio.get_running_loop().call_soon_threadsafe, self._request_stop)
         _signals.listeners[on_signal] = self._pid
@@ -63,7 +83,7 @@ class AsyncWorker:
 
     async def wait(self) -> None:
         """Wait until the worker has stopped. If an error has stopped it, raise that error."""
-        if any(current_handler.get() in consumer.running.values() for consumer in self._consumers):
+        if any(current_handler.get() in consumer.running.values() for consumer in self._consumers.values()):
             raise RuntimeError("a handler must not wait for its own worker, which waits for the handler")
         self._observers += 1
         try:
@@ -83,14 +103,94 @@ class AsyncWorker:
         return self._task.done() and not (self._task.cancelled() or self._task.exception() is None or self._observers)
 
     def _request_stop(self) -> None:
-        self._pool.stop()
+        self._slots.stop()
 
     def _lose_all(self) -> None:
-        for consumer in self._consumers:
+        for consumer in self._consumers.values():
             consumer.lose_all()
 
     async def _run(self) -> None:
         _tracing.leave_span()  # The worker outlives the span that starts it.
-        for error in await asyncio.gather(*(consumer.run() for consumer in self._consumers), return_exceptions=True):
-            if error:
+        setups = [asyncio.create_task(self._set_up(feed)) for feed in self._consumers]
+        try:
+            await self._wait_for_setups(setups)
+            while not self._slots.stopping.done():
+                await self._poll_or_wait()
+            for error in [setup.exception() for setup in setups if setup.done()]:
+                if error:
+                    raise error
+        except AlmanacError as error:
+            logger.error("The worker of %s stops: %s", _names(self._consumers), error)
+            raise
+        finally:
+            self._slots.stop()
+            for setup, feed in zip(setups, self._consumers, strict=True):
+                setup.cancel()
+                feed.close()
+            for consumer in self._consumers.values():
+                await consumer.finish()
+
+    async def _set_up(self, feed: Feed) -> None:
+        try:
+            await feed.set_up(self._session)
+        except Exception:
+            self._slots.stop()
+            raise
+        self._slots.changed.set()
+
+    async def _wait_for_setups(self, setups: Sequence[asyncio.Task[None]]) -> None:
+        """Keep the fastest source from overtaking the earlier ones, unless they are unavailable."""
+        stopping = self._slots.stopping
+        await asyncio.wait([*setups, stopping], return_when=asyncio.FIRST_COMPLETED)
+        ends: list[asyncio.Future[Any]] = [asyncio.gather(*setups, return_exceptions=True), stopping]
+        await asyncio.wait(ends, timeout=RANGE_PATIENCE, return_when=asyncio.FIRST_COMPLETED)
+        self._nodes.current = self._session.nodes.current  # The setup has found a node that works.
+
+    async def _poll_or_wait(self) -> None:
+        slots = self._slots
+        if len(slots.abandoned) == slots.size:
+            raise AlmanacError(
+                "worker_stuck",
+                "all handlers of the worker have ignored their time limit",
+                "restart the process, and give the handler's own calls timeouts",
+            )
+        now = time.monotonic()
+        late = {feed: consumer.late_reports for feed, consumer in self._consumers.items()}
+        held = sum(len(consumer.held) - late[feed] for feed, consumer in self._consumers.items())
+        room = min(slots.free, _MAX_HELD_PER_SLOT * slots.size - held, MAX_EVENTS)
+        feeds = [feed for feed in late if feed.paused_until <= now and late[feed] < _MAX_LATE_PER_SLOT * slots.size]
+        if room > 0 and feeds:
+            await self._poll(feeds, room)
+        else:
+            pauses = [feed.paused_until - now for feed in self._consumers if feed.paused_until > now]
+            await slots.wait_for_change(min([POLL_WAIT, *pauses]))  # A report may also become late.
+
+    async def _poll(self, feeds: Sequence[Feed], count: int) -> None:
+        registration = self._suspects.open_poll()
+        if not registration:
+            await asyncio.sleep(_PAUSE_CHECK_INTERVAL)
+            return
+        snoozes = []
+        failures: dict[AlmanacError, list[Feed]] = {}  # The sources of a failed request share one error.
+        try:
+            # The deadlines may begin at once, and run while a slow link delays the response.
+            since = time.monotonic()
+            polled = await self._poller.poll(feeds, count, 0 if self._suspects.expected else POLL_WAIT)
+            for feed, result in polled.items():
+                if isinstance(result, AlmanacError):
+                    feed.note_failure(result)
+                    failures.setdefault(result, []).append(feed)
+                else:
+                    feed.note_success()
+                    snoozes += self._consumers[feed].start(result, since)
+        finally:
+            asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: registration.set_result(None))
+        for error, failed in failures.items():
+            if all(feed.broken for feed in self._consumers):
                 raise error
+            if not self._slots.stopping.done():
+                logger.warning("The worker of %s retries a failed poll: %s", _names(failed), error)
+
+
+def _names(feeds: Iterable[Feed]) -> str:
+    return ", ".join(map(str, feeds))

@@ -1,0 +1,126 @@
+"""A worker keeps one poll open for all its queues."""
+
+import asyncio
+import itertools
+import threading
+
+import pytest
+
+from almanac import Almanac, AlmanacError, AsyncAlmanac, api
+
+TIMEOUT = 60
+LARGE_JOB = 200_000
+
+
+def declare(almanac, name, count):
+    queues = [almanac.queue(f"{name}-{rank}") for rank in range(count)]
+    return queues, [queue.task(name="t")(lambda: 7) for queue in queues]
+
+
+def polls(proxy):
+    return [api.ReceiveAnyRequest.FromString(body) for body in proxy.bodies("ReceiveAny")]
+
+
+def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until):
+    # At this rate, a job that the busy worker fetched and returned would not come again.
+    queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
+    order = []
+    tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
+    started, finish = threading.Event(), threading.Event()
+    queues[2].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
+    almanac.start_serving(queues, concurrency=1)
+    assert started.wait(TIMEOUT)
+    for task in reversed(tasks):
+        task.enqueue()
+    finish.set()
+    until(lambda: len(order) == 3)
+    assert order == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("count", "size", "concurrency"), [(100, 0, 3), (40, LARGE_JOB, 40)], ids=["small", "large"])
+def test_backlog_of_the_first_queue_goes_before_that_of_the_second(node, name, until, count, size, concurrency):
+    order = []
+
+    async def record(rank, _):  # Unlike threads, coroutines start in the order of their jobs.
+        order.append(rank)
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            queues = [almanac.queue(f"{name}-{rank}") for rank in range(2)]
+            first, second = (queue.task()(record) for queue in queues)
+            for _ in range(count):
+                await first.enqueue(0, "x" * size)
+                await second.enqueue(1, "")
+            almanac.start_serving(queues, concurrency=concurrency)
+            await asyncio.to_thread(until, lambda: len(order) == 2 * count)
+
+    asyncio.run(main())
+    assert order == [0] * count + [1] * count
+
+
+def test_worker_polls_all_queues_at_once_and_only_for_free_slots(proxy, proxied, name, until):
+    queues, tasks = declare(proxied, name, 3)
+    finish = threading.Event()
+    queues[0].task(name="holds")(lambda: finish.wait(TIMEOUT)).enqueue()
+    proxied.start_serving(queues, concurrency=2)
+    try:
+        until(lambda: any(poll.max == 1 and len(poll.sources) == 3 for poll in polls(proxy)))
+        assert tasks[2].enqueue().result(TIMEOUT) == 7
+        assert [source.topic for source in polls(proxy)[-1].sources] == [queue.name for queue in queues]
+    finally:
+        finish.set()
+    assert not proxy.bodies("Receive")
+
+
+def test_worker_ends_only_when_all_its_queues_are_deleted(almanac, name, until, logged):
+    queues, tasks = declare(almanac, name, 2)
+    worker = almanac.start_serving(queues)
+    tasks[0].enqueue().result(TIMEOUT)
+    almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=queues[0].name))
+    until(lambda: f"{name}-0/workers retries a failed poll: not_found" in logged())
+    assert tasks[1].enqueue().result(TIMEOUT) == 7
+    almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=queues[1].name))
+    with pytest.raises(AlmanacError, match=r"^not_found"):
+        worker.wait()
+
+
+UNAVAILABLE_QUEUE = api.ReceiveAnyResponse(results=[{"error": {"detail": {"reason": "unavailable"}}}])
+
+
+@pytest.mark.parametrize(
+    "response",
+    [(429, b'{"reason": "busy"}'), (200, UNAVAILABLE_QUEUE.SerializeToString())],
+    ids=["busy", "unavailable"],
+)
+def test_refused_poll_moves_the_worker(node, proxy, name, monkeypatch, response):
+    proxy.faults["ReceiveAny"] = lambda *_: response
+    monkeypatch.setattr("random.choice", lambda nodes: nodes[0])
+    with Almanac([proxy.endpoint, node.endpoint]) as almanac:
+        queues, tasks = declare(almanac, name, 2)
+        almanac.start_serving(queues)
+        assert tasks[0].enqueue().result(TIMEOUT) == 7
+    assert polls(proxy)
+
+
+def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, name, until):
+    queues, tasks = declare(proxied, name, 3)
+    proxied.start_serving(queues, concurrency=1)
+    until(lambda: any(len(poll.sources) == 3 for poll in polls(proxy)))
+    asked = []
+
+    def record(body, forward):
+        response = forward()
+        rank = int(api.ReceiveRequest.FromString(body).topic[-1])
+        asked.append((rank, bool(response[1])))
+        return response
+
+    proxy.faults.update(Receive=record, ReceiveAny=lambda *_: (501, b'{"reason": "unimplemented"}'))
+    until(lambda: asked)
+    for task in tasks:
+        assert task.enqueue().result(TIMEOUT) == 7
+    for (rank, found), (following, _) in itertools.pairwise(asked):
+        assert following == (0 if found else (rank + 1) % 3)
+
+    proxy.faults = {"Receive": lambda *_: None}
+    for task in tasks:
+        assert task.enqueue().result(TIMEOUT) == 7
