@@ -269,7 +269,7 @@ def test_new_waiter_passes_open_polls_and_closing_ends_them(proxy, almanac, topi
             for _ in range(8):
                 waiters.append(asyncio.create_task(client.result(topic, "g", id="held")))
                 await asyncio.to_thread(until, lambda: len(proxy.bodies("Await")) >= len(waiters))
-            assert len(client._state.pollers[topic, "g"]._polls) == 4
+            assert len(client._state.pollers[topic, "g"]._polls) == 8
             errors = await asyncio.gather(
                 client.result(topic, "g", id="missing"),
                 client.result(topic, "g", EventRef(99, 1, 1)),

@@ -2,11 +2,9 @@
 
 import asyncio
 import copy
-import time
-from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context
-from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from almanac import api
@@ -21,100 +19,107 @@ T = TypeVar("T")
 _POLL_WAIT = 10
 _POLL_TIMEOUT = 15  # in addition to the wait
 _OUTAGE_PAUSE = 0.5
-_MAX_SMALL_POLLS = 4
-# A poll gets this long to answer before it is merged. A stream of new waiters would otherwise
-# cancel every poll.
-_MIN_POLL_AGE = 0.05
+_STREAM_WAIT = 20
+_MAX_SILENCE = 8  # A node sends an empty message after two idle seconds.
+_MAX_SMALL_POLLS = 8
+_MERGE_DELAY = 0.02
 
-
-@dataclass(slots=True)
-class _Waiter:
-    event: api.EventRef
-    record: asyncio.Future[api.JobRecord]
-
-    @property
-    def share(self) -> float:
-        """The part of a request's capacity that the waiter needs."""
-        return max(1 / MAX_ITEMS, self.event.ByteSize() / MAX_BYTES)
-
-
-@dataclass(slots=True)
-class _Poll:
-    waiters: list[_Waiter]
-    share: float
-    started: float
+_Waiter = asyncio.Future[api.JobRecord]
+_Waiters = dict[_Waiter, api.EventRef]
 
 
 class ResultPoller:
     """Serves all callers that wait for the jobs of one group.
 
-    An open poll cannot take more jobs, so new waiters get a new one. If too many polls are less
-    than half full, the new one replaces the smallest of them.
+    An open poll cannot take more jobs, so new waiters get a new one. Size-tiered merging bounds
+    the number of polls that are less than half full, and sends each ID only O(log n) times.
     """
 
     def __init__(self, session: Session, topic: str, group: str) -> None:
         self._session = session
-        self._request = api.RecordsAwaitRequest(topic=topic, group=group)
-        self._queue: deque[_Waiter] = deque()
-        self._polls: dict[asyncio.Task[None], _Poll] = {}
+        self._topic = topic
+        self._group = group
+        self._queue: _Waiters = {}
+        self._polls: dict[asyncio.Task[None], _Waiters] = {}  # with their unanswered waiters
         self._timer: asyncio.TimerHandle | None = None
 
-    def wait(self, event: api.EventRef) -> asyncio.Future[api.JobRecord]:
-        waiter = _Waiter(event, asyncio.get_running_loop().create_future())
-        self._queue.append(waiter)
-        self._schedule(0)
-        return waiter.record
+    async def wait(self, event: api.EventRef) -> api.JobRecord:
+        waiter: _Waiter = asyncio.get_running_loop().create_future()
+        self._queue[waiter] = event
+        self._schedule()
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            self._forget(waiter)
+            raise
 
     def close(self) -> None:
-        for task in list(self._polls):
-            self._dissolve(task)
-        _fail(list(self._queue), AlmanacError("closed", "the client is closed"))
-        self._queue.clear()
+        for poll in list(self._polls):
+            self._dissolve(poll)
+        _fail(self._queue, list(self._queue), AlmanacError("closed", "the client is closed"))
 
-    def _schedule(self, delay: float) -> None:
-        if self._timer:
-            self._timer.cancel()
-        # A request for several callers belongs to the trace of none of them.
-        self._timer = asyncio.get_running_loop().call_later(delay, self._start_polls, context=Context())
+    def _forget(self, waiter: _Waiter) -> None:
+        self._queue.pop(waiter, None)
+        for poll, waiters in self._polls.items():
+            if waiter in waiters:
+                del waiters[waiter]
+                if not waiters:
+                    self._dissolve(poll)
+                return
 
-    def _start_polls(self) -> None:
-        while self._queue:
-            small = [task for task, poll in self._polls.items() if poll.share < 0.5]
-            if len(small) >= _MAX_SMALL_POLLS:
-                mature = [task for task in small if time.monotonic() - self._polls[task].started >= _MIN_POLL_AGE]
-                if not mature:
-                    self._schedule(_MIN_POLL_AGE)
-                    return
-                self._dissolve(min(mature, key=lambda task: self._polls[task].share))
-            poll = self._take()
-            if poll.waiters:
-                self._polls[asyncio.create_task(self._run(poll))] = poll
+    def _schedule(self) -> None:
+        if self._queue and not self._timer:
+            delay = _MERGE_DELAY if self._polls_to_merge() else 0
+            # A request for several callers belongs to the trace of none of them.
+            self._timer = asyncio.get_running_loop().call_later(delay, self._flush, context=Context())
 
-    def _take(self) -> _Poll:
-        poll = _Poll([], 0, time.monotonic())
-        while self._queue and poll.share < 1 and len(poll.waiters) < MAX_ITEMS:
-            waiter = self._queue.popleft()
-            if not waiter.record.done():
-                poll.waiters.append(waiter)
-                poll.share += waiter.share
-        return poll
+    def _polls_to_merge(self) -> list[asyncio.Task[None]]:
+        """Return the small polls by ascending size, if there are too many."""
+        small = [poll for poll, waiters in self._polls.items() if 0 < len(waiters) < MAX_ITEMS / 2]
+        return sorted(small, key=lambda poll: len(self._polls[poll])) if len(small) >= _MAX_SMALL_POLLS else []
 
-    def _dissolve(self, task: asyncio.Task[None]) -> None:
+    def _flush(self) -> None:
+        self._timer = None
+        for poll in self._polls_to_merge():
+            if len(self._polls[poll]) > 2 * len(self._queue):
+                break
+            self._dissolve(poll)
+        for waiters in _batches(self._queue):
+            self._polls[asyncio.create_task(self._run(waiters))] = waiters
+        self._queue = {}
+
+    def _dissolve(self, poll: asyncio.Task[None]) -> None:
         """End a poll, and queue its remaining waiters."""
-        self._queue.extend(waiter for waiter in self._polls.pop(task).waiters if not waiter.record.done())
-        task.cancel()
+        self._queue |= self._polls.pop(poll)
+        poll.cancel()
 
-    async def _run(self, poll: _Poll) -> None:
-        await self._ask(poll.waiters, _POLL_WAIT)
-        task = asyncio.current_task()
-        if task in self._polls:
-            self._dissolve(task)
-            self._schedule(0)
+    async def _run(self, waiters: _Waiters) -> None:
+        # A plain request is cheaper for one job. It also works with nodes up to 0.2.0 and with
+        # proxies that buffer streams, and it has the rules for all other errors.
+        streamed = len(waiters) > 1 and await self._stream(waiters)
+        if not streamed:
+            await self._ask(waiters, list(waiters), _POLL_WAIT)
+        poll = asyncio.current_task()
+        if poll in self._polls:
+            self._dissolve(poll)
+            self._schedule()
 
-    async def _ask(self, waiters: list[_Waiter], wait: int) -> None:
-        events = [waiter.event for waiter in waiters]
-        request = api.RecordsAwaitRequest(events=events, wait_ms=wait * 1000)
-        request.MergeFrom(self._request)
+    async def _stream(self, waiters: _Waiters) -> bool:
+        """Answer the waiters as their jobs end, and report whether the stream has succeeded."""
+        request = self._request(waiters.values(), _STREAM_WAIT)
+        answer = partial(_answer, waiters, list(waiters))
+        try:
+            await self._session.stream_once(api.Records.AwaitAll, request, _MAX_SILENCE, answer)
+        except AlmanacError:
+            return False
+        return True
+
+    async def _ask(self, waiters: _Waiters, part: list[_Waiter], wait: int) -> None:
+        """Answer those of `part` whose jobs end first."""
+        asked = [waiter for waiter in part if waiter in waiters]
+        if not asked:
+            return
+        request = self._request([waiters[waiter] for waiter in asked], wait)
         try:
             response = await self._session.call(
                 api.Records.Await, request, timeout=_POLL_TIMEOUT, wait=wait, patient=True
@@ -122,16 +127,17 @@ class ResultPoller:
         except AlmanacError as error:
             if is_outage(error) and self._session.reached:
                 await asyncio.sleep(_OUTAGE_PAUSE)
-            elif error.reason in ("invalid_argument", "too_large") and len(waiters) > 1:
+            elif error.reason in ("invalid_argument", "too_large") and len(asked) > 1:
                 # One caller's invalid reference must not fail the others.
-                await self._ask(waiters[: len(waiters) // 2], 0)
-                await self._ask(waiters[len(waiters) // 2 :], 0)
+                await self._ask(waiters, asked[: len(asked) // 2], 0)
+                await self._ask(waiters, asked[len(asked) // 2 :], 0)
             else:
-                _fail(waiters, error)
+                _fail(waiters, asked, error)
             return
-        for record in response.records:
-            if not waiters[record.index].record.done():
-                waiters[record.index].record.set_result(record)
+        _answer(waiters, asked, response)
+
+    def _request(self, events: Iterable[api.EventRef], wait: int) -> api.RecordsAwaitRequest:
+        return api.RecordsAwaitRequest(topic=self._topic, group=self._group, events=events, wait_ms=wait * 1000)
 
 
 async def within(timeout: Duration | None, wait: Callable[[], Awaitable[T]]) -> T:
@@ -143,7 +149,30 @@ async def within(timeout: Duration | None, wait: Callable[[], Awaitable[T]]) -> 
         raise AlmanacError("deadline_exceeded", f"no result has arrived within {seconds:g} s") from None
 
 
-def _fail(waiters: list[_Waiter], error: AlmanacError) -> None:
-    for waiter in waiters:
-        if not waiter.record.done():
-            waiter.record.set_exception(copy.copy(error))
+def _batches(waiters: _Waiters) -> Iterator[_Waiters]:
+    batch: _Waiters = {}
+    size = 0
+    for waiter, event in waiters.items():
+        batch[waiter] = event
+        size += event.ByteSize()
+        if len(batch) == MAX_ITEMS or size >= MAX_BYTES:
+            yield batch
+            batch = {}
+            size = 0
+    if batch:
+        yield batch
+
+
+def _answer(waiters: _Waiters, asked: list[_Waiter], response: api.RecordsAwaitResponse) -> None:
+    for record in response.records:
+        waiter = asked[record.index]
+        waiters.pop(waiter, None)
+        if not waiter.done():
+            waiter.set_result(record)
+
+
+def _fail(waiters: _Waiters, asked: list[_Waiter], error: AlmanacError) -> None:
+    for waiter in asked:
+        waiters.pop(waiter, None)
+        if not waiter.done():
+            waiter.set_exception(copy.copy(error))

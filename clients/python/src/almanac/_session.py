@@ -7,7 +7,7 @@ import math
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import ExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 import httpx
@@ -177,28 +177,35 @@ class Session:
         endless stream sends a response every few seconds, and outlasts outages once it has started.
         """
         share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
-        retry, started, complete = Retry(effect, self.timeout + wait, patient=patient), False, False
+        silence = min(share + wait, _MAX_SILENCE) if endless else share
+        retry = Retry(effect, self.timeout + wait, patient=patient)
+        started = False
         while True:
             try:
                 await self._prepare(retry, share)
-                silence = min(share + wait, _MAX_SILENCE) if endless else share
-                async with self._post(method.path, request, {"Accept": _STREAM_TYPE}, silence) as response:
-                    async for line in read_lines(response):
-                        self._check_open()
-                        if line == _END_MARKER:  # Reading on to the end keeps the connection usable.
-                            complete = not endless
-                            continue
-                        yield _parse_line(line, method.response)
-                        retry, started = Retry(effect, math.inf if endless else self.timeout, patient=True), True
-                    if not complete:
-                        raise _errors.unknown_outcome("the stream ended before it was complete")
+                async with aclosing(self._attempt_stream(method, request, silence, endless=endless)) as responses:
+                    async for response in responses:
+                        yield response
+                        retry = Retry(effect, math.inf if endless else self.timeout, patient=True)
+                        started = True
                 return
             except AlmanacError as error:
-                if complete:
-                    return
                 if started and effect is not Effect.READ:
                     raise
                 await self._recover(retry, error)
+
+    async def stream_once(
+        self,
+        method: StreamMethod[Request, Response],
+        request: Request,
+        silence: float,
+        receive: Callable[[Response], None],
+    ) -> None:
+        """Read a stream without retries. It fails if the node is silent for `silence` seconds."""
+        await self._prepare(Retry(Effect.READ, silence), silence)
+        async with aclosing(self._attempt_stream(method, request, silence, endless=False)) as responses:
+            async for response in responses:
+                receive(response)
 
     async def close(self) -> None:
         self._closed = True
@@ -326,6 +333,24 @@ class Session:
                 with suppress(DecodeError):
                     return method.response.FromString(body)
             raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
+
+    async def _attempt_stream(
+        self, method: StreamMethod[Request, Response], request: Request, silence: float, *, endless: bool
+    ) -> AsyncGenerator[Response, None]:
+        complete = False
+        try:
+            async with self._post(method.path, request, {"Accept": _STREAM_TYPE}, silence) as response:
+                async for line in read_lines(response):
+                    self._check_open()
+                    if line == _END_MARKER:  # Reading on to the end keeps the connection usable.
+                        complete = not endless
+                    else:
+                        yield _parse_line(line, method.response)
+                if not complete:
+                    raise _errors.unknown_outcome("the stream ended before it was complete")
+        except AlmanacError:
+            if not complete:
+                raise
 
     @asynccontextmanager
     async def _post(
