@@ -2,6 +2,7 @@
 
 import functools
 import ipaddress
+import json
 import math
 import os
 import ssl
@@ -12,6 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import httpcore
 import httpx
 
 from almanac._errors import AlmanacError, EndpointError, NotSentError, ProxyError, causes_of, from_json, unknown_outcome
@@ -23,7 +25,7 @@ ADDRESS_REMEDY = f"check that a node is running, and that this is its HTTP addre
 _CONNECT_TIMEOUT = 3.0
 _MAX_IDLE_CONNECTIONS = 128
 # Some proxies, and nodes up to 0.1.0, close a connection that has been idle for 30 s.
-_LIMITS = httpx.Limits(max_connections=1, keepalive_expiry=20)
+_KEEPALIVE_TIMEOUT = 20
 _PROXY_REASONS = {401: "unauthenticated", 403: "permission_denied", 413: "too_large", 429: "busy"}
 
 
@@ -65,42 +67,43 @@ def tls_context(tls: TLS, *, needs_certificate: bool = False) -> ssl.SSLContext:
 
 
 class _Idle(NamedTuple):
-    connection: httpx.AsyncHTTPTransport
+    connection: httpcore.AsyncHTTPConnection
     since: float
 
 
 class Connections:
-    """A pool of connections, each in a transport of its own.
+    """A pool of the connections of httpcore, on which httpx is built.
 
-    The pool of httpx spends time on every request that is quadratic in its size, and its client
-    logs every request.
+    Their own pool spends time on every request that is quadratic in its size. With the models of
+    httpx, it also adds about a fifth to the CPU time of a small request.
     """
 
     def __init__(self, tls: TLS | None) -> None:
         self._tls = tls
         self._context: ssl.SSLContext | None = None
         self._has_certificate = False
-        self._idle: defaultdict[httpx.URL, list[_Idle]] = defaultdict(list)
+        self._idle: defaultdict[tuple[bytes, str], list[_Idle]] = defaultdict(list)
         self._closed = False
 
     @asynccontextmanager
     async def post(
         self, node: httpx.URL, path: str, headers: dict[str, str], body: bytes, timeout: float
-    ) -> AsyncIterator[httpx.Response]:
+    ) -> AsyncIterator[httpcore.Response]:
         """Make one request. It fails if the node is silent for `timeout` seconds."""
-        timeouts = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
-        request = httpx.Request(
-            "POST", _url(node, path), headers=headers, content=body, extensions={"timeout": timeouts}
-        )
-        idle = self._idle[node]
-        connection = idle.pop().connection if idle else self._connect(node)
+        url, host = _target(node, path)
+        timeouts = {"connect": min(timeout, _CONNECT_TIMEOUT), "write": timeout, "read": timeout}
+        fields = [("Host", host), ("Content-Length", str(len(body))), *headers.items()]
+        request = httpcore.Request("POST", url, headers=fields, content=body, extensions={"timeout": timeouts})
+        idle = self._idle[url.scheme, host]
+        connection = await _take_idle(idle) or self._connect(url.origin)
         began = time.monotonic()
         reusable = False
         try:
             response = await connection.handle_async_request(request)
             yield response
-            reusable = response.is_closed
-        except (httpx.RequestError, ssl.SSLError) as error:
+            await response.aclose()
+            reusable = connection.is_available()
+        except (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError, ssl.SSLError) as error:
             # The others may be dead too, as after a NAT has lost its state. Behind a load balancer,
             # though, one that has worked meanwhile is a better choice than a new one.
             halfway = (began + time.monotonic()) / 2
@@ -112,14 +115,11 @@ class Connections:
             else:
                 await connection.aclose()
 
-    def _connect(self, node: httpx.URL) -> httpx.AsyncHTTPTransport:
-        if self._tls is not None:
-            context = self._reload(self._tls)
-        elif node.scheme == "https":
-            context = self._tls = ssl.create_default_context()
-        else:  # This context is never used, but keeps httpx from loading its list of authorities.
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        return httpx.AsyncHTTPTransport(verify=context, limits=_LIMITS)
+    def _connect(self, origin: httpcore.Origin) -> httpcore.AsyncHTTPConnection:
+        if self._tls is None and origin.scheme == b"https":
+            self._tls = ssl.create_default_context()
+        context = None if self._tls is None else self._reload(self._tls)
+        return httpcore.AsyncHTTPConnection(origin, context, keepalive_expiry=_KEEPALIVE_TIMEOUT)
 
     def _reload(self, tls: TLS) -> ssl.SSLContext:
         """Read renewed certificates. While their files are incomplete, keep the previous ones."""
@@ -137,19 +137,32 @@ class Connections:
             await _close_idle(idle)
 
 
+async def _take_idle(idle: list[_Idle]) -> httpcore.AsyncHTTPConnection | None:
+    while idle:
+        connection = idle.pop().connection
+        if not connection.has_expired():  # That includes a connection that the node has closed.
+            return connection
+        await connection.aclose()
+    return None
+
+
 async def _close_idle(idle: list[_Idle], before: float = math.inf) -> None:
     while idle and idle[0].since <= before:
         await idle.pop(0).connection.aclose()
 
 
-async def read_error(response: httpx.Response, node: httpx.URL) -> AlmanacError:
+def header(response: httpcore.Response, lower_case_name: bytes) -> bytes:
+    return next((value for name, value in response.headers if name.lower() == lower_case_name), b"")
+
+
+async def read_error(response: httpcore.Response, node: httpx.URL) -> AlmanacError:
     """Return the error in a response whose status is not 200."""
-    await response.aread()
+    body = await response.aread()
     try:
-        return from_json(response.json())
+        return from_json(json.loads(body))
     except (ValueError, KeyError, TypeError):  # The response is not from a current node.
-        status = response.status_code
-    message = f"{node} responded with HTTP {status}: {response.text[:200].strip()}"
+        status = response.status
+    message = f"{node} responded with HTTP {status}: {body.decode(errors='replace')[:200].strip()}"
     if status >= 499 or status == 408:
         return unknown_outcome(message)
     remedy = "check that the endpoint is the HTTP address of an up-to-date node, and whether it needs TLS"
@@ -157,10 +170,10 @@ async def read_error(response: httpx.Response, node: httpx.URL) -> AlmanacError:
     return kind(_PROXY_REASONS.get(status, "unimplemented"), message, remedy)
 
 
-async def read_lines(response: httpx.Response) -> AsyncIterator[bytes]:
-    """Split a body at line feeds. httpx would also split it at Unicode's line separators."""
+async def read_lines(response: httpcore.Response) -> AsyncIterator[bytes]:
+    """Split a body at line feeds."""
     partial = bytearray()
-    async for chunk in response.aiter_bytes():
+    async for chunk in response.aiter_stream():
         *ends, rest = chunk.split(b"\n")
         for end in ends:
             yield bytes(partial + end)
@@ -168,10 +181,10 @@ async def read_lines(response: httpx.Response) -> AsyncIterator[bytes]:
         partial += rest
 
 
-async def read_frames(response: httpx.Response) -> AsyncIterator[bytes]:
+async def read_frames(response: httpcore.Response) -> AsyncIterator[bytes]:
     """Split a body into messages, each of which follows its length in four big-endian bytes."""
     rest = bytearray()
-    async for chunk in response.aiter_bytes():
+    async for chunk in response.aiter_stream():
         rest += chunk
         while len(rest) >= (end := 4 + int.from_bytes(rest[:4], "big")):
             yield bytes(rest[4:end])
@@ -179,15 +192,19 @@ async def read_frames(response: httpx.Response) -> AsyncIterator[bytes]:
 
 
 @functools.lru_cache(1024)
-def _url(node: httpx.URL, path: str) -> httpx.URL:
-    return httpx.URL(str(node).rstrip("/") + path)
+def _target(node: httpx.URL, path: str) -> tuple[httpcore.URL, str]:
+    """Return a method's URL, and the value of the header Host."""
+    target = node.raw_path.rstrip(b"/") + path.encode()
+    return httpcore.URL(scheme=node.raw_scheme, host=node.raw_host, port=node.port, target=target), node.netloc.decode()
 
 
 def _explain(error: Exception, node: httpx.URL) -> AlmanacError:
     causes = causes_of(error)
     cause = next((str(cause) for cause in reversed(causes) if str(cause) and isinstance(cause, OSError)), "")
-    cause = "timed out" if isinstance(error, httpx.TimeoutException) else cause or str(error) or "the connection broke"
-    if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+    cause = (
+        "timed out" if isinstance(error, httpcore.TimeoutException) else cause or str(error) or "the connection broke"
+    )
+    if not isinstance(error, httpcore.ConnectError | httpcore.ConnectTimeout):
         return unknown_outcome(f"{node} did not respond: {cause}")
     # The other subclasses of SSLError mean that the connection broke, or has to wait.
     if any(type(cause) in {ssl.SSLError, ssl.SSLCertVerificationError} for cause in causes):

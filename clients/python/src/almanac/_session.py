@@ -10,13 +10,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
+import httpcore
 import httpx
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, Message
 
 from almanac import _errors, _tracing, api
 from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
-from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_frames, read_lines
+from almanac._http import ADDRESS_REMEDY, TLS, Connections, header, read_error, read_frames, read_lines
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._multiplexer import Multiplexer
 from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
@@ -329,7 +330,7 @@ class Session:
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
         async with self._post(method.path, request, headers, _silence(timeout), nodes) as response:
             body = await response.aread()
-            if response.headers.get("Content-Type") == "application/proto":
+            if header(response, b"content-type") == b"application/proto":
                 with suppress(DecodeError):
                     return method.response.FromString(body)
             raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
@@ -355,7 +356,7 @@ class Session:
     @asynccontextmanager
     async def _post(
         self, path: str, request: Message, headers: dict[str, str], timeout: float, nodes: Rotation | None = None
-    ) -> AsyncIterator[httpx.Response]:
+    ) -> AsyncIterator[httpcore.Response]:
         """Send a request to the current node, and learn from the response or the failure."""
         nodes = nodes or self.nodes
         node, token = nodes.current, None if path == api.Access.Login.path else self._token
@@ -367,9 +368,9 @@ class Session:
         try:
             async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
                 self.reached = True
-                if cluster_ms := response.headers.get("Almanac-Time"):
+                if cluster_ms := header(response, b"almanac-time"):
                     self._ids.observe(int(cluster_ms))
-                if response.status_code != httpx.codes.OK:
+                if response.status != httpx.codes.OK:
                     raise await read_error(response, node)
                 yield response
         except AlmanacError as error:
