@@ -11,7 +11,18 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from almanac import Almanac, AsyncAlmanac, AsyncTransaction, BlockingJob, Entry, Job, NewEvent, Transaction
+from almanac import (
+    Almanac,
+    AsyncAlmanac,
+    AsyncHandle,
+    AsyncTransaction,
+    BlockingJob,
+    Entry,
+    Job,
+    JobError,
+    NewEvent,
+    Transaction,
+)
 
 program, settings = sys.argv[1], json.loads(sys.argv[2])
 name: str = settings["name"]
@@ -24,7 +35,12 @@ def options() -> dict[str, Any]:
         if settings.get("cert"):
             tls.load_cert_chain(settings["cert"], settings["key"])
     credentials = {option: settings.get(option) for option in ("user", "password")}
-    return {"endpoints": settings["endpoints"], "timeout": 60, "tls": tls, **credentials}
+    return {
+        "endpoints": settings["endpoints"],
+        "timeout": (settings.get("timeoutMs") or 60_000) / 1000,
+        "tls": tls,
+        **credentials,
+    }
 
 
 def say(line: str) -> None:
@@ -132,6 +148,87 @@ def workflow() -> None:
         almanac.send_signal(name, "approved", "yes", id="parent")
         with almanac.start_worker(name, "workers", run_workflow, results=True):
             say(f"result {almanac.result(name, 'workers', id='parent')}")
+
+
+def serve() -> None:
+    almanac = Almanac(**options())
+    queue = almanac.queue(name)
+
+    @queue.task()
+    def double(n: int) -> int:
+        return 2 * n
+
+    @queue.task(name="sum")
+    def total(numbers: list[int]) -> int:
+        parts = queue.run_all("parts", map(double.prepare, numbers))
+        return sum(part for part in parts if isinstance(part, int))
+
+    @queue.task()
+    def greet() -> str:
+        return f"hello {almanac.current_job().wait_for('name')}"
+
+    def charge() -> None:
+        raise RuntimeError("declined")
+
+    @queue.task(attempts=2)
+    def fail() -> None:
+        almanac.current_job().step("charge", charge)
+
+    @queue.task(cron="0 0 1 1 *", time_zone="Europe/Berlin", overlap=False)
+    def tick() -> None:
+        pass
+
+    with almanac:
+        say("serving")
+        almanac.serve([queue], concurrency=10)
+
+
+async def status_of(handle: AsyncHandle[Any]) -> str:
+    try:
+        await handle.result()
+    except JobError as error:
+        return error.status
+    return "succeeded"
+
+
+async def enqueue() -> None:
+    async with AsyncAlmanac(**options()) as almanac:
+        queue = almanac.queue(name)
+        double = queue.reference("double")
+        for n in 21, 0:
+            handle = await double.using(id="a/b c").enqueue(n)
+            say(f"got handle {handle} {json.dumps(handle.duplicate)}")
+        say(f"got double {await handle.result()}")
+
+        handles = await queue.enqueue_many(map(double.prepare, [1, 2, 3]))
+        results = await asyncio.gather(*(handle.result() for handle in handles))
+        say(f"got all {' '.join(map(str, results))}")
+
+        handle = await queue.reference("sum").enqueue([1, 2, 3])
+        say(f"got sum {await handle.result()}")
+
+        handle = await queue.reference("greet").enqueue()
+        await handle.send_signal("name", "Ada")
+        say(f"got greet {await handle.result()}")
+
+        handle = await queue.reference("fail").using(id="fail").enqueue()
+        say(f"got fail {await status_of(handle)}")
+
+        handle = await double.using(delay=3600).enqueue(1)
+        await handle.cancel()
+        say(f"got cancel {await status_of(handle)}")
+
+
+def priorities() -> None:
+    def nap(ms: int) -> None:
+        say(f"start {almanac.current_job().id}")
+        time.sleep(ms / 1000)
+
+    with Almanac(**options()) as almanac:
+        queues = [almanac.queue(name), almanac.queue(f"{name}-low")]
+        for queue in queues:
+            queue.task()(nap)
+        almanac.serve(queues, concurrency=1)
 
 
 def mirror() -> None:
