@@ -86,6 +86,19 @@ def test_result_in_another_format_is_the_return_value(node):
             assert finished(result).return_value == value
 
 
+def test_error_that_an_earlier_release_has_stored_keeps_its_class(node):
+    queue = node.client.queue("earlier")
+
+    @queue.task(name="shop.tasks.add")
+    def fail():
+        raise GiveUp("almanac._job.GiveUp: hopeless")
+
+    backend = {"BACKEND": "almanac.django.AlmanacBackend", "QUEUES": [], "OPTIONS": default_task_backend.options}
+    with override_settings(TASKS={"default": backend}), node.client.start_serving([queue]):
+        result = finished(default_task_backend.get_result(f"earlier:{fail.enqueue().id}"))
+    assert result.errors[0].exception_class is GiveUp
+
+
 def test_dropped_connection_fails_no_later_job(tasks):
     for task in tasks.database_process, tasks.database_process_async, tasks.database_process:
         process = finished(asyncio.run(task.aenqueue())).return_value

@@ -15,6 +15,7 @@ from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
+import almanac
 from almanac import EventRef, Job, JobInfo, _records
 from almanac._encoding import decode_time, encode_json
 from almanac._failure import MAX_ERROR_BYTES, with_place
@@ -114,7 +115,12 @@ def set_state(result: TaskResult, info: JobInfo) -> None:
             update(result, worker_ids=[UNKNOWN_WORKER] * (stored["attempts"] - 1) + [stored["worker"]])
     elif info.error:
         path = re.match(r"(\w+(?:\.[\w<>]+)+): ", info.error)
-        update(result, errors=[TaskError(exception_class_path=path[1] if path else _OWN_ERROR, traceback=info.error)])
+        update(
+            result,
+            errors=[
+                TaskError(exception_class_path=_public_path(path[1]) if path else _OWN_ERROR, traceback=info.error)
+            ],
+        )
 
 
 def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
@@ -149,7 +155,7 @@ def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
 
 
 def describe(error: BaseException) -> TaskError:
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    path = _public_path(f"{type(error).__module__}.{type(error).__qualname__}")
     return TaskError(exception_class_path=path, traceback="".join(traceback.format_exception(error)))
 
 
@@ -160,6 +166,14 @@ def encode_error(error: BaseException, place: str) -> str:
     head = with_place(message, place, MAX_ERROR_BYTES // 4 + len(place.encode())).encode() + b"\n"
     tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
     return (head + tail).decode(errors="ignore")
+
+
+def _public_path(path: str) -> str:
+    """Django imports an error's class by its path, and private modules differ between releases."""
+    if not path.startswith("almanac._"):
+        return path
+    name = path.rpartition(".")[2]
+    return f"almanac.{name}" if name in almanac.__all__ else "almanac.AlmanacError"
 
 
 def _is_outcome(stored: object) -> bool:
