@@ -9,10 +9,11 @@ from functools import partial
 
 from almanac import _records, api
 from almanac._failure import describe, gives_up, place_of
-from almanac._job import GiveUp, Job, JobLost, Suspended, is_snooze
+from almanac._job import Job
 from almanac._json import warn_about_losses
 from almanac._steps import AsyncJob
 from almanac._updater import Update
+from almanac._verdicts import GiveUp, JobLost, Suspended, is_snooze
 
 logger = logging.getLogger("almanac")
 

@@ -9,10 +9,11 @@ from typing import Any, NoReturn, TypeVar
 
 from almanac import _records, api
 from almanac._errors import AlmanacError
-from almanac._job import Job, JobLost, Suspended
+from almanac._job import Job
 from almanac._lease import Lease
 from almanac._retry import backoff, is_outage
 from almanac._session import Session
+from almanac._verdicts import JobLost, Suspended
 
 T = TypeVar("T")
 

@@ -17,14 +17,16 @@ from almanac._bridge import Wrapper, blocking, iterating, run, run_with_callback
 from almanac._callbacks import check_handler, mark_transactional
 from almanac._client import AsyncAlmanac
 from almanac._encoding import Duration
-from almanac._events import NewEvent, Published
+from almanac._events import NewEvent
 from almanac._frameworks import Frameworks
 from almanac._http import TLS
-from almanac._job import Job, JobLost, is_interruption
+from almanac._job import Job
+from almanac._published import Published
 from almanac._queues import QueueOptions
 from almanac._source import Source
 from almanac._steps import AsyncJob
 from almanac._threads import ThreadPool
+from almanac._verdicts import JobLost, is_interruption
 from almanac._worker import AsyncWorker
 
 if TYPE_CHECKING:

@@ -8,9 +8,10 @@ from almanac import _records
 from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
 from almanac._callbacks import call_blocking
 from almanac._events import NewEvent
-from almanac._job import Job, Suspended
+from almanac._job import Job
 from almanac._steps import AsyncJob
 from almanac._transaction import AsyncTransaction
+from almanac._verdicts import Suspended
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -6,17 +6,19 @@ SQL and the conversion of values run on the calling thread.
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from almanac import _async_tasks, _database, _outbox, _serving
-from almanac._async_tasks import AsyncHandle, AsyncQueue
+from almanac import _database, _outbox, _serving
+from almanac._async_tasks import AsyncQueue
 from almanac._blocking_job import BlockingJob, Transaction
 from almanac._bridge import Wrapper, blocking, run
 from almanac._callbacks import check_handler
+from almanac._database import DatabaseOption, database_of
 from almanac._encoding import Duration
 from almanac._events import CancelOutcome
+from almanac._handle import AsyncHandle
 from almanac._queues import TaskOptions
 from almanac._records import JobError, SignalOutcome
 from almanac._results import within
-from almanac._task import BaseTask, Call, DatabaseOption, assign_id, database_of, load_outcomes
+from almanac._task import BaseTask, Call, assign_id, load_outcomes, publish
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -100,7 +102,7 @@ class Task(BaseTask[P, R, Transaction]):
             _database.execute(self._database, _outbox.publish(job.queue, event))
         else:
             transaction = self._transaction._async if self._transaction else None
-            duplicate = run(_async_tasks.publish(self._queue, event, transaction))
+            duplicate = run(publish(self._queue, event, transaction))
         return Handle(AsyncHandle(self._queue.client, job, duplicate, self._converter))
 
 

@@ -25,7 +25,7 @@ from almanac import (
     _transaction,
     api,
 )
-from almanac._async_tasks import AsyncHandle, AsyncQueue
+from almanac._async_tasks import AsyncQueue
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler, mark_transactional
 from almanac._encoding import (
@@ -41,20 +41,13 @@ from almanac._encoding import (
     time_ms,
 )
 from almanac._errors import AlmanacError, UnknownOutcomeError
-from almanac._events import (
-    CancelOutcome,
-    Event,
-    EventOptions,
-    EventRef,
-    NewEvent,
-    Published,
-    RescheduleOutcome,
-    Schedule,
-)
+from almanac._events import CancelOutcome, Event, EventOptions, NewEvent, RescheduleOutcome, Schedule
 from almanac._frameworks import Frameworks
+from almanac._handle import AsyncHandle
 from almanac._job import Job
 from almanac._keys import Change, Entry
 from almanac._method import Method, Request, Response, StreamMethod
+from almanac._published import EventRef, Published
 from almanac._queues import QueueOptions, QueueSpec
 from almanac._records import JobInfo, SignalOutcome
 from almanac._results import ResultPoller, within

@@ -13,7 +13,6 @@ from almanac import _suspects, api
 from almanac._answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._errors import AlmanacError
 from almanac._failure import in_step
-from almanac._job import JobLost
 from almanac._lease import Lease
 from almanac._retry import RANGE_PATIENCE, is_outage
 from almanac._rotation import Rotation
@@ -22,6 +21,7 @@ from almanac._slots import Slots
 from almanac._source import Handler, Source
 from almanac._steps import AsyncJob
 from almanac._updater import Update, Updater
+from almanac._verdicts import JobLost
 
 logger = logging.getLogger("almanac")
 

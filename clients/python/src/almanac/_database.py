@@ -8,9 +8,11 @@ import inspect
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypedDict
 
 from almanac._errors import causes_of
+from almanac._options import check_options
+from almanac._warnings import warn_once
 
 
 class _HasCursor(Protocol):
@@ -99,3 +101,26 @@ def _library_of(database: object) -> _Library:
 def _for_sqlalchemy(statement: Statement) -> object:
     values = {f"p{number}": value for number, value in enumerate(statement.values, 1)}
     return importlib.import_module("sqlalchemy").text(statement.sql(":p{}")).bindparams(**values)
+
+
+class DatabaseOption(TypedDict, total=False):
+    """Unlike a parameter with a default, it distinguishes None from an omitted argument."""
+
+    database: Connection | None
+
+
+def database_of(transaction: object, options: DatabaseOption) -> Connection | None:
+    check_options(options, DatabaseOption)
+    database = options.get("database")
+    check_destination(transaction, database)
+    if "database" in options and not (database or transaction):
+        warn_once(
+            "`database` is None, so the call takes effect at once, and survives a rollback; "
+            "pass the connection or session of your transaction, or omit the option"
+        )
+    return database
+
+
+def check_destination(transaction: object, database: object) -> None:
+    if transaction and database:
+        raise ValueError("`transaction` and `database` must not both be set")

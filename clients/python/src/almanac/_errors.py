@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from almanac import api
-
-if TYPE_CHECKING:
-    from almanac._events import Published
+from almanac._published import Published
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,8 @@ from almanac._encoding import (
     encode_key,
     encode_value,
 )
+from almanac._published import EventRef, Published
 
-PublishOutcome = Literal["published", "duplicate", "replaced"]
 CancelOutcome = Literal["cancelled", "withdrawn", "handed_out", "already_cancelled", "not_found"]
 RescheduleOutcome = Literal["moved", "already_due", "already_cancelled", "not_found"]
 EventState = Literal["pending", "due", "cancelled", "skipped"]
@@ -71,24 +71,6 @@ class NewEvent:
     """A guard that must hold at the due time, such as `orders/17 value = open`."""
     keyspace: str | None = None
     """The keyspace of the guard's keys, if it is not the client's."""
-
-
-@dataclass(frozen=True, slots=True)
-class EventRef:
-    """Identifies an event for as long as it is stored, even after a reschedule."""
-
-    partition: int
-    due_ms: int
-    sequence: int
-
-
-@dataclass(frozen=True, slots=True)
-class Published:
-    """The result of a publish. For a duplicate, `due` and `ref` are those of the original."""
-
-    outcome: PublishOutcome
-    due: datetime
-    ref: EventRef
 
 
 class HasPayload:

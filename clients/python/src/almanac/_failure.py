@@ -4,8 +4,9 @@ import linecache
 import traceback
 
 from almanac._errors import causes_of
-from almanac._job import Job, is_give_up
+from almanac._job import Job
 from almanac._records import is_over_limit
+from almanac._verdicts import is_give_up
 
 MAX_ERROR_BYTES = 1024
 _MIN_FRAME_BYTES = 400  # A long message leaves this much for the traceback.

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 from almanac import _errors, api
 from almanac._errors import AlmanacError, UnknownOutcomeError
-from almanac._events import Published, decode_published
+from almanac._events import decode_published
+from almanac._published import Published
 from almanac._retry import TRANSIENT, Effect, final_error
 from almanac._session import Session
 

@@ -4,7 +4,7 @@ import asyncio
 import copy
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -15,6 +15,7 @@ from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
 from almanac._job import Job
 from almanac._limits import MAX_DELAY_MS, Limits
+from almanac._options import check_options
 from almanac._retry import RANGE_PATIENCE, is_outage
 from almanac._task_format import GROUP
 from almanac._warnings import warn_once
@@ -264,12 +265,6 @@ class QueueSpec:
             if error.reason != "not_found":
                 raise
             return api.ScheduleDefinition()
-
-
-def check_options(options: Mapping[str, object], kind: type) -> None:
-    """Reject the keys that a TypedDict lacks, which Python does not do for `**options`."""
-    if unknown := options.keys() - kind.__annotations__.keys():
-        raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(kind.__annotations__)}")
 
 
 def _override(policy: dict[str, Any], stated: dict[str, Any]) -> dict[str, Any]:

@@ -11,8 +11,9 @@ from almanac import api
 from almanac._encoding import decode_time, encode_json
 from almanac._errors import AlmanacError
 from almanac._events import enum_names
-from almanac._job import GiveUp, Job
+from almanac._job import Job
 from almanac._json import warn_about_losses
+from almanac._verdicts import GiveUp
 
 E = TypeVar("E", bound=Exception)
 

@@ -10,12 +10,13 @@ from typing import Any, TypeVar
 from almanac._answer import storing_result
 from almanac._callbacks import call_async, call_blocking
 from almanac._conversion import Converter
-from almanac._job import GiveUp, Job, Snooze
+from almanac._job import Job
 from almanac._queues import QueueSpec
 from almanac._signatures import check_arguments
 from almanac._source import Source
 from almanac._steps import AsyncJob
 from almanac._task_format import GROUP, decode_arguments
+from almanac._verdicts import GiveUp, Snooze
 
 J = TypeVar("J", bound=Job)
 

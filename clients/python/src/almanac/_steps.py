@@ -11,11 +11,12 @@ from almanac._callbacks import call_async
 from almanac._encoding import Duration, delay_ms
 from almanac._errors import AlmanacError
 from almanac._events import NewEvent
-from almanac._job import Job, JobLost
+from almanac._job import Job
 from almanac._lease import Lease
 from almanac._retry import is_outage
 from almanac._session import Session
 from almanac._transaction import AsyncTransaction
+from almanac._verdicts import JobLost
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -15,7 +15,8 @@ import threading
 import time
 from concurrent.futures import Future
 
-from almanac._job import Job, Snooze
+from almanac._job import Job
+from almanac._verdicts import Snooze
 
 _THRESHOLD = 2  # One ordinary crash must slow nothing down.
 _CONFIRMATION_TIMEOUT = 5  # An unavailable range must not block the jobs of other ranges.

@@ -1,4 +1,4 @@
-"""The part of a task that does no I/O, and is the same in both clients."""
+"""The task of the asyncio client, and the base class that it shares with the blocking one."""
 
 import copy
 from collections.abc import Callable, Iterable, Sequence
@@ -7,15 +7,18 @@ from datetime import datetime
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from almanac import _database, _outbox
 from almanac._conversion import PLAIN, Converter
-from almanac._database import Connection
+from almanac._database import Connection, DatabaseOption, check_destination, database_of
 from almanac._encoding import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events import NewEvent
-from almanac._queues import QueueSpec, TaskOptions, check_options
+from almanac._handle import AsyncHandle
+from almanac._options import check_options
+from almanac._queues import QueueSpec, TaskOptions
 from almanac._records import JobError
 from almanac._signatures import check_arguments
 from almanac._task_format import Address, encode_arguments, new_id
-from almanac._warnings import warn_once
+from almanac._transaction import AsyncTransaction
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -34,12 +37,6 @@ class JobOptions(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
     replace: bool
-
-
-class DatabaseOption(TypedDict, total=False):
-    """Unlike a parameter with a default, it distinguishes None from an omitted argument."""
-
-    database: Connection | None
 
 
 class _UsingOptions(JobOptions, DatabaseOption):
@@ -81,7 +78,7 @@ class BaseTask(Generic[P, R, Tx]):
         if "database" in options:
             database = options.pop("database") or self._database
             task._database = database_of(task._transaction, {"database": database})
-        _check_destination(task._transaction, task._database)
+        check_destination(task._transaction, task._database)
         task._options = self._options | options
         if earlier_headers := self._options.get("headers"):
             task._options["headers"] = {**earlier_headers, **(options.get("headers") or {})}
@@ -117,23 +114,6 @@ class BaseTask(Generic[P, R, Tx]):
         return f"<Task {self.name} of {self._queue.name}>"
 
 
-def database_of(transaction: object, options: DatabaseOption) -> Connection | None:
-    check_options(options, DatabaseOption)
-    database = options.get("database")
-    _check_destination(transaction, database)
-    if "database" in options and not (database or transaction):
-        warn_once(
-            "`database` is None, so the call takes effect at once, and survives a rollback; "
-            "pass the connection or session of your transaction, or omit the option"
-        )
-    return database
-
-
-def _check_destination(transaction: object, database: object) -> None:
-    if transaction and database:
-        raise ValueError("`transaction` and `database` must not both be set")
-
-
 def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
     event.id = encode_id(event.id) or new_id()
     return Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
@@ -155,3 +135,34 @@ def load_outcomes(calls: Sequence[Call[R]], outcomes: list[Any]) -> list[R | Job
         outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
         for outcome, converter in zip(outcomes, converters, strict=False)
     ]
+
+
+class AsyncTask(BaseTask[P, R, AsyncTransaction]):
+    """A kind of job. Calling it runs its function directly."""
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = await self._local_function()(*args, **kwargs)
+        return result
+
+    async def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
+        """Create a job with these arguments, which are stored as JSON."""
+        event = self._event(args, kwargs)
+        job = assign_id(self._queue, event)
+        duplicate = None
+        if self._database:
+            await _database.execute_async(self._database, _outbox.publish(job.queue, event))
+        else:
+            duplicate = await publish(self._queue, event, self._transaction)
+        return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+
+
+async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:
+    """Report whether the event is a duplicate, if that is known."""
+    await queue.create()
+    if transaction:
+        transaction._publish(queue.name, event)
+        transaction._on_failed_commit.add(queue.note_failure)
+        return None
+    with queue.noting_failure():
+        published = await queue.client._publish(queue.name, event)
+    return published.outcome == "duplicate"

@@ -14,20 +14,13 @@ from almanac import _keys, _records, api
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, Key, MessageId, encode_key, encode_value
 from almanac._errors import AlmanacError
-from almanac._events import (
-    PUBLISH_OUTCOMES,
-    EventOptions,
-    EventRef,
-    NewEvent,
-    PublishOutcome,
-    encode_event,
-    encode_ref,
-    encode_reschedule,
-)
-from almanac._job import Job, JobLost, Snooze
+from almanac._events import PUBLISH_OUTCOMES, EventOptions, NewEvent, encode_event, encode_ref, encode_reschedule
+from almanac._job import Job
 from almanac._keys import Entry
+from almanac._published import EventRef, PublishOutcome
 from almanac._retry import Effect, backoff, is_outage
 from almanac._session import Session
+from almanac._verdicts import JobLost, Snooze
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
