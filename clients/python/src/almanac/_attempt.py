@@ -9,8 +9,8 @@ from typing import Any, NoReturn, TypeVar
 
 from almanac import _records, api
 from almanac._errors import AlmanacError
+from almanac._held_job import HeldJob
 from almanac._job import Job
-from almanac._lease import Lease
 from almanac._retry import backoff, is_outage
 from almanac._session import Session
 from almanac._verdicts import JobLost, Suspended
@@ -46,7 +46,7 @@ class Attempt:
     """It exists only for jobs that use their record, and only the worker's event loop uses it."""
 
     def __init__(
-        self, session: Session, job: Job, lease: Lease, lose: Callable[[], object], suspend_delay: float
+        self, session: Session, job: Job, lease: HeldJob, lose: Callable[[], object], suspend_delay: float
     ) -> None:
         self.steps: dict[str, api.JobStep] = {}
         self.signals: dict[str, bytes] = {}

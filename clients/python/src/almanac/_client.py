@@ -634,6 +634,9 @@ class AsyncAlmanac:
         finally:
             vars(self).update(original)
 
+    def _creation_lock(self, queue: str) -> asyncio.Lock:
+        return self._state.queue_locks[queue]
+
     def _resolve(self, keyspace: str | None) -> str:
         return self._keyspace if keyspace is None else keyspace
 

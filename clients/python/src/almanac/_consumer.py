@@ -64,14 +64,15 @@ class Consumer:
         """Start the jobs of a poll. Return the tasks that snooze the suspects that must wait."""
         snoozes = []
         for delivery in deliveries:
-            job = AsyncJob(self._session, self._keyspace, Lease(self._updater, delivery, since), self._lose)
+            lease = Lease(self._updater, delivery, since)
+            job = AsyncJob(self._session, self._keyspace, lease, self._lose)
             if not _suspects.is_suspect(job):
-                self._start(job, self._source.handler)
+                self._start(job, lease, self._source.handler)
             elif self._suspects.admit():
-                self._start(job, self._source.handler, asyncio.create_task(self._suspects.wait_for_start()))
+                self._start(job, lease, self._source.handler, asyncio.create_task(self._suspects.wait_for_start()))
                 self.held[job].add_done_callback(lambda _: self._suspects.release())
             else:
-                self._start(job, _suspects.snooze)
+                self._start(job, lease, _suspects.snooze)
                 snoozes.append(self.held[job])
         return snoozes
 
@@ -88,17 +89,18 @@ class Consumer:
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
-    def _start(self, job: AsyncJob, handler: Handler, may_start: _Gate = None) -> None:
+    def _start(self, job: AsyncJob, lease: Lease, handler: Handler, may_start: _Gate = None) -> None:
         job._limits = self._source.limits(job)
-        confirmation = asyncio.create_task(job._lease.confirm()) if job._lease.stale else None
+        confirmation = asyncio.create_task(lease.confirm()) if lease.stale else None
         started = asyncio.get_running_loop().create_future()
-        self.running[job] = asyncio.create_task(self._handle(job, handler, confirmation, may_start, started))
-        self.held[job] = asyncio.create_task(self._supervise(job, confirmation, started))
+        self.running[job] = asyncio.create_task(self._handle(job, lease, handler, confirmation, may_start, started))
+        self.held[job] = asyncio.create_task(self._supervise(job, lease, confirmation, started))
         self._slots.occupy(self.running[job])
 
     async def _handle(
         self,
         job: AsyncJob,
+        lease: Lease,
         handler: Handler,
         confirmation: asyncio.Task[bool] | None,
         may_start: _Gate,
@@ -107,7 +109,7 @@ class Consumer:
         held = not confirmation or await confirmation
         if held and may_start:
             await asyncio.wait([may_start])
-        if not held or not await job._lease.await_turn():
+        if not held or not await lease.await_turn():
             logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
             raise JobLost
         if self._stopping.done():
@@ -116,7 +118,7 @@ class Consumer:
         current_handler.set(asyncio.current_task())
         if self._source.results:
             job._choose_ack("record")
-        job._lost_by_blocking = job._lease.lost_by_blocking
+        job._lost_by_blocking = lease.lost_by_blocking
         try:
             value = await handler(job)
             return encode_result(job, value) if self._source.results else None
@@ -139,10 +141,9 @@ class Consumer:
                 handler.cancel()
 
     async def _supervise(
-        self, job: AsyncJob, confirmation: asyncio.Task[bool] | None, started: asyncio.Future[None]
+        self, job: AsyncJob, lease: Lease, confirmation: asyncio.Task[bool] | None, started: asyncio.Future[None]
     ) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
-        lease = job._lease
         handler, lose = self.running[job], partial(self._lose, job)
         try:
             if confirmation:
@@ -157,7 +158,7 @@ class Consumer:
             update = answer(job, handler)
             self._reporting[job] = time.monotonic()
             if not job._acked:
-                await self._report(job, update)
+                await self._report(job, lease, update)
         except asyncio.CancelledError:  # `asyncio.run` is ending, and has also cancelled the handler.
             job.lost |= not handler.done() or handler.cancelled()
             if handler not in self._slots.abandoned:
@@ -171,16 +172,16 @@ class Consumer:
             self._slots.changed.set()
             lease.end()
 
-    async def _report(self, job: AsyncJob, update: Update) -> None:
+    async def _report(self, job: AsyncJob, lease: Lease, update: Update) -> None:
         try:
-            await job._lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
+            await lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
         except AlmanacError as error:
             if isinstance(update, api.RecordWrite) and not is_outage(error):
-                await self._report(job, answer_error(job, error))
+                await self._report(job, lease, answer_error(job, error))
                 return
             logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
             if is_outage(error):
-                self._spawn(job._lease.report_overdue(update))
+                self._spawn(lease.report_overdue(update))
 
     async def _wait_for_handler(self, job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
         """Wait until the handler has ended, or has been abandoned after its time limit."""

@@ -4,6 +4,7 @@ import asyncio
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
 from almanac import _database, _outbox, _records, api
+from almanac._backend import Backend
 from almanac._conversion import PLAIN, Converter
 from almanac._database import DatabaseOption, database_of
 from almanac._encoding import Duration
@@ -19,7 +20,6 @@ from almanac._warnings import warn_once
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from almanac._client import AsyncAlmanac
 
 R = TypeVar("R")
 
@@ -28,7 +28,7 @@ class AsyncHandle(Generic[R]):
     """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
 
     def __init__(
-        self, client: "AsyncAlmanac", job: Address, duplicate: bool | None = None, converter: Converter = PLAIN
+        self, client: Backend, job: Address, duplicate: bool | None = None, converter: Converter = PLAIN
     ) -> None:
         self.id = job.id
         self.duplicate = duplicate

@@ -27,6 +27,8 @@ class Lease:
     """A worker's hold on one delivery, whose deadline began after the monotonic time `since`."""
 
     def __init__(self, updater: Updater, delivery: api.Delivery, since: float) -> None:
+        self.topic = updater.topic
+        self.group = updater.group
         self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since

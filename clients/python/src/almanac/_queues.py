@@ -7,9 +7,10 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 from almanac import _schedules, api
+from almanac._backend import Backend
 from almanac._conversion import PLAIN, Converter
 from almanac._encoding import Duration, duration_ms, encode_headers, time_limit
 from almanac._errors import AlmanacError
@@ -19,9 +20,6 @@ from almanac._options import check_options
 from almanac._retry import RANGE_PATIENCE, is_outage
 from almanac._task_format import GROUP
 from almanac._warnings import warn_once
-
-if TYPE_CHECKING:
-    from almanac._client import AsyncAlmanac
 
 logger = logging.getLogger("almanac")
 
@@ -76,7 +74,7 @@ class _Task:
 class QueueSpec:
     """The part of a queue that the blocking client, the asyncio client and Django share."""
 
-    def __init__(self, client: "AsyncAlmanac", name: str, options: QueueOptions) -> None:
+    def __init__(self, client: Backend, name: str, options: QueueOptions) -> None:
         if not isinstance(name, str) or not re.fullmatch(r"[^/\x00-\x1f]{1,255}", name):
             raise ValueError(f"a queue's name must have 1 to 255 characters and no slash, but is {name!r}")
         check_options(options, QueueOptions)
@@ -126,7 +124,7 @@ class QueueSpec:
         """Create what is missing, as far as a producer may. Concurrent first uses take turns."""
         if self._created:
             return
-        async with self.client._state.queue_locks[self.name]:
+        async with self.client._creation_lock(self.name):
             if self._created:
                 return
             try:
@@ -213,7 +211,7 @@ class QueueSpec:
     async def _open_topic(self) -> api.Topic:
         try:  # Unlike creating, this needs no permission to manage.
             describe = api.DescribeTopicRequest(name=self.name)
-            return (await self.client.call(api.Events.DescribeTopic, describe, read_only=True)).topic
+            return (await self.client._session.call(api.Events.DescribeTopic, describe)).topic
         except AlmanacError as error:
             if error.reason != "not_found":
                 raise
@@ -260,7 +258,7 @@ class QueueSpec:
     async def _stored_schedule(self, name: str) -> api.ScheduleDefinition:
         request = api.SchedulesGetRequest(topic=self.name, name=name)
         try:
-            return (await self.client.call(api.Schedules.Get, request, read_only=True)).schedule.definition
+            return (await self.client._session.call(api.Schedules.Get, request)).schedule.definition
         except AlmanacError as error:
             if error.reason != "not_found":
                 raise

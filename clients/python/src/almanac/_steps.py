@@ -11,8 +11,8 @@ from almanac._callbacks import call_async
 from almanac._encoding import Duration, delay_ms
 from almanac._errors import AlmanacError
 from almanac._events import NewEvent
+from almanac._held_job import HeldJob
 from almanac._job import Job
-from almanac._lease import Lease
 from almanac._retry import is_outage
 from almanac._session import Session
 from almanac._transaction import AsyncTransaction
@@ -32,8 +32,8 @@ class AsyncJob(Job):
     Each step, sleep and wait needs a name that is unique in the job. All values are JSON.
     """
 
-    def __init__(self, session: Session, keyspace: str, lease: Lease, lose: Callable[["AsyncJob"], object]) -> None:
-        super().__init__(lease.updater.topic, lease.updater.group, lease.delivery)
+    def __init__(self, session: Session, keyspace: str, lease: HeldJob, lose: Callable[["AsyncJob"], object]) -> None:
+        super().__init__(lease.topic, lease.group, lease.delivery)
         self._session = session
         self._keyspace = keyspace
         self._lease = lease
