@@ -7,7 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from almanac import Almanac, _bridge
+from almanac import Almanac
+from almanac._blocking import bridge
 from almanac.testing import DevNode
 
 names = (f"name-{n}" for n in itertools.count())
@@ -57,7 +58,7 @@ def logged(caplog):
         await asyncio.wrap_future(threading.current_thread().log_thread.submit(lambda: None))
 
     def read():
-        _bridge.run(flush())
+        bridge.run(flush())
         return caplog.text
 
     return read

@@ -5,7 +5,8 @@ import threading
 
 import pytest
 
-from almanac import AsyncAlmanac, NewEvent, _suspects, api
+from almanac import AsyncAlmanac, NewEvent, api
+from almanac._worker import suspects as _suspects
 
 TIMEOUT = 60
 

@@ -5,7 +5,7 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from almanac import AlmanacError, AsyncAlmanac, NewEvent, api, quote
-from almanac._session import Session
+from almanac._transport.session import Session
 from almanac.testing import DevNode
 
 

@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, api
-from almanac._http import Connections, parse_endpoint
-from almanac._lease import Lease
-from almanac._updater import Updater
+from almanac._transport.http import Connections, parse_endpoint
+from almanac._worker.lease import Lease
+from almanac._worker.updater import Updater
 
 
 def test_rotation_passes_a_repeated_endpoint(proxy, node):

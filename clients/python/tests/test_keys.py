@@ -8,7 +8,8 @@ from importlib import resources
 
 import pytest
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, _bridge, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, api
+from almanac._blocking import bridge
 
 
 def keys(entries):
@@ -115,7 +116,7 @@ def test_child_inherits_no_lock_of_the_io_thread():
             held.set()
             time.sleep(0.3)
 
-    _bridge._loop().call_soon_threadsafe(slow_import)
+    bridge._loop().call_soon_threadsafe(slow_import)
     held.wait()
     child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(lock.locked()))
     child.start()

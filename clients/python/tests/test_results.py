@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from almanac import AsyncAlmanac, JobError, NewEvent, api
-from almanac._http import Connections
+from almanac._transport.http import Connections
 
 TIMEOUT = 60
 

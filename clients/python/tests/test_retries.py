@@ -8,9 +8,9 @@ from datetime import timedelta
 import pytest
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, NewEvent, UnknownOutcomeError, api
-from almanac._batch import Batcher
-from almanac._errors import NotSentError
-from almanac._http import Connections
+from almanac._core.errors import NotSentError
+from almanac._transport.batch import Batcher
+from almanac._transport.http import Connections
 
 
 def lose_response(_, forward):

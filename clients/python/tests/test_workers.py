@@ -12,7 +12,8 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, _bridge, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, api
+from almanac._blocking import bridge
 
 TIMEOUT = 60
 
@@ -307,7 +308,7 @@ def test_only_the_io_thread_rejects_blocking_calls(almanac, topic):
         almanac.get(topic)
 
     with pytest.raises(RuntimeError, match="I/O thread"):
-        _bridge.run(misplaced())
+        bridge.run(misplaced())
     assert almanac.publish_many(topic, (NewEvent(almanac.revision()) for _ in range(2)))
 
 

@@ -1,23 +1,23 @@
 """The client for Almanac, a distributed key-value store with an event scheduler."""
 
-from almanac._async_tasks import AsyncQueue
-from almanac._blocking import Almanac, Worker
-from almanac._blocking_job import BlockingJob, Transaction
-from almanac._blocking_tasks import Handle, Queue, Task
+from almanac._blocking.client import Almanac, Worker
+from almanac._blocking.job import BlockingJob, Transaction
+from almanac._blocking.tasks import Handle, Queue, Task
 from almanac._client import AsyncAlmanac
-from almanac._encoding import quote
-from almanac._errors import AlmanacError, Refusal, UnknownOutcomeError
-from almanac._events import Event, NewEvent, Schedule
-from almanac._handle import AsyncHandle
-from almanac._job import Job
-from almanac._keys import Change, Entry
-from almanac._published import EventRef, Published
-from almanac._records import JobError, JobInfo
-from almanac._steps import AsyncJob
-from almanac._task import AsyncTask, Call
-from almanac._transaction import AsyncTransaction, PendingPublish
-from almanac._verdicts import GiveUp, JobLost, Snooze, Suspended
-from almanac._worker import AsyncWorker
+from almanac._core.errors import AlmanacError, Refusal, UnknownOutcomeError
+from almanac._core.published import EventRef, Published
+from almanac._core.values import quote
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
+from almanac._events.events import Event, NewEvent, Schedule
+from almanac._events.job import Job
+from almanac._events.records import JobError, JobInfo
+from almanac._keys.keys import Change, Entry
+from almanac._steps.async_job import AsyncJob
+from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.queue import AsyncQueue
+from almanac._tasks.task import AsyncTask, Call
+from almanac._transactions.transaction import AsyncTransaction, PendingPublish
+from almanac._worker.worker import AsyncWorker
 
 __all__ = [
     "Almanac",

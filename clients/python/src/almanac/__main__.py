@@ -7,7 +7,8 @@ import logging
 import sys
 from collections.abc import Sequence
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, _bridge, _processes
+from almanac import Almanac, AlmanacError, AsyncAlmanac, _processes
+from almanac._blocking import bridge
 from almanac._exit import bounded_exit
 
 
@@ -64,7 +65,7 @@ def _queues_with_tasks(client: Almanac | AsyncAlmanac) -> list[str]:
 
 def _sync(client: Almanac | AsyncAlmanac, names: Sequence[str], *, prune: bool) -> None:
     for name in names:
-        _bridge.run(_core(client).queue(name).sync(prune=prune))
+        bridge.run(_core(client).queue(name).sync(prune=prune))
 
 
 def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], concurrency: int) -> None:

@@ -12,23 +12,11 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import (
-    _events,
-    _http,
-    _keys,
-    _publish,
-    _records,
-    _schedules,
-    _serving,
-    _signals,
-    _topics,
-    _transaction,
-    api,
-)
-from almanac._async_tasks import AsyncQueue
-from almanac._batch import Batcher
-from almanac._callbacks import check_handler, mark_transactional
-from almanac._encoding import (
+from almanac import api
+from almanac._core.callbacks import check_handler, mark_transactional
+from almanac._core.errors import AlmanacError, UnknownOutcomeError
+from almanac._core.published import EventRef, Published
+from almanac._core.values import (
     Duration,
     Headers,
     Key,
@@ -40,24 +28,43 @@ from almanac._encoding import (
     optional_ms,
     time_ms,
 )
-from almanac._errors import AlmanacError, UnknownOutcomeError
-from almanac._events import CancelOutcome, Event, EventOptions, NewEvent, RescheduleOutcome, Schedule
-from almanac._frameworks import Frameworks
-from almanac._handle import AsyncHandle
-from almanac._job import Job
-from almanac._keys import Change, Entry
+from almanac._events import publisher, records, schedules, topics
+from almanac._events.events import (
+    CHANGE_OUTCOMES,
+    CancelOutcome,
+    Event,
+    EventOptions,
+    NewEvent,
+    RescheduleOutcome,
+    Schedule,
+    decode_event,
+    decode_schedule,
+    encode_event,
+    encode_ref,
+    encode_reschedule,
+)
+from almanac._events.job import Job
+from almanac._events.records import JobInfo, SignalOutcome
+from almanac._events.results import ResultPoller, within
+from almanac._keys import keys
+from almanac._keys.keys import Change, Entry
 from almanac._method import Method, Request, Response, StreamMethod
-from almanac._published import EventRef, Published
-from almanac._queues import QueueOptions, QueueSpec
-from almanac._records import JobInfo, SignalOutcome
-from almanac._results import ResultPoller, within
-from almanac._retry import Effect
-from almanac._session import Session, Settings
-from almanac._source import Source
-from almanac._steps import AsyncJob
-from almanac._task_format import Address
-from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker, in_handler
+from almanac._steps.async_job import AsyncJob
+from almanac._tasks import serve
+from almanac._tasks.format import Address
+from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.queue import AsyncQueue
+from almanac._tasks.settings import QueueOptions, QueueSpec
+from almanac._transactions import transaction
+from almanac._transactions.transaction import AsyncTransaction
+from almanac._transport import http
+from almanac._transport.batch import Batcher
+from almanac._transport.retry import Effect
+from almanac._transport.session import Session, Settings
+from almanac._worker import signals
+from almanac._worker.frameworks import Frameworks
+from almanac._worker.source import Source
+from almanac._worker.worker import AsyncWorker, in_handler
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -105,14 +112,14 @@ class AsyncAlmanac:
         *,
         keyspace: str = "default",
         timeout: Duration = 30,
-        tls: _http.TLS | None = None,
+        tls: http.TLS | None = None,
         token: str | None = None,
         user: str | None = None,
         password: str | None = None,
         insecure: bool = False,
     ) -> None:
         addresses = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        urls = [*{_http.parse_endpoint(address.strip(), encrypted=tls is not None): None for address in addresses}]
+        urls = [*{http.parse_endpoint(address.strip(), encrypted=tls is not None): None for address in addresses}]
         if not urls:
             raise ValueError("at least one endpoint is required")
         if not duration_ms(timeout):
@@ -121,10 +128,10 @@ class AsyncAlmanac:
             raise ValueError("pass either `token`, or both `user` and `password`")
         if token is not None and not re.fullmatch("[!-~]+", token := token.strip()):
             raise ValueError("the token must be one word of ASCII text")
-        if (token or user) and not insecure and not all(map(_http.is_private, urls)):
+        if (token or user) and not insecure and not all(map(http.is_private, urls)):
             raise ValueError("the credentials would be sent in clear text; pass `tls`, or insecure=True")
         if tls is not None:
-            _http.tls_context(tls)  # Unusable certificates fail here, and not in the first call.
+            http.tls_context(tls)  # Unusable certificates fail here, and not in the first call.
         self._settings = Settings(urls, duration_ms(timeout) / 1000, tls, token, user, password)
         self._keyspace = keyspace
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
@@ -169,7 +176,7 @@ class AsyncAlmanac:
 
     def current_job(self) -> AsyncJob:
         """Return the job of the task that makes the call, for its steps and progress."""
-        return _serving.current_job(AsyncJob)
+        return serve.current_job(AsyncJob)
 
     def middleware(self, function: _Middleware) -> _Middleware:
         """Wrap every task in `function(job, call_next)`. The first one added is the outermost."""
@@ -180,7 +187,7 @@ class AsyncAlmanac:
     async def serve(self, queues: Sequence[AsyncQueue], *, concurrency: int = 10, name: str | None = None) -> None:
         """Run tasks until the call is cancelled, or SIGINT or SIGTERM stops all workers."""
         async with self.start_serving(queues, concurrency=concurrency, name=name) as worker:
-            with _signals.stopping_workers():
+            with signals.stopping_workers():
                 await self._wait_for(worker)
 
     def start_serving(
@@ -188,9 +195,9 @@ class AsyncAlmanac:
     ) -> AsyncWorker:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
         specs = [queue._spec for queue in queues]
-        _serving.check_queues(self, specs)
+        serve.check_queues(self, specs)
         isolated = Frameworks().call_async
-        sources = [_serving.source(spec, partial(isolated, partial(_serving.run_async, spec))) for spec in specs]
+        sources = [serve.source(spec, partial(isolated, partial(serve.run_async, spec))) for spec in specs]
         return self._start_worker(sources, concurrency, name)
 
     # Keys
@@ -199,7 +206,7 @@ class AsyncAlmanac:
         """Return a key, or None if it does not exist. Pass a revision to read a past state."""
         request = api.GetRequest(keyspace=self._resolve(keyspace), key=encode_key(key), revision=revision)
         response = await self._session.call(api.KV.Get, request)
-        return _keys.entry(response.kv) if response.HasField("kv") else None
+        return keys.entry(response.kv) if response.HasField("kv") else None
 
     async def put(
         self,
@@ -251,7 +258,7 @@ class AsyncAlmanac:
         keyspace: str | None = None,
     ) -> AsyncGenerator[Entry, None]:
         """Iterate over one snapshot of the keys with a prefix, or from `start` to before `end`."""
-        start, end = _keys.span(prefix, start, end)
+        start, end = keys.span(prefix, start, end)
         request = api.ScanRequest(
             keyspace=self._resolve(keyspace),
             start=start,
@@ -260,7 +267,7 @@ class AsyncAlmanac:
             reverse=reverse,
             keys_only=keys_only,
         )
-        async for entry in _keys.scan(self._session, request):
+        async for entry in keys.scan(self._session, request):
             yield entry
 
     async def watch(
@@ -280,10 +287,10 @@ class AsyncAlmanac:
         if key is not None:
             if (prefix, start, end) != (None, None, None):
                 raise ValueError("`key` must not be combined with `prefix`, `start` or `end`")
-            start, end = key, _keys.successor(encode_key(key))
-        start, end = _keys.span(prefix, start, end)
+            start, end = key, keys.successor(encode_key(key))
+        start, end = keys.span(prefix, start, end)
         request = api.WatchRequest(keyspace=self._resolve(keyspace), start=start, end=end, from_revision=from_revision)
-        async for change in _keys.watch(self._session, request):
+        async for change in keys.watch(self._session, request):
             yield change
 
     # Transactions
@@ -294,7 +301,7 @@ class AsyncAlmanac:
         After a conflict, the function runs again, so it must have no other side effects. If it
         raises an exception, nothing is written.
         """
-        return await _transaction.run(self._session, self._keyspace, function)
+        return await transaction.run(self._session, self._keyspace, function)
 
     def transactional(
         self, handler: Callable[[Job, AsyncTransaction], Awaitable[object]]
@@ -316,7 +323,7 @@ class AsyncAlmanac:
     ) -> None:
         """Create a topic. If it exists with other settings, warn or `update` them."""
         settings = {"retention_ms": optional_ms(retention), "dedup_window_ms": optional_ms(dedup_window)}
-        await _topics.create_topic(self._session, name, partitions, settings, update=update)
+        await topics.create_topic(self._session, name, partitions, settings, update=update)
 
     async def create_group(
         self,
@@ -359,7 +366,7 @@ class AsyncAlmanac:
         else:
             position = api.GroupStart(rule=_choose("start", start, _START_RULES))
         request = api.GroupsCreateRequest(topic=topic, group=group, start=position, policy=policy, if_not_exists=True)
-        await _topics.create_group(self._session, request, update=update)
+        await topics.create_group(self._session, request, update=update)
 
     # Events
 
@@ -372,8 +379,8 @@ class AsyncAlmanac:
 
         Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
         """
-        encoded = [_events.encode_event(event, self._keyspace) for event in events]
-        results = await _publish.publish(self._session, topic, encoded) if encoded else []
+        encoded = [encode_event(event, self._keyspace) for event in events]
+        results = await publisher.publish(self._session, topic, encoded) if encoded else []
         if errors := [result for result in results if isinstance(result, AlmanacError)]:
             error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))
             error.results = results
@@ -384,9 +391,9 @@ class AsyncAlmanac:
         self, topic: str, ref: EventRef | None = None, *, id: MessageId | None = None, key: Key | None = None
     ) -> CancelOutcome:
         """Cancel an event, given its `ref`, or its `id` and any ordering `key`."""
-        request = api.EventsCancelRequest(topic=topic, events=[_events.encode_ref(ref, id, key)])
+        request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)])
         response = await self._write(api.Events.Cancel, request)
-        outcome: CancelOutcome = _events.CHANGE_OUTCOMES[response.results[0].answer]
+        outcome: CancelOutcome = CHANGE_OUTCOMES[response.results[0].answer]
         return outcome
 
     async def reschedule(
@@ -401,18 +408,18 @@ class AsyncAlmanac:
         payload: object = None,
     ) -> RescheduleOutcome:
         """Change a pending event's due time and, optionally, its payload."""
-        request = _events.encode_reschedule(topic, _events.encode_ref(ref, id, key), at, delay, payload)
+        request = encode_reschedule(topic, encode_ref(ref, id, key), at, delay, payload)
         response = await self._write(api.Events.Reschedule, request)
-        outcome: RescheduleOutcome = _events.CHANGE_OUTCOMES[response.result.answer]
+        outcome: RescheduleOutcome = CHANGE_OUTCOMES[response.result.answer]
         return outcome
 
     async def get_event(
         self, topic: str, ref: EventRef | None = None, *, id: MessageId | None = None, key: Key | None = None
     ) -> Event:
         """Return an event and its state in each group, or fail with `not_found`."""
-        request = api.EventsGetRequest(topic=topic, event=_events.encode_ref(ref, id, key))
+        request = api.EventsGetRequest(topic=topic, event=encode_ref(ref, id, key))
         response = await self._session.call(api.Events.Get, request)
-        return _events.decode_event(response.event, response.groups)
+        return decode_event(response.event, response.groups)
 
     async def list_events(
         self,
@@ -436,7 +443,7 @@ class AsyncAlmanac:
         async with aclosing(self._session.stream(api.Events.List, request)) as chunks:
             async for chunk in chunks:
                 for event in chunk.events:
-                    yield _events.decode_event(event)
+                    yield decode_event(event)
                 if not chunk.token:
                     return
                 request.token = chunk.token
@@ -457,7 +464,7 @@ class AsyncAlmanac:
 
         The call outlasts outages. After `timeout`, it fails with `deadline_exceeded`.
         """
-        return await within(timeout, lambda: self._result(topic, group, _events.encode_ref(ref, id, key)))
+        return await within(timeout, lambda: self._result(topic, group, encode_ref(ref, id, key)))
 
     async def get_job(
         self,
@@ -469,8 +476,8 @@ class AsyncAlmanac:
         key: Key | None = None,
     ) -> JobInfo:
         """Return a job's status and progress."""
-        request = api.RecordsDescribeRequest(topic=topic, group=group, event=_events.encode_ref(ref, id, key))
-        return _records.decode_info((await self._session.call(api.Records.Describe, request)).record)
+        request = api.RecordsDescribeRequest(topic=topic, group=group, event=encode_ref(ref, id, key))
+        return records.decode_info((await self._session.call(api.Records.Describe, request)).record)
 
     async def send_signal(
         self,
@@ -483,8 +490,8 @@ class AsyncAlmanac:
         key: Key | None = None,
     ) -> SignalOutcome:
         """Store a value once for an event's jobs, and end their waits for its name."""
-        request = _records.encode_signal(topic, _events.encode_ref(ref, id, key), name, value)
-        return _records.SIGNAL_OUTCOMES[(await self._write(api.Records.Signal, request)).outcome]
+        request = records.encode_signal(topic, encode_ref(ref, id, key), name, value)
+        return records.SIGNAL_OUTCOMES[(await self._write(api.Records.Signal, request)).outcome]
 
     # Schedules
 
@@ -514,12 +521,12 @@ class AsyncAlmanac:
             headers=encode_headers(headers),
             payload=encode_value(payload),
         )
-        await _schedules.put(self._session, topic, name, definition)
+        await schedules.put(self._session, topic, name, definition)
 
     async def get_schedule(self, topic: str, name: str) -> Schedule:
         """Return a schedule, or fail with `not_found`."""
         response = await self._session.call(api.Schedules.Get, api.SchedulesGetRequest(topic=topic, name=name))
-        return _events.decode_schedule(response.schedule)
+        return decode_schedule(response.schedule)
 
     async def list_schedules(self, topic: str) -> AsyncGenerator[Schedule, None]:
         """Iterate over a topic's schedules, by name."""
@@ -527,7 +534,7 @@ class AsyncAlmanac:
         while True:
             page = await self._session.call(api.Schedules.List, request, patient=bool(request.after))
             for schedule in page.schedules:
-                yield _events.decode_schedule(schedule)
+                yield decode_schedule(schedule)
             if not page.next_after:
                 return
             request.after = page.next_after
@@ -561,7 +568,7 @@ class AsyncAlmanac:
         async with self.start_worker(
             topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
         ) as worker:
-            with _signals.stopping_workers():
+            with signals.stopping_workers():
                 await self._wait_for(worker)
 
     def start_worker(
@@ -644,16 +651,16 @@ class AsyncAlmanac:
         return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
 
     async def _publish(self, topic: str, new: NewEvent) -> Published:
-        event, state = _events.encode_event(new, self._keyspace), self._state
+        event, state = encode_event(new, self._keyspace), self._state
         if topic not in state.publishers:
-            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic), state.session.timeout)
+            state.publishers[topic] = Batcher(partial(publisher.publish, state.session, topic), state.session.timeout)
         return await state.publishers[topic].submit(event)
 
     async def _result(self, topic: str, group: str, event: api.EventRef) -> Any:
         state = self._state
         if (topic, group) not in state.pollers:
             state.pollers[topic, group] = ResultPoller(state.session, topic, group)
-        return _records.decode_result(await state.pollers[topic, group].wait(event))
+        return records.decode_result(await state.pollers[topic, group].wait(event))
 
     def _start_worker(self, sources: Sequence[Source], concurrency: int, name: str | None) -> AsyncWorker:
         state = self._state
@@ -681,7 +688,7 @@ class AsyncAlmanac:
         await asyncio.gather(*(other.wait() for other in stopping), return_exceptions=True)
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
-        await _transaction.run_job(self._session, self._keyspace, function, job)
+        await transaction.run_job(self._session, self._keyspace, function, job)
 
 
 def _choose(parameter: str, choice: str, choices: Mapping[str, int]) -> int:

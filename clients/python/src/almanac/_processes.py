@@ -12,9 +12,10 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from almanac import _bridge, _signals
-from almanac._feed import retry_setup
-from almanac._queues import QueueSpec
+from almanac._blocking import bridge
+from almanac._tasks.settings import QueueSpec
+from almanac._worker.feed import retry_setup
+from almanac._worker.signals import stop_workers
 
 logger = logging.getLogger("almanac")
 
@@ -57,14 +58,14 @@ def run(processes: int | None, *, queues: Sequence[QueueSpec], serve: Callable[[
     with suppress(KeyboardInterrupt):  # Until there are children, a signal simply ends the command.
         # A wrong setting ends the command, instead of restarting its children forever.
         for queue in queues:
-            _bridge.run(retry_setup(queue.name, queue.sync_for_workers))
+            bridge.run(retry_setup(queue.name, queue.sync_for_workers))
         _supervise(processes)
 
 
 def _stop_with_supervisor(pipe: int) -> None:
     select.select([pipe], [], [])
     while True:  # The worker may not have started yet.
-        _signals.stop_workers()
+        stop_workers()
         time.sleep(_CHECK_INTERVAL)
 
 

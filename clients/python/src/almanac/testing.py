@@ -12,22 +12,11 @@ from contextlib import ExitStack
 from datetime import datetime
 from typing import Any, overload
 
-from almanac import (
-    Almanac,
-    AlmanacError,
-    AsyncAlmanac,
-    AsyncQueue,
-    AsyncWorker,
-    EventRef,
-    JobInfo,
-    Queue,
-    Worker,
-    _bridge,
-    api,
-)
-from almanac._blocking import start_serving
-from almanac._encoding import Duration, Key, MessageId, decode_time, duration_ms, time_ms
-from almanac._serving import check_queues
+from almanac import Almanac, AlmanacError, AsyncAlmanac, AsyncQueue, AsyncWorker, EventRef, JobInfo, Queue, Worker, api
+from almanac._blocking import bridge
+from almanac._blocking.client import start_serving
+from almanac._core.values import Duration, Key, MessageId, decode_time, duration_ms, time_ms
+from almanac._tasks.serve import check_queues
 
 __all__ = ["DevNode"]
 
@@ -87,7 +76,7 @@ class DevNode:
         self._cleanup.enter_context(core._redirected(settings))
         _forget_cluster(core)
         self._cleanup.callback(_forget_cluster, core)
-        self._cleanup.callback(lambda: _bridge.run(core.close()))
+        self._cleanup.callback(lambda: bridge.run(core.close()))
 
     @overload
     def serve(self, queues: Sequence[Queue], *, concurrency: int = 10) -> Worker: ...
@@ -105,7 +94,7 @@ class DevNode:
         check_queues(core, specs)
         self.attach(core)
         for spec in specs:  # The test may advance the time at once, and expect a cron rule to run.
-            _bridge.run(spec.sync())
+            bridge.run(spec.sync())
         if isinstance(queues[0], AsyncQueue):
             return core.start_serving(queues, concurrency=concurrency)
         return start_serving(core, queues, concurrency, None)

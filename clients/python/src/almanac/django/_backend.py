@@ -14,7 +14,7 @@ from django.utils.json import normalize_json
 
 from almanac import Almanac, AlmanacError, Handle, JobError
 from almanac import Task as AlmanacTask
-from almanac._task_format import GROUP, Address
+from almanac._tasks.format import GROUP, Address
 from almanac.django import _results
 from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task

@@ -16,10 +16,11 @@ from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
 import almanac
-from almanac import EventRef, Job, JobInfo, _records
-from almanac._encoding import decode_time, encode_json
-from almanac._failure import MAX_ERROR_BYTES, with_place
-from almanac._task_format import Address, decode_arguments, encode_arguments
+from almanac import EventRef, Job, JobInfo
+from almanac._core.values import decode_time, encode_json
+from almanac._events import records
+from almanac._tasks.format import Address, decode_arguments, encode_arguments
+from almanac._worker.failures import MAX_ERROR_BYTES, with_place
 from almanac.django._discovery import find_task
 
 MAX_QUEUE_NAME = 30  # Django's IDs have fewer than 64 characters, of which the job's ID takes 33.
@@ -137,9 +138,9 @@ def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
         "worker": result.worker_ids[-1],
     }
     with_call = outcome | {"args": result.args, "kwargs": result.kwargs}
-    if len(encode_json("the task's result", with_call)) <= _records.MAX_VALUE_BYTES:
+    if len(encode_json("the task's result", with_call)) <= records.MAX_VALUE_BYTES:
         return with_call
-    _records.encode("the task's result", outcome)  # It must fail before success is signalled.
+    records.encode("the task's result", outcome)  # It must fail before success is signalled.
     return outcome
 
 

@@ -12,12 +12,12 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from almanac import BlockingJob, GiveUp, Job, Queue
-from almanac._answer import HandlerFailure, storing_result, unwrap
-from almanac._failure import gives_up
-from almanac._queues import CRON_OPTIONS
-from almanac._signatures import check_arguments
-from almanac._verdicts import is_interruption
-from almanac._worker import default_name
+from almanac._core.verdicts import is_interruption
+from almanac._tasks.settings import CRON_OPTIONS
+from almanac._tasks.signatures import check_arguments
+from almanac._worker.answer import HandlerFailure, storing_result, unwrap
+from almanac._worker.failures import gives_up
+from almanac._worker.worker import default_name
 from almanac.django import _results
 from almanac.django._backend import AlmanacBackend
 from almanac.django._discovery import find_task

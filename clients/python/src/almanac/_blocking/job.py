@@ -1,0 +1,84 @@
+"""What blocking handlers and transactions receive."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
+from almanac._core.callbacks import call_blocking
+from almanac._core.verdicts import Suspended
+from almanac._events import records
+from almanac._events.events import NewEvent
+from almanac._events.job import Job
+from almanac._steps.async_job import AsyncJob
+from almanac._transactions.transaction import AsyncTransaction
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class Transaction(Wrapper[AsyncTransaction]):
+    """Reads from one snapshot, sees its own writes, and buffers all changes until the commit."""
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._async = transaction
+
+    get = blocking(AsyncTransaction.get)
+    scan = iterating(AsyncTransaction.scan)
+    put = direct(AsyncTransaction.put)
+    delete = direct(AsyncTransaction.delete)
+    publish = direct(AsyncTransaction.publish)
+    cancel = direct(AsyncTransaction.cancel)
+    reschedule = direct(AsyncTransaction.reschedule)
+    send_signal = direct(AsyncTransaction.send_signal)
+
+
+class BlockingJob(Job, Wrapper[AsyncJob]):
+    """The job that a blocking handler receives, with the methods of `AsyncJob`."""
+
+    __slots__ = ("_async", "_before_step")
+
+    def __init__(self, job: AsyncJob) -> None:
+        self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
+        self._async = job
+        self._before_step: Callable[[str], None] = lambda name: None  # A framework may refuse a step.
+
+    sleep = blocking(AsyncJob.sleep)
+    wait_for = blocking(AsyncJob.wait_for)
+    progress = blocking(AsyncJob.progress)
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function at least once, and store its value. Later attempts get that value."""
+        self._before_step(name)
+        bound = partial(function, *args, **kwargs)
+        body = partial(self._call_in_step, name, lambda _: bound())
+        value: T = run_with_callback(partial(self._async._step, name), body)
+        return value
+
+    def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
+        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        self._before_step(name)
+        body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
+        value: T = run_with_callback(partial(self._async._transaction, name), body)
+        return value
+
+    def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
+        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
+
+        Return the result of each child in `group`, or a `JobError` in its place.
+        """
+        self._before_step(name)
+        return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
+
+    def _raise_if_halted(self) -> None:
+        """Raise what has ended the attempt, although the handler has caught it and returned."""
+        self._raise_if_timed_out()
+        attempt = self._async._attempt
+        if attempt and attempt.suspension:
+            raise Suspended
+        if attempt and attempt.refusal is not None:
+            raise attempt.refusal
+
+    def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
+        with self._inside_step(self._async._key_of(name)):
+            return records.encode_step(self, name, call_blocking(function, argument))

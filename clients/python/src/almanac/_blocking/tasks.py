@@ -1,0 +1,144 @@
+"""The queues, tasks and handles of the blocking client.
+
+SQL and the conversion of values run on the calling thread.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+
+from almanac._blocking.bridge import Wrapper, blocking, run
+from almanac._blocking.job import BlockingJob, Transaction
+from almanac._core.callbacks import check_handler
+from almanac._core.values import Duration
+from almanac._events.events import CancelOutcome
+from almanac._events.records import JobError, SignalOutcome
+from almanac._events.results import within
+from almanac._tasks import outbox, serve
+from almanac._tasks.database import DatabaseOption, database_of, execute
+from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.queue import AsyncQueue
+from almanac._tasks.settings import TaskOptions
+from almanac._tasks.task import BaseTask, Call, assign_id, load_outcomes, publish
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Handle(Wrapper[AsyncHandle[R]]):
+    """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
+
+    def __init__(self, handle: AsyncHandle[R]) -> None:
+        self.id = handle.id
+        self.duplicate = handle.duplicate
+        """Whether the job was dropped, because its ID was taken. The handle then refers to the
+        earlier job. It is None if that is not known, as in a transaction."""
+        self._async = handle
+
+    info = blocking(AsyncHandle[Any].info)
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Wait until the job has ended, and return its result, or raise `JobError`.
+
+        It also waits while the job is unknown, because it may still be in an outbox.
+        """
+        result: R = self._async._converter.load_result(run(within(timeout, self._async._wait)))
+        return result
+
+    def cancel(
+        self, *, transaction: Transaction | None = None, **options: "Unpack[DatabaseOption]"
+    ) -> CancelOutcome | None:
+        """Cancel the job. In a transaction or through a database, the outcome is not known."""
+        if database := database_of(transaction, options):
+            execute(database, outbox.cancel(self._async._job))
+            return None
+        return run(self._async.cancel(transaction=transaction._async if transaction else None))
+
+    @overload
+    def send_signal(self, name: str, value: object = None) -> SignalOutcome: ...
+    @overload
+    def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: Transaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None: ...
+    def send_signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        transaction: Transaction | None = None,
+        **options: "Unpack[DatabaseOption]",
+    ) -> SignalOutcome | None:
+        """Send a signal. In a transaction or through a database, the outcome is not known."""
+        if database := database_of(transaction, options):
+            with outbox.explaining_old_schema():
+                execute(database, outbox.signal(self._async._job, name, value))
+            return None
+        return run(self._async.send_signal(name, value, transaction=transaction._async if transaction else None))
+
+    def __str__(self) -> str:
+        return str(self._async)
+
+
+class Task(BaseTask[P, R, Transaction]):
+    """A kind of job. Calling it runs its function directly."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = self._local_function()(*args, **kwargs)
+        return result
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Create a job with these arguments, which are stored as JSON."""
+        event = self._event(args, kwargs)
+        job = assign_id(self._queue, event)
+        duplicate = None
+        if self._database:
+            execute(self._database, outbox.publish(job.queue, event))
+        else:
+            transaction = self._transaction._async if self._transaction else None
+            duplicate = run(publish(self._queue, event, transaction))
+        return Handle(AsyncHandle(self._queue.client, job, duplicate, self._converter))
+
+
+class Queue(Wrapper[AsyncQueue]):
+    """A topic with the group `workers`, whose events are calls of tasks."""
+
+    def __init__(self, queue: AsyncQueue) -> None:
+        self.name = queue.name
+        self._async = queue
+        self._spec = queue._spec
+
+    sync = blocking(AsyncQueue.sync)
+
+    def task(
+        self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Callable[[Callable[P, R]], Task[P, R]]:
+        """Return a decorator that declares a task. By default, it has the function's name."""
+
+        def declare(function: Callable[P, R]) -> Task[P, R]:
+            check_handler(function, blocking=True)
+            task: Task[P, R] = Task(self._spec, function.__name__ if name is None else name, function)
+            return task._register(options)
+
+        return declare
+
+    def reference(self, name: str) -> Task[..., Any]:
+        """Return a task whose code is in another program. Annotate the variable with its types."""
+        return Task(self._spec, name, None)
+
+    def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
+        """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
+        return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
+
+    def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
+        """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does."""
+        job = serve.current_job(BlockingJob)
+        job._before_step(name)
+        calls = list(calls)
+        return load_outcomes(calls, run(self._async._run_all(job._async, name, calls)))

@@ -1,0 +1,1 @@
+"""Errors, values and warnings. Nothing here does I/O."""

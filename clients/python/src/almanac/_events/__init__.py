@@ -1,0 +1,1 @@
+"""Topics, events and schedules, and the records and results of their jobs."""

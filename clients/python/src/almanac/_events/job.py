@@ -1,0 +1,120 @@
+"""The delivery of an event, on which transactions, steps and workers build."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import datetime
+from typing import Any, Literal
+
+from almanac import api
+from almanac._core import tracing
+from almanac._core.published import EventRef
+from almanac._core.values import decode_headers, decode_time
+from almanac._core.verdicts import JobLost
+from almanac._events.events import HasPayload
+from almanac._events.limits import NO_LIMITS
+
+# The delivery's ID and the idempotency key of the step whose function is running.
+_current_step: ContextVar[tuple[str, str]] = ContextVar("almanac_step", default=("", ""))
+
+
+class Job(HasPayload):
+    """One delivery of an event to a worker."""
+
+    def __init__(self, topic: str, group: str, delivery: api.Delivery) -> None:
+        self.topic = topic
+        self.group = group
+        self.id = delivery.message_id
+        self.key = delivery.ordering_key
+        self.payload = delivery.payload
+        self.headers: Mapping[str, bytes] = decode_headers(delivery.headers)
+        self.attempt = delivery.attempt
+        """The number of this delivery, from 1."""
+        self.failures = delivery.failures
+        """The number of failures and missed deadlines since the last new step."""
+        self.unanswered = delivery.unanswered
+        """The number of earlier deliveries whose worker went away or missed the deadline."""
+        self._lost = False
+        self._blocked = False  # whether a blocked event loop has lost it
+        self._lost_by_blocking: Callable[[], bool] | None = None  # set while the handler runs
+        self._delivery = delivery
+        self._limits = NO_LIMITS
+        self._failed_steps: list[tuple[str, BaseException]] = []
+        self._acked = False
+        self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
+        self._timeout_error = ""  # set once the job has exceeded its time limit
+
+    @property
+    def task(self) -> str:
+        """The name of the job's task, or an empty string if it has none."""
+        return self.headers.get("task", b"").decode(errors="replace")
+
+    @property
+    def due(self) -> datetime:
+        return decode_time(self._delivery.position.due_ms)
+
+    @property
+    def ref(self) -> EventRef:
+        """The event's reference. It is the same in every attempt, and so is an idempotency key.
+
+        After a reschedule, it identifies the same event as `Published.ref`, but is not equal to it.
+        """
+        return EventRef(self._delivery.partition, self._delivery.position.due_ms, self._delivery.position.sequence)
+
+    @property
+    def trace_links(self) -> list[Any]:
+        """OpenTelemetry links for the handler's span: one to the publisher's, if that is known."""
+        return tracing.links(self.headers.get("traceparent", b"").decode("latin-1"))
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the step whose function is running. All attempts get the same."""
+        if key := self._current_step_key():
+            return key
+        raise RuntimeError("step_key exists only in the function of a step")
+
+    @property
+    def lost(self) -> bool:
+        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
+        self._check_blocked()  # No timer fires while the event loop is blocked.
+        return self._lost or self._blocked
+
+    @lost.setter
+    def lost(self, value: bool) -> None:
+        self._lost = value
+
+    def raise_if_lost(self) -> None:
+        """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
+        if self.lost:
+            raise JobLost(f"{self!r} is lost")
+
+    def _check_blocked(self) -> None:
+        check = self._lost_by_blocking  # Another thread may reset it.
+        if check and not self._lost and not self._acked and check():
+            self._blocked = True
+
+    def _raise_if_timed_out(self) -> None:
+        if self._timeout_error:
+            raise JobLost(self._timeout_error)
+
+    def _choose_ack(self, way: Literal["record", "transaction"]) -> None:
+        if self._acked_by not in (None, way):
+            raise TypeError("a transactional handler cannot use steps, progress or results; use job.transaction")
+        self._acked_by = way
+
+    @contextmanager
+    def _inside_step(self, key: str) -> Iterator[None]:
+        token = _current_step.set((self._delivery.id, key))
+        try:
+            yield
+        finally:
+            _current_step.reset(token)
+
+    def _current_step_key(self) -> str:
+        delivery_id, key = _current_step.get()
+        return key if delivery_id == self._delivery.id else ""
+
+    def __repr__(self) -> str:
+        name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"
+        task = f" ({self.task})" if self.task else ""
+        return f"<Job {name}{task} of {self.topic}/{self.group}, attempt {self.attempt}>"

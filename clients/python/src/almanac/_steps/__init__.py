@@ -1,0 +1,1 @@
+"""Stores the steps, sleeps, waits and children of a running job."""

@@ -1,0 +1,1 @@
+"""Queues, tasks and handles, which are built on events and workers."""

@@ -1,0 +1,107 @@
+"""Converts a task's values by its annotations. Only a queue with `pydantic=True` imports it."""
+
+import inspect
+import json
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, get_type_hints
+
+import pydantic
+
+from almanac._core.warnings import warn_once
+from almanac._tasks.conversion import Arguments, Converter
+
+if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
+    raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
+
+_Adapter = pydantic.TypeAdapter[Any]
+_ANY: _Adapter = pydantic.TypeAdapter(Any)
+_MASKED_SECRET = b'"**********"'
+
+
+def converter(task: str, function: Callable[..., Any] | None) -> Converter:
+    return _ByAnnotation(task, function) if function else _ByValue(task)
+
+
+class _ByValue(Converter):
+    """Serves a reference, which has no annotations at run time."""
+
+    def __init__(self, task: str) -> None:
+        self._task = task
+
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return _dump(self._task, _ANY, args), _dump(self._task, _ANY, kwargs)
+
+
+class _ByAnnotation(Converter):
+    """A value without an annotation stays plain JSON, because nothing could convert it back."""
+
+    def __init__(self, task: str, function: Callable[..., Any]) -> None:
+        self._task = task
+        self._function = function
+        self._adapters: dict[str, _Adapter] = {}
+
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return self._convert_arguments(self._dump, args, kwargs)
+
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return self._convert_arguments(self._load, args, kwargs)
+
+    def dump_result(self, value: object) -> object:
+        return self._dump("return", value)
+
+    def load_result(self, value: object) -> Any:
+        return self._load("return", value)
+
+    @cached_property
+    def _annotations(self) -> dict[str, Any]:
+        """The first use resolves them, because they may name classes that follow the task."""
+        try:
+            return get_type_hints(self._function, include_extras=True)
+        except NameError as error:
+            raise TypeError(
+                f"Pydantic needs the annotations of {self._task} at run time, but {error}; "
+                "import it at the top of the module, outside `if TYPE_CHECKING`"
+            ) from error
+
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        return inspect.signature(self._function)
+
+    def _adapter(self, name: str) -> _Adapter | None:
+        annotation = self._annotations.get(name, Any)
+        if name not in self._adapters and annotation not in (Any, object):
+            self._adapters[name] = pydantic.TypeAdapter(annotation)
+        return self._adapters.get(name)
+
+    def _convert_arguments(
+        self, convert: Callable[[str, object], object], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Arguments:
+        self._adapter("return")  # An unusable annotation must fail before the task has run.
+        # Binding the positions and keywords finds their parameters, and keeps the call's form.
+        bound = self._signature.bind_partial(*range(len(args)), **{keyword: keyword for keyword in kwargs})
+        parameters: dict[int | str, str] = {}
+        for parameter, places in bound.arguments.items():
+            variadic = isinstance(places, tuple | dict)
+            parameters |= dict.fromkeys(places if variadic else [places], parameter)
+        return (
+            [convert(parameters[position], value) for position, value in enumerate(args)],
+            {keyword: convert(parameters[keyword], value) for keyword, value in kwargs.items()},
+        )
+
+    def _dump(self, name: str, value: object) -> object:
+        adapter = self._adapter(name)
+        return _dump(self._task, adapter, adapter.validate_python(value)) if adapter else value
+
+    def _load(self, name: str, value: object) -> object:
+        adapter = self._adapter(name)
+        # A strict model accepts text as a UUID or a datetime only if it parses the JSON itself.
+        return adapter.validate_json(json.dumps(value), by_name=True) if adapter else value
+
+
+def _dump(task: str, adapter: _Adapter, value: object) -> Any:
+    # Fields keep their names, because their aliases for writing and for reading may differ.
+    encoded = adapter.dump_json(value, by_alias=False, round_trip=True)
+    if _MASKED_SECRET in encoded:
+        warn_once(f"Pydantic replaces a secret in the values of {task} with asterisks; let the task look it up")
+    return json.loads(encoded)

@@ -1,0 +1,73 @@
+"""The queue of the asyncio client."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from almanac._events.records import JobError
+from almanac._steps.async_job import AsyncJob
+from almanac._tasks import serve
+from almanac._tasks.format import GROUP
+from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.task import AsyncTask, Call, assign_id, events_of, load_outcomes
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class AsyncQueue:
+    """A topic with the group `workers`, whose events are calls of tasks."""
+
+    def __init__(self, spec: QueueSpec) -> None:
+        self.name = spec.name
+        self._spec = spec
+
+    def task(
+        self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Callable[[Callable[P, Awaitable[R]]], AsyncTask[P, R]]:
+        """Return a decorator that declares a task. By default, it has the function's name."""
+
+        def declare(function: Callable[P, Awaitable[R]]) -> AsyncTask[P, R]:
+            if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
+                raise TypeError("a task of AsyncAlmanac must be an `async def` function")
+            task: AsyncTask[P, R] = AsyncTask(self._spec, function.__name__ if name is None else name, function)
+            return task._register(options)
+
+        return declare
+
+    def reference(self, name: str) -> AsyncTask[..., Any]:
+        """Return a task whose code is in another program. Annotate the variable with its types."""
+        return AsyncTask(self._spec, name, None)
+
+    async def enqueue_many(self, calls: Iterable[Call[R]]) -> list[AsyncHandle[R]]:
+        """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
+        calls = list(calls)
+        events = events_of(self._spec, calls)
+        jobs = [assign_id(self._spec, event) for event in events]
+        if len(set(jobs)) < len(jobs):
+            raise ValueError("several jobs cannot share one id")
+        await self._spec.create()
+        with self._spec.noting_failure():
+            results = await self._spec.client.publish_many(self.name, events)
+        return [
+            AsyncHandle(self._spec.client, job, result.outcome == "duplicate", call._converter)
+            for call, job, result in zip(calls, jobs, results, strict=True)
+        ]
+
+    async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
+        """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does."""
+        calls = list(calls)
+        return load_outcomes(calls, await self._run_all(serve.current_job(AsyncJob), name, calls))
+
+    async def sync(self, *, prune: bool = False) -> None:
+        """Apply the stated settings and cron rules. `prune` deletes rules that the code lacks."""
+        await self._spec.sync(prune=prune)
+
+    async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[Any]:
+        with self._spec.noting_failure():
+            return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)

@@ -1,0 +1,109 @@
+"""Turns a job of a queue into the call of its task, inside the client's middleware."""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
+
+from almanac._core.callbacks import call_async, call_blocking
+from almanac._core.verdicts import GiveUp, Snooze
+from almanac._events.job import Job
+from almanac._steps.async_job import AsyncJob
+from almanac._tasks.conversion import Converter
+from almanac._tasks.format import GROUP, decode_arguments
+from almanac._tasks.settings import QueueSpec
+from almanac._tasks.signatures import check_arguments
+from almanac._worker.answer import storing_result
+from almanac._worker.source import Source
+
+J = TypeVar("J", bound=Job)
+
+logger = logging.getLogger("almanac")
+
+_MAX_UNKNOWN_DELAY = 60
+
+_current_job: ContextVar[Job | None] = ContextVar("almanac_job", default=None)
+
+
+def current_job(kind: type[J]) -> J:
+    if not isinstance(job := _current_job.get(), kind):
+        raise RuntimeError("current_job works only in a task that a worker of this kind of client runs")
+    return job
+
+
+def check_queues(client: object, queues: Sequence[QueueSpec]) -> None:
+    if not queues or len(set(queues)) < len(queues):
+        raise ValueError("a worker needs at least one queue, and each only once")
+    for queue in queues:
+        if queue.client is not client:
+            raise ValueError(f"the queue {queue.name!r} belongs to another client")
+        if not (queue.tasks or queue.discover):
+            raise ValueError(f"the queue {queue.name!r} has no tasks; import the modules that declare them")
+
+
+def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -> Source:
+    queue.served = True
+    return Source(
+        queue.name,
+        GROUP,
+        handler,
+        queue.limits_of,
+        results=True,
+        prepare=queue.create if queue.synced_earlier else queue.sync_settings,
+        apply_rules=None if queue.synced_earlier else queue.sync_rules,
+    )
+
+
+async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
+    with _prepared(queue, job, partial(_call_async_task, queue, job), call_async) as call:
+        return await call()
+
+
+def run_blocking(queue: QueueSpec, job: Job) -> object:
+    with _prepared(queue, job, partial(_call_blocking_task, queue, job), call_blocking) as call:
+        return call()
+
+
+@contextmanager
+def _prepared(
+    queue: QueueSpec, job: Job, call: Callable[[], Any], invoke: Callable[[Any, Any], Any]
+) -> Iterator[Callable[[], Any]]:
+    for middleware in reversed(queue.client._middleware):
+        call = partial(invoke, partial(middleware, job), call)
+    token = _current_job.set(job)
+    try:
+        yield call
+    finally:
+        _current_job.reset(token)
+
+
+async def _call_async_task(queue: QueueSpec, job: Job) -> object:
+    call, converter = _bind_task(queue, job)
+    value = await call_async(call, None)
+    with storing_result():
+        return converter.dump_result(value)
+
+
+def _call_blocking_task(queue: QueueSpec, job: Job) -> object:
+    call, converter = _bind_task(queue, job)
+    value = call_blocking(call, None)
+    with storing_result():
+        return converter.dump_result(value)
+
+
+def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Converter]:
+    if not job.task:
+        raise GiveUp("the job has no header `task`")
+    task = queue.find(job.task)
+    if not task:
+        delay = min(2 ** min(job.attempt - 1, 10), _MAX_UNKNOWN_DELAY)
+        logger.warning("%r is snoozed for %d s, because this worker has no task %r", job, delay, job.task)
+        raise Snooze(delay)
+    try:
+        args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload))
+        check_arguments(task.function, args, kwargs)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
+    return lambda _: task.function(*args, **kwargs), task.converter

@@ -1,0 +1,330 @@
+"""What the code declares about a queue and its tasks, and how that reaches the cluster."""
+
+import asyncio
+import copy
+import logging
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from almanac import api
+from almanac._core.errors import AlmanacError
+from almanac._core.options import check_options
+from almanac._core.values import Duration, duration_ms, encode_headers, time_limit
+from almanac._core.warnings import warn_once
+from almanac._events import schedules
+from almanac._events.job import Job
+from almanac._events.limits import MAX_DELAY_MS, Limits
+from almanac._tasks.backend import Backend
+from almanac._tasks.conversion import PLAIN, Converter
+from almanac._tasks.format import GROUP
+from almanac._transport.retry import RANGE_PATIENCE, is_outage
+
+logger = logging.getLogger("almanac")
+
+CRON_OPTIONS = {"cron", "time_zone", "overlap"}
+
+_DAY_MS = 86_400_000
+_RETENTION_MS = 7 * _DAY_MS
+_ATTEMPTS = 36  # With the default backoff, they last about a day.
+_SPARE_DELIVERIES = 15
+_MAX_DELIVERIES = 1_000_000  # the most that a group allows
+_DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000, "dead_retention_ms": 30 * _DAY_MS}
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+class _RetryOptions(TypedDict, total=False):
+    attempts: int
+    backoff: Duration
+    max_backoff: Duration
+    timeout: Duration | None
+
+
+class TaskOptions(_RetryOptions, total=False):
+    """The keyword arguments of `task`."""
+
+    cron: str
+    time_zone: str
+    overlap: bool
+
+
+class QueueOptions(_RetryOptions, total=False):
+    """The keyword arguments of `queue`."""
+
+    rate: str
+    max_in_flight: int
+    key_in_flight: int
+    ordered: bool
+    ack_deadline: Duration
+    retention: Duration
+    dead_retention: Duration
+    partitions: int
+    pydantic: bool
+
+
+@dataclass(frozen=True)
+class _Task:
+    function: Callable[..., Any]
+    converter: Converter
+    limits: Limits
+    schedule: api.ScheduleDefinition | None
+
+
+class QueueSpec:
+    """The part of a queue that the blocking client, the asyncio client and Django share."""
+
+    def __init__(self, client: Backend, name: str, options: QueueOptions) -> None:
+        if not isinstance(name, str) or not re.fullmatch(r"[^/\x00-\x1f]{1,255}", name):
+            raise ValueError(f"a queue's name must have 1 to 255 characters and no slash, but is {name!r}")
+        check_options(options, QueueOptions)
+        self.client = client
+        self.name = name
+        self.options = options
+        self.served = False
+        self.synced_earlier = False
+        """Whether this process replaces one, and so must not undo what has changed since then."""
+        self.tasks: dict[str, _Task] = {}
+        self.discover: Callable[[str], Callable[..., Any] | None] | None = None
+        """Finds the tasks of a framework that has no list of them."""
+        self._policy = _stated_policy(options)
+        self._retention_ms = duration_ms(options.get("retention", _RETENTION_MS / 1000))
+        self._partitions = options.get("partitions")
+        if self._partitions is not None and (not isinstance(self._partitions, int) or self._partitions < 1):
+            raise ValueError(f"partitions must be a whole number of at least 1, but is {self._partitions!r}")
+        self._default_limits = self._limits({})
+        self._created = False
+
+    def new_converter(self, task: str, function: Callable[..., Any] | None) -> Converter:
+        if not self.options.get("pydantic"):
+            return PLAIN
+        from almanac._tasks.pydantic import converter  # Pydantic is optional.
+
+        return converter(task, function)
+
+    def add(self, name: str, function: Callable[..., Any], converter: Converter, options: TaskOptions) -> None:
+        check_options(options, TaskOptions)
+        if name in self.tasks:
+            raise ValueError(f"the queue {self.name!r} already has a task {name!r}; give one of them another name=")
+        if self.served and "cron" in options:
+            raise ValueError(f"a worker applies cron rules at its start, so declare the task {name!r} before serving")
+        self.tasks[name] = _Task(function, converter, self._limits(options), _schedule(name, options))
+
+    def find(self, name: str) -> _Task | None:
+        if name in self.tasks:
+            return self.tasks[name]
+        function = self.discover(name) if self.discover else None
+        return _Task(function, PLAIN, self._default_limits, None) if function else None
+
+    def limits_of(self, job: Job) -> Limits:
+        task = self.tasks.get(job.task)
+        return task.limits if task else self._default_limits
+
+    async def create(self) -> None:
+        """Create what is missing, as far as a producer may. Concurrent first uses take turns."""
+        if self._created:
+            return
+        async with self.client._creation_lock(self.name):
+            if self._created:
+                return
+            try:
+                await self._open_topic()
+                await self._open_group()
+            except AlmanacError as error:
+                if error.reason != "permission_denied":
+                    raise
+            self._created = True
+
+    def forget_cluster(self) -> None:
+        self.served = False
+        self._created = False
+
+    def note_failure(self, error: AlmanacError) -> None:
+        """Let the next use create the queue again if it has been deleted."""
+        if error.reason == "not_found":
+            self._created = False
+
+    @contextmanager
+    def noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except AlmanacError as error:
+            self.note_failure(error)
+            raise
+
+    async def sync(self, *, prune: bool = False) -> None:
+        """Apply the stated settings and cron rules. It writes only what differs."""
+        await self.sync_settings()
+        await self.sync_rules(prune=prune)
+
+    async def sync_for_workers(self) -> None:
+        """Like `sync`, but leave the rules to the workers if a range is unavailable."""
+        await self.sync_settings()
+        try:
+            await asyncio.wait_for(self.sync_rules(), RANGE_PATIENCE)
+        except asyncio.TimeoutError:
+            pass
+        except AlmanacError as error:
+            if not is_outage(error):
+                raise
+
+    async def sync_settings(self) -> None:
+        topic = await self._open_topic()
+        self._warn_about(topic)
+        if "retention" in self.options and topic.retention_ms != self._retention_ms:
+            request = api.AlterTopicRequest(name=self.name, retention_ms=self._retention_ms)
+            await self.client._write(api.Events.AlterTopic, request)
+        await self._sync_group()
+        self._created = True
+
+    def _warn_about(self, topic: api.Topic) -> None:
+        if self._partitions and self._partitions != topic.partitions:
+            warn_once(
+                f"The queue {self.name!r} exists with {topic.partitions} partitions instead of {self._partitions}, "
+                "which cannot change; use another name, or delete it first"
+            )
+        if "retention" not in self.options and not topic.retention_ms and not topic.retention_bytes:
+            warn_once(
+                f"The queue {self.name!r} keeps its finished jobs forever; give it retention=timedelta(days=7), "
+                "or retention=0 if that is intended"
+            )
+
+    def _limits(self, own: TaskOptions) -> Limits:
+        attempts = own.get("attempts", self.options.get("attempts", _ATTEMPTS))
+        if not isinstance(attempts, int) or not 1 <= attempts <= _MAX_DELIVERIES:
+            raise ValueError(f"attempts must be a whole number from 1 to {_MAX_DELIVERIES:,}, but is {attempts!r}")
+        timeout = time_limit(own.get("timeout", self.options.get("timeout")))
+        backoff = _stated_backoff(own)
+        policy = _override(_override(_DEFAULT_POLICY, self._policy), backoff)
+        if policy["backoff_ms"] > policy["backoff_max_ms"]:
+            raise ValueError("backoff must not exceed max_backoff")
+        if not backoff:
+            return Limits(timeout, attempts)
+        return Limits(timeout, attempts, policy["backoff_ms"], policy["backoff_max_ms"])
+
+    def _counts(self, at_least: int) -> dict[str, Any]:
+        """Return the group's limits under which each task can use all its attempts."""
+        all_limits = [self._default_limits, *(task.limits for task in self.tasks.values())]
+        attempts = max(at_least, *(limits.attempts or 0 for limits in all_limits))
+        return {"max_attempts": attempts, "max_deliveries": min(attempts + _SPARE_DELIVERIES, _MAX_DELIVERIES)}
+
+    async def _open_topic(self) -> api.Topic:
+        try:  # Unlike creating, this needs no permission to manage.
+            describe = api.DescribeTopicRequest(name=self.name)
+            return (await self.client._session.call(api.Events.DescribeTopic, describe)).topic
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+        create = api.CreateTopicRequest(
+            name=self.name, partitions=self._partitions, retention_ms=self._retention_ms, if_not_exists=True
+        )
+        return (await self.client._write(api.Events.CreateTopic, create)).topic
+
+    async def _open_group(self) -> api.GroupPolicy:
+        policy = api.GroupPolicy(**_override(_DEFAULT_POLICY, self._policy) | self._counts(_ATTEMPTS))
+        start = api.GroupStart(rule=api.START_RULE_EARLIEST)
+        request = api.GroupsCreateRequest(topic=self.name, group=GROUP, start=start, policy=policy, if_not_exists=True)
+        return (await self.client._write(api.Groups.Create, request)).group.policy
+
+    async def _sync_group(self) -> None:
+        existing = await self._open_group()
+        wanted = _override({"backoff_ms": existing.backoff_ms, "backoff_max_ms": existing.backoff_max_ms}, self._policy)
+        changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
+        # They are only raised, because another worker may have a task with more attempts.
+        changes |= {field: count for field, count in self._counts(1).items() if count > getattr(existing, field)}
+        if changes:
+            logger.info("The queue %r gets the settings %s", self.name, changes)
+            request = api.GroupsAlterRequest(topic=self.name, group=GROUP, policy=api.GroupPolicy(**changes))
+            await self.client._write(api.Groups.Alter, request)
+
+    async def sync_rules(self, *, prune: bool = False) -> None:
+        stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
+        for name, definition in stated.items():
+            if _normalize(await self._stored_schedule(name)) != _normalize(definition):
+                await schedules.put(self.client._session, self.name, name, definition)
+        async for schedule in self.client.list_schedules(self.name):
+            if schedule.name in stated or not schedule.name.startswith("task."):
+                continue
+            stored = await self._stored_schedule(schedule.name)
+            if not any(header.name == "task-cron" for header in stored.headers):
+                continue
+            if prune:
+                await self.client.delete_schedule(self.name, schedule.name)
+                logger.info("The cron rule %r of the queue %r is deleted", schedule.name, self.name)
+            else:
+                message = "The queue %r has the cron rule %r, which this code lacks; prune it if it is obsolete"
+                logger.warning(message, self.name, schedule.name)
+
+    async def _stored_schedule(self, name: str) -> api.ScheduleDefinition:
+        request = api.SchedulesGetRequest(topic=self.name, name=name)
+        try:
+            return (await self.client._session.call(api.Schedules.Get, request)).schedule.definition
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+            return api.ScheduleDefinition()
+
+
+def _override(policy: dict[str, Any], stated: dict[str, Any]) -> dict[str, Any]:
+    """Apply stated settings. An unstated backoff or maximum yields to the stated one."""
+    backoff = min(policy["backoff_ms"], stated.get("backoff_max_ms", MAX_DELAY_MS))
+    maximum = max(policy["backoff_max_ms"], stated.get("backoff_ms", 0))
+    return policy | {"backoff_ms": backoff, "backoff_max_ms": maximum} | stated
+
+
+def _stated_policy(options: QueueOptions) -> dict[str, Any]:
+    policy: dict[str, Any] = _stated_backoff(options)
+    for name in "max_in_flight", "key_in_flight":
+        if (count := options.get(name)) is not None:
+            if not isinstance(count, int) or count < 0:
+                raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
+            policy[name] = count
+    if "ack_deadline" in options:
+        policy["ack_deadline_ms"] = duration_ms(options["ack_deadline"])
+    if "dead_retention" in options:
+        policy["dead_retention_ms"] = duration_ms(options["dead_retention"])
+    if "ordered" in options:
+        policy["mode"] = api.GROUP_MODE_ORDERED if options["ordered"] else api.GROUP_MODE_SHARED
+    if options.get("ordered"):
+        policy.setdefault("key_in_flight", 0)  # An earlier limit could contradict the order.
+    if "rate" in options:
+        if not (rate := re.fullmatch(r"(\d+(?:\.\d+)?)/([smhd])", str(options["rate"]))):
+            raise ValueError(f"a rate must look like '100/s', '5/m', '10/h' or '1/d', but is {options['rate']!r}")
+        policy["rate_events"] = float(rate[1]) / _UNIT_SECONDS[rate[2]]
+    return policy
+
+
+def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
+    policy = {}
+    if "backoff" in options:
+        policy["backoff_ms"] = duration_ms(options["backoff"])
+    if "max_backoff" in options:
+        policy["backoff_max_ms"] = duration_ms(options["max_backoff"])
+    if not all(0 < delay <= MAX_DELAY_MS for delay in policy.values()):
+        raise ValueError("backoff and max_backoff must be positive, and at most 365 days")
+    return policy
+
+
+def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
+    if "cron" not in options:
+        if stated := options.keys() & CRON_OPTIONS:
+            raise ValueError(f"`{min(stated)}` needs `cron`")
+        return None
+    headers = encode_headers({"task": task, "task-cron": "1"})
+    return api.ScheduleDefinition(
+        cron=options["cron"],
+        time_zone=options.get("time_zone", "UTC"),
+        no_overlap=not options.get("overlap", True),
+        headers=headers,
+    )
+
+
+def _normalize(rule: api.ScheduleDefinition) -> api.ScheduleDefinition:
+    """Remove the differences in spelling that the cluster does not store."""
+    fields = rule.cron.split()
+    any_year = fields[6:] == ["*"]
+    normalized = copy.copy(rule)
+    normalized.cron = " ".join(fields[:6] if any_year else fields)
+    normalized.time_zone = (rule.time_zone or "UTC").lower()
+    return normalized

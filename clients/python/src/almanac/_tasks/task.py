@@ -1,0 +1,168 @@
+"""The task of the asyncio client, and the base class that it shares with the blocking one."""
+
+import copy
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import chain, repeat
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
+
+from almanac._core.options import check_options
+from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
+from almanac._events.events import NewEvent
+from almanac._events.records import JobError
+from almanac._tasks import outbox
+from almanac._tasks.conversion import PLAIN, Converter
+from almanac._tasks.database import Connection, DatabaseOption, check_destination, database_of, execute_async
+from almanac._tasks.format import Address, encode_arguments, new_id
+from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.signatures import check_arguments
+from almanac._transactions.transaction import AsyncTransaction
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Tx = TypeVar("Tx")
+
+
+class JobOptions(TypedDict, total=False):
+    """The keyword arguments of `using` that `NewEvent` describes."""
+
+    id: MessageId | None
+    key: Key | None
+    headers: Headers | None
+    delay: Duration | None
+    at: datetime | None
+    replace: bool
+
+
+class _UsingOptions(JobOptions, DatabaseOption):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Call(Generic[R]):
+    """A task with its arguments and options, for `enqueue_many` and `run_all`."""
+
+    _queue: str
+    _event: NewEvent
+    _converter: Converter = PLAIN
+
+
+class BaseTask(Generic[P, R, Tx]):
+    def __init__(self, queue: QueueSpec, name: str, function: Callable[P, Any] | None) -> None:
+        if not isinstance(name, str) or not name:
+            raise ValueError(f"a task's name must be text, but is {name!r}")
+        self.name = name
+        self._queue = queue
+        self._function = function
+        self._converter = queue.new_converter(name, function)
+        self._options: JobOptions = {}
+        self._transaction: Tx | None = None
+        self._database: Connection | None = None
+
+    def using(self, *, transaction: Tx | None = None, **options: "Unpack[_UsingOptions]") -> "Self":
+        """Return a copy of the task that enqueues with these options.
+
+        Its jobs commit with Almanac's `transaction`, or with the open transaction of the
+        PostgreSQL connection or session `database`.
+        """
+        check_options(options, _UsingOptions)
+        if "task" in (options.get("headers") or ()):
+            raise ValueError("the header `task` is reserved for the task's name")
+        task = copy.copy(self)
+        task._transaction = transaction or self._transaction
+        if "database" in options:
+            database = options.pop("database") or self._database
+            task._database = database_of(task._transaction, {"database": database})
+        check_destination(task._transaction, task._database)
+        task._options = self._options | options
+        if earlier_headers := self._options.get("headers"):
+            task._options["headers"] = {**earlier_headers, **(options.get("headers") or {})}
+        return task
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
+        """Return a call for the queue's `enqueue_many` or `run_all`."""
+        if self._transaction or self._database:
+            raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
+        return Call(self._queue.name, self._event(args, kwargs), self._converter)
+
+    def _register(self, options: TaskOptions) -> "Self":
+        if "cron" in options:
+            check_arguments(self._local_function(), (), {})  # A cron rule passes no arguments.
+        self._queue.add(self.name, self._local_function(), self._converter, options)
+        return self
+
+    def _local_function(self) -> Callable[P, Any]:
+        if not self._function:
+            raise TypeError(f"the task {self.name} is only a reference; use `enqueue`")
+        return self._function
+
+    def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
+        if self._function:
+            check_arguments(self._function, args, kwargs)
+        event = NewEvent(encode_arguments(self.name, *self._converter.dump_arguments(args, kwargs)), **self._options)
+        if event.id == "" or (event.replace and event.id is None):
+            raise ValueError("`id` must not be empty, and `replace` needs one")
+        event.headers = {**(event.headers or {}), "task": self.name}
+        return event
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name} of {self._queue.name}>"
+
+
+def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
+    event.id = encode_id(event.id) or new_id()
+    return Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
+
+
+def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
+    events = []
+    for call in calls:
+        if not isinstance(call, Call) or call._queue != queue.name:
+            raise ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}")
+        events.append(copy.copy(call._event))
+    return events
+
+
+def load_outcomes(calls: Sequence[Call[R]], outcomes: list[Any]) -> list[R | JobError]:
+    """Convert the results of children. If the list of calls has shrunk, its last one fills in."""
+    converters = chain((call._converter for call in calls), repeat(calls[-1]._converter if calls else PLAIN))
+    return [
+        outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
+        for outcome, converter in zip(outcomes, converters, strict=False)
+    ]
+
+
+class AsyncTask(BaseTask[P, R, AsyncTransaction]):
+    """A kind of job. Calling it runs its function directly."""
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = await self._local_function()(*args, **kwargs)
+        return result
+
+    async def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
+        """Create a job with these arguments, which are stored as JSON."""
+        event = self._event(args, kwargs)
+        job = assign_id(self._queue, event)
+        duplicate = None
+        if self._database:
+            await execute_async(self._database, outbox.publish(job.queue, event))
+        else:
+            duplicate = await publish(self._queue, event, self._transaction)
+        return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+
+
+async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:
+    """Report whether the event is a duplicate, if that is known."""
+    await queue.create()
+    if transaction:
+        transaction._publish(queue.name, event)
+        transaction._on_failed_commit.add(queue.note_failure)
+        return None
+    with queue.noting_failure():
+        published = await queue.client._publish(queue.name, event)
+    return published.outcome == "duplicate"

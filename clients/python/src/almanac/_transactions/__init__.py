@@ -1,0 +1,1 @@
+"""Transactions over keys and events."""

@@ -1,0 +1,1 @@
+"""Carries calls to nodes, with retries, failover and batching."""

@@ -1,0 +1,405 @@
+"""Makes calls: failover, retries, request IDs and logins."""
+
+import asyncio
+import copy
+import json
+import math
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+
+import httpcore
+import httpx
+from google.protobuf import json_format
+from google.protobuf.message import DecodeError, Message
+
+from almanac import api
+from almanac._core import errors, tracing
+from almanac._core.errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
+from almanac._method import Method, Request, Response, StreamMethod
+from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, read_error, read_frames, read_lines
+from almanac._transport.multiplexer import Multiplexer
+from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
+from almanac._transport.rotation import Rotation
+
+# Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
+_FEATURE_LEVEL = 5
+# From this feature level on, every node accepts batches.
+_BATCH_LEVEL = 6
+_RECORDS_LEVEL = 6
+_NO_OVERLAP_LEVEL = 7
+_FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
+_BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
+# A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
+# slot after a while, because it may be waiting for one of the calls behind it.
+_SLOTS, _MAX_SLOT_TIME = 128, 0.25
+# These calls wait for long, or must not wait behind others, so they need no slot.
+_UNLIMITED = {
+    api.Events.Receive.path,
+    api.Events.ReceiveAny.path,
+    api.Events.UpdateDeliveries.path,
+    api.Transactions.Turn.path,
+    api.Records.Write.path,
+    api.Records.Await.path,
+}
+_MIN_ATTEMPT_TIMEOUT = 1.0
+# A node rejects a Connect-Timeout-Ms of more than ten digits.
+_MAX_ATTEMPT_TIMEOUT = 3600.0
+_MAX_SETUP_TIMEOUT = 5.0
+# A node reports the progress of an idle watch at this interval.
+_PROGRESS_INTERVAL = 5.0
+_MAX_SILENCE = 15.0
+# Behind some proxies, only the marker distinguishes a complete stream from a broken one.
+_STREAM_TYPE, _END_MARKER = "application/x-ndjson; end-marker=true", b'{"@end":true}'
+# The client waits up to this much longer than it allows the node, to learn a definite outcome.
+_RESPONSE_DELAY = 0.5
+# A client that has never reached a node is probably misconfigured, and gives up after about 3 s.
+_MAX_INITIAL_FAILURES = 8
+
+
+@dataclass(frozen=True)
+class Settings:
+    endpoints: Sequence[httpx.URL]
+    timeout: float
+    tls: TLS | None
+    token: str | None = field(repr=False)
+    user: str | None
+    password: str | None = field(repr=False)
+
+
+class RequestIds:
+    """Generates request IDs from a random client ID, the cluster's time and a counter."""
+
+    _COUNTER_BITS = 20
+    _MAX_AGE = 60
+
+    def __init__(self) -> None:
+        self._client = self._number = self._cluster_ms = 0
+        self._observed_at = self._observed_at_wall = -math.inf
+
+    @property
+    def ready(self) -> bool:
+        # The monotonic clock stops while the machine is suspended, so the wall clock counts too.
+        return max(time.monotonic() - self._observed_at, time.time() - self._observed_at_wall) < self._MAX_AGE
+
+    def observe(self, cluster_ms: int) -> None:
+        self._cluster_ms, self._observed_at, self._observed_at_wall = cluster_ms, time.monotonic(), time.time()
+        if not self._client or cluster_ms < self._number >> self._COUNTER_BITS:
+            self._client, self._number = 1 + secrets.randbelow(2**64 - 1), 0
+
+    def assign(self, request_id: api.RequestId) -> None:
+        if request_id.number:
+            return
+        # The time must not be ahead of the cluster's, even if the local clock runs 0.2 % fast.
+        now_ms = self._cluster_ms + int((time.monotonic() - self._observed_at) * 998)
+        self._number = max(self._number + 1, now_ms << self._COUNTER_BITS)
+        request_id.client_id, request_id.number = self._client, self._number
+
+
+class Session:
+    """The connections and the identity of a client within one event loop."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.timeout = settings.timeout
+        self._settings = settings
+        self._connections = Connections(settings.tls)
+        self.nodes = Rotation(settings.endpoints)
+        self._slots = asyncio.Semaphore(_SLOTS)
+        self._ids = RequestIds()
+        self._preparing = asyncio.Lock()
+        self._multiplexer = Multiplexer(self._send_batch)
+        self._level = 0
+        self.reached = self._closed = False
+        self._token = settings.token
+        self._renew_at = -math.inf if settings.user else math.inf
+        self._rejected_login: tuple[float, AlmanacError] | None = None
+
+    async def call(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        effect: Effect = Effect.READ,
+        *,
+        timeout: float | None = None,
+        first_attempt_timeout: float | None = None,
+        wait: float = 0,
+        patient: bool = False,
+        nodes: Rotation | None = None,
+        on_response: Callable[[Response], AlmanacError | None] = lambda _: None,
+        on_failure: Callable[[AlmanacError], None] = lambda _: None,
+    ) -> Response:
+        """Make a call, with retries. A write receives its request ID in `request`.
+
+        `wait` is how long the node may hold a long poll. `first_attempt_timeout` grows with each
+        retry, in case the cluster is merely slow. The callbacks see the result of each attempt. If
+        `on_response` returns an error, the attempt counts as failed. `nodes` replaces the
+        session's rotation.
+        """
+        timeout = timeout or self.timeout
+        retry = Retry(effect, timeout + wait, patient=patient)
+        request_id = None if effect is Effect.READ else getattr(request, "request_id", None)
+        while True:
+            share = (
+                first_attempt_timeout * (1 + retry.failures / 2) if first_attempt_timeout else _share(timeout, effect)
+            )
+            needs_id = request_id is not None and not request_id.number
+            try:
+                await self._prepare(retry, share, needs_time=needs_id)
+                if request_id is not None:
+                    self._ids.assign(request_id)
+                    request_id.again |= retry.ambiguous is not None
+                response = await self._attempt_shared(method, request, min(retry.remaining, share + wait))
+                if response is None:
+                    async with nullcontext() if method.path in _UNLIMITED else self._slot():
+                        response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
+            except AlmanacError as error:
+                if request_id is not None and needs_id and isinstance(error, NotSentError):
+                    request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
+                on_failure(error)
+                await self._recover(retry, error)
+            else:
+                if (failure := on_response(response)) is None:
+                    return response
+                await self._recover(retry, failure)
+
+    async def stream(
+        self,
+        method: StreamMethod[Request, Response],
+        request: Request,
+        effect: Effect = Effect.READ,
+        *,
+        endless: bool = False,
+        patient: bool = False,
+    ) -> AsyncGenerator[Response, None]:
+        """Yield the responses of a stream.
+
+        A read resumes after a failure, so the caller must update `request` after each response. An
+        endless stream sends a response every few seconds, and outlasts outages once it has started.
+        """
+        share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
+        silence = min(share + wait, _MAX_SILENCE) if endless else share
+        retry = Retry(effect, self.timeout + wait, patient=patient)
+        started = False
+        while True:
+            try:
+                await self._prepare(retry, share)
+                async with aclosing(self._attempt_stream(method, request, silence, endless=endless)) as responses:
+                    async for response in responses:
+                        yield response
+                        retry = Retry(effect, math.inf if endless else self.timeout, patient=True)
+                        started = True
+                return
+            except AlmanacError as error:
+                if started and effect is not Effect.READ:
+                    raise
+                await self._recover(retry, error)
+
+    async def stream_once(
+        self,
+        method: StreamMethod[Request, Response],
+        request: Request,
+        silence: float,
+        receive: Callable[[Response], None],
+    ) -> None:
+        """Read a stream without retries. It fails if the node is silent for `silence` seconds."""
+        await self._prepare(Retry(Effect.READ, silence), silence)
+        async with aclosing(self._attempt_stream(method, request, silence, endless=False)) as responses:
+            async for response in responses:
+                receive(response)
+
+    async def close(self) -> None:
+        self._closed = True
+        await self._connections.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise AlmanacError("closed", "the client is closed")
+
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        await self._slots.acquire()
+        with ExitStack() as slot:
+            slot.callback(self._slots.release)
+            slot.callback(asyncio.get_running_loop().call_later(_MAX_SLOT_TIME, slot.close).cancel)
+            yield
+
+    async def _recover(self, retry: Retry, error: AlmanacError) -> None:
+        login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
+        if login_expired and not retry.logged_in_again:
+            retry.logged_in_again = True
+        elif not self.reached and retry.failures >= _MAX_INITIAL_FAILURES + len(self._settings.endpoints):
+            raise error
+        else:
+            await retry.after(error)
+
+    async def _prepare(self, retry: Retry, share: float, *, needs_time: bool = False) -> None:
+        """Obtain what a request needs: a login, the cluster's feature level and its time."""
+        self._check_open()
+
+        def must_ask() -> bool:
+            return not self._level or (needs_time and not self._ids.ready)
+
+        # While one call renews a login that is still valid, the others do not wait for it.
+        renewing = self._preparing.locked() and self._renew_at > -math.inf
+        if must_ask() or (time.monotonic() >= self._renew_at and not renewing):
+            async with self._preparing:
+                try:
+                    if time.monotonic() >= self._renew_at:
+                        await self._log_in(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
+                    if must_ask():
+                        await self._check_level(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
+                except AlmanacError as error:
+                    if error.reason not in TRANSIENT or isinstance(error, NotSentError):
+                        raise
+                    remedy = ADDRESS_REMEDY if isinstance(error, UnknownOutcomeError) else error.remedy
+                    raise NotSentError("unavailable", error.message, remedy) from error
+            if must_ask():
+                self.nodes.fail_over(self.nodes.current)
+                remedy = "check that a majority of the nodes is running: `almanac cluster status`"
+                raise NotSentError("unavailable", "the node does not know the cluster's time", remedy)
+
+    async def require_records(self) -> None:
+        """Raise an error unless the cluster can store the steps and results of jobs."""
+        await self._require_level(_RECORDS_LEVEL, "the steps and results of jobs")
+
+    async def require_no_overlap(self) -> None:
+        """Raise an error if a node could ignore `no_overlap`."""
+        await self._require_level(_NO_OVERLAP_LEVEL, "schedules with overlap=False")
+
+    async def _require_level(self, needed: int, features: str) -> None:
+        if self._level >= needed:
+            return
+        level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))).level
+        if level < needed:
+            message = f"{features} need feature level {needed}, but the cluster has {level}"
+            raise AlmanacError("unimplemented", message, _FINALIZE)
+        self._level = level
+
+    async def _check_level(self, timeout: float) -> None:
+        response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=_FEATURE_LEVEL), timeout)
+        if response.level < _FEATURE_LEVEL:
+            message = f"this client needs feature level {_FEATURE_LEVEL}, but the cluster has level {response.level}"
+            raise AlmanacError("unimplemented", message, _FINALIZE)
+        self._level = response.level
+
+    async def _log_in(self, timeout: float) -> None:
+        began = time.monotonic()
+        if self._rejected_login and began < self._rejected_login[0]:
+            raise copy.copy(self._rejected_login[1])
+        request = api.LoginRequest(user=self._settings.user, password=self._settings.password)
+        try:
+            login = await self._attempt(api.Access.Login, request, timeout)
+        except AlmanacError as error:
+            if error.reason == "unauthenticated":  # Other calls share it, as nodes throttle guessing.
+                self._rejected_login = time.monotonic() + 1, error
+            raise
+        self._rejected_login = None
+        self._token, self._renew_at = login.token, began + 0.8 * login.lasts_ms / 1000
+
+    async def _attempt_shared(
+        self, method: Method[Request, Response], request: Request, timeout: float
+    ) -> Response | None:
+        """Make an attempt with concurrent ones. Return None if it needs its own request."""
+        if self._level < _BATCH_LEVEL or timeout <= 0:
+            return None
+        node, token = self.nodes.current, self._token
+        try:
+            response: Response | None = await self._multiplexer.send(
+                method.path, request, min(timeout, _MAX_ATTEMPT_TIMEOUT)
+            )
+        except AlmanacError as error:
+            self._learn(error, self.nodes, node, token)
+            raise
+        return response
+
+    async def _send_batch(self, request: api.StreamRequest, timeout: float) -> AsyncGenerator[api.StreamResponse, None]:
+        async with (
+            self._slot(),
+            self._post(_BATCH_PATH, request, {"Accept": _BATCH_TYPE}, _silence(timeout)) as response,
+        ):
+            async for frame in read_frames(response):
+                yield api.StreamResponse.FromString(frame)
+
+    async def _attempt(
+        self, method: Method[Request, Response], request: Request, timeout: float, nodes: Rotation | None = None
+    ) -> Response:
+        if timeout <= 0:
+            raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
+        timeout = min(timeout, _MAX_ATTEMPT_TIMEOUT)
+        headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
+        async with self._post(method.path, request, headers, _silence(timeout), nodes) as response:
+            body = await response.aread()
+            if header(response, b"content-type") == b"application/proto":
+                with suppress(DecodeError):
+                    return method.response.FromString(body)
+            raise errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
+
+    async def _attempt_stream(
+        self, method: StreamMethod[Request, Response], request: Request, silence: float, *, endless: bool
+    ) -> AsyncGenerator[Response, None]:
+        complete = False
+        try:
+            async with self._post(method.path, request, {"Accept": _STREAM_TYPE}, silence) as response:
+                async for line in read_lines(response):
+                    self._check_open()
+                    if line == _END_MARKER:  # Reading on to the end keeps the connection usable.
+                        complete = not endless
+                    else:
+                        yield _parse_line(line, method.response)
+                if not complete:
+                    raise errors.unknown_outcome("the stream ended before it was complete")
+        except AlmanacError:
+            if not complete:
+                raise
+
+    @asynccontextmanager
+    async def _post(
+        self, path: str, request: Message, headers: dict[str, str], timeout: float, nodes: Rotation | None = None
+    ) -> AsyncIterator[httpcore.Response]:
+        """Send a request to the current node, and learn from the response or the failure."""
+        nodes = nodes or self.nodes
+        node, token = nodes.current, None if path == api.Access.Login.path else self._token
+        headers["Content-Type"] = "application/proto"
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        if traceparent := tracing.traceparent():
+            headers["traceparent"] = traceparent
+        try:
+            async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
+                self.reached = True
+                if cluster_ms := header(response, b"almanac-time"):
+                    self._ids.observe(int(cluster_ms))
+                if response.status != httpx.codes.OK:
+                    raise await read_error(response, node)
+                yield response
+        except AlmanacError as error:
+            self._learn(error, nodes, node, token)
+            raise
+
+    def _learn(self, error: AlmanacError, nodes: Rotation, node: httpx.URL, token: str | None) -> None:
+        """Leave the node or renew the login with which an attempt has failed, if that may help."""
+        worker_timed_out = nodes is not self.nodes and error.reason == "deadline_exceeded"
+        if error.reason in FAIL_OVER or isinstance(error, ProxyError) or worker_timed_out:
+            nodes.fail_over(node)
+        if error.reason == "unauthenticated" and self._settings.user and token == self._token:
+            self._renew_at = -math.inf
+
+
+def _silence(timeout: float) -> float:
+    return timeout + min(timeout / 5, _RESPONSE_DELAY)
+
+
+def _share(timeout: float, effect: Effect) -> float:
+    """Return an attempt's timeout. If its node hangs, a repeatable call has time to try others."""
+    return timeout if effect is Effect.WRITE else min(timeout, max(timeout / 3, _MIN_ATTEMPT_TIMEOUT))
+
+
+def _parse_line(line: bytes, kind: type[Response]) -> Response:
+    with suppress(ValueError, json_format.ParseError):
+        if isinstance(fields := json.loads(line), dict):
+            if isinstance(fields.get("error"), str) and "reason" in fields:
+                raise errors.from_json(fields)
+            return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+    raise errors.unknown_outcome(f"the response is not from a node: {line[:200]!r}")

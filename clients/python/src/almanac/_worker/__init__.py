@@ -1,0 +1,1 @@
+"""Polls for jobs, runs their handlers, extends their deadlines and retries their acks."""

@@ -1,0 +1,111 @@
+"""Turns the way in which a handler has ended into the worker's answer."""
+
+import asyncio
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from almanac import api
+from almanac._core.json import warn_about_losses
+from almanac._core.verdicts import GiveUp, JobLost, Suspended, is_snooze
+from almanac._events import records
+from almanac._events.job import Job
+from almanac._steps.async_job import AsyncJob
+from almanac._worker.failures import describe, gives_up, place_of
+from almanac._worker.updater import Update
+
+logger = logging.getLogger("almanac")
+
+
+def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
+    """Return the update that ends a delivery, and log any failure."""
+    if job._timeout_error:
+        return _failure(job, api.DELIVERY_ACTION_NACK, job._timeout_error)
+    error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
+    attempt = job._attempt
+    if attempt and attempt.suspension:
+        for discarded in _leaves(error):
+            if not isinstance(discarded, Suspended | asyncio.CancelledError | HandlerFailure):
+                logger.error("%r failed after its suspension, and still sleeps", job, exc_info=discarded)
+        return attempt.suspension
+    if attempt and error is None:
+        error = attempt.refusal
+    elif error is not None:
+        error = unwrap(error, attempt.failure if attempt else None)
+    if error is not None:
+        return answer_error(job, error)
+    if attempt and attempt.failure is not None:
+        logger.warning("%r succeeds although a step has failed", job, exc_info=attempt.failure)
+    if job._acked_by == "record":
+        return api.RecordWrite(delivery_id=job._delivery.id, action=api.RECORD_ACTION_FINISH, value=handler.result())
+    return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_ACK)
+
+
+def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
+    update = partial(api.DeliveryUpdate, id=job._delivery.id)
+    if is_snooze(error):
+        return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
+    if job._blocked:  # That is a failure, or it could repeat forever.
+        if isinstance(error, JobLost | asyncio.CancelledError):
+            error = JobLost("the event loop was blocked, so the worker could not extend the job's deadline")
+    elif isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
+        if job.lost and not job._acked:
+            logger.warning("%r was lost before its handler finished", job)
+        return update(action=api.DELIVERY_ACTION_RELEASE)
+    failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
+    interrupted = job.lost and not job._blocked
+    if interrupted and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
+        return update(action=api.DELIVERY_ACTION_RELEASE)
+    return _failure(job, failure.action, failure.summary)
+
+
+def encode_result(job: Job, value: object) -> bytes:
+    with storing_result():
+        encoded = records.encode("the job's result", value)
+    what = f"the result of {job.task or job.topic}"
+    warn_about_losses(what, value, origin=what)
+    return encoded
+
+
+@contextmanager
+def storing_result() -> Iterator[None]:
+    """Give up on an error, because a retry would repeat finished work only to fail again."""
+    try:
+        yield
+    except Exception as error:
+        raise GiveUp(f"the handler has finished, but its result is unusable: {error}") from error
+
+
+def unwrap(error: BaseException, step_failure: Exception | None = None) -> BaseException:
+    """Take a step's failure, or the only error, out of the exception of a `TaskGroup`."""
+    leaves = _leaves(error)
+    if step_failure is not None and step_failure in leaves:
+        return step_failure
+    return leaves[0] if len(leaves) == 1 else error
+
+
+def _leaves(error: BaseException | None) -> list[BaseException]:
+    if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
+        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+    return [] if error is None else [error]
+
+
+def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:
+    failures = job.failures + 1
+    if action == api.DELIVERY_ACTION_GIVE_UP or job._limits.exhausted(failures):
+        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
+    return api.DeliveryUpdate(
+        id=job._delivery.id, action=action, error=error, duration_ms=job._limits.delay_ms(failures)
+    )
+
+
+class HandlerFailure(Exception):
+    """Logs and describes a handler's error. That runs application code on the calling thread."""
+
+    def __init__(self, job: Job, error: BaseException) -> None:
+        self.place = place_of(job, error)
+        logger.error("%r failed%s", job, self.place, exc_info=error)
+        self.action = api.DELIVERY_ACTION_GIVE_UP if gives_up(job, error) else api.DELIVERY_ACTION_NACK
+        self.summary = describe(error, self.place)

@@ -1,0 +1,77 @@
+"""Classifies the error of a handler, and describes it for the cluster."""
+
+import linecache
+import traceback
+
+from almanac._core.errors import causes_of
+from almanac._core.verdicts import is_give_up
+from almanac._events.job import Job
+from almanac._events.records import is_over_limit
+
+MAX_ERROR_BYTES = 1024
+_MIN_FRAME_BYTES = 400  # A long message leaves this much for the traceback.
+_MAX_STEP_BYTES = 256
+_MAX_SOURCE_CHARACTERS = 120
+# The frames of these packages only carry an error from a step to its handler, and to the worker.
+_CARRIERS = "almanac.", "asyncio.", "concurrent.futures."
+
+
+def gives_up(job: Job, error: BaseException) -> bool:
+    """Report whether a failure makes a dead letter at once.
+
+    A step that has exceeded a limit counts even if the handler has replaced its error.
+    """
+    errors = [error, *(failure for _, failure in job._failed_steps)]
+    return is_give_up(error) or any(map(is_over_limit, errors))
+
+
+def place_of(job: Job, error: BaseException) -> str:
+    """Return the suffix that names the step in which an error has begun, if there is one."""
+    for cause in causes_of(error):
+        for name, failure in job._failed_steps:
+            if failure is cause:
+                return in_step(name)
+    return ""
+
+
+def in_step(name: str) -> str:
+    return f' (in step "{_cut(str(name), _MAX_STEP_BYTES)}")'  # An invalid name can be the failure.
+
+
+def describe(error: BaseException, place: str) -> str:
+    """Return the error to store. It omits the job's ID, so that equal failures stay equal."""
+    message = "".join(traceback.format_exception_only(error)).strip()
+    if is_give_up(error):  # It is a decision, and has its own explanation.
+        return with_place(str(error) or message, place, MAX_ERROR_BYTES)
+    room = MAX_ERROR_BYTES - _size(message + place)
+    frames = _innermost_frames(error, max(room, _MIN_FRAME_BYTES))
+    return with_place(message, place, MAX_ERROR_BYTES - _size(frames)) + frames
+
+
+def with_place(message: str, place: str, max_bytes: int) -> str:
+    """Append the place to the first line, and shorten the message to make room for it."""
+    first, newline, rest = _cut(message, max_bytes - _size(place)).partition("\n")
+    return first + place + newline + rest
+
+
+def _innermost_frames(error: BaseException, max_bytes: int) -> str:
+    text = ""
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if str(frame.f_globals.get("__name__")).startswith(_CARRIERS):
+            continue
+        code = frame.f_code
+        source = linecache.getline(code.co_filename, line or 0).strip()[:_MAX_SOURCE_CHARACTERS]
+        entry = f'\n  File "{code.co_filename}", line {line}, in {code.co_name}\n    {source}'.rstrip()
+        if text and _size(entry + text) > max_bytes:
+            break
+        text = entry + text
+    return _cut(text, max_bytes)
+
+
+def _size(text: str) -> int:
+    return len(text.encode(errors="replace"))
+
+
+def _cut(text: str, max_bytes: int) -> str:
+    """It also replaces lone surrogates, which protobuf rejects."""
+    return text.encode(errors="replace")[:max_bytes].decode(errors="ignore")
