@@ -525,8 +525,8 @@ def test_run_all_warns_about_a_changed_list_and_keeps_its_order(run, topic, logg
 
 
 def test_run_all_omits_hashes_that_do_not_fit(run, topic):
-    children = [NewEvent(key=b"\1" * 240)] * 181  # JSON needs six bytes for each of these.
-    assert wake_with_children(run, topic, children, children) == list(range(181))
+    children = [NewEvent(key=b"\1" * 1015)] * 43  # JSON needs six bytes for each of these.
+    assert wake_with_children(run, topic, children, children) == list(range(43))
 
 
 def test_new_step_resets_the_count_of_failures(run):
