@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -40,16 +42,48 @@ func TestResultReportsWhyThereIsNone(t *testing.T) {
 	equal(t, client.ReasonOf(err), client.ReasonClosed)
 }
 
+// awaitStream calls `sent` with the request of AwaitAll.
+type awaitStream struct {
+	grpc.ClientStream
+	sent func(request any)
+}
+
+func (s awaitStream) SendMsg(m any) error {
+	s.sent(m)
+	return s.ClientStream.SendMsg(m)
+}
+
 func TestResultSharesAFewPolls(t *testing.T) {
+	t.Run("streams", func(t *testing.T) { testSharedPolls(t, true) })
+	t.Run("older node", func(t *testing.T) { testSharedPolls(t, false) })
+}
+
+func testSharedPolls(t *testing.T, hasStreams bool) {
 	j := startJobs(t)
 	var open sync.Map
-	j.intercept(func(_ context.Context, request any, send func() error) error {
+	note := func(ctx context.Context, request any) (jobs int) {
 		if r, ok := request.(*almanacv1.RecordsAwaitRequest); ok {
-			open.Store(r, len(r.Events))
-			defer open.Delete(r)
+			jobs = len(r.Events)
+			open.Store(ctx, jobs)
+			context.AfterFunc(ctx, func() { open.Delete(ctx) })
+		}
+		return jobs
+	}
+	streams := grpc.WithChainStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn,
+		method string, start grpc.Streamer, o ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if !hasStreams {
+			method = strings.Replace(method, "AwaitAll", "Unknown", 1)
+		}
+		s, err := start(ctx, d, conn, method, o...)
+		return awaitStream{s, func(request any) { note(ctx, request) }}, err
+	})
+	j.intercept(func(ctx context.Context, request any, send func() error) error {
+		if jobs := note(ctx, request); jobs > 1 && hasStreams {
+			t.Errorf("a unary call awaits %d jobs, and would be repeated after each result", jobs)
 		}
 		return send()
-	})
+	}, streams)
 	ids := make([]string, 1200)
 	for i := range ids {
 		ids[i] = fmt.Sprint(i)
@@ -69,7 +103,7 @@ func TestResultSharesAFewPolls(t *testing.T) {
 			polls++
 			jobs += n.(int)
 		}
-		return polls <= 5 && jobs == len(ids)
+		return polls <= 8+len(ids)/500 && jobs == len(ids)
 	})
 	for range 20 { // These would exceed the test's time if each waited for an open poll.
 		wantJobError(t, errorOf(j.result("missing")), almanacv1.JobStatus_JOB_STATUS_UNKNOWN)

@@ -48,7 +48,7 @@ func startJobs(t *testing.T) *jobs {
 }
 
 // intercept replaces j.c with a client whose calls of the Records service go through f.
-func (j *jobs) intercept(f func(ctx context.Context, request any, send func() error) error) {
+func (j *jobs) intercept(f func(ctx context.Context, request any, send func() error) error, more ...grpc.DialOption) {
 	option := grpc.WithChainUnaryInterceptor(func(
 		ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
 		o ...grpc.CallOption,
@@ -59,7 +59,7 @@ func (j *jobs) intercept(f func(ctx context.Context, request any, send func() er
 		}
 		return f(ctx, r, send)
 	})
-	j.c = connect(j.t, j.Server, client.Options{DialOptions: []grpc.DialOption{option}})
+	j.c = connect(j.t, j.Server, client.Options{DialOptions: append(more, option)})
 }
 
 // background runs a worker until the test ends, or calls stop.

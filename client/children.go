@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/results"
 )
 
 // A parent checks its children after half of their age, within these bounds.
@@ -36,12 +37,13 @@ type ChildResult[R any] struct {
 //
 // The outcomes are stored in further steps, and count against the parent's limit of 4 MiB.
 func RunAll[R any](ctx context.Context, name, topic, group string, children []NewEvent) ([]ChildResult[R], error) {
-	return runAll[R](ctx, name, groupName{topic, group}, children, func() error { return nil })
+	g := results.Group{Topic: topic, Name: group}
+	return runAll[R](ctx, name, g, children, func() error { return nil })
 }
 
 // runAll calls `prepare` as part of the step, so that no wait suspends the job meanwhile.
 func runAll[R any](
-	ctx context.Context, name string, group groupName, children []NewEvent, prepare func() error,
+	ctx context.Context, name string, group results.Group, children []NewEvent, prepare func() error,
 ) ([]ChildResult[R], error) {
 	if err := checkChildren(name, children); err != nil {
 		return nil, err
@@ -52,7 +54,7 @@ func runAll[R any](
 			return nil, err
 		}
 		batch, err := transact(ctx, s, func(_ context.Context, tx *Tx) (childBatch, error) {
-			return publishChildren(tx, group.topic, children)
+			return publishChildren(tx, group.Topic, children)
 		})
 		if err != nil {
 			return nil, err
@@ -71,9 +73,9 @@ func runAll[R any](
 	if err != nil {
 		return nil, err
 	}
-	results := make([]ChildResult[R], len(outcomes))
+	decoded := make([]ChildResult[R], len(outcomes))
 	for i, o := range outcomes {
-		switch r := &results[i]; {
+		switch r := &decoded[i]; {
 		case o.Status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED:
 			r.Err = &JobError{Status: o.Status, Message: o.Error}
 		case o.Error != "":
@@ -82,7 +84,7 @@ func runAll[R any](
 			r.Value, r.Err = decodeValue[R]("the child's result", o.Result)
 		}
 	}
-	return results, nil
+	return decoded, nil
 }
 
 func checkChildren(name string, children []NewEvent) error {
@@ -107,7 +109,7 @@ type childBatch struct {
 	// Hashes is the concatenation of each child's childHash. Release 0.2.0 neither writes nor reads it.
 	Hashes []byte `json:"hashes,omitempty"`
 
-	group groupName `json:"-"` // that of this attempt, because a fix or a restore can change the names
+	group results.Group `json:"-"` // that of this attempt, because a fix or a restore can change the names
 }
 
 // childOutcome is an element of a chunk: a step that stores the outcomes of consecutive children.
@@ -203,9 +205,9 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 			return false, err
 		}
 		for _, record := range response.Records {
-			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && b.group.topic != b.Topic {
+			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && b.group.Topic != b.Topic {
 				return false, errInvalid("the children were published to topic %q, and one is unknown in %q",
-					b.Topic, b.group.topic)
+					b.Topic, b.group.Topic)
 			}
 			records[indexes[record.Index]] = record
 		}

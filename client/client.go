@@ -60,6 +60,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/almanacdb/almanac/client/internal/results"
 )
 
 // DefaultEndpoint is the default client address of a node.
@@ -140,7 +142,7 @@ type Client struct {
 	requests     *requestIDs
 	routes       routes
 	partitioner  partitioner
-	results      resultPolls
+	results      *results.Poller
 	ctx          context.Context // cancelled when the client is closed
 	end          context.CancelFunc
 	following    sync.Once
@@ -189,7 +191,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
 	c.Jobs = &Jobs{c: c}
 	c.Records = &Records{c: c}
-	c.results = resultPolls{c: c, groups: map[groupName]*groupPolls{}}
+	c.results = results.NewPoller(c.pollResults)
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/results"
 )
 
 // EnqueueOptions are the settings of [Task.Using].
@@ -51,9 +53,9 @@ func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([
 		}
 		handles[i] = Handle[R]{c: c, queue: t.queue.name, id: events[i].MessageID, key: t.using.Key}
 	}
-	results, err := t.using.publish(ctx, c, t.queue, events)
-	for i := range results {
-		handles[i].duplicate = results[i].Duplicate
+	published, err := t.using.publish(ctx, c, t.queue, events)
+	for i := range published {
+		handles[i].duplicate = published[i].Duplicate
 	}
 	return handles, err
 }
@@ -72,7 +74,7 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 		return nil, err
 	}
 	createQueue := func() error { return t.queue.ensure(ctx, j.sub.c) }
-	return runAll[R](ctx, name, groupName{t.queue.name, QueueGroup}, events, createQueue)
+	return runAll[R](ctx, name, results.Group{Topic: t.queue.name, Name: QueueGroup}, events, createQueue)
 }
 
 // events returns one event for each argument. They differ only in their payloads.
@@ -125,7 +127,7 @@ func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, event
 	if o.Tx != nil {
 		return nil, o.Tx.Publish(q.name, events...)
 	}
-	results, err := c.Events.Publish(ctx, q.name, events...)
+	published, err := c.Events.Publish(ctx, q.name, events...)
 	c.forgetDeletedQueue(q.name, err)
-	return results, err
+	return published, err
 }

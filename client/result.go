@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/results"
 )
 
 // JobError says why a job has no result.
@@ -45,7 +47,7 @@ func (e *JobError) explanation() string {
 //
 // Only ctx limits the wait, which continues through outages. Concurrent calls share a few requests.
 func Result[R any](ctx context.Context, c *Client, topic, group string, event EventRef) (zero R, _ error) {
-	record, err := c.awaitJob(ctx, groupName{topic, group}, proto.CloneOf(event.proto()))
+	record, err := c.awaitJob(ctx, results.Group{Topic: topic, Name: group}, proto.CloneOf(event.proto()))
 	if err != nil {
 		return zero, err
 	}
@@ -64,14 +66,17 @@ func resultStatus(r *almanacv1.JobRecord) almanacv1.JobStatus {
 	return r.Status
 }
 
-type groupName struct{ topic, group string }
-
 // awaitJob returns the record of a job once that has ended.
-func (c *Client) awaitJob(ctx context.Context, g groupName, event *almanacv1.EventRef) (*almanacv1.JobRecord, error) {
+func (c *Client) awaitJob(
+	ctx context.Context, g results.Group, event *almanacv1.EventRef,
+) (*almanacv1.JobRecord, error) {
 	for n := 0; ; n++ {
-		record, shared := c.results.wait(ctx, g, event)
-		if shared == nil || ctx.Err() != nil {
-			return record, shared
+		record, shared := c.results.Wait(ctx, g, event)
+		if shared == nil {
+			return record, nil
+		}
+		if ctx.Err() != nil {
+			return nil, fromContext(ctx.Err())
 		}
 		// The cause may be another caller's invalid reference in the same poll.
 		if _, err := c.await(ctx, g, []*almanacv1.EventRef{event}, 0); err != nil {
@@ -83,14 +88,36 @@ func (c *Client) awaitJob(ctx context.Context, g groupName, event *almanacv1.Eve
 	}
 }
 
-// await makes one long poll for the ends of jobs.
-func (c *Client) await(
-	ctx context.Context, g groupName, events []*almanacv1.EventRef, wait time.Duration,
-) (*almanacv1.RecordsAwaitResponse, error) {
-	request := &almanacv1.RecordsAwaitRequest{
-		Topic: g.topic, Group: g.group, Events: events, WaitMs: new(wait.Milliseconds()),
+const (
+	// resultPollWait also bounds the time to notice a frozen node.
+	resultPollWait = 10 * time.Second
+	// A stream can last longer, because a healthy node sends a message every two seconds.
+	resultStreamWait     = 20 * time.Second
+	resultSilenceTimeout = 8 * time.Second
+)
+
+// pollResults implements results.PollFunc.
+func (c *Client) pollResults(
+	ctx context.Context, g results.Group, events []*almanacv1.EventRef, deliver func(*almanacv1.JobRecord),
+) error {
+	if len(events) > 1 {
+		if err := c.awaitAll(ctx, g, events, deliver); ReasonOf(err) != ReasonUnimplemented {
+			return err
+		}
 	}
-	if e := checkText(request); e != nil {
+	response, err := c.await(ctx, g, events, resultPollWait)
+	for _, record := range response.GetRecords() {
+		deliver(record)
+	}
+	return err
+}
+
+// await makes one long poll, which returns as soon as some of the jobs have ended.
+func (c *Client) await(
+	ctx context.Context, g results.Group, events []*almanacv1.EventRef, wait time.Duration,
+) (*almanacv1.RecordsAwaitResponse, error) {
+	request, e := awaitRequest(g, events, wait)
+	if e != nil {
 		return nil, e
 	}
 	response := new(almanacv1.RecordsAwaitResponse)
@@ -100,10 +127,64 @@ func (c *Client) await(
 	if err != nil {
 		return nil, err
 	}
-	for _, r := range response.Records {
-		if int(r.Index) >= len(events) {
-			return nil, &Error{Reason: ReasonInternal, Message: "the server returned a job that was not requested"}
-		}
+	if e := checkIndexes(response, len(events)); e != nil {
+		return nil, e
 	}
 	return response, nil
+}
+
+// awaitAll delivers the jobs as they end, for the length of one stream.
+func (c *Client) awaitAll(
+	ctx context.Context, g results.Group, events []*almanacv1.EventRef, deliver func(*almanacv1.JobRecord),
+) error {
+	request, e := awaitRequest(g, events, resultStreamWait)
+	if e != nil {
+		return e
+	}
+	delivered := false
+	timeout := resultSilenceTimeout
+	return c.persist(ctx, resultStreamWait, func(ctx context.Context, s *server) *Error {
+		if delivered { // A retry would fetch those results again. The next poll omits them.
+			return nil
+		}
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		silence := time.AfterFunc(timeout, cancel)
+		var invalid *Error
+		open := almanacv1.NewRecordsClient(s.conn).AwaitAll
+		_, e := streamed(ctx, open, request, func(response *almanacv1.RecordsAwaitResponse) bool {
+			silence.Reset(timeout)
+			invalid = checkIndexes(response, len(events))
+			if invalid != nil {
+				return false
+			}
+			for _, record := range response.Records {
+				delivered = true
+				deliver(record)
+			}
+			return true
+		})
+		silence.Stop()
+		if ctx.Err() == context.Canceled {
+			timeout *= 2 // One large result may take that long on a slow link.
+			return silentNode()
+		}
+		return cmp.Or(invalid, e)
+	})
+}
+
+func awaitRequest(
+	g results.Group, events []*almanacv1.EventRef, wait time.Duration,
+) (*almanacv1.RecordsAwaitRequest, *Error) {
+	r := &almanacv1.RecordsAwaitRequest{Topic: g.Topic, Group: g.Name, Events: events, WaitMs: new(wait.Milliseconds())}
+	return r, checkText(r)
+}
+
+func checkIndexes(response *almanacv1.RecordsAwaitResponse, jobs int) *Error {
+	for _, r := range response.Records {
+		if int(r.Index) >= jobs {
+			return &Error{Reason: ReasonInternal, Message: "the server returned a job that was not requested"}
+		}
+	}
+	return nil
 }
