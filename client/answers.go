@@ -5,6 +5,9 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -45,13 +48,13 @@ func (s *Subscription) updateOf(a *answer) *update {
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_ACK
 	case o.Snooze:
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE
-		m.DurationMs = wholeMillis(o.Delay)
+		m.DurationMs = wire.Millis(o.Delay)
 	case o.GiveUp:
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP
 		m.Error = o.Error
 	default:
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
-		m.DurationMs, m.Error = wholeMillis(o.Delay), o.Error
+		m.DurationMs, m.Error = wire.Millis(o.Delay), o.Error
 	}
 	return &update{
 		message: m,
@@ -107,7 +110,7 @@ func answerRequest(ackID uint64, batch []*answer) *almanacv1.SubscribeRequest {
 		Generation: first.generation,
 		Positions:  positions,
 		Attempts:   attempts,
-		DelayMs:    wholeMillis(first.nack.Delay),
+		DelayMs:    wire.Millis(first.nack.Delay),
 		GiveUp:     first.nack.GiveUp,
 		Error:      first.nack.Error,
 		Snooze:     first.nack.Snooze,
@@ -131,7 +134,7 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	}
 	switch outcomes := result.GetOutcomes(); {
 	case result.GetError() != nil:
-		if e := fromProto(result.GetError()); !transient(e) {
+		if e := rpcerr.FromProto(result.GetError()); !retry.Transient(e) {
 			return e
 		}
 	case len(outcomes) != 1 && len(outcomes) != len(batch):

@@ -243,7 +243,7 @@ func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		_ = s.Ack(e)
 		err := s.Close(within(t, 5*time.Second))
-		if err == nil || strings.Contains(err.Error(), textCancelled) || f.nacked.Load() == 0 {
+		if err == nil || strings.Contains(err.Error(), "the call was cancelled") || f.nacked.Load() == 0 {
 			t.Errorf("Close has released %d events, and returned %v", f.nacked.Load(), err)
 		}
 	})

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // encodeArgument returns the payload of a job, in the format of docs/developing/tasks.md.
@@ -23,13 +25,13 @@ func decodeArgument[A any](payload []byte, cron bool) (zero A, _ error) {
 	_, takesNone := any(zero).(struct{})
 	switch {
 	case err != nil:
-		return zero, errInvalid("cannot decode %s: %v", what, err)
+		return zero, rpcerr.Invalid("cannot decode %s: %v", what, err)
 	case len(args) == 0 && (cron || takesNone):
 		return zero, nil
 	case len(args) != 1:
-		return zero, errInvalid("cannot decode %s: there are %d, but a task in Go takes one", what, len(args))
+		return zero, rpcerr.Invalid("cannot decode %s: there are %d, but a task in Go takes one", what, len(args))
 	case string(args[0]) == "null" && !nullable[A]():
-		return zero, errInvalid("cannot decode %s: null is not a value of type %T", what, zero)
+		return zero, rpcerr.Invalid("cannot decode %s: null is not a value of type %T", what, zero)
 	}
 	return decodeValue[A](what, args[0])
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // Backups exports and imports the data of a cluster. The commands "almanac backup" and "almanac
@@ -14,7 +15,7 @@ type Backups struct{ c *Client }
 // milliseconds. The argument `without` lists the keyspaces and topics to exclude from the snapshot.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
-	if err := b.c.unary(ctx, nonIdempotent, almanacv1.Backups_Begin_FullMethodName,
+	if err := b.c.unary(ctx, retry.NonIdempotent, almanacv1.Backups_Begin_FullMethodName,
 		&almanacv1.BackupsBeginRequest{Without: without}, response); err != nil {
 		return nil, err
 	}
@@ -30,7 +31,7 @@ func (b *Backups) Chunk(
 	b.c.followSoon()
 	// Send the call to the node that has the records. Unlike other reads, do not hedge this call: a
 	// second request would make that node read the records twice.
-	a := attempts{c: b.c, kind: unhedged, target: target{to: Node(r.GetNodeId()), key: []byte{}}}
+	a := attempts{c: b.c, kind: retry.Unhedged, target: target{to: Node(r.GetNodeId()), key: []byte{}}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
@@ -39,13 +40,13 @@ func (b *Backups) Chunk(
 
 // End releases the snapshot that [Backups.Begin] took.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
-	return b.c.unary(ctx, idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
+	return b.c.unary(ctx, retry.Idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
 }
 
 // Load performs one step of a restore. Every step is safe to retry.
 func (b *Backups) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
 	response := new(almanacv1.BackupsLoadResponse)
-	if err := b.c.unary(ctx, rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
+	if err := b.c.unary(ctx, retry.Rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil

@@ -16,6 +16,8 @@ import (
 	"unicode"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // These are the names of the files in the directory Options.Certs.
@@ -56,10 +58,10 @@ func (p tlsCredentials) ClientHandshake(
 func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net.Conn) (*tls.Conn, error) {
 	c, err := tlsConfig(p.certs)
 	if err != nil {
-		return nil, &Error{Reason: ReasonInvalid,
+		return nil, rpcerr.Wrap(err, &Error{Reason: ReasonInvalid,
 			Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
 			Remedy:  "specify a directory that contains " + caFile + ", " + certFile + " and " + keyFile + " (--certs)",
-			cause:   err}
+		})
 	}
 	if c.ServerName, _, err = net.SplitHostPort(authority); err != nil {
 		c.ServerName = authority
@@ -146,7 +148,7 @@ func readPEM(dir, name string) ([]byte, error) {
 
 // explainTLS rewrites e to explain why the TLS connection failed. It returns false, and leaves e
 // unchanged, if the failure is unrelated to TLS.
-func (e *Error) explainTLS(d *dialResult, s *server) bool {
+func explainTLS(e *Error, d *dialResult, s *server) bool {
 	err, address, certs := d.err, s.address, s.certs
 	var own *Error
 	var record tls.RecordHeaderError
@@ -179,7 +181,7 @@ func (e *Error) explainTLS(d *dialResult, s *server) bool {
 		e.Message = address + " has an invalid certificate: " + invalid.Error()
 		e.Remedy = "check the clocks, and renew the node's certificate: almanac cert node"
 	case alert != nil && alert.Error() == tls.AlertError(alertNoProtocol).Error():
-		e.explainHTTPPort(address)
+		explainHTTPPort(e, address)
 	case alert != nil:
 		e.Message = address + " rejected the client certificate in " + certs + ": " + alert.Error()
 		e.Remedy = "use a user certificate from the CA of this cluster (--certs); to issue one, run `almanac cert " +
@@ -187,7 +189,8 @@ func (e *Error) explainTLS(d *dialResult, s *server) bool {
 	default:
 		return false
 	}
-	e.Reason, e.cause = ReasonInvalid, err
+	e.Reason = ReasonInvalid
+	rpcerr.Wrap(err, e)
 	return true
 }
 

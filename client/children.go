@@ -13,6 +13,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/results"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // A parent checks its children after half of their age, within these bounds.
@@ -79,7 +81,7 @@ func runAll[R any](
 		case o.Status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED:
 			r.Err = &JobError{Status: o.Status, Message: o.Error}
 		case o.Error != "":
-			r.Err = errInvalid("%s", o.Error)
+			r.Err = rpcerr.Invalid("%s", o.Error)
 		default:
 			r.Value, r.Err = decodeValue[R]("the child's result", o.Result)
 		}
@@ -91,11 +93,11 @@ func checkChildren(name string, children []NewEvent) error {
 	maxNameBytes := maxStepNameBytes - len(chunkName("", maxJobsPerRequest))
 	switch {
 	case len(children) > maxJobsPerRequest:
-		return unstorable(errInvalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
+		return unstorable(rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
 	case len(name) > maxNameBytes:
-		return unstorable(errInvalid("the name %q must have at most %d bytes", name, maxNameBytes))
+		return unstorable(rpcerr.Invalid("the name %q must have at most %d bytes", name, maxNameBytes))
 	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
-		return errInvalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
+		return rpcerr.Invalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
 	}
 	return nil
 }
@@ -106,7 +108,8 @@ type childBatch struct {
 	Prefix string         `json:"prefix"`
 	Count  int            `json:"count"`
 	Keys   map[int][]byte `json:"keys,omitempty"`
-	// Hashes is the concatenation of each child's childHash. Release 0.2.0 neither writes nor reads it.
+	// Hashes is the concatenation of each child's childHash. Release 0.2.0 neither writes nor reads
+	// it.
 	Hashes []byte `json:"hashes,omitempty"`
 
 	group results.Group `json:"-"` // that of this attempt, because a fix or a restore can change the names
@@ -206,7 +209,7 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 		}
 		for _, record := range response.Records {
 			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && b.group.Topic != b.Topic {
-				return false, errInvalid("the children were published to topic %q, and one is unknown in %q",
+				return false, rpcerr.Invalid("the children were published to topic %q, and one is unknown in %q",
 					b.Topic, b.group.Topic)
 			}
 			records[indexes[record.Index]] = record
@@ -221,7 +224,7 @@ func (s *step) age() time.Duration {
 	if s.stored.AtMs == 0 {
 		return 0
 	}
-	return duration(s.record.NowMs - s.stored.AtMs)
+	return wire.Duration(s.record.NowMs - s.stored.AtMs)
 }
 
 // encodeChunk encodes as many of the first outcomes as fit into a step, and at least one.

@@ -62,6 +62,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/almanacdb/almanac/client/internal/results"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // DefaultEndpoint is the default client address of a node.
@@ -162,7 +165,7 @@ type Client struct {
 // Open returns a client. It does not connect yet, so nodes may start later.
 func Open(ctx context.Context, opts Options) (*Client, error) {
 	if err := ctx.Err(); err != nil {
-		return nil, fromContext(err)
+		return nil, rpcerr.FromContext(err)
 	}
 	chosen := retryLimits{opts.RetryFor, opts.ConnectFor}
 	opts.Endpoints, opts.DialOptions = slices.Clone(opts.Endpoints), slices.Clone(opts.DialOptions)
@@ -182,7 +185,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 		opts.ConnectFor = defaultRetryFor
 	}
 	if opts.pause == nil {
-		opts.pause = jitteredPause
+		opts.pause = retry.Pause
 	}
 	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
 	c := &Client{opts: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*server)}
@@ -246,7 +249,7 @@ func (c *Client) serverNamed(name, address string) (*server, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
-		return nil, errClosed("the client")
+		return nil, rpcerr.Closed("the client")
 	}
 	if s := c.servers[name]; s != nil {
 		return s, nil
@@ -265,16 +268,17 @@ func (c *Client) serverNamed(name, address string) (*server, error) {
 
 // hinted returns the server that the error names as the leader, or nil.
 func (c *Client) hinted(e *Error) *server {
-	if e.Reason != ReasonNotLeader || e.leader == "" {
+	leader := rpcerr.LeaderHint(e)
+	if e.Reason != ReasonNotLeader || leader == "" {
 		return nil
 	}
 	c.mu.Lock()
-	full := c.servers[e.leader] == nil && len(c.servers) >= len(c.endpoints)+maxHintedServers
+	full := c.servers[leader] == nil && len(c.servers) >= len(c.endpoints)+maxHintedServers
 	c.mu.Unlock()
 	if full {
 		return nil
 	}
-	s, err := c.server(e.leader)
+	s, err := c.server(leader)
 	if err != nil {
 		return nil
 	}
@@ -380,7 +384,7 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 				if err != nil {
 					return err
 				}
-				ctx = withRecvLimit(withTraceparent(ctx), o)
+				ctx = withRecvLimit(wire.WithTraceparent(ctx), o)
 				return opts.auth.observe(method, call(ctx, method, r, reply, conn, o...))
 			}),
 		grpc.WithChainStreamInterceptor(
@@ -403,9 +407,9 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 	}, opts.DialOptions...)
 	conn, err := grpc.NewClient("passthrough:///"+address, options...)
 	if err != nil {
-		return nil, &Error{
-			Reason: ReasonInvalid, Message: "cannot use endpoint \"" + address + "\": " + err.Error(), cause: err,
-		}
+		return nil, rpcerr.Wrap(err, &Error{
+			Reason: ReasonInvalid, Message: "cannot use endpoint \"" + address + "\": " + err.Error(),
+		})
 	}
 	s.conn = conn
 	return s, nil
@@ -437,10 +441,10 @@ func (s *server) close() error {
 	m := s.mux.Swap(nil)
 	s.opening.Unlock()
 	if m != nil {
-		m.fail(errClosed("the client"))
+		m.fail(rpcerr.Closed("the client"))
 	}
 	if err := s.conn.Close(); err != nil {
-		return fromStatus(err)
+		return rpcerr.FromStatus(err)
 	}
 	return nil
 }

@@ -9,6 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // Cluster administers the cluster and reports its state. Its methods use the protobuf messages of
@@ -57,8 +59,8 @@ func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, r
 	if e == nil {
 		return nil
 	}
-	if e = asWrite(e); e.outcome == unknown {
-		return unknownOutcome(e, e)
+	if e = rpcerr.AsWrite(e); rpcerr.IsUnknown(e) {
+		return rpcerr.UnknownOutcome(e, e)
 	}
 	return e
 }
@@ -66,7 +68,7 @@ func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, r
 // Status returns the state of the cluster and of the responding node.
 func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error) {
 	response := new(almanacv1.StatusResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -77,7 +79,7 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 // node recomputes it at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +89,7 @@ func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, er
 // Nodes returns all nodes, sorted by ID.
 func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 	request, response := &almanacv1.NodesRequest{LastKnown: k.lastKnown}, new(almanacv1.NodesResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Nodes_FullMethodName, request, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Nodes_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +103,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic, LastKnown: k.lastKnown}
 	for {
 		response := new(almanacv1.RangesResponse)
-		if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
+		if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetRanges()...)
@@ -116,7 +118,7 @@ func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*al
 	response := new(almanacv1.RangesResponse)
 	// Key must not be nil, because a nil key would select all ranges.
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...), LastKnown: k.lastKnown}
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -173,7 +175,7 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 // Split splits a range in two, so that a new range starts at the key or partition of the request.
 func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
 	response := new(almanacv1.SplitResponse)
-	if err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
+	if err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -184,7 +186,7 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 // Merge again with the MergedRangeId of the response.
 func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*almanacv1.MergeResponse, error) {
 	response := new(almanacv1.MergeResponse)
-	if err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {
+	if err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -194,7 +196,7 @@ func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*
 // node's range leaderships. It returns immediately; [Cluster.Nodes] shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
-	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
+	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
 		&almanacv1.DrainRequest{NodeId: node, OnlyLeaders: onlyLeaders}, response)
 	return response.GetNode(), err
 }
@@ -202,7 +204,7 @@ func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*al
 // Undrain ends a drain, so that the node receives replicas and leaderships again.
 func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.UndrainResponse)
-	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
+	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
 		&almanacv1.UndrainRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -210,7 +212,7 @@ func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, er
 // Remove permanently removes a drained or lost node from the cluster.
 func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.RemoveResponse)
-	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
+	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
 		&almanacv1.RemoveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -223,7 +225,7 @@ func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, err
 // 0 only if it does not matter which of those nodes leaves.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
-	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
+	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
 		&almanacv1.LeaveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -233,7 +235,7 @@ func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, erro
 // progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
-	err = k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Move_FullMethodName,
+	err = k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Move_FullMethodName,
 		&almanacv1.MoveRequest{RangeId: rangeID, From: from, To: to}, response)
 	return response.GetOperatorId(), err
 }
@@ -242,7 +244,7 @@ func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator 
 // returns when that node leads the range.
 func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) error {
 	request := &almanacv1.TransferLeaderRequest{RangeId: rangeID, NodeId: node}
-	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
+	return k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
 		new(almanacv1.TransferLeaderResponse))
 }
 
@@ -250,7 +252,7 @@ func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) erro
 // replicas of a range. If `all` is true, the result also includes queued operators.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Operators_FullMethodName,
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Operators_FullMethodName,
 		&almanacv1.OperatorsRequest{All: all}, response)
 	return response.GetOperators(), err
 }
@@ -258,7 +260,7 @@ func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operato
 // Locks returns the locks of transactions that are being committed, oldest first.
 func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
 	response := new(almanacv1.LocksResponse)
-	if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
+	if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -268,7 +270,7 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 // poll, repeat the call with the same ID, which should be a random number.
 func (k *Cluster) Verify(ctx context.Context, id uint64) ([]*almanacv1.NodeVerification, error) {
 	request, response := &almanacv1.VerifyRequest{Id: id}, new(almanacv1.VerifyResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Verify_FullMethodName, request, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Verify_FullMethodName, request, response)
 	return response.GetNodes(), err
 }
 
@@ -279,7 +281,7 @@ func (k *Cluster) Chains(
 ) (list []*almanacv1.Chain, err error) {
 	for request := (&almanacv1.ChainsRequest{RangeId: rangeID, Keyspace: keyspace, Topic: topic}); ; {
 		response := new(almanacv1.ChainsResponse)
-		if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
+		if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetChains()...)
@@ -295,27 +297,27 @@ func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
 	response := new(almanacv1.ChangeChainResponse)
-	return response, k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
+	return response, k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
 }
 
 // CancelOperator cancels a move that a user requested.
 func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 	request := &almanacv1.CancelOperatorRequest{Id: id}
-	return k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
+	return k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
 		new(almanacv1.CancelOperatorResponse))
 }
 
 // Settings returns the cluster-wide settings, sorted by name.
 func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 	response := new(almanacv1.SettingsResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
+	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
 	return response.GetSettings(), err
 }
 
 // Set changes a cluster-wide setting.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
-	err := k.callNewerNode(ctx, nonIdempotent, almanacv1.Cluster_Set_FullMethodName,
+	err := k.callNewerNode(ctx, retry.NonIdempotent, almanacv1.Cluster_Set_FullMethodName,
 		&almanacv1.SetRequest{Name: name, Value: value}, response, ReasonNotFound)
 	return response.GetSetting(), err
 }

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc/connectivity"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 const (
@@ -87,7 +89,7 @@ func (a *attempts) dial(ctx context.Context, candidates []*server) (*server, *Er
 	}
 	e := joinDialErrors(failures)
 	if ctx.Err() != nil {
-		e = contextError(ctx.Err(), e).with(notSent)
+		e = rpcerr.MarkNotSent(rpcerr.Interrupted(ctx.Err(), e))
 	}
 	return first, e
 }
@@ -115,7 +117,8 @@ func joinDialErrors(failures []reached) *Error {
 	for i, f := range failures {
 		messages[i] = f.err.Message
 		if f.err.Reason == ReasonUnavailable {
-			e.Reason, e.Remedy, e.outcome = f.err.Reason, f.err.Remedy, notSent
+			e.Reason, e.Remedy = f.err.Reason, f.err.Remedy
+			rpcerr.MarkNotSent(&e)
 		}
 	}
 	e.Message = strings.Join(messages, "; ")
@@ -134,17 +137,16 @@ func (s *server) connected(ctx context.Context) *Error {
 		case connectivity.TransientFailure:
 			return s.unreachable(ctx)
 		case connectivity.Shutdown:
-			return errClosed("the client")
+			return rpcerr.Closed("the client")
 		case connectivity.Idle:
 			s.conn.Connect()
 		}
 		if !s.conn.WaitForStateChange(ctx, state) {
-			return &Error{
+			return rpcerr.MarkNotSent(&Error{
 				Reason:  ReasonUnavailable,
 				Message: "cannot connect to a node at " + s.address + ": connection timed out",
 				Remedy:  RemedyUnreachable,
-				outcome: notSent,
-			}
+			})
 		}
 	}
 }

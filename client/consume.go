@@ -7,6 +7,9 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // ConsumeOptions are the settings of [Events.ConsumeWith].
@@ -173,9 +176,9 @@ func (k *consumer) step(ctx context.Context) error {
 		// remaining events in two halves.
 		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
 		return nil
-	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
+	case own == nil && rpcerr.RejectedFor(err) == "quota_exceeded" && len(events) > 1:
 		return k.fail(events, err) // split the batch, because a smaller one might fit within the quota
-	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)):
+	case own == nil && retry.Outage(err), own != nil && (retry.Outage(readErr) || retry.ClusterDown(own)):
 		// Check both errors for a timeout. After a read timed out (readErr), the application's
 		// function might have returned a different error (own).
 		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
@@ -185,7 +188,7 @@ func (k *consumer) step(ctx context.Context) error {
 		}
 		k.report(ConsumeFailure{Err: err, Events: events})
 		k.retries++
-		_ = sleep(ctx, k.c.opts.pause(k.retries-1), nil) // the caller checks ctx
+		_ = retry.Sleep(ctx, k.c.opts.pause(k.retries-1), nil) // the caller checks ctx
 		return nil
 	}
 	return k.fail(events, err)
@@ -210,43 +213,6 @@ var (
 	errPanicked       = errors.New("the function passed to Consume panicked")
 	errFunctionFailed = errors.New("the function passed to Consume failed")
 )
-
-// outage reports whether err was caused by the state of the cluster, rather than by the events of a
-// batch.
-func outage(err error) bool {
-	var e *Error
-	if !errors.As(err, &e) || e == nil || neverStarted(e) {
-		return false
-	}
-	switch rejectedFor(e) {
-	case ReasonUnknownOutcome, ReasonDiskFull, ReasonQuotaExceeded, ReasonRateLimited:
-		return true
-	case ReasonUnauthenticated:
-		// Retry, because the client will log in again. This cannot loop forever: if the login
-		// fails, the subscription ends.
-		return true
-	}
-	return transient(e) || e.fromProxy()
-}
-
-// clusterDown reports whether err indicates a cluster outage. Use it for errors of calls that the
-// application's function made outside its transaction. It is stricter than outage: it returns false
-// for quota and authentication errors. There is no reason to expect that retrying such a call would
-// help.
-func clusterDown(err error) bool {
-	reason := rejectedFor(err)
-	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
-}
-
-// rejectedFor returns the reason code of err. If one event caused a commit to be rejected, it
-// returns that event's reason code instead.
-func rejectedFor(err error) Reason {
-	var e *Error
-	if errors.As(err, &e) && e.Refused != nil {
-		return e.Refused.Reason
-	}
-	return ReasonOf(err)
-}
 
 // fail handles a batch that failed with err. If the batch has a single event, fail nacks it.
 // Otherwise it splits the batch in half, to retry each half.

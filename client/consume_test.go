@@ -15,6 +15,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // consumeTest is a group that dead-letters an event at its first failure, with one member that has
@@ -30,7 +31,7 @@ func runConsumeTest(t *testing.T, events int, f func(*consumeTest)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
-		c.opts.pause = jitteredPause
+		c.opts.pause = retry.Pause
 		topicWith(t, c, "t", 0)
 		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{
 			Topic: "t", Group: "g",

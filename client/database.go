@@ -10,6 +10,9 @@ import (
 	"runtime"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Database runs a statement in the application's PostgreSQL transaction. Jobs reach their queue
@@ -60,7 +63,7 @@ type sqlError interface {
 // exec calls a function of the outbox. The client may be nil.
 func (db Database) exec(ctx context.Context, c *Client, query string, args ...any) error {
 	if db == nil {
-		return errInvalid("the Database must not be nil")
+		return rpcerr.Invalid("the Database must not be nil")
 	}
 	err := db(context.WithValue(ctx, clientKey{}, cmp.Or(c, noClient)), query, args...)
 	if e, ok := errors.AsType[sqlError](err); ok {
@@ -86,12 +89,12 @@ const signalSQL = `SELECT almanac.signal($1::text, $2::text, $3::text, $4::text:
 func (db Database) publish(ctx context.Context, c *Client, topic string, events []NewEvent) error {
 	first := &events[0]
 	if !utf8.ValidString(first.MessageID) {
-		return errInvalid("the ID %q must be valid UTF-8", first.MessageID)
+		return rpcerr.Invalid("the ID %q must be valid UTF-8", first.MessageID)
 	}
 	headers := map[string]string{}
 	for _, h := range first.Headers {
 		if _, repeated := headers[h.Name]; repeated || !utf8.ValidString(h.Name) || !utf8.Valid(h.Value) {
-			return errInvalid("in PostgreSQL, the header %q must be valid UTF-8, and must occur only once", h.Name)
+			return rpcerr.Invalid("in PostgreSQL, the header %q must be valid UTF-8, and must occur only once", h.Name)
 		}
 		headers[h.Name] = string(h.Value)
 	}
@@ -106,5 +109,5 @@ func (db Database) publish(ctx context.Context, c *Client, topic string, events 
 	jobsJSON, _ := json.Marshal(jobs) // Strings can always be encoded.
 	headersJSON, _ := json.Marshal(headers)
 	return db.exec(ctx, c, publishSQL, topic, string(jobsJSON), string(first.OrderingKey),
-		due, wholeMillis(max(first.Delay, 0)), first.Replace, string(headersJSON))
+		due, wire.Millis(max(first.Delay, 0)), first.Replace, string(headersJSON))
 }

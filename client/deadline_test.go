@@ -12,6 +12,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // errors.Is matches the error of the caller's context, whichever component noticed first that the
@@ -113,11 +114,11 @@ func TestServerErrorsMatchContextErrors(t *testing.T) {
 	for code, want := range map[codes.Code]error{
 		codes.DeadlineExceeded: context.DeadlineExceeded, codes.Canceled: context.Canceled,
 	} {
-		if e := fromStatus(status.Error(code, "gRPC's own")); !errors.Is(e, want) {
+		if e := rpcerr.FromStatus(status.Error(code, "gRPC's own")); !errors.Is(e, want) {
 			t.Errorf("%v: %v", code, e)
 		}
 	}
-	for _, e := range []*Error{{Reason: ReasonBusy}, fromStatus(status.Error(codes.Unavailable, "x"))} {
+	for _, e := range []*Error{{Reason: ReasonBusy}, rpcerr.FromStatus(status.Error(codes.Unavailable, "x"))} {
 		if errors.Is(e, context.DeadlineExceeded) || errors.Is(e, context.Canceled) {
 			t.Errorf("%v is a context's", e)
 		}

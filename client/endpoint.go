@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // defaultPort is used for an endpoint without a port.
@@ -106,19 +108,18 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 // open, unreachable sends an HTTP probe to find out what listens there, so that the error is more
 // specific.
 func (s *server) unreachable(ctx context.Context) *Error {
-	e := &Error{
+	e := rpcerr.MarkNotSent(&Error{
 		Reason:  ReasonUnavailable,
 		Message: "cannot connect to a node at " + s.address,
 		Remedy:  RemedyUnreachable,
-		outcome: notSent,
-	}
+	})
 	d := s.lastDial.Load()
 	switch {
 	case d == nil: // no dial was recorded, because DialOptions replaced the client's dialer
-	case d.err != nil && e.explainTLS(d, s):
+	case d.err != nil && explainTLS(e, d, s):
 	case d.err != nil:
 		e.Message += ": " + dialReason(d.err)
-		e.cause = d.err
+		rpcerr.Wrap(d.err, e)
 	default:
 		if s.http.Load() == 0 {
 			s.http.Store(int32(s.speaksHTTP(ctx)))
@@ -137,7 +138,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 			e.Remedy = remedyCerts
 		default:
 			if !s.worked.Load() { // Otherwise a proxy is restarting, or has no node.
-				e.explainHTTPPort(s.address)
+				explainHTTPPort(e, s.address)
 			}
 		}
 	}
@@ -145,7 +146,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 }
 
 // explainHTTPPort rewrites e to report that the address appears to be the HTTP port of a node.
-func (e *Error) explainHTTPPort(address string) {
+func explainHTTPPort(e *Error, address string) {
 	e.Reason = ReasonInvalid
 	e.Message = address + " speaks HTTP/1.1, so it may be the HTTP port of a node"
 	e.Remedy = "use the node's client address, which --listen sets: port " + defaultPort + " by default"

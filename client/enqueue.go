@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/results"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // EnqueueOptions are the settings of [Task.Using].
@@ -67,7 +68,7 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 		return nil, err
 	}
 	if t.using.Tx != nil || t.using.Database != nil {
-		return nil, errInvalid("children must not set Tx or Database, because RunAll has its own transaction")
+		return nil, rpcerr.Invalid("children must not set Tx or Database, because RunAll has its own transaction")
 	}
 	events, err := t.events(j.sub.c, arguments)
 	if err != nil {
@@ -105,13 +106,13 @@ func (t Task[A, R]) events(c *Client, arguments []A) ([]NewEvent, error) {
 func (o *EnqueueOptions) check(jobs int) error {
 	switch {
 	case o.ID != "" && jobs > 1:
-		return errInvalid("%d jobs must not share the ID %q", jobs, o.ID)
+		return rpcerr.Invalid("%d jobs must not share the ID %q", jobs, o.ID)
 	case o.Replace && o.ID == "":
-		return errInvalid("a job that replaces another needs an ID")
+		return rpcerr.Invalid("a job that replaces another needs an ID")
 	case o.Tx != nil && o.Database != nil:
-		return errInvalid("a job must not set both Tx and Database")
+		return rpcerr.Invalid("a job must not set both Tx and Database")
 	case headerValue(o.Headers, headerTask) != "":
-		return errInvalid("the header %q is reserved for the task's name", headerTask)
+		return rpcerr.Invalid("the header %q is reserved for the task's name", headerTask)
 	}
 	return nil
 }

@@ -11,6 +11,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Events is the part of the client API that manages topics, publishes events and subscribes to
@@ -172,17 +175,17 @@ func (o PublishOutcome) String() string {
 func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (Topic, error) {
 	request := &almanacv1.CreateTopicRequest{
 		Name: name, Partitions: o.Partitions, Protocol: o.Protocol, Replicas: o.Replicas,
-		RetentionMs: wholeMillis(o.Retention), IfNotExists: o.IfNotExists, In: o.In, LeadersIn: o.LeadersIn,
-		MaxEventBytes: o.MaxEventBytes, MaxHorizonMs: wholeMillis(o.MaxHorizon), KeyIndex: o.KeyIndex,
+		RetentionMs: wire.Millis(o.Retention), IfNotExists: o.IfNotExists, In: o.In, LeadersIn: o.LeadersIn,
+		MaxEventBytes: o.MaxEventBytes, MaxHorizonMs: wire.Millis(o.MaxHorizon), KeyIndex: o.KeyIndex,
 		RetentionBytes: o.RetentionBytes, RetentionHard: o.RetentionHard,
 		QuotaBytes: o.QuotaBytes, RateEvents: o.RateEvents, RateBytes: o.RateBytes,
 	}
 	if o.DedupWindow != nil {
-		request.DedupWindowMs = new(wholeMillis(*o.DedupWindow))
+		request.DedupWindowMs = new(wire.Millis(*o.DedupWindow))
 	}
-	k := nonIdempotent
+	k := retry.NonIdempotent
 	if o.IfNotExists {
-		k = rerunnable
+		k = retry.Rerunnable
 	}
 	response := new(almanacv1.CreateTopicResponse)
 	err := e.c.unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
@@ -200,7 +203,7 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 // ListTopics returns all topics, sorted by name.
 func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 	response := new(almanacv1.ListTopicsResponse)
-	err := e.c.unary(ctx, idempotent, almanacv1.Events_ListTopics_FullMethodName,
+	err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_ListTopics_FullMethodName,
 		&almanacv1.ListTopicsRequest{}, response)
 	if err != nil {
 		return nil, err
@@ -216,7 +219,7 @@ func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) {
 	response := new(almanacv1.DescribeTopicResponse)
 	request := &almanacv1.DescribeTopicRequest{Name: name}
-	err := e.c.unary(ctx, idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
+	err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
 	if err != nil {
 		return Topic{}, err
 	}
@@ -226,7 +229,7 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 // AlterTopic changes the policy of a topic. Only the fields that are set in the request change.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
-	if err := e.c.unary(ctx, nonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
 		return Topic{}, err
 	}
 	return topic(response.GetTopic()), nil
@@ -235,7 +238,7 @@ func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRe
 // DeleteTopic deletes a topic with all its events and groups.
 func (e *Events) DeleteTopic(ctx context.Context, name string) error {
 	request := &almanacv1.DeleteTopicRequest{Name: name}
-	return e.c.unary(ctx, nonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
+	return e.c.unary(ctx, retry.NonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
 		new(almanacv1.DeleteTopicResponse))
 }
 
@@ -246,15 +249,15 @@ func topic(t *almanacv1.Topic) Topic {
 		Partitions:     t.GetPartitions(),
 		Protocol:       t.GetProtocol(),
 		Replicas:       t.GetReplicas(),
-		Retention:      duration(t.GetRetentionMs()),
+		Retention:      wire.Duration(t.GetRetentionMs()),
 		Ranges:         t.GetRanges(),
 		RangesLeft:     t.GetRangesLeft(),
 		Bytes:          t.GetBytes(),
 		In:             t.GetIn(),
 		LeadersIn:      t.GetLeadersIn(),
 		MaxEventBytes:  t.GetMaxEventBytes(),
-		MaxHorizon:     duration(t.GetMaxHorizonMs()),
-		DedupWindow:    duration(t.GetDedupWindowMs()),
+		MaxHorizon:     wire.Duration(t.GetMaxHorizonMs()),
+		DedupWindow:    wire.Duration(t.GetDedupWindowMs()),
 		KeyIndex:       t.GetKeyIndex(),
 		Protected:      t.GetProtected(),
 		RetentionBytes: t.GetRetentionBytes(),
@@ -306,7 +309,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	}
 	e.c.followSoon()
 	a := attempts{
-		c: e.c, kind: deduplicated, id: request.RequestId, began: time.Now(),
+		c: e.c, kind: retry.Deduplicated, id: request.RequestId, began: time.Now(),
 		target: target{in: place{topic: topic}, key: e.c.routePublish(request, size)},
 	}
 	for {
@@ -317,10 +320,10 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		}
 		if failure == nil {
 			failure = recordResults(results, response.GetResults(), func(e *Error) {
-				e.attributeToDeadline(a.began, deadline)
+				rpcerr.AttributeToDeadline(e, a.began, deadline)
 			})
-		} else if lost := asWrite(failure); lost.outcome == unknown {
-			markOpenUnknown(results, unknownOutcome(lost, lost))
+		} else if lost := rpcerr.AsWrite(failure); rpcerr.IsUnknown(lost) {
+			markOpenUnknown(results, rpcerr.UnknownOutcome(lost, lost))
 		}
 		if failure == nil {
 			break
@@ -336,7 +339,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 var errPending = &Error{Reason: ReasonUnavailable}
 
 // pending reports whether the event has no result yet, or failed with a retryable error.
-func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
+func (p *Published) pending() bool { return p.Err != nil && retry.Idempotent.MayRetry(p.Err) }
 
 // open reports whether the event's outcome is still undecided. A retry always resends all events of
 // the request. So if another event triggers a retry, an undecided event can still get published.
@@ -360,8 +363,8 @@ func markOpenUnknown(results []Published, e *Error) {
 func failRest(results []Published, e *Error) error {
 	for i := range results {
 		switch p := &results[i]; {
-		case p.open() && p.Err.outcome == unknown && !e.conclusive():
-			p.Err = unknownOutcome(p.Err, e)
+		case p.open() && rpcerr.IsUnknown(p.Err) && !retry.Conclusive(e):
+			p.Err = rpcerr.UnknownOutcome(p.Err, e)
 		case p.pending():
 			p.Err = e
 		}
@@ -417,7 +420,7 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 			}
 		}
 	}
-	return checkEventText(r)
+	return rpcerr.CheckEventText(r)
 }
 
 // eventBytes estimates the size of an event in a request.
@@ -434,11 +437,10 @@ func eventBytes(e *almanacv1.NewEvent) int {
 // whose outcome was still undecided. If an event needs a retry, it returns that event's error.
 func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
 	if len(responses) != len(results) {
-		retryErr = &Error{
+		retryErr = rpcerr.MarkUnknown(&Error{
 			Reason:  ReasonUnknownOutcome,
 			Message: "the outcome of the publish is unknown: the server did not return one result per event",
-			outcome: unknown,
-		}
+		})
 		markOpenUnknown(results, retryErr)
 		return retryErr
 	}
@@ -455,15 +457,15 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 			to.Position, to.Handle, to.Duplicate = position(p.GetPosition()), position(p.GetHandle()), p.GetDuplicate()
 			continue
 		}
-		to.Err = fromProto(p.GetError())
+		to.Err = rpcerr.FromProto(p.GetError())
 		check(to.Err)
 		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
 			retryErr = to.Err
 		}
 		// Keep the outcome unknown if an earlier attempt may have published the event. The new
 		// error shows only that this attempt failed.
-		if before.outcome == unknown && to.open() && !to.Err.conclusive() {
-			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
+		if rpcerr.IsUnknown(before) && to.open() && !retry.Conclusive(to.Err) {
+			to.Outcome, to.Err = 0, rpcerr.UnknownOutcome(before, to.Err)
 		}
 	}
 	return retryErr
@@ -480,9 +482,9 @@ func (n *NewEvent) proto() *almanacv1.NewEvent {
 		Traceparent: n.traceparent,
 	}
 	if !n.Due.IsZero() {
-		p.DueMs = dueMillis(n.Due)
+		p.DueMs = wire.DueMillis(n.Due)
 	}
-	p.DelayMs, p.Headers = wholeMillis(max(n.Delay, 0)), protoHeaders(n.Headers)
+	p.DelayMs, p.Headers = wire.Millis(max(n.Delay, 0)), protoHeaders(n.Headers)
 	return p
 }
 
@@ -507,7 +509,7 @@ func (p Position) proto() *almanacv1.Position {
 }
 
 // unary makes a unary call. The retry class k determines after which errors the call is retried.
-func (c *Client) unary(ctx context.Context, k retryClass, method string, request, response proto.Message) error {
+func (c *Client) unary(ctx context.Context, k retry.Class, method string, request, response proto.Message) error {
 	a := attempts{c: c, kind: k}
 	return a.unary(ctx, method, request, response)
 }
@@ -518,7 +520,7 @@ func (c *Client) unary(ctx context.Context, k retryClass, method string, request
 func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
-	a := attempts{c: c, kind: deduplicated, id: id}
+	a := attempts{c: c, kind: retry.Deduplicated, id: id}
 	return a.unary(ctx, method, request, response)
 }
 
@@ -540,7 +542,7 @@ func (a *attempts) unaryWriteAttempt(
 
 // unary runs the retry loop of a unary call.
 func (a *attempts) unary(ctx context.Context, method string, request, response proto.Message) error {
-	if e := checkText(request); e != nil {
+	if e := rpcerr.CheckText(request); e != nil {
 		return e
 	}
 	ctx, cancel := a.c.withTimeout(ctx)
@@ -552,7 +554,7 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 		case e != nil:
 		case a.id != nil:
 			e = a.unaryWriteAttempt(ctx, s, method, request, response)
-		case a.kind == idempotent:
+		case a.kind == retry.Idempotent:
 			e = a.unaryReadAttempt(ctx, s, method, request, response)
 		default:
 			e = s.unary(ctx, method, request, response)
@@ -570,7 +572,7 @@ func (a *attempts) unary(ctx context.Context, method string, request, response p
 // have reached the server.
 func (s *server) unary(ctx context.Context, method string, request, response any) *Error {
 	deadline, _ := ctx.Deadline()
-	if e := expired(ctx, remaining(deadline)); e != nil {
+	if e := rpcerr.Expired(ctx, wire.Remaining(deadline)); e != nil {
 		return e
 	}
 	var to peer.Peer // gRPC sets it once it has chosen a connection for the call
@@ -579,7 +581,7 @@ func (s *server) unary(ctx context.Context, method string, request, response any
 		return nil
 	}
 	if to.Addr == nil {
-		return fromStatus(err).with(notSent)
+		return rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
-	return fromStatus(err)
+	return rpcerr.FromStatus(err)
 }

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Extend moves the ack deadline of the events to the current time plus the given duration. The
@@ -70,7 +71,7 @@ func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duratio
 	}
 	s.queueUpdate(d.event.Partition, &update{
 		message: &almanacv1.DeliveryUpdate{
-			Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, DurationMs: wholeMillis(by),
+			Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, DurationMs: wire.Millis(by),
 			Sequence: e.number,
 		},
 		wanted:  func() bool { return d.state == deliveryTaken && e.latest() },
@@ -120,7 +121,7 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 			continue
 		}
 		id := e.of.event.id()
-		k := kind{id.ackKey, wholeMillis(e.by)}
+		k := kind{id.ackKey, wire.Millis(e.by)}
 		m := open[k]
 		if m == nil || len(m.Positions) == maxAckPositions {
 			m = &almanacv1.SubscribeExtend{Partition: k.partition, ByMs: k.ms, Generation: k.generation}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -207,7 +208,7 @@ func TestConsumeStartsNothingAfterItsDeadline(t *testing.T) {
 				t.Errorf("the function has started after %v", late)
 			}
 			<-time.After(defaultAckTimeout / 4)
-			return silentNode()
+			return rpcerr.SilentNode()
 		})
 		if calls < 2 {
 			t.Errorf("the function has run %d times", calls)

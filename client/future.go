@@ -9,6 +9,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // EventRef identifies an event of a topic in one of two ways:
@@ -107,7 +110,7 @@ type EventGroup struct {
 func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
 	response := new(almanacv1.EventsGetResponse)
 	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
-	if err := e.c.unary(ctx, idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
 		return StoredEvent{}, nil, err
 	}
 	var groups []EventGroup
@@ -115,10 +118,10 @@ func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEve
 		groups = append(groups, EventGroup{
 			Group:    g.GetGroup(),
 			State:    strings.ToLower(strings.TrimPrefix(g.GetStanding().String(), "EVENT_STANDING_")),
-			Since:    timeOf(g.GetSinceMs()),
-			Until:    timeOf(g.GetUntilMs()),
+			Since:    wire.Time(g.GetSinceMs()),
+			Until:    wire.Time(g.GetUntilMs()),
 			Failures: g.GetFailures(),
-			Next:     timeOf(g.GetNextMs()),
+			Next:     wire.Time(g.GetNextMs()),
 		})
 	}
 	return storedEvent(response.GetEvent()), groups, nil
@@ -143,10 +146,10 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 		to.States = almanacv1.EventStates_EVENT_STATES_DUE
 	}
 	if !f.From.IsZero() {
-		to.FromMs = dueMillis(f.From)
+		to.FromMs = wire.DueMillis(f.From)
 	}
 	if !f.To.IsZero() {
-		to.ToMs = dueMillis(f.To)
+		to.ToMs = wire.DueMillis(f.To)
 	}
 	return to
 }
@@ -159,11 +162,11 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 	filter := proto.CloneOf(f.proto()) // copy, because the caller may reuse f's slices during the iteration
 	return func(yield func(StoredEvent, error) bool) {
 		r := &almanacv1.EventsListRequest{Topic: topic, Filter: filter, Limit: uint32(max(limit, 0))}
-		if e := checkText(r); e != nil {
+		if e := rpcerr.CheckText(r); e != nil {
 			yield(StoredEvent{}, e)
 			return
 		}
-		if e := e.c.resume(ctx, idempotent, func(s *server) (bool, *Error) { return s.list(ctx, r, yield) }); e != nil {
+		if e := e.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) { return s.list(ctx, r, yield) }); e != nil {
 			yield(StoredEvent{}, e)
 		}
 	}
@@ -304,7 +307,7 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 		Outcomes: o.Waiting,
 	}
 	response := new(almanacv1.EventsCountResponse)
-	if err := e.c.unary(ctx, idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
+	if err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	counts := make([]EventCount, len(response.GetCounts()))
@@ -343,12 +346,12 @@ func (e *Events) CancelWhere(
 	ctx context.Context, topic string, f EventFilter, o CancelOptions,
 ) (total Cancels, _ error) {
 	r := &almanacv1.EventsCancelWhereRequest{Topic: topic, Filter: f.proto(), All: o.All, DryRun: o.DryRun}
-	if e := checkText(r); e != nil {
+	if e := rpcerr.CheckText(r); e != nil {
 		return total, e
 	}
-	kind := rerunnable
+	kind := retry.Rerunnable
 	if o.DryRun {
-		kind = idempotent
+		kind = retry.Idempotent
 	}
 	failed := e.c.resume(ctx, kind, func(s *server) (bool, *Error) {
 		before := total

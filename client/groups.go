@@ -7,6 +7,8 @@ import (
 	"iter"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // Groups creates, changes and describes consumer groups. Its methods use the protobuf messages of
@@ -15,9 +17,9 @@ type Groups struct{ c *Client }
 
 // Create creates a consumer group. If r.IfNotExists is set, it returns an existing group unchanged.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
-	response, class := new(almanacv1.GroupsCreateResponse), nonIdempotent
+	response, class := new(almanacv1.GroupsCreateResponse), retry.NonIdempotent
 	if r.GetIfNotExists() {
-		class = rerunnable
+		class = retry.Rerunnable
 	}
 	switch err := g.c.unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); {
 	case r.GetIfNotExists() && ReasonOf(err) == ReasonAlreadyExists: // an earlier release ignores the field
@@ -39,7 +41,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 // Alter changes the policy or the push settings of a group.
 func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsAlterResponse)
-	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
+	if err := g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
@@ -60,7 +62,7 @@ func checkPush(requested *almanacv1.PushSettings, got *almanacv1.Group) error {
 // List returns the groups of a topic, sorted by name.
 func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsListResponse)
-	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_List_FullMethodName,
+	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_List_FullMethodName,
 		&almanacv1.GroupsListRequest{Topic: topic}, response); err != nil {
 		return nil, err
 	}
@@ -71,7 +73,7 @@ func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, er
 func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.GroupsDescribeResponse, error) {
 	response := new(almanacv1.GroupsDescribeResponse)
 	request := &almanacv1.GroupsDescribeRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
+	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -82,7 +84,7 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
+	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetMinutes(), nil
@@ -91,7 +93,7 @@ func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv
 // Reset moves the cursors of a group to another position, and returns the effect on each partition.
 func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]*almanacv1.GroupReset, error) {
 	response := new(almanacv1.GroupsResetResponse)
-	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
+	if err := g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetPartitions(), nil
@@ -100,7 +102,7 @@ func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]
 // Delete deletes a group and its dead letters.
 func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 	request := &almanacv1.GroupsDeleteRequest{Topic: topic, Group: group}
-	return g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Delete_FullMethodName, request,
+	return g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Delete_FullMethodName, request,
 		new(almanacv1.GroupsDeleteResponse))
 }
 
@@ -116,7 +118,7 @@ func (d *DeadLetters) List(
 ) iter.Seq2[*almanacv1.DeadLetter, error] {
 	return func(yield func(*almanacv1.DeadLetter, error) bool) {
 		r := &almanacv1.DeadLettersListRequest{Select: s, Limit: uint32(max(limit, 0))}
-		if e := checkText(r); e != nil {
+		if e := rpcerr.CheckText(r); e != nil {
 			yield(nil, e)
 			return
 		}
@@ -134,7 +136,7 @@ func (d *DeadLetters) List(
 			}
 			return true
 		}
-		failed := d.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
+		failed := d.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
 			before := n
 			_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).List, r, take)
 			return n > before, e
@@ -148,7 +150,7 @@ func (d *DeadLetters) List(
 // Get returns one dead letter. The selection s must specify its partition and its number.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
-	if err := d.c.unary(ctx, idempotent, almanacv1.DeadLetters_Get_FullMethodName,
+	if err := d.c.unary(ctx, retry.Idempotent, almanacv1.DeadLetters_Get_FullMethodName,
 		&almanacv1.DeadLettersGetRequest{Select: s}, response); err != nil {
 		return nil, err
 	}

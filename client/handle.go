@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // Handle refers to a job of a task with the result R.
@@ -29,7 +31,7 @@ func ParseHandle[R any](c *Client, s string) (Handle[R], error) {
 		valid = err == nil && fields[i] != ""
 	}
 	if !valid {
-		return Handle[R]{}, errInvalid("the handle %q must be QUEUE/ID or QUEUE/ID/KEY, with percent-encoded parts", s)
+		return Handle[R]{}, rpcerr.Invalid("the handle %q must be QUEUE/ID or QUEUE/ID/KEY, with percent-encoded parts", s)
 	}
 	return Handle[R]{c: c, queue: fields[0], id: fields[1], key: fields[2]}, nil
 }
@@ -68,7 +70,7 @@ func (h Handle[R]) client(ctx context.Context) (*Client, error) {
 	if j, ok := ctx.Value(jobKey{}).(*job); ok && h.queue != "" {
 		return j.sub.c, nil
 	}
-	return nil, errInvalid("the handle %q has no client; rebuild it with ParseHandle", h)
+	return nil, rpcerr.Invalid("the handle %q has no client; rebuild it with ParseHandle", h)
 }
 
 // Duplicate reports whether the queue has dropped the job because its ID was taken. The handle then
@@ -100,7 +102,7 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 		if !unknownJob && ReasonOf(err) != ReasonNotFound {
 			return result, err
 		}
-		if ended := sleep(ctx, c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
+		if ended := retry.Sleep(ctx, c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
 			return result, ended
 		}
 	}

@@ -7,6 +7,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // These constants determine how long a call waits for its reply before the client reacts.
@@ -42,11 +45,11 @@ func (a *attempts) streamAttempt(
 			return nil, e
 		}
 	}
-	left := remaining(deadline)
-	if e := expired(ctx, left); e != nil {
+	left := wire.Remaining(deadline)
+	if e := rpcerr.Expired(ctx, left); e != nil {
 		return nil, e
 	}
-	if s.proxied.Load() && proto.Size(call) > proxyBodyBytes {
+	if s.proxied.Load() && proto.Size(call) > wire.ProxyBodyBytes {
 		reply, e, called := s.callUnary(ctx, deadline, call)
 		if called {
 			return reply, e
@@ -60,7 +63,7 @@ func (a *attempts) streamAttempt(
 	if e != nil {
 		return nil, e
 	}
-	reply, e, inFlight := m.wait(ctx, f, remaining(deadline), checkInterval)
+	reply, e, inFlight := m.wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	for checks := 1; inFlight; checks++ {
 		unresponsive := m.unresponsive(f)
 		if a.id != nil && unresponsive {
@@ -73,13 +76,13 @@ func (a *attempts) streamAttempt(
 				return m.outcome(f)
 			}
 			m.release(f)
-			return nil, &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, outcome: unknown}
+			return nil, rpcerr.MarkUnknown(&Error{Reason: ReasonUnavailable, Message: "no response from " + s.address})
 		case a.id == nil:
 			if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
 			}
 		}
-		reply, e, inFlight = m.wait(ctx, f, remaining(deadline), checkInterval)
+		reply, e, inFlight = m.wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	}
 	return reply, e
 }
@@ -113,7 +116,7 @@ func (c *Client) hedge(
 		reply, e := m.outcome(f)
 		return reply, e, true
 	case a := <-second:
-		if a.err != nil && (idempotent.mayRetry(a.err) || ctx.Err() != nil) {
+		if a.err != nil && (retry.Idempotent.MayRetry(a.err) || ctx.Err() != nil) {
 			return nil, nil, false
 		}
 		unresponsive := m.unresponsive(f)
@@ -143,7 +146,7 @@ func (s *server) call(
 			return nil, e
 		}
 	}
-	left := remaining(deadline)
+	left := wire.Remaining(deadline)
 	f, e := m.begin(ctx, left, call)
 	if e != nil {
 		return nil, e
@@ -167,7 +170,7 @@ func (a *attempts) unaryReadAttempt(
 	defer cancel()
 	e := s.unary(short, method, request, response)
 	if e != nil && e.Reason == ReasonDeadline {
-		return &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, outcome: unknown}
+		return rpcerr.MarkUnknown(&Error{Reason: ReasonUnavailable, Message: "no response from " + s.address})
 	}
 	return e
 }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // ErrEventLost is the cause of a context from [Subscription.Hold] or [Events.Work] that has ended
@@ -47,7 +49,7 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	d.onExtension = confirm
 	s.renew(d, time.Now())
 	s.mu.Unlock()
-	for sleep(waiting, confirmationTimeout, nil) == nil && mayBeLost {
+	for retry.Sleep(waiting, confirmationTimeout, nil) == nil && mayBeLost {
 		s.giveUpStart(d)
 	}
 }

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // job is one attempt of a worker to process an event. It is also the handler's context, which is
@@ -54,7 +56,7 @@ func (j *job) Value(key any) any {
 func jobOf(ctx context.Context) (*job, error) {
 	j, ok := ctx.Value(jobKey{}).(*job)
 	if !ok {
-		return nil, errInvalid("steps, sleeps, waits and progress need the context that a worker passes to its handler")
+		return nil, rpcerr.Invalid("steps, sleeps, waits and progress need the context that a worker passes to its handler")
 	}
 	return j, nil
 }
@@ -146,7 +148,7 @@ func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
 		j.sub.c.warn(fmt.Sprintf("job %q of topic %q failed after its suspension, and still sleeps: %v",
 			j.event.MessageID, j.event.Topic, handlerErr))
 	}
-	if limit := wholeMillis(skipRetryDelay); j.skipped.Load() && (w.DurationMs == nil || *w.DurationMs > limit) {
+	if limit := wire.Millis(skipRetryDelay); j.skipped.Load() && (w.DurationMs == nil || *w.DurationMs > limit) {
 		w.DurationMs = &limit
 	}
 	return j.writeAnswer(w)

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // recordCache holds a job's record as it was last loaded. It lacks the attempt's later writes,
@@ -70,7 +71,7 @@ func (j *job) write(ctx context.Context, w *almanacv1.RecordWrite) (outcome alma
 		case len(response.Results) != 1:
 			return &Error{Reason: ReasonInternal, Message: "the server did not return one result per write"}
 		case response.Results[0].Error != nil:
-			return fromProto(response.Results[0].Error)
+			return rpcerr.FromProto(response.Results[0].Error)
 		}
 		outcome = response.Results[0].Outcome
 		return nil
@@ -112,7 +113,7 @@ func errNoRecords() *Error {
 	return &Error{
 		Reason:  ReasonUnimplemented,
 		Message: "the steps and results of jobs need feature level 6, which the cluster lacks",
-		Remedy:  remedyFinalize,
+		Remedy:  rpcerr.RemedyFinalize,
 	}
 }
 
@@ -141,7 +142,7 @@ func findStep(list []*almanacv1.JobStep, kind stepKind, name string) (*almanacv1
 		return nil, nil
 	}
 	if stored := stepKinds[list[i].State]; stored != kind {
-		return nil, errInvalid("cannot use the name %q for a %s: the job has stored it as a %s", name, kind, stored)
+		return nil, rpcerr.Invalid("cannot use the name %q for a %s: the job has stored it as a %s", name, kind, stored)
 	}
 	return list[i], nil
 }

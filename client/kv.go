@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // KV reads and writes the keys of a keyspace.
@@ -201,7 +202,7 @@ func (kv *KV) roundTrip(
 	}
 	a := attempts{c: c, id: id, patience: kv.patience, target: target{place{keyspace: kv.keyspace}, to, key}}
 	if id != nil && call.GetTurn() == nil { // a reservation has a request ID, but writes nothing
-		a.kind = deduplicated
+		a.kind = retry.Deduplicated
 	}
 	for {
 		s := a.server()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -44,7 +45,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 	<-s.done
 	if e := s.unconfirmed(); e != nil {
 		if ctx.Err() != nil {
-			return unknownOutcome(e, contextError(ctx.Err(), e))
+			return rpcerr.UnknownOutcome(e, rpcerr.Interrupted(ctx.Err(), e))
 		}
 		return e
 	}

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // levelTimeout limits the call that asks for the cluster's feature level.
@@ -41,10 +43,10 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 		e = &Error{
 			Reason:  ReasonUnimplemented,
 			Message: fmt.Sprintf("the field %s needs feature level %d, which the cluster lacks", field, needed),
-			Remedy:  remedyFinalize,
+			Remedy:  rpcerr.RemedyFinalize,
 		}
 	}
-	return e.with(notSent)
+	return rpcerr.MarkNotSent(e)
 }
 
 // needsNoLevel recognizes the most frequent requests without reflection, which is slow.
@@ -57,8 +59,6 @@ func needsNoLevel(request proto.Message) bool {
 	}
 	return false
 }
-
-const remedyFinalize = "upgrade all nodes, and then run `almanac cluster finalize`"
 
 // levelStream checks the level of each message that it sends, and ends at the first that fails.
 type levelStream struct {
@@ -91,13 +91,13 @@ func (s *levelStream) RecvMsg(m any) error {
 // rollback. It returns when every node has converted its data directory. It is idempotent.
 func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
 	response := new(almanacv1.FinalizeResponse)
-	err := k.callNewerNode(ctx, rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
+	err := k.callNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
 		response, ReasonUnimplemented)
 	if ReasonOf(err) == ReasonUnimplemented {
 		return nil, &Error{
 			Reason:  ReasonInvalid,
 			Message: "cannot finalize the upgrade: every node that the client reached still runs the old release",
-			Remedy:  remedyFinalize,
+			Remedy:  rpcerr.RemedyFinalize,
 		}
 	}
 	if err != nil {
@@ -109,7 +109,7 @@ func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, er
 // callNewerNode makes a call that must work during an upgrade. If a node rejects it with the reason
 // that an earlier release would give, the client tries its other nodes.
 func (k *Cluster) callNewerNode(
-	ctx context.Context, class retryClass, method string, request, response proto.Message, tooOld Reason,
+	ctx context.Context, class retry.Class, method string, request, response proto.Message, tooOld Reason,
 ) (err error) {
 	for _, s := range k.c.candidates(k.c.current()) {
 		k.c.used.Store(s)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // futureRequest returns a request as a later release might define it. It has a list of messages of
@@ -75,7 +76,7 @@ func TestClientSendsNewFieldsOnlyAtTheirLevel(t *testing.T) {
 		cluster := &levelledCluster{level: level}
 		c := openService(t, func(s *grpc.Server) { almanacv1.RegisterClusterServer(s, cluster) })
 		set := func(request proto.Message) error {
-			return c.unary(t.Context(), idempotent, almanacv1.Cluster_Set_FullMethodName, request,
+			return c.unary(t.Context(), retry.Idempotent, almanacv1.Cluster_Set_FullMethodName, request,
 				new(almanacv1.SetResponse))
 		}
 		if err := set(futureRequest(t, false)); err != nil || cluster.asked.Load() != 0 {

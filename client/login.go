@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // authenticator attaches a bearer token to each call. It uses Options.Token, or else logs in with
@@ -187,6 +188,6 @@ func (s *loginStream) RecvMsg(m any) error {
 func (s *server) loginRejected(m *mux) {
 	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
 		s.auth.forget()
-		time.AfterFunc(time.Minute, func() { m.fail(errClosed("the stream that used the previous login")) })
+		time.AfterFunc(time.Minute, func() { m.fail(rpcerr.Closed("the stream that used the previous login")) })
 	}
 }

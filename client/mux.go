@@ -15,13 +15,15 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // A frame is a batch of calls in one stream message. A frame is full when it reaches either of
 // these limits.
 const (
 	frameCalls = 512
-	frameBytes = proxyBodyBytes
+	frameBytes = wire.ProxyBodyBytes
 )
 
 // maxCallBytes is the documented size limit of a request, plus room for framing. The client rejects
@@ -33,8 +35,8 @@ const maxCallBytes = 16<<20 + 64<<10
 // following one. The mux does not retain the caller's buffers. It has two goroutines, a sender and
 // a receiver, which live as long as the stream.
 //
-// Behind a proxy, the sender replaces the stream from time to time (see proxyBodyBytes). The old
-// stream keeps its receiver until its calls have completed.
+// Behind a proxy, the sender replaces the stream from time to time (see wire.ProxyBodyBytes). The
+// old stream keeps its receiver until its calls have completed.
 type mux struct {
 	stream   *muxStream // owned by the sender
 	cancel   context.CancelFunc
@@ -117,7 +119,7 @@ func openMux(s *server) (*mux, *Error) {
 	stream, err := openMuxStream(ctx, s)
 	if err != nil {
 		cancel()
-		return nil, fromStatus(err).with(notSent)
+		return nil, rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
 	m := &mux{
 		stream: stream, cancel: cancel, requests: s.requests, server: s, load: &s.load,
@@ -126,19 +128,6 @@ func openMux(s *server) (*mux, *Error) {
 	go m.send(ctx)
 	go m.receive(stream)
 	return m, nil
-}
-
-// overdue is a tiny timeout that stands for a deadline that has already passed. The value 0 cannot
-// be used for that, because it means no deadline.
-const overdue = time.Nanosecond
-
-// remaining returns the time until a deadline, or 0 if there is no deadline. If the deadline has
-// passed, it returns 1 ns (the constant `overdue`).
-func remaining(deadline time.Time) time.Duration {
-	if deadline.IsZero() {
-		return 0
-	}
-	return max(overdue, time.Until(deadline))
 }
 
 // begin sends a call, with the timeout `left`; 0 means no limit. It overwrites the call's ID,
@@ -152,7 +141,7 @@ func (m *mux) begin(ctx context.Context, left time.Duration, call *almanacv1.Str
 	if !ok {
 		f = &flight{done: make(chan struct{}, 1)}
 	}
-	call.TimeoutMs, call.Traceparent = 0, traceparent(ctx)
+	call.TimeoutMs, call.Traceparent = 0, wire.Traceparent(ctx)
 	if left > 0 {
 		call.TimeoutMs = max(1, left.Milliseconds())
 	}
@@ -192,7 +181,7 @@ func (m *mux) wait(
 	}
 	reply, e = m.outcome(f)
 	if abandoned != nil {
-		return nil, fromContext(abandoned), false
+		return nil, rpcerr.FromContext(abandoned), false
 	}
 	return reply, e, false
 }
@@ -205,7 +194,7 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 		return nil, err
 	}
 	if e := reply.GetError(); e != nil {
-		failed := fromProto(e)
+		failed := rpcerr.FromProto(e)
 		if failed.Reason == ReasonUnauthenticated {
 			m.server.loginRejected(m)
 		}
@@ -270,10 +259,10 @@ func (m *mux) enqueue(f *flight, call *almanacv1.StreamCall) *Error {
 	encoded, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(into.bytes, call)
 	if err != nil {
 		into.bytes = into.bytes[:mark]
-		if e := checkText(call); e != nil {
+		if e := rpcerr.CheckText(call); e != nil {
 			return e
 		}
-		return &Error{Reason: ReasonInvalid, Message: "the request cannot be encoded: " + err.Error(), cause: err}
+		return rpcerr.Wrap(err, &Error{Reason: ReasonInvalid, Message: "the request cannot be encoded: " + err.Error()})
 	}
 	into.bytes = encoded
 	into.calls++
@@ -320,7 +309,7 @@ func (m *mux) send(ctx context.Context) {
 			}
 			if err := m.sendFrame(ctx, f); err != nil {
 				if !errors.Is(err, io.EOF) { // on io.EOF, the receiving goroutine gets the actual error
-					m.fail(fromStatus(err))
+					m.fail(rpcerr.FromStatus(err))
 				}
 				return
 			}
@@ -331,9 +320,9 @@ func (m *mux) send(ctx context.Context) {
 // sendFrame sends a frame, on a new stream if a proxy might not forward it on the current one, or
 // if that uses a replaced connection.
 func (m *mux) sendFrame(ctx context.Context, f *frame) error {
-	size := messageHeaderBytes + len(f.bytes)
+	size := wire.MessageHeaderBytes + len(f.bytes)
 	reconnected := m.stream.connection != m.server.reconnector.count.Load()
-	if reconnected || (m.server.proxied.Load() && m.stream.sentBytes+size > proxyBodyBytes) {
+	if reconnected || (m.server.proxied.Load() && m.stream.sentBytes+size > wire.ProxyBodyBytes) {
 		m.mu.Lock()
 		m.stream.replaced = true
 		m.draining++
@@ -353,7 +342,7 @@ func (m *mux) sendFrame(ctx context.Context, f *frame) error {
 // streamEnded fails the mux, unless a replaced stream has ended normally.
 func (m *mux) streamEnded(stream *muxStream, err error) {
 	if !errors.Is(err, io.EOF) {
-		m.fail(fromStatus(err))
+		m.fail(rpcerr.FromStatus(err))
 		return
 	}
 	m.mu.Lock()
@@ -363,12 +352,14 @@ func (m *mux) streamEnded(stream *muxStream, err error) {
 	}
 	m.mu.Unlock()
 	if !expected {
-		m.fail(&Error{Reason: ReasonUnavailable, Message: "the server ended the stream", cause: err})
+		m.fail(rpcerr.Wrap(err, &Error{Reason: ReasonUnavailable, Message: "the server ended the stream"}))
 	}
 }
 
 func (m *mux) receive(stream *muxStream) {
-	m.server.detectProxy(stream)
+	if wire.ViaProxy(stream) {
+		m.server.proxied.Store(true)
+	}
 	var completed []*flight
 	for {
 		response := new(almanacv1.StreamResponse)
@@ -416,7 +407,7 @@ func (m *mux) fail(e *Error) {
 	}
 	if m.draining > 0 && e.Reason != ReasonClosed {
 		// The error of one stream does not prove that the calls on the others had no effect.
-		e = &Error{Reason: ReasonUnavailable, Message: e.Message, Remedy: e.Remedy, cause: e.cause}
+		e = rpcerr.Wrap(e.Unwrap(), &Error{Reason: ReasonUnavailable, Message: e.Message, Remedy: e.Remedy})
 	}
 	m.err = e
 	close(m.ended)
@@ -425,10 +416,10 @@ func (m *mux) fail(e *Error) {
 		delete(m.inFlight, id)
 		c := *e
 		switch {
-		case f.frame > m.sent || e.Reason == reasonStopped || refused:
-			c.outcome = notSent
+		case f.frame > m.sent || e.Reason == rpcerr.ReasonStopped || refused:
+			rpcerr.MarkNotSent(&c)
 		case e.Reason != ReasonUnimplemented:
-			c.outcome = unknown
+			rpcerr.MarkUnknown(&c)
 		}
 		if !refused && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
 			c.Reason = ReasonUnavailable // the stream failed as a whole, so its reason says nothing about this call
@@ -457,7 +448,7 @@ func (m *mux) failureLocked() *Error {
 	if e.Reason == ReasonInvalid { // another call was at fault
 		e.Reason = ReasonUnavailable
 	}
-	return e.with(notSent)
+	return rpcerr.MarkNotSent(&e)
 }
 
 // live returns the shared stream, or nil if none is open. It is on the path of every call, so it
@@ -483,7 +474,7 @@ func (s *server) openStream(ctx context.Context) (*mux, *Error) {
 	}
 	// The stream outlives the call, so its own login would not end with ctx.
 	if _, err := s.auth.attachToken(ctx, almanacv1.KV_Stream_FullMethodName, s.conn); err != nil {
-		return nil, fromStatus(err).with(notSent)
+		return nil, rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
 	s.opening.Lock()
 	defer s.opening.Unlock()
@@ -496,7 +487,7 @@ func (s *server) openStream(ctx context.Context) (*mux, *Error) {
 		s.auth.onRenewal(func(left time.Duration) {
 			// retire this stream, so that later calls open a new one with the renewed credentials
 			if s.mux.CompareAndSwap(m, nil) {
-				time.AfterFunc(left/2, func() { m.fail(errClosed("the stream that used the previous login")) })
+				time.AfterFunc(left/2, func() { m.fail(rpcerr.Closed("the stream that used the previous login")) })
 			}
 		})
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // maxNackDelay is the cluster's limit. A nack with a longer delay would end its subscription.
@@ -41,12 +42,12 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 		}
 	}
 	if o.Delay > maxNackDelay {
-		return errInvalid("the delay of a nack must be at most 365 days")
+		return rpcerr.Invalid("the delay of a nack must be at most 365 days")
 	}
 	if o.GiveUp && o.Snooze {
 		return &Error{Reason: ReasonInvalid, Message: "a nack must not both give up and snooze"}
 	}
-	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
+	if e := rpcerr.CheckText(&almanacv1.Nack{Error: o.Error}); e != nil {
 		return e
 	}
 	o.Error = truncate(o.Error, maxErrorBytes)

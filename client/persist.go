@@ -3,6 +3,9 @@ package client
 import (
 	"context"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // persistTimeout is how long persist first waits for a node. The time doubles with each retry, so
@@ -25,15 +28,15 @@ func (c *Client) persist(ctx context.Context, wait time.Duration, call func(cont
 		case e == nil:
 			return nil
 		case c.ctx.Err() != nil:
-			return errClosed("the client")
+			return rpcerr.Closed("the client")
 		case ctx.Err() != nil:
-			return fromContext(ctx.Err())
+			return rpcerr.FromContext(ctx.Err())
 		case !s.mayRecover(e) && !c.opts.auth.shouldRelogin(e, n):
 			return e
-		case e.shouldFailOver() || e.fromProxy() || e.Reason == ReasonDeadline:
+		case retry.ShouldFailOver(e) || rpcerr.IsFromProxy(e) || e.Reason == ReasonDeadline:
 			c.failOver(s)
 		}
-		if ended := sleep(ctx, c.opts.pause(n)+e.RetryAfter, e); ended != nil {
+		if ended := retry.Sleep(ctx, c.opts.pause(n)+e.RetryAfter, e); ended != nil {
 			return ended
 		}
 	}
@@ -41,8 +44,8 @@ func (c *Client) persist(ctx context.Context, wait time.Duration, call func(cont
 
 // mayRecover reports whether an error from this server indicates an outage.
 func (s *server) mayRecover(e *Error) bool {
-	if e.fromProxy() { // If no node has ever responded there, the endpoint is probably wrong.
-		return transient(e) || s.proxied.Load()
+	if rpcerr.IsFromProxy(e) { // If no node has ever responded there, the endpoint is probably wrong.
+		return retry.Transient(e) || s.proxied.Load()
 	}
-	return transient(e) || clusterDown(e) || e.brokenStream()
+	return retry.Transient(e) || retry.ClusterDown(e) || rpcerr.IsBrokenStream(e)
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // A proxy that stops forwarding one stream still carries the others on the same connection.
@@ -21,7 +22,7 @@ func TestSubscriptionNeedsPongsBeyondProxyLimit(t *testing.T) {
 		s := &Subscription{node: new(server), keepsEvents: true, keepsUntilDeadline: true}
 		s.heartbeat = heartbeat{via: s.node, opened: true}
 		s.node.proxied.Store(proxied)
-		large := &almanacv1.SubscribeOpen{Member: strings.Repeat("m", proxyBodyBytes)}
+		large := &almanacv1.SubscribeOpen{Member: strings.Repeat("m", wire.ProxyBodyBytes)}
 		s.countSent(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: large}})
 
 		_ = s.handleResponse(t.Context(), &almanacv1.SubscribeResponse{})

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // PublisherOptions control the batching and buffering of a Publisher. Zero values select the
@@ -83,7 +85,7 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 // The optional callback done receives the outcome. The callback should return quickly, and may
 // publish other events.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
-	event.traceparent = traceparent(ctx)
+	event.traceparent = wire.Traceparent(ctx)
 	proto := event.proto()
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
 		return e
@@ -116,7 +118,7 @@ func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 		select {
 		case <-less:
 		case <-ctx.Done():
-			return fromContext(ctx.Err())
+			return rpcerr.FromContext(ctx.Err())
 		}
 	}
 	return nil
@@ -222,10 +224,10 @@ func (p *Publisher) take(l *publisherShard) (batch []queuedEvent) {
 // the last Flush. If ctx ends first, it fails with ReasonUnknownOutcome.
 func (p *Publisher) Flush(ctx context.Context) error {
 	if err := p.waitUntil(ctx, func() bool { return p.held == 0 && p.pendingCallbacks == 0 }); err != nil {
-		return &Error{
+		return rpcerr.Wrap(err, &Error{
 			Reason: ReasonUnknownOutcome, Message: err.Error() + " while events were still being published",
-			Remedy: "call Flush again: the Publisher continues in the background", cause: err,
-		}
+			Remedy: "call Flush again: the Publisher continues in the background",
+		})
 	}
 	defer p.mu.Unlock()
 	err := p.failed

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // QueueGroup is the consumer group of every queue.
@@ -39,7 +40,7 @@ func statedRetention(d time.Duration) *int64 {
 	if d == Forever {
 		return new(int64)
 	}
-	return unlessZero(wholeMillis(d))
+	return unlessZero(wire.Millis(d))
 }
 
 // QueueOptions are the settings of a queue. A worker applies those that are not zero when it
@@ -73,8 +74,8 @@ func (q *Queue) Name() string { return q.name }
 func (q *Queue) statedPolicy() *almanacv1.GroupPolicy {
 	o := &q.options
 	p := &almanacv1.GroupPolicy{
-		BackoffMs:       unlessZero(wholeMillis(o.Backoff)),
-		BackoffMaxMs:    unlessZero(wholeMillis(o.MaxBackoff)),
+		BackoffMs:       unlessZero(wire.Millis(o.Backoff)),
+		BackoffMaxMs:    unlessZero(wire.Millis(o.MaxBackoff)),
 		DeadRetentionMs: statedRetention(o.DeadRetention),
 		RateEvents:      unlessZero(o.Rate),
 		MaxInFlight:     unlessZero(o.MaxInFlight),
@@ -101,9 +102,9 @@ func (q *Queue) initialPolicy() *almanacv1.GroupPolicy {
 	p := &almanacv1.GroupPolicy{
 		MaxAttempts:     &attempts,
 		MaxDeliveries:   new(deliveriesFor(attempts)),
-		BackoffMs:       new(wholeMillis(first)),
-		BackoffMaxMs:    new(wholeMillis(limit)),
-		DeadRetentionMs: new(wholeMillis(defaultDeadRetention)),
+		BackoffMs:       new(wire.Millis(first)),
+		BackoffMaxMs:    new(wire.Millis(limit)),
+		DeadRetentionMs: new(wire.Millis(defaultDeadRetention)),
 	}
 	proto.Merge(p, q.statedPolicy())
 	return p
@@ -121,7 +122,7 @@ func (q *Queue) open(ctx context.Context, c *Client) (Topic, *almanacv1.GroupPol
 	topic, err := c.Events.DescribeTopic(ctx, q.name)
 	if ReasonOf(err) == ReasonNotFound {
 		ms := statedRetention(cmp.Or(q.options.Retention, defaultQueueRetention))
-		o := TopicOptions{Retention: duration(*ms), IfNotExists: true}
+		o := TopicOptions{Retention: wire.Duration(*ms), IfNotExists: true}
 		topic, err = c.Events.CreateTopic(ctx, q.name, o)
 	}
 	if err != nil {
@@ -172,8 +173,8 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	wanted := q.statedPolicy()
 	if o := &q.options; o.Backoff != 0 || o.MaxBackoff != 0 {
 		first, limit := backoffRange(o.Backoff, o.MaxBackoff,
-			duration(current.GetBackoffMs()), duration(current.GetBackoffMaxMs()))
-		wanted.BackoffMs, wanted.BackoffMaxMs = new(wholeMillis(first)), new(wholeMillis(limit))
+			wire.Duration(current.GetBackoffMs()), wire.Duration(current.GetBackoffMaxMs()))
+		wanted.BackoffMs, wanted.BackoffMaxMs = new(wire.Millis(first)), new(wire.Millis(limit))
 	}
 	// Other workers may have tasks with more attempts, so these limits only rise.
 	if q.options.Ordered && wanted.KeyInFlight == nil && current.GetKeyInFlight() > 1 {
@@ -198,7 +199,7 @@ func (q *Queue) applyRetention(ctx context.Context, c *Client, topic *Topic) err
 		c.warnOnce(fmt.Sprintf("queue %q has no retention, and keeps its finished jobs forever; "+
 			"set QueueOptions.Retention to a duration, or to client.Forever if that is intended", q.name))
 	}
-	if ms == nil || *ms == wholeMillis(topic.Retention) {
+	if ms == nil || *ms == wire.Millis(topic.Retention) {
 		return nil
 	}
 	_, err := c.Events.AlterTopic(ctx, &almanacv1.AlterTopicRequest{Name: q.name, RetentionMs: ms})

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // Records reads the records of jobs, and sends signals to them. Its values are opaque bytes.
@@ -17,7 +18,7 @@ func (r *Records) Describe(
 	ctx context.Context, request *almanacv1.RecordsDescribeRequest,
 ) (*almanacv1.JobRecord, error) {
 	response := new(almanacv1.RecordsDescribeResponse)
-	if err := r.c.unary(ctx, idempotent, almanacv1.Records_Describe_FullMethodName, request, response); err != nil {
+	if err := r.c.unary(ctx, retry.Idempotent, almanacv1.Records_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetRecord(), nil

@@ -9,6 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // ReplayOptions select the due events to replay, and the pace of the replay.
@@ -72,11 +74,11 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 	return func(yield func(StoredEvent, error) bool) {
 		r := o.proto(topic)
 		r.Filter = filter
-		if e := checkText(r); e != nil {
+		if e := rpcerr.CheckText(r); e != nil {
 			yield(StoredEvent{}, e)
 			return
 		}
-		failed := e.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
+		failed := e.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
 			further, e := s.replay(ctx, r, o.notifyGone, yield)
 			if o.Token != nil {
 				*o.Token = bytes.Clone(r.Token)
@@ -122,7 +124,7 @@ func (g *Groups) Replay(
 ) error {
 	r := o.proto(topic)
 	r.Group, r.Rate = group, uint32(max(rate, 0))
-	if e := checkText(r); e != nil {
+	if e := rpcerr.CheckText(r); e != nil {
 		return e
 	}
 	running := uint64(0)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // requestIDs generates the request IDs that make retries of writes idempotent. An ID consists of a
@@ -78,14 +79,14 @@ func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id 
 			return &Error{
 				Reason:  ReasonUnimplemented,
 				Message: "the node's version does not report the cluster's time, which this client needs for writes",
-				Remedy:  remedyOf(ReasonUnimplemented),
+				Remedy:  rpcerr.RemedyOf(ReasonUnimplemented),
 			}
 		case <-ctx.Done():
-			return contextError(ctx.Err(), &Error{
+			return rpcerr.MarkNotSent(rpcerr.Interrupted(ctx.Err(), &Error{
 				Message: "the server does not know the cluster's time, because the system range (range 1) has had no " +
 					"leader with a quorum since the server started",
 				Remedy: "check that a majority of the nodes is running: `almanac cluster status`",
-			}).with(notSent)
+			}))
 		}
 	}
 	r.mu.Lock()

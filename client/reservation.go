@@ -5,6 +5,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // reserveAfter is the number of consecutive conflicts after which a transaction reserves its keys.
@@ -22,7 +23,7 @@ const reserveAfter = 2
 // two conflicts.
 func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 	if tx.ended {
-		return errClosed("the transaction")
+		return rpcerr.Closed("the transaction")
 	}
 	var list []*almanacv1.RangeRequest
 	for _, s := range spans {

@@ -10,6 +10,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/results"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // JobError says why a job has no result.
@@ -76,13 +78,13 @@ func (c *Client) awaitJob(
 			return record, nil
 		}
 		if ctx.Err() != nil {
-			return nil, fromContext(ctx.Err())
+			return nil, rpcerr.FromContext(ctx.Err())
 		}
 		// The cause may be another caller's invalid reference in the same poll.
 		if _, err := c.await(ctx, g, []*almanacv1.EventRef{event}, 0); err != nil {
 			return nil, err
 		}
-		if e := sleep(ctx, c.opts.pause(n), fromStatus(shared)); e != nil {
+		if e := retry.Sleep(ctx, c.opts.pause(n), rpcerr.FromStatus(shared)); e != nil {
 			return nil, e
 		}
 	}
@@ -167,7 +169,7 @@ func (c *Client) awaitAll(
 		silence.Stop()
 		if ctx.Err() == context.Canceled {
 			timeout *= 2 // One large result may take that long on a slow link.
-			return silentNode()
+			return rpcerr.SilentNode()
 		}
 		return cmp.Or(invalid, e)
 	})
@@ -177,7 +179,7 @@ func awaitRequest(
 	g results.Group, events []*almanacv1.EventRef, wait time.Duration,
 ) (*almanacv1.RecordsAwaitRequest, *Error) {
 	r := &almanacv1.RecordsAwaitRequest{Topic: g.Topic, Group: g.Name, Events: events, WaitMs: new(wait.Milliseconds())}
-	return r, checkText(r)
+	return r, rpcerr.CheckText(r)
 }
 
 func checkIndexes(response *almanacv1.RecordsAwaitResponse, jobs int) *Error {

@@ -6,12 +6,16 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // resume runs the retry loop of a resumable call. Each attempt continues from the point where the
 // previous one failed. The callback `attempt` returns true if it made progress, which resets the
 // backoff and the retry time limit.
-func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
+func (c *Client) resume(ctx context.Context, k retry.Class, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	return a.resume(ctx, attempt)
 }
@@ -44,14 +48,14 @@ func streamed[Request, Response any](
 	take func(*Response) (more bool),
 ) (got bool, e *Error) {
 	deadline, _ := ctx.Deadline()
-	if e := expired(ctx, remaining(deadline)); e != nil {
+	if e := rpcerr.Expired(ctx, wire.Remaining(deadline)); e != nil {
 		return false, e
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := call(ctx, r)
 	if err != nil {
-		return false, fromStatus(err).with(rejected) // gRPC has refused to open the stream
+		return false, rpcerr.MarkRejected(rpcerr.FromStatus(err)) // gRPC has refused to open the stream
 	}
 	for err == nil {
 		var piece *Response
@@ -64,8 +68,8 @@ func streamed[Request, Response any](
 			got = true
 		}
 	}
-	e = fromStatus(err)
-	if got && e.brokenStream() {
+	e = rpcerr.FromStatus(err)
+	if got && rpcerr.IsBrokenStream(e) {
 		e.Reason = ReasonUnavailable
 	}
 	return got, e
@@ -79,7 +83,7 @@ func (c *Client) resumeWithProgress(
 	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
 	total := uint64(0)
-	failed := c.resume(ctx, rerunnable, func(s *server) (bool, *Error) {
+	failed := c.resume(ctx, retry.Rerunnable, func(s *server) (bool, *Error) {
 		before := total
 		e := attempt(s, func(done uint64) {
 			total = before + done

@@ -3,10 +3,11 @@ package client
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // patience says how much a call would lose by giving up.
@@ -32,7 +33,7 @@ type target struct {
 // attempts holds the retry state of one call.
 type attempts struct {
 	c        *Client
-	kind     retryClass
+	kind     retry.Class
 	patience patience
 	id       *almanacv1.RequestId // nil if the call has no request ID
 	target   target
@@ -44,31 +45,6 @@ type attempts struct {
 	ambiguous   *Error    // the error of an earlier attempt of a write whose outcome is unknown, or nil
 	next        *server   // overrides the target for the next attempt; may be nil
 	unreachable unreachable
-}
-
-// expired returns an error if a call's context has ended or its deadline has passed. The argument
-// `left` is the time until the deadline, as returned by remaining(). Checking only ctx is not
-// enough, because a context's timer fires slightly after the deadline.
-func expired(ctx context.Context, left time.Duration) *Error {
-	err := ctx.Err()
-	if err == nil && left == overdue {
-		err = context.DeadlineExceeded
-	}
-	if err == nil {
-		return nil
-	}
-	e := fromContext(err)
-	// Clear the cause, because the request was never sent. If the cause were a deadline error,
-	// backOff would wrongly conclude that the server is hung.
-	e.outcome, e.ended, e.cause = notSent, err, nil
-	return e
-}
-
-// neverStarted reports whether a call failed because its context had ended before its first
-// attempt.
-func neverStarted(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	return ok && e != nil && e.outcome == notSent && e.ended != nil && e.cause == nil
 }
 
 // withTimeout adds the client's default timeout to ctx if ctx has no deadline.
@@ -98,19 +74,19 @@ func (a *attempts) server() *server {
 // Otherwise it returns the call's final error. That error has ReasonUnknownOutcome if any attempt
 // of a write may have taken effect.
 func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *Error {
-	if a.id != nil || a.kind.writes() {
-		e = asWrite(e)
+	if a.id != nil || a.kind.Writes() {
+		e = rpcerr.AsWrite(e)
 	}
 	if a.id != nil && e.Reason == ReasonUnknownOutcome {
 		a.id.Again = true
 	}
-	if a.kind.writes() && e.outcome == unknown {
+	if a.kind.Writes() && rpcerr.IsUnknown(e) {
 		a.ambiguous = e
 	}
-	if e = a.backOff(ctx, from, e); e == nil || a.ambiguous == nil || e.conclusive() {
+	if e = a.backOff(ctx, from, e); e == nil || a.ambiguous == nil || retry.Conclusive(e) {
 		return e
 	}
-	return unknownOutcome(a.ambiguous, e)
+	return rpcerr.UnknownOutcome(a.ambiguous, e)
 }
 
 // last reports whether the current attempt is the last one permitted.
@@ -121,18 +97,18 @@ func (a *attempts) last() bool { return a.c.opts.RetryFor < 0 || a.n > 0 && time
 // handleFailure does that.
 func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if deadline, ok := ctx.Deadline(); ok {
-		e.attributeToDeadline(a.began, deadline)
+		rpcerr.AttributeToDeadline(e, a.began, deadline)
 	}
-	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may be hung, so make later calls avoid it
+	if errors.Is(e.Unwrap(), context.DeadlineExceeded) { // the node may be hung, so make later calls avoid it
 		a.c.failOver(from)
 	}
 	// A write with an unknown outcome must wait for a rate limit, to learn that outcome.
 	limited := e.Reason == ReasonRateLimited && (a.patience > ordinary || a.ambiguous != nil)
-	retry := a.kind.mayRetry(e) || limited || a.outlastsServer(ctx, e)
+	again := a.kind.MayRetry(e) || limited || a.outlastsServer(ctx, e)
 	switch {
-	case !retry && e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil:
-		return contextError(context.DeadlineExceeded, a.lastErr) // the previous attempt says more
-	case !retry || a.c.opts.RetryFor < 0:
+	case !again && e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil:
+		return rpcerr.Interrupted(context.DeadlineExceeded, a.lastErr) // the previous attempt says more
+	case !again || a.c.opts.RetryFor < 0:
 		return e
 	}
 	now := time.Now()
@@ -144,12 +120,12 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	switch {
 	case limited: // another server would multiply the limit
 		a.next, pause = from, pause+e.RetryAfter
-	case a.next == nil && e.shouldFailOver():
+	case a.next == nil && retry.ShouldFailOver(e):
 		a.c.failOver(from)
 	case a.next != nil && a.next != from && a.n <= 3: // later hints may come from nodes that point to each other
 		pause = 0
 	}
-	if since := a.unreachable.since; !since.IsZero() && e.outcome == notSent {
+	if since := a.unreachable.since; !since.IsZero() && rpcerr.IsNotSent(e) {
 		if by := since.Add(a.connectFor(ctx)); by.Before(until) {
 			until = by
 		}
@@ -160,7 +136,7 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if now.Add(pause).After(until) {
 		return e
 	}
-	return sleep(ctx, pause, e)
+	return retry.Sleep(ctx, pause, e)
 }
 
 // retryLimits holds the values that the application passed for Options.RetryFor and
@@ -192,36 +168,6 @@ const minRetryTime = time.Second
 // still has time. A retry is safe, because the server has written nothing.
 func (a *attempts) outlastsServer(ctx context.Context, e *Error) bool {
 	deadline, bounded := ctx.Deadline()
-	return a.patience == transactional && e.Reason == ReasonDeadline && e.outcome == rejected &&
+	return a.patience == transactional && e.Reason == ReasonDeadline && rpcerr.IsRejected(e) &&
 		ctx.Err() == nil && (!bounded || time.Until(deadline) > minRetryTime)
-}
-
-// sleep waits for d. If ctx ends earlier, it returns an error that also mentions the last failure
-// of the call.
-func sleep(ctx context.Context, d time.Duration, last *Error) *Error {
-	if ctx.Err() != nil {
-		return contextError(ctx.Err(), last)
-	}
-	if d <= 0 {
-		return nil
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return contextError(ctx.Err(), last)
-	}
-}
-
-// jitteredPause returns the delay before a retry: exponential backoff from 10 ms to 1 s, with
-// jitter. The result is a random duration between half and all of the nominal delay.
-func jitteredPause(attempt int) time.Duration {
-	const first, maxPause = 10 * time.Millisecond, time.Second
-	d := maxPause
-	if attempt < 7 {
-		d = min(first<<attempt, maxPause)
-	}
-	return d/2 + rand.N(d/2)
 }

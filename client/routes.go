@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 const (
@@ -149,7 +151,7 @@ func (c *Client) follow(ctx context.Context) {
 		// Do not keep retrying a wrong password. Each failed login also delays the logins of this
 		// user's other clients on the same host.
 		if c.opts.auth.passwordRejected() {
-			_ = sleep(ctx, time.Second, nil)
+			_ = retry.Sleep(ctx, time.Second, nil)
 			continue
 		}
 		a, began := attempts{c: c, unreachable: unreachable{notified: true}}, time.Now()
@@ -180,7 +182,7 @@ func (c *Client) follow(ctx context.Context) {
 		if time.Since(began) > stableStreamAge {
 			n = 0
 		}
-		_ = sleep(ctx, c.opts.pause(n), nil) // the error means that ctx has ended, which also ends the loop
+		_ = retry.Sleep(ctx, c.opts.pause(n), nil) // the error means that ctx has ended, which also ends the loop
 	}
 }
 
@@ -193,13 +195,13 @@ func (s *server) followRoutes(
 	defer cancel()
 	stream, err := almanacv1.NewClusterClient(s.conn).Routes(ctx, r)
 	if err != nil {
-		return fromStatus(err)
+		return rpcerr.FromStatus(err)
 	}
 	known, addresses := map[uint64]*almanacv1.Route{}, map[uint64]string{}
 	for {
 		m, err := stream.Recv()
 		if err != nil {
-			return fromStatus(err)
+			return rpcerr.FromStatus(err)
 		}
 		for _, r := range m.GetChanged() {
 			known[r.GetRangeId()] = r

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/encoding"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // ScanOptions are the settings of a scan.
@@ -85,7 +86,7 @@ func (s *server) scan(
 	if errors.Is(err, io.EOF) {
 		return found, nil
 	}
-	return found, fromStatus(err)
+	return found, rpcerr.FromStatus(err)
 }
 
 // bounds returns the span's inclusive start and exclusive end. A nil `end` means that the span has

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // Schedules manages recurring schedules. A schedule publishes exactly one event to its topic for
@@ -85,7 +86,7 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 // Get returns a schedule. It fails with [ReasonNotFound] if there is none.
 func (s *Schedules) Get(ctx context.Context, topic, name string) (Schedule, error) {
 	request, response := &almanacv1.SchedulesGetRequest{Topic: topic, Name: name}, new(almanacv1.SchedulesGetResponse)
-	if err := s.c.unary(ctx, idempotent, almanacv1.Schedules_Get_FullMethodName, request, response); err != nil {
+	if err := s.c.unary(ctx, retry.Idempotent, almanacv1.Schedules_Get_FullMethodName, request, response); err != nil {
 		return Schedule{}, err
 	}
 	return scheduleOf(name, response.GetSchedule()), nil
@@ -98,7 +99,7 @@ func (s *Schedules) List(ctx context.Context, topic string) iter.Seq2[Schedule, 
 		for after := ""; ; {
 			request, page := &almanacv1.SchedulesListRequest{Topic: topic, After: after},
 				new(almanacv1.SchedulesListResponse)
-			if err := s.c.unary(ctx, unhedged, almanacv1.Schedules_List_FullMethodName, request, page); err != nil {
+			if err := s.c.unary(ctx, retry.Unhedged, almanacv1.Schedules_List_FullMethodName, request, page); err != nil {
 				yield(Schedule{}, err)
 				return
 			}

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // ServeOptions are the settings of [Client.Serve].
@@ -69,7 +71,7 @@ type servedQueue struct {
 // servedQueues groups handlers by their queues, in order of appearance.
 func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ error) {
 	if len(handlers) == 0 {
-		return nil, errInvalid("at least one handler is required")
+		return nil, rpcerr.Invalid("at least one handler is required")
 	}
 	for _, h := range handlers {
 		if err := h.check(); err != nil {
@@ -82,10 +84,10 @@ func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ e
 		}
 		q := queues[i]
 		if q.options != h.queue.options {
-			return nil, errInvalid("queue %q is declared twice, with different options", q.name)
+			return nil, rpcerr.Invalid("queue %q is declared twice, with different options", q.name)
 		}
 		if _, taken := q.handlers[h.name]; taken {
-			return nil, errInvalid("task %q of queue %q has two handlers", h.name, q.name)
+			return nil, rpcerr.Invalid("task %q of queue %q has two handlers", h.name, q.name)
 		}
 		q.handlers[h.name] = h
 	}
@@ -102,7 +104,7 @@ func (q *servedQueue) setUp(ctx context.Context) (err error) {
 		return err
 	}
 	err = q.applyCronRules(ctx)
-	if clusterDown(err) && ctx.Err() == nil { // The rules need all ranges, but the jobs do not.
+	if retry.ClusterDown(err) && ctx.Err() == nil { // The rules need all ranges, but the jobs do not.
 		go q.retryCronRules(ctx, err)
 		return nil
 	}
@@ -134,7 +136,7 @@ func (q *servedQueue) runUnknown(_ context.Context, j *job) ([]byte, error) {
 		return nil, GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask))
 	}
 	q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
-	return nil, Snooze(doubling(time.Second, time.Minute, e.Attempt))
+	return nil, Snooze(retry.Doubling(time.Second, time.Minute, e.Attempt))
 }
 
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {

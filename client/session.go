@@ -13,6 +13,9 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -41,7 +44,7 @@ func (s *Subscription) run(ctx context.Context) {
 		}
 		s.mu.Lock()
 		if ctx.Err() != nil {
-			e = contextError(ctx.Err(), cmp.Or(s.streamErr, e))
+			e = rpcerr.Interrupted(ctx.Err(), cmp.Or(s.streamErr, e))
 		}
 		s.streamErr = e
 		s.mu.Unlock()
@@ -72,26 +75,22 @@ func (s *Subscription) joinedBefore() bool {
 // resume decides whether to reconnect after a stream failed with the error e. If so, it waits for
 // the backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
-	broken := e.brokenStream() || e.fromProxy()
-	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
+	broken := rpcerr.IsBrokenStream(e) || rpcerr.IsFromProxy(e)
+	if !retry.Transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
 	a.unreachable.since = time.Time{} // restart the connect timeout for the next stream
 	a.next = s.c.hinted(e)
-	if a.next == nil && (e.shouldFailOver() || broken || e.Reason == ReasonDeadline) {
+	if a.next == nil && (retry.ShouldFailOver(e) || broken || e.Reason == ReasonDeadline) {
 		a.next = s.c.after(from)
 		s.c.reconnect(from)
 		// If the node has only lost this topic's leaders, the client's other calls must stay.
-		if e.outcome != rejected || e.Reason != ReasonUnavailable {
+		if !rpcerr.IsRejected(e) || e.Reason != ReasonUnavailable {
 			s.c.failOver(from)
 		}
 	}
-	return sleep(ctx, s.c.opts.pause(n), e)
+	return retry.Sleep(ctx, s.c.opts.pause(n), e)
 }
-
-// transient reports whether a server's error may be temporary. An expired deadline counts as
-// temporary. A server returns that error for a subscribe or ack request while it has no quorum.
-func transient(e *Error) bool { return idempotent.mayRetry(e) || e.Reason == ReasonDeadline }
 
 func (s *Subscription) fail(e *Error) {
 	s.mu.Lock()
@@ -127,7 +126,7 @@ func (s *Subscription) session(ctx context.Context, node *server) *Error {
 		s.silentOpenings++
 	}
 	if silent {
-		return silentNode()
+		return rpcerr.SilentNode()
 	}
 	return e
 }
@@ -139,19 +138,21 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 	defer cancel()
 	stream, err := almanacv1.NewEventsClient(node.conn).Subscribe(ctx)
 	if err != nil {
-		return fromStatus(err).with(notSent)
+		return rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
 	s.mu.Lock()
 	s.heartbeat.received = node.meterOf(stream)
 	s.mu.Unlock()
 	if err := stream.Send(open); err != nil && !errors.Is(err, io.EOF) {
-		return fromStatus(err)
+		return rpcerr.FromStatus(err)
 	}
 	first, err := stream.Recv()
 	if err != nil {
-		return fromStatus(err)
+		return rpcerr.FromStatus(err)
 	}
-	node.detectProxy(stream)
+	if wire.ViaProxy(stream) {
+		node.proxied.Store(true)
+	}
 	opened := first.GetOpened()
 	if opened == nil {
 		return &Error{
@@ -354,7 +355,7 @@ func (s *Subscription) receive(ctx context.Context, stream subscribeStream) *Err
 			return nil
 		}
 		if err != nil {
-			return fromStatus(err)
+			return rpcerr.FromStatus(err)
 		}
 		if e := s.handleResponse(ctx, response); e != nil {
 			return e
@@ -379,7 +380,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 		s.heartbeat.notePong(r.Pong.GetToken(), time.Now())
 		s.reachedAllAt = s.heartbeat.sentAt
 	case *almanacv1.SubscribeResponse_Notice:
-		s.notice = fromProto(r.Notice)
+		s.notice = rpcerr.FromProto(r.Notice)
 	case *almanacv1.SubscribeResponse_Deliveries:
 		s.notice = nil
 		s.deliver(r.Deliveries.GetEvents())

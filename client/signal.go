@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // SignalOutcome is the result of sending a signal.
@@ -41,7 +42,7 @@ func (e *Events) SendSignal(
 // unchanged, and no bytes stand for a signal without a value.
 func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value []byte) error {
 	r := &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: value}
-	return tx.addEventOp(1, checkText(r),
+	return tx.addEventOp(1, rpcerr.CheckText(r),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
 }
 
@@ -49,7 +50,7 @@ func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value [
 // not exist, Update fails with ReasonItemRefused. A duplicate or late signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
 	r, err := tx.c.signalRequest(topic, &event, name, value)
-	return tx.addEventOp(1, cmp.Or(fromStatus(err), checkText(r)),
+	return tx.addEventOp(1, cmp.Or(rpcerr.FromStatus(err), rpcerr.CheckText(r)),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
 }
 

@@ -9,6 +9,8 @@ import (
 	"runtime"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // Step runs f, and stores its value as JSON in the job's record. A later attempt of the job gets
@@ -118,7 +120,7 @@ func (j *job) noteIfSkipped(name string) {
 
 func (j *job) openStep(ctx context.Context, kind stepKind, name string) (*step, error) {
 	if err := errors.Join(ctx.Err(), j.Err()); err != nil {
-		return nil, fromContext(err)
+		return nil, rpcerr.FromContext(err)
 	}
 	if err := j.calls.claim(name); err != nil {
 		return nil, err
@@ -191,7 +193,7 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 // transact is the body of TxStep.
 func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) (T, error)) (zero T, _ error) {
 	for n := 0; s.stored == nil; n++ {
-		retry, failure := s.commit(ctx, func(tx *Tx) ([]byte, error) {
+		again, failure := s.commit(ctx, func(tx *Tx) ([]byte, error) {
 			return evaluate(ctx, s, func(ctx context.Context) (T, error) { return f(ctx, tx) })
 		})
 		if failure == nil {
@@ -204,7 +206,7 @@ func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) 
 		if s.stored != nil {
 			break
 		}
-		if !retry || sleep(ctx, s.job.sub.c.opts.pause(n), nil) != nil {
+		if !again || retry.Sleep(ctx, s.job.sub.c.opts.pause(n), nil) != nil {
 			return zero, failure
 		}
 	}
@@ -213,7 +215,7 @@ func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) 
 
 // commit runs a transaction that also stores the value of f. After an error, it reports whether
 // the cause is an outage.
-func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (retry bool, err error) {
+func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (again bool, err error) {
 	j := s.job
 	item := &almanacv1.TxnStep{Topic: j.event.Topic, Group: j.event.group, Name: s.name}
 	item.DeliveryId, err = j.deliveryID()
@@ -230,16 +232,16 @@ func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (retry b
 		return tx.addEventOp(1, nil, txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Step{Step: item}}})
 	})
 	if own != nil {
-		return clusterDown(readErr), own
+		return retry.ClusterDown(readErr), own
 	}
 	if rejectedAsLate(err) {
 		return false, j.lose()
 	}
-	if rejectedFor(err) == ReasonTooLarge {
+	if rpcerr.RejectedFor(err) == ReasonTooLarge {
 		return false, unstorable(err)
 	}
 	if err != nil {
-		return clusterDown(err), err
+		return retry.ClusterDown(err), err
 	}
 	s.stored = &almanacv1.JobStep{Value: item.Value}
 	j.failures.Store(0)
@@ -254,7 +256,7 @@ func rejectedAsLate(err error) bool {
 }
 
 func errNestedStep() *Error {
-	return errInvalid("the function of a step must not contain steps, sleeps or waits")
+	return rpcerr.Invalid("the function of a step must not contain steps, sleeps or waits")
 }
 
 // callStepFunction marks the stack for insideStepFunction.

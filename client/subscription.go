@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -153,7 +154,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	if o.Prefetch <= 0 {
 		o.Prefetch = defaultPrefetch
 	}
-	if e := checkText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group, Member: o.Member}); e != nil {
+	if e := rpcerr.CheckText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group, Member: o.Member}); e != nil {
 		return nil, e
 	}
 	o.Policy = proto.CloneOf(o.Policy) // copied, because every reconnect resends the policy
@@ -182,7 +183,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		<-s.done
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return nil, contextError(ctx.Err(), s.streamErr)
+		return nil, rpcerr.Interrupted(ctx.Err(), s.streamErr)
 	}
 }
 
@@ -216,9 +217,9 @@ func (s *Subscription) next(ctx context.Context, accepted int) (*Event, error) {
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			if s.streamErr == nil {
-				return nil, contextError(ctx.Err(), s.notice)
+				return nil, rpcerr.Interrupted(ctx.Err(), s.notice)
 			}
-			return nil, contextError(ctx.Err(), s.streamErr)
+			return nil, rpcerr.Interrupted(ctx.Err(), s.streamErr)
 		}
 	}
 }
@@ -240,7 +241,7 @@ func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
-		return nil, errClosed("the subscription")
+		return nil, rpcerr.Closed("the subscription")
 	}
 	s.started = true
 	now := time.Now()
@@ -330,7 +331,7 @@ func (s *Subscription) Ack(events ...*Event) error {
 func (s *Subscription) endedErr() error {
 	switch {
 	case s.closing:
-		return errClosed("the subscription")
+		return rpcerr.Closed("the subscription")
 	case s.err != nil:
 		return s.err
 	}
@@ -367,7 +368,7 @@ func (s *Subscription) flushOne(ctx context.Context, id eventID) *Error {
 		return s.unconfirmed()
 	case <-ctx.Done():
 		if e := s.unconfirmed(); e != nil {
-			return unknownOutcome(e, contextError(ctx.Err(), e))
+			return rpcerr.UnknownOutcome(e, rpcerr.Interrupted(ctx.Err(), e))
 		}
 	}
 	return nil
@@ -388,7 +389,7 @@ func (s *Subscription) failure() *Error {
 	if s.err != nil {
 		return s.err
 	}
-	return errClosed("the subscription")
+	return rpcerr.Closed("the subscription")
 }
 
 // unconfirmed returns an error if the server has not confirmed all acks.
@@ -405,7 +406,9 @@ func (s *Subscription) unconfirmed() *Error {
 	}
 	// Close itself cancels the stream, which explains nothing.
 	if s.err != nil && !errors.Is(s.err, context.Canceled) {
-		e.Reason, e.Message, e.cause = s.err.Reason, e.Message+": "+s.err.Message, s.err
+		e.Reason = s.err.Reason
+		e.Message += ": " + s.err.Message
+		return rpcerr.Wrap(s.err, e)
 	}
 	return e
 }

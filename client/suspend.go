@@ -11,6 +11,8 @@ import (
 	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
@@ -55,12 +57,12 @@ type callGate struct {
 // claim reserves a name for the rest of the attempt.
 func (g *callGate) claim(name string) error {
 	if name == "" || len(name) > maxStepNameBytes || !utf8.ValidString(name) {
-		return unstorable(errInvalid("the name %q must have 1 to %d bytes of UTF-8", name, maxStepNameBytes))
+		return unstorable(rpcerr.Invalid("the name %q must have 1 to %d bytes of UTF-8", name, maxStepNameBytes))
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.names[name] {
-		return errInvalid("the name %q is used twice: each step, sleep and wait of a job needs its own", name)
+		return rpcerr.Invalid("the name %q is used twice: each step, sleep and wait of a job needs its own", name)
 	}
 	g.names[name] = true
 	return nil
@@ -143,7 +145,7 @@ func (g *callGate) block(ctx context.Context, name string, delay time.Duration, 
 		case over || checkErr != nil:
 			return checkErr
 		case ctx.Err() != nil:
-			return fromContext(ctx.Err())
+			return rpcerr.FromContext(ctx.Err())
 		case quiet:
 			g.halt = suspensionFor(g.waiting)
 			g.notify()
@@ -164,7 +166,7 @@ func (g *callGate) block(ctx context.Context, name string, delay time.Duration, 
 func suspensionFor(waiting map[string]time.Duration) *suspension {
 	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND}
 	for _, name := range slices.Sorted(maps.Keys(waiting)) {
-		if ms := wholeMillis(waiting[name]); ms == 0 {
+		if ms := wire.Millis(waiting[name]); ms == 0 {
 			w.Awaited = append(w.Awaited, name)
 		} else if w.DurationMs == nil || ms < *w.DurationMs {
 			w.DurationMs = &ms
@@ -182,7 +184,7 @@ func (g *callGate) close(ctx context.Context) {
 	if g.inFlight > 0 {
 		g.cutShort = true
 		if g.halt == nil {
-			g.halt = errInvalid("the handler has returned before all its steps, sleeps and waits; await each one")
+			g.halt = rpcerr.Invalid("the handler has returned before all its steps, sleeps and waits; await each one")
 			g.failed = true
 		}
 	}

@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"math"
 	"math/rand/v2"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 const headerTask = "task"
@@ -87,17 +89,17 @@ func headerValue(headers []Header, name string) string {
 func (d *declaration) check() error {
 	switch o := &d.options; {
 	case d.queue == nil || d.name == "":
-		return errInvalid("a task needs a queue and a name")
+		return rpcerr.Invalid("a task needs a queue and a name")
 	case o.Backoff < 0 || o.MaxBackoff < 0 || o.Timeout < 0:
-		return errInvalid("task %q: the backoff and the timeout must not be negative", d.name)
+		return rpcerr.Invalid("task %q: the backoff and the timeout must not be negative", d.name)
 	case max(o.Backoff, o.MaxBackoff) > maxNackDelay:
-		return errInvalid("task %q: the backoff must not exceed 365 days", d.name)
+		return rpcerr.Invalid("task %q: the backoff must not exceed 365 days", d.name)
 	case o.MaxBackoff != 0 && o.MaxBackoff < o.Backoff:
-		return errInvalid("task %q: Backoff must not exceed MaxBackoff", d.name)
+		return rpcerr.Invalid("task %q: Backoff must not exceed MaxBackoff", d.name)
 	case o.TimeZone != "" && o.Cron == "":
-		return errInvalid("task %q: a time zone needs a cron rule", d.name)
+		return rpcerr.Invalid("task %q: a time zone needs a cron rule", d.name)
 	case o.NoOverlap && o.Cron == "":
-		return errInvalid("task %q: NoOverlap needs a cron rule", d.name)
+		return rpcerr.Invalid("task %q: NoOverlap needs a cron rule", d.name)
 	}
 	return nil
 }
@@ -118,13 +120,8 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 		return err
 	}
 	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,
-		duration(group.GetBackoffMs()), duration(group.GetBackoffMaxMs()))
+		wire.Duration(group.GetBackoffMs()), wire.Duration(group.GetBackoffMaxMs()))
 	jitter := 0.8 + 0.4*rand.Float64() // as in a group's own backoff
-	delay := time.Duration(jitter * float64(doubling(first, limit, n)))
+	delay := time.Duration(jitter * float64(retry.Doubling(first, limit, n)))
 	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
-}
-
-// doubling returns the n-th delay of an exponential backoff, counted from 1.
-func doubling(first, limit time.Duration, n uint32) time.Duration {
-	return time.Duration(min(math.Ldexp(float64(first), int(n)-1), float64(limit)))
 }

@@ -3,8 +3,6 @@ package client
 import (
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
@@ -59,23 +57,6 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 	}
 	if _, calls := s.Received(); calls != 0 {
 		t.Errorf("%d calls were sent", calls)
-	}
-}
-
-// The keys and values of map fields are checked too.
-func TestInvalidTextInMaps(t *testing.T) {
-	for field, m := range map[string]proto.Message{
-		"now": &almanacv1.NodeOverview{Now: map[string]float64{"bad\xff": 1}},
-		"targets[0].owner.topic": &almanacv1.BackupsLoadRequest{
-			Targets: []*almanacv1.BackupTarget{
-				{Keyspaces: map[uint64]uint64{1: 2}, Owner: &almanacv1.BackupOwner{Topic: "bad\xff"}},
-			},
-		},
-		"": &almanacv1.BackupTarget{Keyspaces: map[uint64]uint64{1: 2}},
-	} {
-		if got := badText(m.ProtoReflect()); got != field {
-			t.Errorf("got %q, not %q", got, field)
-		}
 	}
 }
 

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // Tx is the transaction that [Client.Update] passes to its callback. It reads keys from one
@@ -88,7 +90,7 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		if !outdated(err) {
 			return revision, err
 		}
-		if e := sleep(ctx, c.opts.pause(n), fromStatus(err)); e != nil {
+		if e := retry.Sleep(ctx, c.opts.pause(n), rpcerr.FromStatus(err)); e != nil {
 			return 0, e
 		}
 	}
@@ -147,7 +149,7 @@ func (tx *Tx) WithKeyspace(name string) *Tx {
 // write is not committed yet.
 func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	if tx.ended {
-		return nil, errClosed("the transaction")
+		return nil, rpcerr.Closed("the transaction")
 	}
 	k := txKey{tx.keyspace, string(key)}
 	if w := tx.writes[k]; w != nil {
@@ -295,7 +297,7 @@ func (tx *Tx) delete(key []byte) error {
 
 func (tx *Tx) write(key []byte, item *almanacv1.TxnItem) error {
 	if tx.ended {
-		return errClosed("the transaction")
+		return rpcerr.Closed("the transaction")
 	}
 	tx.writes[txKey{tx.keyspace, string(key)}] = item
 	return nil
@@ -324,7 +326,7 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 // started because the context had already ended. The earlier error is more useful, because it may
 // explain why the context timed out.
 func (t *transaction) readFailed(err error) {
-	if t.readErr == nil || !neverStarted(err) {
+	if t.readErr == nil || !rpcerr.NeverStarted(err) {
 		t.readErr = err
 	}
 }
@@ -332,7 +334,7 @@ func (t *transaction) readFailed(err error) {
 // begin makes sure that the transaction has a snapshot.
 func (t *transaction) begin(ctx context.Context) (err error) {
 	if t.ended {
-		return errClosed("the transaction")
+		return rpcerr.Closed("the transaction")
 	}
 	if t.snapshot == 0 {
 		if t.snapshot, err = t.kv("").revision(ctx); err != nil {
@@ -352,7 +354,7 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 		return t.committed(&almanacv1.CommitResponse{Revision: t.snapshot}), nil
 	}
 	if err := ctx.Err(); err != nil {
-		return 0, fromContext(err)
+		return 0, rpcerr.FromContext(err)
 	}
 	order := slices.SortedFunc(maps.Keys(t.writes), func(a, b txKey) int {
 		if c := strings.Compare(a.keyspace, b.keyspace); c != 0 {

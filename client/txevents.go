@@ -3,47 +3,12 @@ package client
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
-
-// Refusal identifies the event operation that caused a transaction to be rejected.
-type Refusal struct {
-	// Call identifies the rejected operation by its position in the transaction. The transaction
-	// numbers its calls of Publish, Reschedule, Ack, SendSignal and all cancels in order, starting
-	// at 0. Calls without events get no number.
-	Call  int
-	Event int // zero-based index of the rejected event among the events passed to that call
-	// Answer is the result that the operation would have had outside a transaction:
-	//   - For a publish, the name of a PublishOutcome.
-	//   - For a cancel or a reschedule, an EventAnswer.
-	//   - For an ack, "already", "dead", "not_found" or "expired".
-	Answer string
-	Reason Reason // why the topic rejected a published or rescheduled event; otherwise empty
-	// LastSequence is set if ExpectLast did not match. It is the sequence number of the last event
-	// with the same ordering key, or -1 if there is none.
-	LastSequence int64
-}
-
-func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
-	if r == nil {
-		return nil
-	}
-	answer := r.GetAnswer()
-	for _, kind := range [...]string{"PUBLISH_OUTCOME_", "EVENT_ANSWER_", "ACK_OUTCOME_", "RECORD_OUTCOME_"} {
-		answer = strings.TrimPrefix(answer, kind)
-	}
-	return &Refusal{
-		Call:         int(r.GetItem()),
-		Event:        int(r.GetEvent()),
-		Answer:       strings.ToLower(answer),
-		Reason:       Reason(r.GetReason()),
-		LastSequence: r.GetLastSequence(),
-	}
-}
 
 // txEventOp is one buffered operation on events or jobs.
 type txEventOp struct {
@@ -102,14 +67,14 @@ func (tx *Tx) cancel(topic string, refs []EventRef, item *almanacv1.TxnItem) err
 		r.Events[i] = refs[i].proto()
 	}
 	item.Item = &almanacv1.TxnItem_Cancel{Cancel: r}
-	return tx.addEventOp(len(refs), checkText(r), txEventOp{item: item})
+	return tx.addEventOp(len(refs), rpcerr.CheckText(r), txEventOp{item: item})
 }
 
 // Reschedule reschedules a pending event when the transaction commits, as [Events.Reschedule] does.
 // If the event is no longer pending, Update fails with ReasonItemRefused.
 func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 	r := rescheduling(topic, &ref, &to)
-	return tx.addEventOp(1, checkText(r),
+	return tx.addEventOp(1, rpcerr.CheckText(r),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
 }
 
@@ -137,7 +102,7 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error {
 	switch {
 	case t.ended:
-		return errClosed("the transaction")
+		return rpcerr.Closed("the transaction")
 	case invalid != nil:
 		if t.invalid == nil {
 			t.invalid = invalid
@@ -155,7 +120,7 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
-		return errClosed("the subscription")
+		return rpcerr.Closed("the subscription")
 	}
 	r.GroupId = s.groupID
 	var last *almanacv1.Ack

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -129,7 +130,7 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 				limit = max(len(call.updates)/2, 1)
 			}
 			// A permanent error also ends the stream, and with it ctx.
-			_ = sleep(ctx, s.c.opts.pause(failures), nil)
+			_ = retry.Sleep(ctx, s.c.opts.pause(failures), nil)
 			failures++
 		}
 	}

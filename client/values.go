@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // These are the cluster's limits on the records of jobs.
@@ -20,7 +22,7 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 	encoder := json.NewEncoder(&buffer)
 	encoder.SetEscapeHTML(false) // Escapes would count against the limit.
 	if err := encoder.Encode(v); err != nil {
-		return nil, errInvalid("cannot encode %s as JSON: %v", what, err)
+		return nil, rpcerr.Invalid("cannot encode %s as JSON: %v", what, err)
 	}
 	data := bytes.TrimSuffix(buffer.Bytes(), []byte("\n"))
 	if len(data) > maxBytes {
@@ -56,7 +58,7 @@ func decodeValue[T any](what string, data []byte) (v T, _ error) {
 		return v, nil
 	}
 	if err := json.Unmarshal(data, &v); err != nil {
-		return v, errInvalid("cannot decode %s: %v", what, err)
+		return v, rpcerr.Invalid("cannot decode %s: %v", what, err)
 	}
 	return v, nil
 }

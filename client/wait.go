@@ -6,6 +6,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Sleep pauses a job for up to 365 days, counted from the first call with this name. Until then, it
@@ -16,7 +17,7 @@ import (
 // do all slow work inside steps. Until then, it blocks, and checks every second whether it is over.
 func Sleep(ctx context.Context, name string, d time.Duration) error {
 	w := &almanacv1.RecordWrite{
-		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wholeMillis(max(d, 0))),
+		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wire.Millis(max(d, 0))),
 	}
 	_, err := withStep(ctx, kindSleep, name, func(s *step) (bool, error) { return s.wait(ctx, w) })
 	return err
@@ -28,7 +29,7 @@ func Sleep(ctx context.Context, name string, d time.Duration) error {
 func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (value T, received bool, err error) {
 	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_WAIT}
 	if timeout != 0 {
-		w.DurationMs = new(wholeMillis(max(timeout, 0)))
+		w.DurationMs = new(wire.Millis(max(timeout, 0)))
 	}
 	value, err = withStep(ctx, kindWait, name, func(s *step) (zero T, _ error) {
 		if signalled, err := s.wait(ctx, w); !signalled || err != nil {

@@ -6,6 +6,7 @@ import (
 	"iter"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // WatchOptions are the settings of a watch.
@@ -42,15 +43,15 @@ func (kv *KV) Watch(ctx context.Context, span Span, o WatchOptions) iter.Seq2[Ke
 		w.request.Start, w.request.End = span.bounds()
 		for {
 			w.failures++
-			e := kv.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
+			e := kv.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
 				return streamed(ctx, almanacv1.NewKVClient(s.conn).Watch, w.request, w.take)
 			})
 			if e == nil {
 				return
 			}
-			resumable := w.request.StartedAt != 0 && transient(e) && kv.c.opts.RetryFor >= 0
+			resumable := w.request.StartedAt != 0 && retry.Transient(e) && kv.c.opts.RetryFor >= 0
 			if ctx.Err() == nil && (resumable || kv.c.opts.auth.shouldRelogin(e, w.failures)) {
-				e = sleep(ctx, kv.c.opts.pause(w.failures), e)
+				e = retry.Sleep(ctx, kv.c.opts.pause(w.failures), e)
 			}
 			if e != nil {
 				yield(KeyChange{}, e)

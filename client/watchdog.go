@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -15,14 +16,6 @@ import (
 
 // minDataBytes is more than the HTTP/2 control frames that a node sends between two pings.
 const minDataBytes = 4 << 10
-
-// silentNode returns the error of a stream that the client has left.
-func silentNode() *Error {
-	return &Error{
-		Reason: ReasonUnavailable, Message: "the node does not respond, or does not reach the topic's leaders",
-		outcome: unknown,
-	}
-}
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
@@ -58,7 +51,7 @@ func (s *Subscription) lagging() bool {
 
 // mayBeCut reports whether a proxy may have stopped forwarding the client's messages. Only a pong
 // disproves that.
-func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > proxyBodyBytes }
+func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > wire.ProxyBodyBytes }
 
 // countSent updates heartbeat.proxiedBytes. The caller must hold s.mu.
 func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
@@ -66,7 +59,7 @@ func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
 		return
 	}
 	for _, request := range requests {
-		s.heartbeat.proxiedBytes += messageHeaderBytes + proto.Size(request)
+		s.heartbeat.proxiedBytes += wire.MessageHeaderBytes + proto.Size(request)
 	}
 }
 

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // WorkOptions are the settings of [Events.Work].
@@ -81,7 +83,7 @@ func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler 
 
 func (o *WorkOptions) check() error {
 	if o.Concurrency < 0 || o.StopTimeout < 0 || o.Timeout < 0 {
-		return errInvalid("the concurrency and the timeouts must not be negative")
+		return rpcerr.Invalid("the concurrency and the timeouts must not be negative")
 	}
 	return nil
 }
@@ -101,7 +103,7 @@ func (v *verdict) Unwrap() error { return v.error }
 // A delay of more than 365 days fails the attempt instead.
 func Snooze(delay time.Duration) error {
 	if delay > maxNackDelay {
-		return errInvalid("a snooze must not exceed 365 days, but is %v", delay)
+		return rpcerr.Invalid("a snooze must not exceed 365 days, but is %v", delay)
 	}
 	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
 }

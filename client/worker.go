@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // abandonDelay is how long a handler may take to return after its time limit. The worker keeps the
@@ -78,8 +80,8 @@ func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
 	for n := 0; ; n++ {
 		err := start()
 		e, ok := errors.AsType[*Error](err)
-		down := ok && (transient(e) || e.Reason == ReasonUnknownOutcome)
-		if !down || sleep(ctx, c.opts.pause(n), nil) != nil {
+		down := ok && (retry.Transient(e) || e.Reason == ReasonUnknownOutcome)
+		if !down || retry.Sleep(ctx, c.opts.pause(n), nil) != nil {
 			return err
 		}
 		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",

@@ -1,4 +1,4 @@
-package client
+package rpcerr
 
 import (
 	"fmt"
@@ -10,10 +10,10 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// checkText rejects a request that contains invalid UTF-8 in a string field, because protobuf
+// CheckText rejects a request that contains invalid UTF-8 in a string field, because protobuf
 // cannot encode such a string. It inspects every field by reflection, so use it only for infrequent
 // requests.
-func checkText(request proto.Message) *Error {
+func CheckText(request proto.Message) *Error {
 	field := badText(request.ProtoReflect())
 	if field == "" {
 		return nil
@@ -25,8 +25,8 @@ func checkText(request proto.Message) *Error {
 	}
 }
 
-// checkEventText is a faster checkText for publish requests, which may have many events.
-func checkEventText(r *almanacv1.PublishRequest) *Error {
+// CheckEventText is a faster CheckText for publish requests, which may have many events.
+func CheckEventText(r *almanacv1.PublishRequest) *Error {
 	valid := utf8.ValidString(r.GetTopic())
 	for _, e := range r.GetEvents() {
 		valid = valid && utf8.ValidString(e.GetMessageId()) && utf8.ValidString(e.GetOnlyIf().GetKeyspace())
@@ -37,7 +37,7 @@ func checkEventText(r *almanacv1.PublishRequest) *Error {
 	if valid {
 		return nil
 	}
-	return checkText(r)
+	return CheckText(r)
 }
 
 // badText returns the path of a string field that contains invalid UTF-8, or "" if there is no such
