@@ -70,8 +70,7 @@ func (a *attempts) streamAttempt(
 			c.failOver(s)
 		}
 		switch {
-		case unresponsive && a.server() != s &&
-			!a.last() && (a.id == nil && s.avoided() || a.id != nil && checks >= writeStallIntervals<<min(a.n, 10)):
+		case unresponsive && a.server() != s && !a.last() && a.waitedEnough(s, checks):
 			if m.abandon(f, context.Canceled) == nil {
 				return m.outcome(f)
 			}
@@ -85,6 +84,15 @@ func (a *attempts) streamAttempt(
 		reply, e, inFlight = m.wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	}
 	return reply, e
+}
+
+// waitedEnough reports whether to abandon an attempt on an unresponsive server.
+func (a *attempts) waitedEnough(s *server, checks int) bool {
+	if a.id == nil {
+		return s.avoided()
+	}
+	const first = writeStallIntervals * writeStallTimeout
+	return time.Duration(checks)*writeStallTimeout >= retry.Backoff(first, 1024*first, a.n)
 }
 
 // hedge sends the read to a second server and returns whichever response arrives first. A client
@@ -161,7 +169,7 @@ func (s *server) call(
 func (a *attempts) unaryReadAttempt(
 	ctx context.Context, s *server, method string, request, response proto.Message,
 ) *Error {
-	timeout := hedgeDelay << (2 * a.n)
+	timeout := retry.Backoff(hedgeDelay, 16*hedgeDelay, 2*a.n)
 	if deadline, ok := ctx.Deadline(); a.n > 2 || a.last() ||
 		len(a.c.candidates(s)) == 1 || ok && time.Until(deadline) < timeout {
 		return s.unary(ctx, method, request, response)

@@ -18,7 +18,7 @@ func (c *Client) persist(ctx context.Context, wait time.Duration, call func(cont
 	c.followSoon() // discovers the other nodes
 	for n := 0; ; n++ {
 		a := attempts{c: c}
-		limited, cancel := context.WithTimeout(ctx, wait+persistTimeout<<min(n, 4))
+		limited, cancel := context.WithTimeout(ctx, wait+retry.Backoff(persistTimeout, 16*persistTimeout, n))
 		s, e := a.reach(limited, c.current())
 		if e == nil {
 			e = call(limited, s)

@@ -136,7 +136,7 @@ func (q *servedQueue) runUnknown(_ context.Context, j *job) ([]byte, error) {
 		return nil, GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask))
 	}
 	q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
-	return nil, Snooze(retry.Doubling(time.Second, time.Minute, e.Attempt))
+	return nil, Snooze(retry.Backoff(time.Second, time.Minute, int(e.Attempt)-1))
 }
 
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {

@@ -2,9 +2,10 @@ package client
 
 import (
 	"context"
-	"math/rand/v2"
 	"sync"
 	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
 // A suspect is an event that may be crashing its workers. The events of a crashed process return
@@ -33,7 +34,7 @@ func (e *Event) suspect() bool { return e.Unanswered >= suspectThreshold }
 // costs few writes. Its jitter separates the events.
 func (s *Subscription) snoozeSuspect(e *Event) error {
 	mean := min(time.Duration(e.Attempt)*suspectDelayPerAttempt, maxSuspectDelay)
-	if err := s.Nack(NackOptions{Snooze: true, Delay: mean/2 + rand.N(mean+1)}, e); err != nil {
+	if err := s.Nack(NackOptions{Snooze: true, Delay: retry.Jitter(mean, 0.5, 1.5)}, e); err != nil {
 		return err
 	}
 	suspectSnoozes.RLock()

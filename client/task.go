@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"math/rand/v2"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -121,7 +120,6 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	}
 	first, limit := backoffRange(d.options.Backoff, d.options.MaxBackoff,
 		wire.Duration(group.GetBackoffMs()), wire.Duration(group.GetBackoffMaxMs()))
-	jitter := 0.8 + 0.4*rand.Float64() // as in a group's own backoff
-	delay := time.Duration(jitter * float64(retry.Doubling(first, limit, n)))
+	delay := retry.Jitter(retry.Backoff(first, limit, int(n)-1), 0.8, 1.2) // as in a group's own backoff
 	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
 }

@@ -9,21 +9,18 @@ import (
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
-// Doubling returns the n-th delay of an exponential backoff, counted from 1.
-func Doubling(first, limit time.Duration, n uint32) time.Duration {
-	return time.Duration(min(math.Ldexp(float64(first), int(n)-1), float64(limit)))
+// Backoff returns the n-th delay of an exponential backoff, counted from 0.
+func Backoff(first, limit time.Duration, n int) time.Duration {
+	return time.Duration(min(math.Ldexp(float64(first), n), float64(limit)))
 }
 
-// Pause returns the delay before a retry: exponential backoff from 10 ms to 1 s, with
-// jitter. The result is a random duration between half and all of the nominal delay.
-func Pause(attempt int) time.Duration {
-	const first, maxPause = 10 * time.Millisecond, time.Second
-	d := maxPause
-	if attempt < 7 {
-		d = min(first<<attempt, maxPause)
-	}
-	return d/2 + rand.N(d/2)
+// Jitter multiplies a delay by a random factor between `low` and `high`.
+func Jitter(d time.Duration, low, high float64) time.Duration {
+	return time.Duration(float64(d) * (low + (high-low)*rand.Float64()))
 }
+
+// Pause returns the delay before a call's n-th retry, counted from 0.
+func Pause(n int) time.Duration { return Jitter(Backoff(10*time.Millisecond, time.Second, n), 0.5, 1) }
 
 // Sleep waits for d. If ctx ends earlier, it returns an error that also mentions the last failure
 // of the call.
