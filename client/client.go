@@ -61,6 +61,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/almanacdb/almanac/client/internal/mux"
 	"github.com/almanacdb/almanac/client/internal/results"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
@@ -350,7 +351,7 @@ type server struct {
 
 	opening sync.Mutex // held while mux is replaced
 	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
-	mux atomic.Pointer[mux]
+	mux atomic.Pointer[mux.Mux]
 }
 
 func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
@@ -441,7 +442,7 @@ func (s *server) close() error {
 	m := s.mux.Swap(nil)
 	s.opening.Unlock()
 	if m != nil {
-		m.fail(rpcerr.Closed("the client"))
+		m.Fail(rpcerr.Closed("the client"))
 	}
 	if err := s.conn.Close(); err != nil {
 		return rpcerr.FromStatus(err)

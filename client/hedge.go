@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/mux"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/wire"
@@ -36,7 +37,7 @@ const hedgeTimeout = time.Second
 //
 // If no retries remain, the client never abandons the attempt.
 func (a *attempts) streamAttempt(
-	ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall,
+	ctx context.Context, s *server, m *mux.Mux, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *Error) {
 	c, checkInterval := a.c, hedgeDelay
 	if a.id != nil {
@@ -59,29 +60,28 @@ func (a *attempts) streamAttempt(
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())
 	}
-	f, e := m.begin(ctx, left, call)
+	f, e := s.begin(ctx, m, left, call)
 	if e != nil {
 		return nil, e
 	}
-	reply, e, inFlight := m.wait(ctx, f, wire.Remaining(deadline), checkInterval)
+	reply, e, inFlight := m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	for checks := 1; inFlight; checks++ {
-		unresponsive := m.unresponsive(f)
+		unresponsive := m.Unresponsive(f)
 		if a.id != nil && unresponsive {
 			c.failOver(s)
 		}
 		switch {
 		case unresponsive && a.server() != s && !a.last() && a.waitedEnough(s, checks):
-			if m.abandon(f, context.Canceled) == nil {
-				return m.outcome(f)
+			if reply, e := m.Cancel(f); reply != nil || e != nil {
+				return reply, e
 			}
-			m.release(f)
 			return nil, rpcerr.MarkUnknown(&Error{Reason: ReasonUnavailable, Message: "no response from " + s.address})
 		case a.id == nil:
 			if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
 			}
 		}
-		reply, e, inFlight = m.wait(ctx, f, wire.Remaining(deadline), checkInterval)
+		reply, e, inFlight = m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	}
 	return reply, e
 }
@@ -99,7 +99,7 @@ func (a *attempts) waitedEnough(s *server, checks int) bool {
 // hedges only one read at a time, which limits the extra load on a slow cluster. The boolean result
 // is false if no usable response has arrived yet; the first request is then still in flight.
 func (c *Client) hedge(
-	ctx context.Context, s *server, m *mux, f *flight, deadline time.Time, call *almanacv1.StreamCall, round int,
+	ctx context.Context, s *server, m *mux.Mux, f *mux.Flight, deadline time.Time, call *almanacv1.StreamCall, round int,
 ) (*almanacv1.StreamReply, *Error, bool) {
 	others := c.candidates(s)[1:]
 	if len(others) == 0 || !c.hedging.CompareAndSwap(false, true) {
@@ -120,47 +120,23 @@ func (c *Client) hedge(
 		second <- result{reply, e}
 	}()
 	select {
-	case <-f.done:
-		reply, e := m.outcome(f)
+	case <-f.Done():
+		reply, e := m.Outcome(f)
 		return reply, e, true
 	case a := <-second:
 		if a.err != nil && (retry.Idempotent.MayRetry(a.err) || ctx.Err() != nil) {
 			return nil, nil, false
 		}
-		unresponsive := m.unresponsive(f)
+		unresponsive := m.Unresponsive(f)
 		// Cancel the call to the first server, and discard any response that it has sent in the
 		// meantime.
-		_ = m.abandon(f, context.Canceled)
-		m.release(f)
+		_, _ = m.Cancel(f)
 		if unresponsive {
 			s.avoid()
 			c.used.CompareAndSwap(s, other)
 		}
 		return a.reply, a.err, true
 	}
-}
-
-// call makes one call to the server. It opens a connection first if there is none.
-func (s *server) call(
-	ctx context.Context, deadline time.Time, call *almanacv1.StreamCall,
-) (*almanacv1.StreamReply, *Error) {
-	m := s.live()
-	if m == nil {
-		if e := s.connected(ctx); e != nil {
-			return nil, e
-		}
-		var e *Error
-		if m, e = s.openStream(ctx); e != nil {
-			return nil, e
-		}
-	}
-	left := wire.Remaining(deadline)
-	f, e := m.begin(ctx, left, call)
-	if e != nil {
-		return nil, e
-	}
-	reply, e, _ := m.wait(ctx, f, left, 0)
-	return reply, e
 }
 
 // unaryReadAttempt makes one attempt of a unary read. If another server is available, the first

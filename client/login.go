@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // authenticator attaches a bearer token to each call. It uses Options.Token, or else logs in with
@@ -180,14 +179,4 @@ type loginStream struct {
 // RecvMsg implements grpc.ClientStream.
 func (s *loginStream) RecvMsg(m any) error {
 	return s.auth.observe(s.method, s.ClientStream.RecvMsg(m))
-}
-
-// loginRejected is called when the node has rejected the login token of the shared stream m. New
-// calls no longer use m: the next call logs in again and opens a new stream. Calls in flight on m
-// get a minute to finish.
-func (s *server) loginRejected(m *mux) {
-	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {
-		s.auth.forget()
-		time.AfterFunc(time.Minute, func() { m.fail(rpcerr.Closed("the stream that used the previous login")) })
-	}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/mux"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
@@ -59,7 +60,7 @@ func (r *requestIDs) now() int64 {
 // assign fills in the request ID, unless an earlier attempt has already done so. A request ID
 // contains the cluster's time. If the client does not know that time yet, assign waits until a
 // server reports it on the stream m.
-func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
+func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux.Mux, id *almanacv1.RequestId) *Error {
 	if id.Number != 0 {
 		return nil
 	}
@@ -73,8 +74,8 @@ func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id 
 		}
 		select {
 		case <-r.timeKnown:
-		case <-m.ended:
-			return m.failure()
+		case <-m.Ended():
+			return m.Failure()
 		case <-r.unsupported:
 			return &Error{
 				Reason:  ReasonUnimplemented,
