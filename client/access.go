@@ -20,7 +20,7 @@ func call[R any, P interface {
 	proto.Message
 }](ctx context.Context, a *Access, k retry.Class, method string, request proto.Message) (P, error) {
 	response := P(new(R))
-	if err := a.c.unary(ctx, k, method, request, response); err != nil {
+	if err := a.c.pool.Unary(ctx, k, method, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil

@@ -178,7 +178,7 @@ func (s *Subscription) holdAcks() {
 		return
 	}
 	s.ackPause = true
-	time.AfterFunc(s.c.opts.pause(s.pauses), func() {
+	time.AfterFunc(s.c.pool.Options.Pause(s.pauses), func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.ackPause = false

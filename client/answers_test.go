@@ -26,6 +26,8 @@ type slowEvents struct {
 	almanacv1.UnimplementedEventsServer
 	options                  []grpc.ServerOption
 	prefetch                 int // 2 by default
+	user                     string
+	nodes                    []string // the addresses that the client discovers
 	level6                   bool
 	frozen                   atomic.Bool
 	lacksLeader              atomic.Bool // it sends other data in place of pongs
@@ -131,9 +133,12 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 	synctest.Test(t, func(t *testing.T) {
 		port, server := bufconn.Listen(1<<20), grpc.NewServer(append(f.options, grpc.WaitForHandlers(true))...)
 		almanacv1.RegisterEventsServer(server, f)
+		if f.nodes != nil {
+			almanacv1.RegisterClusterServer(server, nodeList{addresses: f.nodes})
+		}
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()
-		c := must[*Client](t)(Open(t.Context(), Options{DialOptions: []grpc.DialOption{
+		c := must[*Client](t)(Open(t.Context(), Options{User: f.user, DialOptions: []grpc.DialOption{
 			grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 				if f.full.Load() || strings.HasPrefix(address, "hidden") {
 					<-ctx.Done()
@@ -149,6 +154,9 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 		defer s.cancel()
 		first := must[*Event](t)(s.Next(t.Context()))
 		synctest.Wait()
+		if f.nodes != nil {
+			<-time.After(time.Second / 4) // The client now fetches the routes.
+		}
 		test(t, s, first)
 	})
 }

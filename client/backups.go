@@ -5,6 +5,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // Backups exports and imports the data of a cluster. The commands "almanac backup" and "almanac
@@ -15,7 +16,7 @@ type Backups struct{ c *Client }
 // milliseconds. The argument `without` lists the keyspaces and topics to exclude from the snapshot.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
-	if err := b.c.unary(ctx, retry.NonIdempotent, almanacv1.Backups_Begin_FullMethodName,
+	if err := b.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Backups_Begin_FullMethodName,
 		&almanacv1.BackupsBeginRequest{Without: without}, response); err != nil {
 		return nil, err
 	}
@@ -28,11 +29,11 @@ func (b *Backups) Chunk(
 	ctx context.Context, r *almanacv1.BackupsChunkRequest,
 ) (*almanacv1.BackupsChunkResponse, error) {
 	response := new(almanacv1.BackupsChunkResponse)
-	b.c.followSoon()
+	b.c.pool.FollowSoon()
 	// Send the call to the node that has the records. Unlike other reads, do not hedge this call: a
 	// second request would make that node read the records twice.
-	a := attempts{c: b.c, kind: retry.Unhedged, target: target{to: Node(r.GetNodeId()), key: []byte{}}}
-	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
+	a := transport.Call{Pool: b.c.pool, Class: retry.Unhedged, Target: transport.NodeTarget(r.GetNodeId())}
+	if err := a.Unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -40,13 +41,13 @@ func (b *Backups) Chunk(
 
 // End releases the snapshot that [Backups.Begin] took.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
-	return b.c.unary(ctx, retry.Idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
+	return b.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
 }
 
 // Load performs one step of a restore. Every step is safe to retry.
 func (b *Backups) Load(ctx context.Context, r *almanacv1.BackupsLoadRequest) (*almanacv1.BackupsLoadResponse, error) {
 	response := new(almanacv1.BackupsLoadResponse)
-	if err := b.c.unary(ctx, retry.Rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
+	if err := b.c.pool.Unary(ctx, retry.Rerunnable, almanacv1.Backups_Load_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil

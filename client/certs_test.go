@@ -2,7 +2,6 @@ package client
 
 import (
 	"crypto/tls"
-	"net"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -80,35 +79,5 @@ func TestCertificates(t *testing.T) {
 			t.Errorf("%s: %v", what, err)
 		}
 		_ = c.Close()
-	}
-}
-
-// A node that crashes during a handshake resets the connection, and so does a node without TLS.
-// Only the latter resets every connection.
-func TestSingleResetIsNotReportedAsMissingTLS(t *testing.T) {
-	_, ada := authority(t)
-	l := listen(t)
-	go func() {
-		for {
-			conn, err := l.Accept()
-			if err != nil {
-				return
-			}
-			_, _ = conn.Read(make([]byte, 1))
-			_ = conn.(*net.TCPConn).SetLinger(0) // so that Close resets it
-			_ = conn.Close()
-		}
-	}()
-	s := &server{address: l.Addr().String(), certs: ada}
-	for _, want := range []Reason{ReasonUnavailable, ReasonInvalid} {
-		conn, err := s.dial(t.Context(), s.address)
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, _, err = tlsCredentials{s}.ClientHandshake(t.Context(), s.address, conn)
-		if e := s.unreachable(t.Context()); err == nil || e.Reason != want {
-			t.Errorf("after %v: %v (%s), want %s", err, e, e.Reason, want)
-		}
-		_ = conn.Close()
 	}
 }

@@ -45,38 +45,19 @@ package client
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
-	"slices"
-	"strconv"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/metadata"
 
-	"github.com/almanacdb/almanac/client/internal/mux"
 	"github.com/almanacdb/almanac/client/internal/results"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
-	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
-// DefaultEndpoint is the default client address of a node.
-const DefaultEndpoint = "127.0.0.1:7400"
-
-const (
-	defaultTimeout   = 30 * time.Second
-	defaultRetryFor  = 10 * time.Second
-	maxReceiveBytes  = 64 << 20
-	maxHintedServers = 256 // how many leader addresses the client learns from errors, at most
-)
+// DefaultEndpoint is the default client address of a node, 127.0.0.1:7400.
+const DefaultEndpoint = transport.DefaultEndpoint
 
 // Options configures how a client connects to a cluster.
 type Options struct {
@@ -124,7 +105,6 @@ type Options struct {
 	DialOptions []grpc.DialOption
 
 	pause func(attempt int) time.Duration // returns the backoff delay; tests replace it
-	auth  *authenticator
 }
 
 // Client talks to one cluster. Close it after use.
@@ -141,26 +121,14 @@ type Client struct {
 	Access      *Access
 	Backups     *Backups
 
-	opts         Options
-	explicit     retryLimits
-	requests     *requestIDs
-	routes       routes
-	partitioner  partitioner
-	results      *results.Poller
-	ctx          context.Context // cancelled when the client is closed
-	end          context.CancelFunc
-	following    sync.Once
-	used         atomic.Pointer[server]
-	warned       sync.Map    // the causes of the warnings so far
-	checkedTypes sync.Map    // the types that warnIfLossy has seen
-	queues       sync.Map    // the names of the queues that Queue.ensure has handled
-	hedging      atomic.Bool // set while a hedged read is in flight
+	pool    *transport.Pool
+	results *results.Poller
+	queues  sync.Map // the names of the queues that Queue.ensure has handled
 
-	mu        sync.Mutex
-	endpoints []*server          // the servers in Options.Endpoints
-	nodes     []*server          // all nodes of the cluster, once the client has the routing table
-	servers   map[string]*server // all servers by address, including leaders that were named in errors
-	closed    bool
+	onWarning    func(message string) // may be nil
+	log          *slog.Logger         // may be nil
+	warned       sync.Map             // the causes of the warnings so far
+	checkedTypes sync.Map             // the types that warnIfLossy has seen
 }
 
 // Open returns a client. It does not connect yet, so nodes may start later.
@@ -168,284 +136,29 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, rpcerr.FromContext(err)
 	}
-	chosen := retryLimits{opts.RetryFor, opts.ConnectFor}
-	opts.Endpoints, opts.DialOptions = slices.Clone(opts.Endpoints), slices.Clone(opts.DialOptions)
-	if len(opts.Endpoints) == 0 {
-		opts.Endpoints = []string{DefaultEndpoint}
+	pool, err := transport.Open(transport.Options{
+		Endpoints: opts.Endpoints, DialOptions: opts.DialOptions, Trying: opts.Trying,
+		Timeout: opts.Timeout, RetryFor: opts.RetryFor, ConnectFor: opts.ConnectFor, Pause: opts.pause,
+		Certs: opts.Certs, Token: opts.Token, User: opts.User, Password: opts.Password, Insecure: opts.Insecure,
+	})
+	if err != nil {
+		return nil, err
 	}
-	if opts.Timeout == 0 {
-		opts.Timeout = defaultTimeout
-	}
-	if opts.RetryFor == 0 {
-		opts.RetryFor = defaultRetryFor
-	}
-	if opts.ConnectFor <= 0 {
-		opts.ConnectFor = opts.RetryFor
-	}
-	if opts.ConnectFor <= 0 {
-		opts.ConnectFor = defaultRetryFor
-	}
-	if opts.pause == nil {
-		opts.pause = retry.Pause
-	}
-	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
-	c := &Client{opts: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*server)}
-	c.ctx, c.end = context.WithCancel(context.Background())
+	c := &Client{pool: pool, onWarning: opts.Warn, log: opts.Logger}
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
 	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
 	c.Jobs = &Jobs{c: c}
 	c.Records = &Records{c: c}
 	c.results = results.NewPoller(c.pollResults)
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
-	for _, endpoint := range opts.Endpoints {
-		address, bad := parseEndpoint(endpoint)
-		if bad == nil && opts.Certs == "" && encrypted(endpoint) {
-			bad = &Error{
-				Reason:  ReasonInvalid,
-				Message: fmt.Sprintf("endpoint %q requires encryption, but no certificates are configured", endpoint),
-				Remedy:  remedyCerts,
-			}
-		}
-		if bad != nil {
-			_ = c.Close()
-			return nil, bad
-		}
-		s, err := c.server(address)
-		if err != nil {
-			_ = c.Close()
-			return nil, err
-		}
-		c.endpoints = append(c.endpoints, s)
-	}
-	c.used.Store(c.endpoints[0])
 	return c, nil
 }
 
 // Close closes all connections. Calls in flight fail, and writes in flight have an unknown outcome.
 // The caller should close its subscriptions first.
-func (c *Client) Close() error {
-	c.end()
-	c.mu.Lock()
-	c.closed = true
-	servers := c.servers
-	c.servers = map[string]*server{}
-	c.mu.Unlock()
-	var errs []error
-	for _, s := range servers {
-		errs = append(errs, s.close())
-	}
-	return errors.Join(errs...)
-}
+func (c *Client) Close() error { return c.pool.Close() }
 
-// server returns the client's entry for the server at an address. It creates the entry if
-// necessary.
-func (c *Client) server(address string) (*server, error) { return c.serverNamed(address, address) }
-
-// secondConnection returns another entry for a server, whose calls never wait behind deliveries.
-func (c *Client) secondConnection(s *server) (*server, error) {
-	return c.serverNamed("second "+s.address, s.address)
-}
-
-func (c *Client) serverNamed(name, address string) (*server, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.closed {
-		return nil, rpcerr.Closed("the client")
-	}
-	if s := c.servers[name]; s != nil {
-		return s, nil
-	}
-	if c.opts.Token+c.opts.User != "" && c.opts.Certs == "" && !c.opts.Insecure && !local(address) {
-		return nil, &Error{Reason: ReasonInvalid,
-			Message: "the credentials would be sent to " + address + " in clear text",
-			Remedy:  "enable TLS with Options.Certs (--certs), or allow clear text with Options.Insecure (--insecure)"}
-	}
-	s, err := newServer(address, c.requests, c.opts)
-	if err == nil {
-		c.servers[name] = s
-	}
-	return s, err
-}
-
-// hinted returns the server that the error names as the leader, or nil.
-func (c *Client) hinted(e *Error) *server {
-	leader := rpcerr.LeaderHint(e)
-	if e.Reason != ReasonNotLeader || leader == "" {
-		return nil
-	}
-	c.mu.Lock()
-	full := c.servers[leader] == nil && len(c.servers) >= len(c.endpoints)+maxHintedServers
-	c.mu.Unlock()
-	if full {
-		return nil
-	}
-	s, err := c.server(leader)
-	if err != nil {
-		return nil
-	}
-	return s
-}
-
-// current returns the default server. The client sends a call there unless routing selects another
-// server.
-func (c *Client) current() *server { return c.used.Load() }
-
-// failOver makes later calls avoid the server s. If s is still the default server, the next server
-// in round-robin order becomes the default.
-func (c *Client) failOver(s *server) {
-	s.avoid()
-	c.reconnect(s)
-	c.used.CompareAndSwap(s, c.after(s))
-}
-
-// after returns the server that follows s in round-robin order.
-func (c *Client) after(s *server) *server {
-	all := c.candidates(s)
-	return all[1%len(all)]
-}
-
-// candidates returns all known servers in round-robin order, starting with the server `first`. The
-// known servers are the configured endpoints and the discovered nodes.
-func (c *Client) candidates(first *server) []*server {
-	c.mu.Lock()
-	known := slices.Concat(c.endpoints, c.nodes)
-	c.mu.Unlock()
-	// With a duplicate, the rotation would return to the first copy and never reach the later
-	// servers.
-	var all []*server
-	for _, s := range known {
-		if !slices.Contains(all, s) {
-			all = append(all, s)
-		}
-	}
-	list, begin := []*server{first}, slices.Index(all, first)+1
-	for i := range all {
-		if s := all[(begin+i)%len(all)]; s != first {
-			list = append(list, s)
-		}
-	}
-	return list
-}
-
-// server is the client's view of one node: a gRPC connection, and the stream that KV calls share.
-type server struct {
-	address     string
-	reconnector reconnector
-	conn        *grpc.ClientConn
-	requests    *requestIDs
-	// lastDial is the result of the last connection attempt. It is nil before the first attempt. It
-	// also stays nil if DialOptions replace the client's dialer.
-	lastDial atomic.Pointer[dialResult]
-	// http helps to explain why the client cannot connect. It is the status code that the server
-	// returned for an HTTP/1 probe, or 0 if no response has arrived.
-	http  atomic.Int32
-	certs string // certificate directory, copied from Options.Certs
-	auth  *authenticator
-
-	load       readLoad
-	latest     atomic.Pointer[countingConn]
-	worked     atomic.Bool   // a connection has been ready
-	proxied    atomic.Bool   // a response has come through an HTTP proxy
-	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
-	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds
-
-	opening sync.Mutex // held while mux is replaced
-	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
-	mux atomic.Pointer[mux.Mux]
-}
-
-func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
-	s := &server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
-	s.reconnector.init(address)
-	dial := s.dial
-	if len(opts.DialOptions) > 0 {
-		dial = s.dialCounting
-	}
-	options := append([]grpc.DialOption{
-		grpc.WithResolvers(s.reconnector.resolver),
-		grpc.WithContextDialer(dial),
-		grpc.WithTransportCredentials(countingCredentials{s.credentials(), s}),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{
-				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
-			},
-			MinConnectTimeout: 3 * time.Second,
-		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 15 * time.Second, Timeout: 5 * time.Second}),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxReceiveBytes)),
-		grpc.WithChainUnaryInterceptor(
-			func(
-				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
-				o ...grpc.CallOption,
-			) error {
-				if e := s.checkLevel(ctx, r); e != nil {
-					return e
-				}
-				ctx, err := opts.auth.attachToken(ctx, method, conn)
-				if err != nil {
-					return err
-				}
-				ctx = withRecvLimit(wire.WithTraceparent(ctx), o)
-				return opts.auth.observe(method, call(ctx, method, r, reply, conn, o...))
-			}),
-		grpc.WithChainStreamInterceptor(
-			func(
-				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
-				o ...grpc.CallOption,
-			) (grpc.ClientStream, error) {
-				withToken, err := opts.auth.attachToken(ctx, method, conn)
-				if err != nil {
-					return nil, err
-				}
-				stream, err := open(withRecvLimit(withToken, o), d, conn, method, o...)
-				if err != nil {
-					return nil, err
-				}
-				return &levelStream{ClientStream: opts.auth.watch(method, stream), ctx: ctx, server: s}, nil
-			}),
-		grpc.WithDisableServiceConfig(),
-		grpc.WithDisableRetry(), // the client has its own retry logic
-	}, opts.DialOptions...)
-	conn, err := grpc.NewClient("passthrough:///"+address, options...)
-	if err != nil {
-		return nil, rpcerr.Wrap(err, &Error{
-			Reason: ReasonInvalid, Message: "cannot use endpoint \"" + address + "\": " + err.Error(),
-		})
-	}
-	s.conn = conn
-	return s, nil
-}
-
-// credentials returns the transport credentials for the server: TLS if the client has certificates,
-// and plaintext otherwise.
-func (s *server) credentials() credentials.TransportCredentials {
-	if s.certs == "" {
-		return insecure.NewCredentials()
-	}
-	return tlsCredentials{s}
-}
-
-// withRecvLimit adds the client's maximum receive size to the outgoing metadata, so that the server
-// can reject a response that is too large. DialOptions may have overridden the default size.
-func withRecvLimit(ctx context.Context, options []grpc.CallOption) context.Context {
-	for _, o := range slices.Backward(options) {
-		if limit, ok := o.(grpc.MaxRecvMsgSizeCallOption); ok {
-			return metadata.AppendToOutgoingContext(ctx, "almanac-max-receive-bytes",
-				strconv.Itoa(limit.MaxRecvMsgSize))
-		}
-	}
-	return ctx
-}
-
-func (s *server) close() error {
-	s.opening.Lock()
-	m := s.mux.Swap(nil)
-	s.opening.Unlock()
-	if m != nil {
-		m.Fail(rpcerr.Closed("the client"))
-	}
-	if err := s.conn.Close(); err != nil {
-		return rpcerr.FromStatus(err)
-	}
-	return nil
-}
+// Conn returns a gRPC connection for calling the nodes' other APIs, such as etcd's, with the
+// client's credentials. Its calls are not retried, and return plain gRPC errors. After a unary call
+// has timed out or failed with the code Unavailable, later calls go to another node.
+func (c *Client) Conn() grpc.ClientConnInterface { return c.pool.Conn() }

@@ -220,7 +220,7 @@ func TestUnknownOutcomeSurvivesLaterErrors(t *testing.T) {
 			{"compare_failed", ReasonCompareFailed},
 		} {
 			s, c := start(t)
-			c.opts.RetryFor = 20 * time.Millisecond
+			c.pool.Options.RetryFor = 20 * time.Millisecond
 			s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 				if !call.GetPut().GetRequestId().GetAgain() {
 					return clienttest.ErrorReply(codes.Unknown, "unknown_outcome", "perhaps")
@@ -238,7 +238,7 @@ func TestUnknownOutcomeSurvivesLaterErrors(t *testing.T) {
 func TestRetriesStopAfterRetryFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
-		c.opts.RetryFor = 20 * time.Millisecond
+		c.pool.Options.RetryFor = 20 * time.Millisecond
 		s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
 			return clienttest.ErrorReply(codes.Unavailable, "busy", "full")
 		}
@@ -247,7 +247,7 @@ func TestRetriesStopAfterRetryFor(t *testing.T) {
 
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
-		c.opts.RetryFor = time.Hour
+		c.pool.Options.RetryFor = time.Hour
 		_, err = c.KV.Put(ctx, []byte("k"), nil)
 		wantReason(t, err, ReasonDeadline)
 		if !errors.Is(err, context.DeadlineExceeded) {
@@ -267,7 +267,7 @@ func TestClientSkipsUnreachableEndpoints(t *testing.T) {
 		must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{}))
 
 		nobody := open(t, clienttest.Network{}, "a:1")
-		nobody.opts.RetryFor = 20 * time.Millisecond
+		nobody.pool.Options.RetryFor = 20 * time.Millisecond
 		_, err := nobody.KV.Put(t.Context(), []byte("k"), nil)
 		wantReason(t, err, ReasonUnavailable) // not ReasonUnknownOutcome, because nothing was sent
 		_, err = nobody.Events.Publish(t.Context(), "t", NewEvent{})
@@ -374,10 +374,10 @@ func TestTimedOutWriteHasUnknownOutcome(t *testing.T) {
 		if errors.As(err, &e); e.Remedy == "" {
 			t.Error("no remedy")
 		}
-		c.opts.Timeout = 20 * time.Millisecond // the same with the client's own time limit
+		c.pool.Options.Timeout = 20 * time.Millisecond // the same with the client's own time limit
 		_, err = c.KV.Put(t.Context(), []byte("slow"), nil)
 		wantReason(t, err, ReasonUnknownOutcome)
-		c.opts.Timeout = time.Minute
+		c.pool.Options.Timeout = time.Minute
 		close(release)
 		for range 10 {
 			must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))
@@ -548,6 +548,59 @@ func BenchmarkPut(b *testing.B) {
 			if _, err := c.KV.Put(context.Background(), []byte("key"), value); err != nil {
 				b.Error(err)
 				return
+			}
+		}
+	})
+}
+
+func TestReadOptions(t *testing.T) {
+	var info ReadInfo
+	o := mergeReadOptions([]ReadOption{Local(), Bounded(time.Second), ReadFrom(Node(3)), Explain(&info), {}})
+	if o.consistency != almanacv1.Consistency_CONSISTENCY_BOUNDED || o.staleness != 1000 ||
+		o.from.node() != 3 || o.info != &info {
+		t.Errorf("got %+v", o)
+	}
+	if Leader.node() != 0 || (&ReadOption{}).source() != Auto {
+		t.Error("a read names a node although any may serve it")
+	}
+	o.explain(&almanacv1.ReadInfo{
+		NodeId: 3, Path: almanacv1.ReadPath_READ_PATH_TAIL, StalenessMs: -1, VersionsBehind: 2, ConfigEpoch: 6,
+	})
+	if want := (ReadInfo{Node: 3, Path: "tail", Staleness: -time.Millisecond, Behind: 2, Epoch: 6}); info != want {
+		t.Errorf("got %+v", info)
+	}
+}
+
+func TestRoutesAreSortedAndNameTheirLeaders(t *testing.T) {
+	s, c := start(t)
+	s.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}
+	s.RouteList = []*almanacv1.Route{
+		{RangeId: 4, Keyspace: "default", Start: []byte("y"), Leader: 1},
+		{RangeId: 3, Keyspace: "default", Start: []byte("m"), End: []byte("y"), Leader: 2},
+		{RangeId: 2, Keyspace: "default", End: []byte("m"), Leader: 1},
+	}
+	if list := must[[]Route](t)(c.Cluster.Routes(t.Context(), "")); len(list) != 3 ||
+		string(list[1].Start) != "m" || list[1].LeaderAddress != "b:1" {
+		t.Errorf("got %v", list)
+	}
+}
+
+func TestKVSendsEachCallToTheReplicaThatItSelects(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		first, second := clienttest.Start(), clienttest.Start()
+		defer first.Stop()
+		defer second.Stop()
+		first.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}
+		first.RouteList = []*almanacv1.Route{{RangeId: 3, Keyspace: "default", Leader: 2, Readers: []uint64{1}}}
+		c := open(t, clienttest.Network{"a:1": first, "b:1": second}, "a:1")
+		key := []byte("k")
+		for range 3 { // The client fetches the routes, connects, and then writes to the leader.
+			must[uint64](t)(c.KV.Put(t.Context(), key, nil))
+			<-time.After(time.Second)
+		}
+		for from, onLeader := range map[ReadSource]bool{Auto: false, Leader: true, Node(1): false, Node(2): true} {
+			if kv := must[*KeyValue](t)(c.KV.Get(t.Context(), key, ReadFrom(from))); (kv.Version == 1) != onLeader {
+				t.Errorf("the source %d has version %d", from, kv.Version)
 			}
 		}
 	})

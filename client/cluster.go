@@ -6,11 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // Cluster administers the cluster and reports its state. Its methods use the protobuf messages of
@@ -34,7 +33,7 @@ func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 // nodes. Nodes that find each other by DNS require it.
 func (k *Cluster) InitExpecting(ctx context.Context, nodes uint32) (*almanacv1.InitResponse, error) {
 	request, response := &almanacv1.InitRequest{Expect: nodes}, new(almanacv1.InitResponse)
-	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, request, response)
+	return response, k.c.pool.CallCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, request, response)
 }
 
 // Join makes the node at the client's current endpoint join an existing cluster. That node must not
@@ -42,33 +41,14 @@ func (k *Cluster) InitExpecting(ctx context.Context, nodes uint32) (*almanacv1.I
 // joins through the first member that responds.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
-	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
+	return response, k.c.pool.CallCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
 		&almanacv1.JoinRequest{Peers: peers}, response)
-}
-
-// callCurrentNode makes a call that applies to the node at the current endpoint. It never fails
-// over, because sending Init to two nodes could form two clusters.
-func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, response proto.Message) error {
-	ctx, cancel := k.c.withTimeout(ctx)
-	defer cancel()
-	a := attempts{c: k.c}
-	s, e := a.dial(ctx, []*server{k.c.current()})
-	if e == nil {
-		e = s.unary(ctx, method, request, response)
-	}
-	if e == nil {
-		return nil
-	}
-	if e = rpcerr.AsWrite(e); rpcerr.IsUnknown(e) {
-		return rpcerr.UnknownOutcome(e, e)
-	}
-	return e
 }
 
 // Status returns the state of the cluster and of the responding node.
 func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error) {
 	response := new(almanacv1.StatusResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -79,7 +59,7 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 // node recomputes it at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -89,7 +69,7 @@ func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, er
 // Nodes returns all nodes, sorted by ID.
 func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 	request, response := &almanacv1.NodesRequest{LastKnown: k.lastKnown}, new(almanacv1.NodesResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Nodes_FullMethodName, request, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Nodes_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -103,7 +83,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic, LastKnown: k.lastKnown}
 	for {
 		response := new(almanacv1.RangesResponse)
-		if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
+		if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetRanges()...)
@@ -118,7 +98,7 @@ func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*al
 	response := new(almanacv1.RangesResponse)
 	// Key must not be nil, because a nil key would select all ranges.
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...), LastKnown: k.lastKnown}
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -146,36 +126,31 @@ func (r *Route) first() string {
 // Routes returns the routes of a keyspace's ranges, in key order. If the keyspace name is empty, it
 // returns the routes of all ranges, including those of topics.
 func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, err error) {
-	ctx, cancel := k.c.withTimeout(ctx)
+	ctx, cancel := k.c.pool.WithTimeout(ctx)
 	defer cancel()
-	for a := (attempts{c: k.c}); ; {
-		s, e := a.reach(ctx, a.server())
-		if e == nil {
-			e = s.followRoutes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace},
-				func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
-					for _, r := range known {
-						list = append(list, Route{r, addresses[r.GetLeader()]})
-					}
-					return false
-				})
-		}
-		if e == nil {
-			slices.SortFunc(list, func(a, b Route) int {
-				return cmp.Or(cmp.Compare(a.GetKeyspace(), b.GetKeyspace()), cmp.Compare(a.GetTopic(), b.GetTopic()),
-					cmp.Compare(a.first(), b.first()))
+	e := k.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) {
+		return false, s.FollowRoutes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace},
+			func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
+				for _, r := range known {
+					list = append(list, Route{r, addresses[r.GetLeader()]})
+				}
+				return false
 			})
-			return list, nil
-		}
-		if e = a.handleFailure(ctx, s, e); e != nil {
-			return nil, e
-		}
+	})
+	if e != nil {
+		return nil, e
 	}
+	slices.SortFunc(list, func(a, b Route) int {
+		return cmp.Or(cmp.Compare(a.GetKeyspace(), b.GetKeyspace()), cmp.Compare(a.GetTopic(), b.GetTopic()),
+			cmp.Compare(a.first(), b.first()))
+	})
+	return list, nil
 }
 
 // Split splits a range in two, so that a new range starts at the key or partition of the request.
 func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
 	response := new(almanacv1.SplitResponse)
-	if err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -186,7 +161,7 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 // Merge again with the MergedRangeId of the response.
 func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*almanacv1.MergeResponse, error) {
 	response := new(almanacv1.MergeResponse)
-	if err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -196,7 +171,7 @@ func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*
 // node's range leaderships. It returns immediately; [Cluster.Nodes] shows the progress.
 func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*almanacv1.Node, error) {
 	response := new(almanacv1.DrainResponse)
-	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Drain_FullMethodName,
 		&almanacv1.DrainRequest{NodeId: node, OnlyLeaders: onlyLeaders}, response)
 	return response.GetNode(), err
 }
@@ -204,7 +179,7 @@ func (k *Cluster) Drain(ctx context.Context, node uint64, onlyLeaders bool) (*al
 // Undrain ends a drain, so that the node receives replicas and leaderships again.
 func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.UndrainResponse)
-	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Undrain_FullMethodName,
 		&almanacv1.UndrainRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -212,7 +187,7 @@ func (k *Cluster) Undrain(ctx context.Context, node uint64) (*almanacv1.Node, er
 // Remove permanently removes a drained or lost node from the cluster.
 func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.RemoveResponse)
-	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Remove_FullMethodName,
 		&almanacv1.RemoveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -225,7 +200,7 @@ func (k *Cluster) Remove(ctx context.Context, node uint64) (*almanacv1.Node, err
 // 0 only if it does not matter which of those nodes leaves.
 func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, error) {
 	response := new(almanacv1.LeaveResponse)
-	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Leave_FullMethodName,
 		&almanacv1.LeaveRequest{NodeId: node}, response)
 	return response.GetNode(), err
 }
@@ -235,7 +210,7 @@ func (k *Cluster) Leave(ctx context.Context, node uint64) (*almanacv1.Node, erro
 // progress.
 func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator uint64, err error) {
 	response := new(almanacv1.MoveResponse)
-	err = k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Move_FullMethodName,
+	err = k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Move_FullMethodName,
 		&almanacv1.MoveRequest{RangeId: rangeID, From: from, To: to}, response)
 	return response.GetOperatorId(), err
 }
@@ -244,7 +219,7 @@ func (k *Cluster) Move(ctx context.Context, rangeID, from, to uint64) (operator 
 // returns when that node leads the range.
 func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) error {
 	request := &almanacv1.TransferLeaderRequest{RangeId: rangeID, NodeId: node}
-	return k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
+	return k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_TransferLeader_FullMethodName, request,
 		new(almanacv1.TransferLeaderResponse))
 }
 
@@ -252,7 +227,7 @@ func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) erro
 // replicas of a range. If `all` is true, the result also includes queued operators.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Operators_FullMethodName,
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Operators_FullMethodName,
 		&almanacv1.OperatorsRequest{All: all}, response)
 	return response.GetOperators(), err
 }
@@ -260,7 +235,7 @@ func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operato
 // Locks returns the locks of transactions that are being committed, oldest first.
 func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
 	response := new(almanacv1.LocksResponse)
-	if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -270,7 +245,7 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 // poll, repeat the call with the same ID, which should be a random number.
 func (k *Cluster) Verify(ctx context.Context, id uint64) ([]*almanacv1.NodeVerification, error) {
 	request, response := &almanacv1.VerifyRequest{Id: id}, new(almanacv1.VerifyResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Verify_FullMethodName, request, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Verify_FullMethodName, request, response)
 	return response.GetNodes(), err
 }
 
@@ -281,7 +256,7 @@ func (k *Cluster) Chains(
 ) (list []*almanacv1.Chain, err error) {
 	for request := (&almanacv1.ChainsRequest{RangeId: rangeID, Keyspace: keyspace, Topic: topic}); ; {
 		response := new(almanacv1.ChainsResponse)
-		if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
+		if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetChains()...)
@@ -297,27 +272,46 @@ func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
 	response := new(almanacv1.ChangeChainResponse)
-	return response, k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
+	return response, k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
 }
 
 // CancelOperator cancels a move that a user requested.
 func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 	request := &almanacv1.CancelOperatorRequest{Id: id}
-	return k.c.unary(ctx, retry.NonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
+	return k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_CancelOperator_FullMethodName, request,
 		new(almanacv1.CancelOperatorResponse))
 }
 
 // Settings returns the cluster-wide settings, sorted by name.
 func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 	response := new(almanacv1.SettingsResponse)
-	err := k.c.unary(ctx, retry.Idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
 	return response.GetSettings(), err
 }
 
 // Set changes a cluster-wide setting.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
-	err := k.callNewerNode(ctx, retry.NonIdempotent, almanacv1.Cluster_Set_FullMethodName,
+	err := k.c.pool.CallNewerNode(ctx, retry.NonIdempotent, almanacv1.Cluster_Set_FullMethodName,
 		&almanacv1.SetRequest{Name: name, Value: value}, response, ReasonNotFound)
 	return response.GetSetting(), err
+}
+
+// Finalize finalizes a rolling upgrade, which enables the new release's features and rules out a
+// rollback. It returns when every node has converted its data directory. It is idempotent.
+func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
+	response := new(almanacv1.FinalizeResponse)
+	err := k.c.pool.CallNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
+		response, ReasonUnimplemented)
+	if ReasonOf(err) == ReasonUnimplemented {
+		return nil, &Error{
+			Reason:  ReasonInvalid,
+			Message: "cannot finalize the upgrade: every node that the client reached still runs the old release",
+			Remedy:  rpcerr.RemedyFinalize,
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return response, nil
 }

@@ -188,7 +188,7 @@ func (k *consumer) step(ctx context.Context) error {
 		}
 		k.report(ConsumeFailure{Err: err, Events: events})
 		k.retries++
-		_ = retry.Sleep(ctx, k.c.opts.pause(k.retries-1), nil) // the caller checks ctx
+		_ = k.c.pool.Pause(ctx, k.retries-1, nil) // the caller checks ctx
 		return nil
 	}
 	return k.fail(events, err)

@@ -31,7 +31,7 @@ func runConsumeTest(t *testing.T, events int, f func(*consumeTest)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		s, c := start(t)
-		c.opts.pause = retry.Pause
+		c.pool.Options.Pause = retry.Pause
 		topicWith(t, c, "t", 0)
 		sub := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{
 			Topic: "t", Group: "g",
@@ -196,7 +196,7 @@ func TestConsumeDoesNotLimitFunctionByTimeout(t *testing.T) {
 		calls := 0
 		t.consume(ConsumeOptions{}, func(tx *Tx, events []*Event) error {
 			calls++
-			<-time.After(defaultTimeout + time.Second)
+			<-time.After(t.c.pool.Options.Timeout + time.Second)
 			return putEventKeys(tx, events)
 		})
 		if t.want(1); calls != 1 {

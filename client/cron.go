@@ -58,7 +58,7 @@ func (q *servedQueue) applyCronRules(ctx context.Context) error {
 // retryCronRules repeats applyCronRules, which has failed with err, until the outage is over.
 func (q *servedQueue) retryCronRules(ctx context.Context, err error) {
 	q.c.warn(fmt.Sprintf("the worker starts before it has applied the cron rules of queue %q: %v", q.name, err))
-	for n := 0; retry.ClusterDown(err) && retry.Sleep(ctx, q.c.opts.pause(n), nil) == nil; n++ {
+	for n := 0; retry.ClusterDown(err) && q.c.pool.Pause(ctx, n, nil) == nil; n++ {
 		err = q.applyCronRules(ctx)
 	}
 	if err != nil && ctx.Err() == nil {

@@ -131,7 +131,7 @@ func TestUnknownOutcomeUnwrapsToTheDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, late := range []bool{true, false} {
 			s, c := start(t)
-			c.opts.RetryFor = -1
+			c.pool.Options.RetryFor = -1
 			s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 				if call.GetPut() == nil {
 					return nil

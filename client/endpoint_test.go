@@ -10,21 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
-
-func TestParseEndpointAcceptsValidForms(t *testing.T) {
-	for endpoint, want := range map[string]string{
-		"127.0.0.1:7400": "127.0.0.1:7400", "localhost:7400": "localhost:7400", "db-1.example:1": "db-1.example:1",
-		" a:1 ": "a:1", "http://a:1": "a:1", "HTTP://a:1/": "a:1", "a:1/": "a:1", "http://a": "a:7400",
-		"localhost": "localhost:7400", "127.0.0.1": "127.0.0.1:7400",
-		"[::1]:5": "[::1]:5", "[::1]": "[::1]:7400", "::1": "[::1]:7400", ":7400": ":7400",
-	} {
-		if got, e := parseEndpoint(endpoint); e != nil || got != want {
-			t.Errorf("%q: %q, %v; want %q", endpoint, got, e, want)
-		}
-	}
-}
 
 func TestOpenRejectsBadEndpoints(t *testing.T) {
 	for endpoint, why := range map[string]string{
@@ -84,7 +71,7 @@ func each(t *testing.T, c *Client, check func(what string, err error)) {
 	check("list", err)
 	_, err = c.Events.Publish(t.Context(), "t", NewEvent{})
 	check("publish", err)
-	_, err = c.Events.Publish(t.Context(), "t", NewEvent{Payload: make([]byte, maxStreamPublishBytes+1)})
+	_, err = c.Events.Publish(t.Context(), "t", NewEvent{Payload: make([]byte, transport.MaxStreamPublishBytes+1)})
 	check("large publish", err)
 	_, err = c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"})
 	check("subscribe", err)
@@ -99,7 +86,7 @@ func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	// that.
 	once := func(endpoints ...string) *Client {
 		c := dialing(t, endpoints...)
-		c.opts.ConnectFor, c.opts.RetryFor = time.Hour, -1
+		c.pool.Options.ConnectFor, c.pool.Options.RetryFor = time.Hour, -1
 		return c
 	}
 	each(t, once(address), func(what string, err error) {
@@ -113,22 +100,6 @@ func TestConnectionRefusedIsReportedQuickly(t *testing.T) {
 	for _, a := range []string{address, other} {
 		if !strings.Contains(err.Error(), "cannot connect to a node at "+a+": connection refused") {
 			t.Errorf("got %q, without %s", err, a)
-		}
-	}
-}
-
-// A TLS node responds to a plaintext probe with a hint to use TLS. If the client already uses TLS,
-// the node may have just restarted, so the client retries the request.
-func TestTLSClientRetriesRestartedTLSNode(t *testing.T) {
-	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.WriteHeader(http.StatusUpgradeRequired)
-	}))
-	defer node.Close()
-	for certs, want := range map[string]Reason{"": ReasonInvalid, "certs": ReasonUnavailable} {
-		s := &server{address: node.Listener.Addr().String(), certs: certs}
-		s.lastDial.Store(&dialResult{}) // it has been reached before
-		if e := s.unreachable(t.Context()); e.Reason != want {
-			t.Errorf("with certificates %q: %+v", certs, e)
 		}
 	}
 }
@@ -151,7 +122,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 	defer web.Close()
 	address := web.Listener.Addr().String()
 	c := dialing(t, web.URL)
-	c.opts.ConnectFor = time.Hour
+	c.pool.Options.ConnectFor = time.Hour
 	each(t, c, func(what string, err error) {
 		wantReason(t, err, ReasonInvalid)
 		if e := err.(*Error); e.Message != address+" speaks HTTP/1.1, so it may be the HTTP port of a node" ||
@@ -160,7 +131,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 		}
 	})
 	c = dialing(t, address, closedPort())
-	c.opts.ConnectFor, c.opts.RetryFor = time.Hour, -1 // a slow machine takes its time for the first look
+	c.pool.Options.ConnectFor, c.pool.Options.RetryFor = time.Hour, -1 // a slow machine takes its time for the first look
 	_, err := c.KV.Get(t.Context(), nil)
 	wantReason(t, err, ReasonUnavailable) // the other one may come up
 	if !strings.Contains(err.Error(), "HTTP/1.1") || !strings.Contains(err.Error(), "refused") {
@@ -172,52 +143,16 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 func TestTryingIsCalledOnce(t *testing.T) {
 	t.Parallel()
 	var told [][]string
-	c := dialing(t, closedPort())
-	c.opts.ConnectFor, c.opts.RetryFor = 3*quietFor, time.Minute
-	c.opts.Trying = func(addresses []string) { told = append(told, addresses) }
+	address := closedPort()
+	c := must[*Client](t)(Open(t.Context(), Options{
+		Endpoints: []string{address}, ConnectFor: 1500 * time.Millisecond, RetryFor: time.Minute,
+		Trying: func(addresses []string) { told = append(told, addresses) },
+		pause:  func(int) time.Duration { return time.Millisecond },
+	}))
+	defer c.Close()
 	_, err := c.KV.Get(t.Context(), nil)
 	wantReason(t, err, ReasonUnavailable)
-	if len(told) != 1 || len(told[0]) != 1 || told[0][0] != c.endpoints[0].address {
+	if len(told) != 1 || len(told[0]) != 1 || told[0][0] != address {
 		t.Errorf("told %v", told)
 	}
-}
-
-// If the first node accepts the connection and then freezes, the first call is delayed only by
-// connectPause.
-func TestFirstConnectionUsesResponsiveEndpoint(t *testing.T) {
-	unresponsive, well := listen(t), listen(t)
-	s := clienttest.Start()
-	defer s.Stop()
-	s.Serve(well)
-	c := dialing(t, unresponsive.Addr().String(), well.Addr().String())
-	c.opts.ConnectFor = time.Minute
-	began := time.Now()
-	must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))
-	if took := time.Since(began); took > 10*time.Second {
-		t.Errorf("it took %s", took)
-	}
-	if c.current().address != well.Addr().String() {
-		t.Errorf("%s is in use", c.current().address)
-	}
-}
-
-// Every accepted endpoint becomes an address that parses to itself.
-func FuzzParseEndpoint(f *testing.F) {
-	for _, s := range []string{
-		"a", "a:1", "http://a:1/", "https://a", "[::1]:7400", "::1", ":7400", "a:1:2", " a ", "[a:1",
-	} {
-		f.Add(s)
-	}
-	f.Fuzz(func(t *testing.T, endpoint string) {
-		address, e := parseEndpoint(endpoint)
-		if e != nil {
-			return
-		}
-		if _, _, err := net.SplitHostPort(address); err != nil {
-			t.Errorf("%q: %q, %v", endpoint, address, err)
-		}
-		if again, e := parseEndpoint(address); e != nil || again != address {
-			t.Errorf("%q: %q, then %q, %v", endpoint, address, again, e)
-		}
-	})
 }

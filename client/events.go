@@ -6,10 +6,6 @@ import (
 	"strconv"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/peer"
-	"google.golang.org/protobuf/proto"
-
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
@@ -188,7 +184,7 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 		k = retry.Rerunnable
 	}
 	response := new(almanacv1.CreateTopicResponse)
-	err := e.c.unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
+	err := e.c.pool.Unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
 	if err != nil {
 		return Topic{}, err
 	}
@@ -203,7 +199,7 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 // ListTopics returns all topics, sorted by name.
 func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 	response := new(almanacv1.ListTopicsResponse)
-	err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_ListTopics_FullMethodName,
+	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_ListTopics_FullMethodName,
 		&almanacv1.ListTopicsRequest{}, response)
 	if err != nil {
 		return nil, err
@@ -219,7 +215,7 @@ func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
 func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) {
 	response := new(almanacv1.DescribeTopicResponse)
 	request := &almanacv1.DescribeTopicRequest{Name: name}
-	err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
+	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
 	if err != nil {
 		return Topic{}, err
 	}
@@ -229,7 +225,7 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 // AlterTopic changes the policy of a topic. Only the fields that are set in the request change.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
-	if err := e.c.unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
+	if err := e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
 		return Topic{}, err
 	}
 	return topic(response.GetTopic()), nil
@@ -238,7 +234,7 @@ func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRe
 // DeleteTopic deletes a topic with all its events and groups.
 func (e *Events) DeleteTopic(ctx context.Context, name string) error {
 	request := &almanacv1.DeleteTopicRequest{Name: name}
-	return e.c.unary(ctx, retry.NonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
+	return e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
 		new(almanacv1.DeleteTopicResponse))
 }
 
@@ -286,7 +282,7 @@ func (e *Events) PublishAtomic(ctx context.Context, topic string, events ...NewE
 }
 
 func (e *Events) publish(ctx context.Context, topic string, atomic bool, events []NewEvent) ([]Published, error) {
-	ctx, cancel := e.c.withTimeout(ctx)
+	ctx, cancel := e.c.pool.WithTimeout(ctx)
 	defer cancel()
 	request := &almanacv1.PublishRequest{
 		Topic:     topic,
@@ -303,34 +299,20 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		return results, failRest(results, e)
 	}
 	deadline, _ := ctx.Deadline()
-	size := 0
-	for _, e := range request.Events {
-		size += eventBytes(e)
-	}
-	e.c.followSoon()
-	a := attempts{
-		c: e.c, kind: retry.Deduplicated, id: request.RequestId, began: time.Now(),
-		target: target{in: place{topic: topic}, key: e.c.routePublish(request, size)},
-	}
-	for {
-		s, failure := a.reach(ctx, a.server())
-		var response *almanacv1.PublishResponse
+	began := time.Now()
+	failed := e.c.pool.Publish(ctx, request, func(response *almanacv1.PublishResponse, failure *Error) *Error {
 		if failure == nil {
-			response, failure = a.publish(ctx, s, request, size)
-		}
-		if failure == nil {
-			failure = recordResults(results, response.GetResults(), func(e *Error) {
-				rpcerr.AttributeToDeadline(e, a.began, deadline)
+			return recordResults(results, response.GetResults(), func(e *Error) {
+				rpcerr.AttributeToDeadline(e, began, deadline)
 			})
-		} else if lost := rpcerr.AsWrite(failure); rpcerr.IsUnknown(lost) {
+		}
+		if lost := rpcerr.AsWrite(failure); rpcerr.IsUnknown(lost) {
 			markOpenUnknown(results, rpcerr.UnknownOutcome(lost, lost))
 		}
-		if failure == nil {
-			break
-		}
-		if e := a.handleFailure(ctx, s, failure); e != nil {
-			return results, failRest(results, e)
-		}
+		return failure
+	})
+	if failed != nil {
+		return results, failRest(results, failed)
 	}
 	return results, firstError(results)
 }
@@ -384,31 +366,6 @@ func firstError(results []Published) error {
 	return nil
 }
 
-// maxStreamPublishBytes is the size of the largest publish request that is sent on the shared
-// stream. A larger request would delay the other calls on the stream, so it uses a unary call.
-const maxStreamPublishBytes = 64 << 10
-
-// publish makes one attempt to send the request. size is its estimated size in bytes.
-func (a *attempts) publish(
-	ctx context.Context, s *server, request *almanacv1.PublishRequest, size int,
-) (*almanacv1.PublishResponse, *Error) {
-	if size > maxStreamPublishBytes {
-		response := new(almanacv1.PublishResponse)
-		return response, a.unaryWriteAttempt(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
-	}
-	m, err := s.openStream(ctx)
-	if err != nil {
-		return nil, err
-	}
-	deadline, _ := ctx.Deadline()
-	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Publish{Publish: request}}
-	reply, err := a.streamAttempt(ctx, s, m, deadline, call)
-	if err != nil {
-		return nil, err
-	}
-	return reply.GetPublish(), nil
-}
-
 // checkEvents rejects events that no server would accept, before the client sends anything.
 func checkEvents(r *almanacv1.PublishRequest) *Error {
 	for i, e := range r.GetEvents() {
@@ -421,16 +378,6 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 		}
 	}
 	return rpcerr.CheckEventText(r)
-}
-
-// eventBytes estimates the size of an event in a request.
-func eventBytes(e *almanacv1.NewEvent) int {
-	const framing = 16 // bytes of protobuf overhead per event; also a generous estimate for each header
-	n := framing + len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey())
-	for _, h := range e.GetHeaders() {
-		n += framing + len(h.GetName()) + len(h.GetValue())
-	}
-	return n
 }
 
 // recordResults updates `results` with the responses of one attempt. It changes only the events
@@ -506,82 +453,4 @@ func (p Position) before(q Position) bool {
 
 func (p Position) proto() *almanacv1.Position {
 	return &almanacv1.Position{DueMs: p.DueMS, Sequence: p.Sequence}
-}
-
-// unary makes a unary call. The retry class k determines after which errors the call is retried.
-func (c *Client) unary(ctx context.Context, k retry.Class, method string, request, response proto.Message) error {
-	a := attempts{c: c, kind: k}
-	return a.unary(ctx, method, request, response)
-}
-
-// unaryWriteWithRetries sends a write as a unary call, and retries it if necessary. The argument
-// `id` must point to the request's own ID field, which must be empty. The first attempt assigns the
-// ID, which makes the retries idempotent.
-func (c *Client) unaryWriteWithRetries(
-	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
-) error {
-	a := attempts{c: c, kind: retry.Deduplicated, id: id}
-	return a.unary(ctx, method, request, response)
-}
-
-// unaryWriteAttempt makes a single attempt of a unary write. On the first attempt, it assigns the
-// request ID.
-func (a *attempts) unaryWriteAttempt(
-	ctx context.Context, s *server, method string, request, response proto.Message,
-) *Error {
-	m, err := s.openStream(ctx)
-	if err != nil {
-		return err
-	}
-	deadline, _ := ctx.Deadline()
-	if err := a.c.requests.assign(ctx, deadline, m, a.id); err != nil {
-		return err
-	}
-	return s.unary(ctx, method, request, response)
-}
-
-// unary runs the retry loop of a unary call.
-func (a *attempts) unary(ctx context.Context, method string, request, response proto.Message) error {
-	if e := rpcerr.CheckText(request); e != nil {
-		return e
-	}
-	ctx, cancel := a.c.withTimeout(ctx)
-	defer cancel()
-	a.began = time.Now()
-	for {
-		s, e := a.reach(ctx, a.server())
-		switch {
-		case e != nil:
-		case a.id != nil:
-			e = a.unaryWriteAttempt(ctx, s, method, request, response)
-		case a.kind == retry.Idempotent:
-			e = a.unaryReadAttempt(ctx, s, method, request, response)
-		default:
-			e = s.unary(ctx, method, request, response)
-		}
-		if e == nil {
-			return nil
-		}
-		if e = a.handleFailure(ctx, s, e); e != nil {
-			return e
-		}
-	}
-}
-
-// unary makes one attempt of a unary call. If it fails, the error records whether the request may
-// have reached the server.
-func (s *server) unary(ctx context.Context, method string, request, response any) *Error {
-	deadline, _ := ctx.Deadline()
-	if e := rpcerr.Expired(ctx, wire.Remaining(deadline)); e != nil {
-		return e
-	}
-	var to peer.Peer // gRPC sets it once it has chosen a connection for the call
-	err := s.conn.Invoke(ctx, method, request, response, grpc.Peer(&to))
-	if err == nil {
-		return nil
-	}
-	if to.Addr == nil {
-		return rpcerr.MarkNotSent(rpcerr.FromStatus(err))
-	}
-	return rpcerr.FromStatus(err)
 }

@@ -16,6 +16,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 func TestTopics(t *testing.T) {
@@ -88,22 +89,22 @@ func TestPublishAfterLostResponse(t *testing.T) {
 		}
 		s.Faults.Lose = func(*almanacv1.StreamCall) bool { return calls.Add(1) <= lose.Load() }
 		must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}))
-		much := make([]byte, maxStreamPublishBytes)
+		much := make([]byte, transport.MaxStreamPublishBytes)
 		for i, e := range []NewEvent{
-			{Payload: much[:maxStreamPublishBytes/2],
-				Headers: []Header{{Name: "half", Value: much[:maxStreamPublishBytes/4]}}},
-			{Payload: much[:maxStreamPublishBytes/2],
-				Headers: []Header{{Name: "all", Value: much[:maxStreamPublishBytes/2]}}},
+			{Payload: much[:transport.MaxStreamPublishBytes/2],
+				Headers: []Header{{Name: "half", Value: much[:transport.MaxStreamPublishBytes/4]}}},
+			{Payload: much[:transport.MaxStreamPublishBytes/2],
+				Headers: []Header{{Name: "all", Value: much[:transport.MaxStreamPublishBytes/2]}}},
 		} {
 			calls.Store(0)
 			lose.Store(1)
-			c.opts.RetryFor = time.Minute
+			c.pool.Options.RetryFor = time.Minute
 			results := must[[]Published](t)(c.Events.Publish(t.Context(), "t", e))
 			if calls.Load() != 2 || results[0].Position.Sequence != uint64(3*i) {
 				t.Errorf("event %d was sent %d times: %+v", i, calls.Load(), results)
 			}
 			lose.Store(1 << 30)
-			c.opts.RetryFor = 20 * time.Millisecond
+			c.pool.Options.RetryFor = 20 * time.Millisecond
 			_, err := c.Events.Publish(t.Context(), "t", e)
 			wantReason(t, err, ReasonUnknownOutcome)
 			lose.Store(0)

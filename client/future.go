@@ -11,6 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
@@ -110,7 +111,7 @@ type EventGroup struct {
 func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
 	response := new(almanacv1.EventsGetResponse)
 	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
-	if err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
+	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
 		return StoredEvent{}, nil, err
 	}
 	var groups []EventGroup
@@ -166,18 +167,18 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 			yield(StoredEvent{}, e)
 			return
 		}
-		if e := e.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) { return s.list(ctx, r, yield) }); e != nil {
+		if e := e.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) { return listAttempt(ctx, s, r, yield) }); e != nil {
 			yield(StoredEvent{}, e)
 		}
 	}
 }
 
-// list makes one attempt to list events from this server. It updates r, so that a retry resumes
-// where this attempt stopped.
-func (s *server) list(
-	ctx context.Context, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
+// listAttempt makes one attempt to list events from this server. It updates r, so that a retry
+// resumes where this attempt stopped.
+func listAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	return streamed(ctx, almanacv1.NewEventsClient(s.conn).List, r, func(piece *almanacv1.EventsListResponse) bool {
+	return transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).List, r, func(piece *almanacv1.EventsListResponse) bool {
 		r.Token = piece.GetToken()
 		return yieldEvents(piece.GetEvents(), &r.Limit, yield) && len(r.Token) > 0
 	})
@@ -241,7 +242,7 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 		request.Events[i] = refs[i].proto()
 	}
 	response := new(almanacv1.EventsCancelResponse)
-	if err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
+	if err := e.c.pool.Write(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
 		response); err != nil {
 		return nil, err
 	}
@@ -259,7 +260,7 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
 	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
 	request.RequestId = &almanacv1.RequestId{}
-	err := e.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName,
+	err := e.c.pool.Write(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName,
 		request, response)
 	return eventChange(response.GetResult()), err
 }
@@ -307,7 +308,7 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 		Outcomes: o.Waiting,
 	}
 	response := new(almanacv1.EventsCountResponse)
-	if err := e.c.unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
+	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	counts := make([]EventCount, len(response.GetCounts()))
@@ -353,9 +354,9 @@ func (e *Events) CancelWhere(
 	if o.DryRun {
 		kind = retry.Idempotent
 	}
-	failed := e.c.resume(ctx, kind, func(s *server) (bool, *Error) {
+	failed := e.c.pool.Resume(ctx, kind, func(s *transport.Server) (bool, *Error) {
 		before := total
-		err := s.cancelWhere(ctx, r, &total, o.Progress)
+		err := cancelAttempt(ctx, s, r, &total, o.Progress)
 		return total != before, err
 	})
 	if failed != nil {
@@ -364,12 +365,12 @@ func (e *Events) CancelWhere(
 	return total, nil
 }
 
-// cancelWhere makes one attempt of the call on this server, and adds the resulting counts to
+// cancelAttempt makes one attempt of the call on this server, and adds the resulting counts to
 // *total. It updates r, so that a retry resumes where this attempt stopped.
-func (s *server) cancelWhere(
-	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
+func cancelAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
 ) *Error {
-	_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).CancelWhere, r,
+	_, e := transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).CancelWhere, r,
 		func(n *almanacv1.EventsCancelWhereResponse) bool {
 			total.Cancelled += n.GetCancelled()
 			total.Withdrawn += n.GetWithdrawn()

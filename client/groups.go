@@ -9,6 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // Groups creates, changes and describes consumer groups. Its methods use the protobuf messages of
@@ -21,7 +22,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	if r.GetIfNotExists() {
 		class = retry.Rerunnable
 	}
-	switch err := g.c.unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); {
+	switch err := g.c.pool.Unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); {
 	case r.GetIfNotExists() && ReasonOf(err) == ReasonAlreadyExists: // an earlier release ignores the field
 		existing, err := g.Describe(ctx, r.GetTopic(), r.GetGroup())
 		return existing.GetGroup(), err
@@ -41,7 +42,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 // Alter changes the policy or the push settings of a group.
 func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsAlterResponse)
-	if err := g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
+	if err := g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
@@ -62,7 +63,7 @@ func checkPush(requested *almanacv1.PushSettings, got *almanacv1.Group) error {
 // List returns the groups of a topic, sorted by name.
 func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsListResponse)
-	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_List_FullMethodName,
+	if err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_List_FullMethodName,
 		&almanacv1.GroupsListRequest{Topic: topic}, response); err != nil {
 		return nil, err
 	}
@@ -73,7 +74,7 @@ func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, er
 func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.GroupsDescribeResponse, error) {
 	response := new(almanacv1.GroupsDescribeResponse)
 	request := &almanacv1.GroupsDescribeRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
+	if err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -84,7 +85,7 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
-	if err := g.c.unary(ctx, retry.Idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
+	if err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetMinutes(), nil
@@ -93,7 +94,7 @@ func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv
 // Reset moves the cursors of a group to another position, and returns the effect on each partition.
 func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]*almanacv1.GroupReset, error) {
 	response := new(almanacv1.GroupsResetResponse)
-	if err := g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
+	if err := g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetPartitions(), nil
@@ -102,7 +103,7 @@ func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]
 // Delete deletes a group and its dead letters.
 func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 	request := &almanacv1.GroupsDeleteRequest{Topic: topic, Group: group}
-	return g.c.unary(ctx, retry.NonIdempotent, almanacv1.Groups_Delete_FullMethodName, request,
+	return g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Delete_FullMethodName, request,
 		new(almanacv1.GroupsDeleteResponse))
 }
 
@@ -136,9 +137,9 @@ func (d *DeadLetters) List(
 			}
 			return true
 		}
-		failed := d.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
+		failed := d.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) {
 			before := n
-			_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).List, r, take)
+			_, e := transport.Streamed(ctx, almanacv1.NewDeadLettersClient(s.Conn).List, r, take)
 			return n > before, e
 		})
 		if failed != nil {
@@ -150,7 +151,7 @@ func (d *DeadLetters) List(
 // Get returns one dead letter. The selection s must specify its partition and its number.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
-	if err := d.c.unary(ctx, retry.Idempotent, almanacv1.DeadLetters_Get_FullMethodName,
+	if err := d.c.pool.Unary(ctx, retry.Idempotent, almanacv1.DeadLetters_Get_FullMethodName,
 		&almanacv1.DeadLettersGetRequest{Select: s}, response); err != nil {
 		return nil, err
 	}
@@ -166,8 +167,8 @@ func (d *DeadLetters) Redrive(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
 ) error {
 	r := &almanacv1.DeadLettersRedriveRequest{Select: s, Rate: uint32(max(rate, 0))}
-	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
-		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Redrive, r,
+	return d.c.resumeWithProgress(ctx, progress, func(s *transport.Server, report func(uint64)) *Error {
+		_, e := transport.Streamed(ctx, almanacv1.NewDeadLettersClient(s.Conn).Redrive, r,
 			func(piece *almanacv1.DeadLettersRedriveResponse) bool {
 				report(piece.GetDone())
 				return true
@@ -180,8 +181,8 @@ func (d *DeadLetters) Redrive(
 // so far.
 func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
 	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
-	return d.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
-		_, e := streamed(ctx, almanacv1.NewDeadLettersClient(s.conn).Purge, r,
+	return d.c.resumeWithProgress(ctx, progress, func(s *transport.Server, report func(uint64)) *Error {
+		_, e := transport.Streamed(ctx, almanacv1.NewDeadLettersClient(s.Conn).Purge, r,
 			func(piece *almanacv1.DeadLettersPurgeResponse) bool {
 				report(piece.GetDone())
 				return true

@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
@@ -102,7 +101,7 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 		if !unknownJob && ReasonOf(err) != ReasonNotFound {
 			return result, err
 		}
-		if ended := retry.Sleep(ctx, c.opts.pause(n), &Error{Message: err.Error()}); ended != nil {
+		if ended := c.pool.Pause(ctx, n, &Error{Message: err.Error()}); ended != nil {
 			return result, ended
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // KeyVersion is one version of a key. If Deleted is true, only the fields Key and ModRevision of
@@ -24,9 +25,9 @@ func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, err
 	return func(yield func(KeyVersion, error) bool) {
 		// The first page is small, because most callers need only a few versions.
 		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20}
-		for p := ordinary; ; p = continuing {
-			a, response := attempts{c: kv.c, patience: p}, new(almanacv1.HistoryResponse)
-			if err := a.unary(ctx, almanacv1.KV_History_FullMethodName, r, response); err != nil {
+		for p := transport.Ordinary; ; p = transport.Continuing {
+			a, response := transport.Call{Pool: kv.c.pool, Patience: p}, new(almanacv1.HistoryResponse)
+			if err := a.Unary(ctx, almanacv1.KV_History_FullMethodName, r, response); err != nil {
 				yield(KeyVersion{}, err)
 				return
 			}

@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // recordCache holds a job's record as it was last loaded. It lacks the attempt's later writes,
@@ -29,8 +30,8 @@ func (j *job) load() (*almanacv1.JobRecord, error) {
 	}
 	response := new(almanacv1.RecordsLoadResponse)
 	for len(response.Records) == 0 {
-		err := j.sub.c.persist(j, 0, func(ctx context.Context, s *server) *Error {
-			return s.unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
+		err := j.sub.c.pool.Persist(j, 0, func(ctx context.Context, s *transport.Server) *Error {
+			return s.Unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
 		})
 		if ReasonOf(err) == ReasonUnimplemented {
 			return nil, errNoRecords()
@@ -63,9 +64,9 @@ func (j *job) write(ctx context.Context, w *almanacv1.RecordWrite) (outcome alma
 	request := &almanacv1.RecordsWriteRequest{
 		Topic: j.event.Topic, Group: j.event.group, Writes: []*almanacv1.RecordWrite{w},
 	}
-	err = j.sub.c.persist(ctx, 0, func(ctx context.Context, s *server) *Error {
+	err = j.sub.c.pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *Error {
 		response := new(almanacv1.RecordsWriteResponse)
-		switch e := s.unary(ctx, almanacv1.Records_Write_FullMethodName, request, response); {
+		switch e := s.Unary(ctx, almanacv1.Records_Write_FullMethodName, request, response); {
 		case e != nil:
 			return e
 		case len(response.Results) != 1:

@@ -18,7 +18,7 @@ type Jobs struct{ c *Client }
 // Page returns one page of jobs. For the next page, repeat the request with the response's token.
 func (j *Jobs) Page(ctx context.Context, r *almanacv1.JobsListRequest) (*almanacv1.JobsListResponse, error) {
 	response := new(almanacv1.JobsListResponse)
-	if err := j.c.unary(ctx, retry.Unhedged, almanacv1.Jobs_List_FullMethodName, r, response); err != nil {
+	if err := j.c.pool.Unary(ctx, retry.Unhedged, almanacv1.Jobs_List_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -51,7 +51,7 @@ func (j *Jobs) List(ctx context.Context, r *almanacv1.JobsListRequest) iter.Seq2
 // letter. It fails with ReasonNotFound if the event is neither retrying nor dead in the group.
 func (j *Jobs) Retry(ctx context.Context, topic, group string, event EventRef) error {
 	request := &almanacv1.JobsRetryRequest{Topic: topic, Group: group, Event: event.proto()}
-	return j.c.unary(ctx, retry.NonIdempotent, almanacv1.Jobs_Retry_FullMethodName, request, new(almanacv1.JobsRetryResponse))
+	return j.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Jobs_Retry_FullMethodName, request, new(almanacv1.JobsRetryResponse))
 }
 
 // maxErrorGroups is the number of groups that [Jobs.Count] keeps.
@@ -63,7 +63,7 @@ func (j *Jobs) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (*alman
 	total := new(almanacv1.JobsCountResponse)
 	for next := proto.CloneOf(r); ; {
 		page := new(almanacv1.JobsCountResponse)
-		if err := j.c.unary(ctx, retry.Unhedged, almanacv1.Jobs_Count_FullMethodName, next, page); err != nil {
+		if err := j.c.pool.Unary(ctx, retry.Unhedged, almanacv1.Jobs_Count_FullMethodName, next, page); err != nil {
 			return nil, err
 		}
 		total.Count += page.Count
@@ -113,7 +113,7 @@ func (j *Jobs) Change(
 	total := JobsChanged{Left: map[string]uint64{}}
 	for next := proto.CloneOf(r); ; {
 		batch := new(almanacv1.JobsChangeResponse)
-		if err := j.c.unary(ctx, retry.Rerunnable, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
+		if err := j.c.pool.Unary(ctx, retry.Rerunnable, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
 			return total, err
 		}
 		if total.StartToken == nil {

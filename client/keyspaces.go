@@ -31,7 +31,7 @@ func (k *Keyspaces) Create(
 	if r.GetIfNotExists() {
 		kind = retry.Rerunnable
 	}
-	if err := k.c.unary(ctx, kind, almanacv1.Keyspaces_Create_FullMethodName, r, response); err != nil {
+	if err := k.c.pool.Unary(ctx, kind, almanacv1.Keyspaces_Create_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	if r.GetIfNotExists() && !response.GetCreated() {
@@ -45,7 +45,7 @@ func (k *Keyspaces) Create(
 // Alter changes the policy of a keyspace, and returns the keyspace.
 func (k *Keyspaces) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterRequest) (*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesAlterResponse)
-	if err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Alter_FullMethodName, r, response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
 	return response.GetKeyspace(), nil
@@ -55,7 +55,7 @@ func (k *Keyspaces) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterReques
 func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesDescribeResponse)
 	request := &almanacv1.KeyspacesDescribeRequest{Name: name}
-	if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Keyspaces_Describe_FullMethodName, request, response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetKeyspace(), nil
@@ -64,7 +64,7 @@ func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keysp
 // List returns all keyspaces, sorted by name.
 func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesListResponse)
-	if err := k.c.unary(ctx, retry.Idempotent, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{},
+	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{},
 		response); err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 // Delete destroys a keyspace with all its keys.
 func (k *Keyspaces) Delete(ctx context.Context, name string) error {
 	request := &almanacv1.KeyspacesDeleteRequest{Name: name}
-	return k.c.unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Delete_FullMethodName, request,
+	return k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Delete_FullMethodName, request,
 		new(almanacv1.KeyspacesDeleteResponse))
 }
 
@@ -83,6 +83,6 @@ func (k *Keyspaces) Delete(ctx context.Context, name string) error {
 func (k *Keyspaces) Compact(ctx context.Context, name string, revision uint64) (uint64, error) {
 	response := new(almanacv1.KeyspacesCompactResponse)
 	request := &almanacv1.KeyspacesCompactRequest{Name: name, Revision: revision}
-	err := k.c.unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Compact_FullMethodName, request, response)
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Compact_FullMethodName, request, response)
 	return response.GetRevision(), err
 }

@@ -4,17 +4,17 @@ import (
 	"bytes"
 	"context"
 	"sync"
-	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // KV reads and writes the keys of a keyspace.
 type KV struct {
 	c        *Client
 	keyspace string
-	patience patience
+	patience transport.Patience
 }
 
 // KeyValue is one version of a key.
@@ -195,51 +195,14 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {
-	c := kv.c
-	deadline, bounded := ctx.Deadline()
-	if !bounded && c.opts.Timeout > 0 {
-		deadline = time.Now().Add(c.opts.Timeout)
+	a := transport.Call{
+		Pool: kv.c.pool, ID: id, Patience: kv.patience,
+		Target: transport.KeyTarget(kv.keyspace, key, transport.Source(to)),
 	}
-	a := attempts{c: c, id: id, patience: kv.patience, target: target{place{keyspace: kv.keyspace}, to, key}}
 	if id != nil && call.GetTurn() == nil { // a reservation has a request ID, but writes nothing
-		a.kind = retry.Deduplicated
+		a.Class = retry.Deduplicated
 	}
-	for {
-		s := a.server()
-		var reply *almanacv1.StreamReply
-		var e *Error
-		m := s.live()
-		if m != nil {
-			reply, e = a.streamAttempt(ctx, s, m, deadline, call)
-			if e == nil {
-				return reply, nil
-			}
-		}
-		// Connecting and retrying need a context that carries the deadline. The context is created
-		// only here, so that calls which succeed immediately do not pay for it.
-		if !bounded && !deadline.IsZero() {
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithDeadline(ctx, deadline)
-			defer cancel() // runs at most once despite the loop, because the next line sets `bounded`
-			bounded = true
-		}
-		if m == nil {
-			if s, e = a.reach(ctx, s); e == nil {
-				m, e = s.openStream(ctx)
-			}
-			c.followSoon()
-			if e == nil {
-				reply, e = a.streamAttempt(ctx, s, m, deadline, call)
-			}
-			if e == nil {
-				return reply, nil
-			}
-		}
-		a.began = deadline.Add(-time.Duration(call.TimeoutMs) * time.Millisecond)
-		if e = a.handleFailure(ctx, s, e); e != nil {
-			return nil, e
-		}
-	}
+	return a.RoundTrip(ctx, call)
 }
 
 func (s Span) rangeRequest(o RangeOptions) *almanacv1.RangeRequest {

@@ -13,15 +13,16 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // A proxy that stops forwarding one stream still carries the others on the same connection.
 func TestSubscriptionNeedsPongsBeyondProxyLimit(t *testing.T) {
 	for _, proxied := range []bool{false, true} {
-		s := &Subscription{node: new(server), keepsEvents: true, keepsUntilDeadline: true}
+		s := &Subscription{node: new(transport.Server), keepsEvents: true, keepsUntilDeadline: true}
 		s.heartbeat = heartbeat{via: s.node, opened: true}
-		s.node.proxied.Store(proxied)
+		s.node.Proxied.Store(proxied)
 		large := &almanacv1.SubscribeOpen{Member: strings.Repeat("m", wire.ProxyBodyBytes)}
 		s.countSent(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: large}})
 
@@ -37,9 +38,9 @@ func TestSubscriptionNeedsPongsBeyondProxyLimit(t *testing.T) {
 }
 
 func TestOnlyItsOwnDataShowsThatAProxiedStreamLives(t *testing.T) {
-	s := &Subscription{node: new(server), keepsEvents: true, keepsUntilDeadline: true}
-	for _, via := range []*server{s.node, new(server)} {
-		via.proxied.Store(true)
+	s := &Subscription{node: new(transport.Server), keepsEvents: true, keepsUntilDeadline: true}
+	for _, via := range []*transport.Server{s.node, new(transport.Server)} {
+		via.Proxied.Store(true)
 		s.heartbeat = heartbeat{via: via, opened: true}
 		const windowUpdate = 13
 		if own := via != s.node; s.showsLife(windowUpdate) || s.showsLife(minDataBytes) != own {
@@ -81,7 +82,7 @@ func TestWorkerOutlastsAnyStatusOfAProxy(t *testing.T) {
 	must[*Event](t)(s.Next(ctx))
 
 	failures.Store(int64(len(statuses)))
-	if err := c.persist(ctx, 0, sendEmptyUpdate); err != nil {
+	if err := c.pool.Persist(ctx, 0, sendEmptyUpdate); err != nil {
 		t.Error(err)
 	}
 }
@@ -95,14 +96,14 @@ func TestWaitAtAWrongEndpointFailsAtOnce(t *testing.T) {
 	ctx := within(t, 20*time.Second)
 	c := must[*Client](t)(Open(ctx, Options{Endpoints: []string{web.Listener.Addr().String()}}))
 	defer c.Close()
-	err := c.persist(ctx, 0, sendEmptyUpdate)
+	err := c.pool.Persist(ctx, 0, sendEmptyUpdate)
 	if err == nil || !strings.Contains(err.Error(), "404") || ctx.Err() != nil {
 		t.Errorf("got %v", err)
 	}
 }
 
-func sendEmptyUpdate(ctx context.Context, s *server) *Error {
+func sendEmptyUpdate(ctx context.Context, s *transport.Server) *Error {
 	request := &almanacv1.UpdateDeliveriesRequest{Updates: []*almanacv1.DeliveryUpdate{{}}}
 	response := new(almanacv1.UpdateDeliveriesResponse)
-	return s.unary(ctx, almanacv1.Events_UpdateDeliveries_FullMethodName, request, response)
+	return s.Unary(ctx, almanacv1.Events_UpdateDeliveries_FullMethodName, request, response)
 }

@@ -9,6 +9,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
@@ -90,7 +91,7 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
 		return e
 	}
-	size := eventBytes(proto)
+	size := transport.EventBytes(proto)
 	if err := p.waitUntil(ctx, func() bool { return p.held == 0 || p.held+size <= p.o.Buffer }); err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // ReadOption configures a read. An option can select the consistency level, select the serving
@@ -56,10 +57,10 @@ type ReadSource uint64
 const (
 	// Auto is the default. With chain replication, the client balances reads over the nodes that
 	// can serve them without consulting the leader. It prefers nodes with low latency and load.
-	Auto ReadSource = 0
+	Auto = ReadSource(transport.Auto)
 	// Leader selects the range's Raft leader or the head of its chain, according to the client's
 	// routing table.
-	Leader ReadSource = 1<<64 - 1
+	Leader = ReadSource(transport.Leader)
 )
 
 // Node selects the node with the given ID. The read fails if that node has no replica that serves

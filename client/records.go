@@ -18,7 +18,7 @@ func (r *Records) Describe(
 	ctx context.Context, request *almanacv1.RecordsDescribeRequest,
 ) (*almanacv1.JobRecord, error) {
 	response := new(almanacv1.RecordsDescribeResponse)
-	if err := r.c.unary(ctx, retry.Idempotent, almanacv1.Records_Describe_FullMethodName, request, response); err != nil {
+	if err := r.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Records_Describe_FullMethodName, request, response); err != nil {
 		return nil, err
 	}
 	return response.GetRecord(), nil
@@ -32,6 +32,6 @@ func (r *Records) Signal(
 	request = proto.CloneOf(request)
 	request.RequestId = new(almanacv1.RequestId)
 	response := new(almanacv1.RecordsSignalResponse)
-	err := r.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Records_Signal_FullMethodName, request, response)
+	err := r.c.pool.Write(ctx, request.RequestId, almanacv1.Records_Signal_FullMethodName, request, response)
 	return response.GetOutcome(), err
 }

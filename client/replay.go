@@ -11,15 +11,16 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // ReplayOptions select the due events to replay, and the pace of the replay.
 type ReplayOptions struct {
 	Filter    EventFilter // Filter.Due and Filter.All are ignored
-	Partition *uint32     // replay only this partition; nil means all
+	Partition *uint32     // replayAttempt only this partition; nil means all
 	From      Position    // where to start within the selected partition
 	Count     int         // maximum number of events; 0 means no limit
-	Speed     float64     // replay speed, where 1 is the original pace; 0 means as fast as possible
+	Speed     float64     // replayAttempt speed, where 1 is the original pace; 0 means as fast as possible
 	// Follow makes the replay keep streaming events as they fall due, until ctx ends. With Follow,
 	// the replay starts at the current time, unless Token, From or Filter.From sets another start.
 	// Follow cannot be combined with Speed or Filter.To.
@@ -78,8 +79,8 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 			yield(StoredEvent{}, e)
 			return
 		}
-		failed := e.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
-			further, e := s.replay(ctx, r, o.notifyGone, yield)
+		failed := e.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) {
+			further, e := replayAttempt(ctx, s, r, o.notifyGone, yield)
 			if o.Token != nil {
 				*o.Token = bytes.Clone(r.Token)
 			}
@@ -91,10 +92,10 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 	}
 }
 
-// replay makes one attempt to stream the replayed events from this server. It updates r so that the
-// next attempt resumes where this one stopped.
-func (s *server) replay(
-	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
+// replayAttempt makes one attempt to stream the replayed events from this server. It updates r so
+// that the next attempt resumes where this one stopped.
+func replayAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
 	// The variable `left` becomes true if the caller stops iterating partway through a response.
 	// The continuation token then stays unchanged, so a later replay repeats that whole response.
@@ -103,7 +104,7 @@ func (s *server) replay(
 		left = !yield(e, err)
 		return !left
 	}
-	return streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r, func(piece *almanacv1.EventsReplayResponse) bool {
+	return transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).Replay, r, func(piece *almanacv1.EventsReplayResponse) bool {
 		gone(piece.GetGoneMs())
 		more := yieldEvents(piece.GetEvents(), &r.Count, take)
 		if !left {
@@ -128,9 +129,9 @@ func (g *Groups) Replay(
 		return e
 	}
 	running := uint64(0)
-	return g.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
+	return g.c.resumeWithProgress(ctx, progress, func(s *transport.Server, report func(uint64)) *Error {
 		before := running
-		_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r,
+		_, e := transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).Replay, r,
 			func(piece *almanacv1.EventsReplayResponse) bool {
 				o.notifyGone(piece.GetGoneMs())
 				r.Token = piece.GetToken()
@@ -145,4 +146,26 @@ func (g *Groups) Replay(
 			})
 		return e
 	})
+}
+
+// resumeWithProgress is like Pool.Resume, but for a write that reports progress. Each attempt
+// calls its `report` callback with the number of events that it has changed so far.
+// resumeWithProgress adds the counts of earlier attempts, and passes the total to the `progress`
+// callback.
+func (c *Client) resumeWithProgress(
+	ctx context.Context, progress func(done uint64), attempt func(s *transport.Server, report func(done uint64)) *Error,
+) error {
+	total := uint64(0)
+	failed := c.pool.Resume(ctx, retry.Rerunnable, func(s *transport.Server) (bool, *Error) {
+		before := total
+		e := attempt(s, func(done uint64) {
+			total = before + done
+			progress(total)
+		})
+		return total > before, e
+	})
+	if failed != nil {
+		return failed
+	}
+	return nil
 }

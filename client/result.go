@@ -10,8 +10,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/results"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // JobError says why a job has no result.
@@ -84,7 +84,7 @@ func (c *Client) awaitJob(
 		if _, err := c.await(ctx, g, []*almanacv1.EventRef{event}, 0); err != nil {
 			return nil, err
 		}
-		if e := retry.Sleep(ctx, c.opts.pause(n), rpcerr.FromStatus(shared)); e != nil {
+		if e := c.pool.Pause(ctx, n, rpcerr.FromStatus(shared)); e != nil {
 			return nil, e
 		}
 	}
@@ -123,8 +123,8 @@ func (c *Client) await(
 		return nil, e
 	}
 	response := new(almanacv1.RecordsAwaitResponse)
-	err := c.persist(ctx, wait, func(ctx context.Context, s *server) *Error {
-		return s.unary(ctx, almanacv1.Records_Await_FullMethodName, request, response)
+	err := c.pool.Persist(ctx, wait, func(ctx context.Context, s *transport.Server) *Error {
+		return s.Unary(ctx, almanacv1.Records_Await_FullMethodName, request, response)
 	})
 	if err != nil {
 		return nil, err
@@ -145,7 +145,7 @@ func (c *Client) awaitAll(
 	}
 	delivered := false
 	timeout := resultSilenceTimeout
-	return c.persist(ctx, resultStreamWait, func(ctx context.Context, s *server) *Error {
+	return c.pool.Persist(ctx, resultStreamWait, func(ctx context.Context, s *transport.Server) *Error {
 		if delivered { // A retry would fetch those results again. The next poll omits them.
 			return nil
 		}
@@ -153,8 +153,8 @@ func (c *Client) awaitAll(
 		defer cancel()
 		silence := time.AfterFunc(timeout, cancel)
 		var invalid *Error
-		open := almanacv1.NewRecordsClient(s.conn).AwaitAll
-		_, e := streamed(ctx, open, request, func(response *almanacv1.RecordsAwaitResponse) bool {
+		open := almanacv1.NewRecordsClient(s.Conn).AwaitAll
+		_, e := transport.Streamed(ctx, open, request, func(response *almanacv1.RecordsAwaitResponse) bool {
 			silence.Reset(timeout)
 			invalid = checkIndexes(response, len(events))
 			if invalid != nil {

@@ -12,13 +12,14 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // ScanOptions are the settings of a scan.
 type ScanOptions struct {
 	Revision uint64 // the revision to read at; 0 means the current one
 	KeysOnly bool
-	Reverse  bool // scan in descending key order
+	Reverse  bool // scanAttempt in descending key order
 }
 
 // Scan iterates in order over all keys of a span, reading at a single revision. It streams the
@@ -32,12 +33,12 @@ func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 			Revision:     o.Revision,
 			KeysOnly:     o.KeysOnly,
 			Reverse:      o.Reverse,
-			SameKeyspace: kv.patience == transactional, // o.Revision is then the transaction's snapshot
+			SameKeyspace: kv.patience == transport.Transactional, // o.Revision is then the transaction's snapshot
 		}
 		r.Start, r.End = span.bounds()
-		a := attempts{c: kv.c, patience: kv.patience}
-		e := a.resume(ctx, func(s *server) (bool, *Error) {
-			found, e := s.scan(ctx, r, yield)
+		a := transport.Call{Pool: kv.c.pool, Patience: kv.patience}
+		e := a.Resume(ctx, func(s *transport.Server) (bool, *Error) {
+			found, e := scanAttempt(ctx, s, r, yield)
 			if found && len(r.End) > 0 && bytes.Compare(r.Start, r.End) >= 0 {
 				return true, nil // all keys of the span have arrived, so any later error does not matter
 			}
@@ -49,15 +50,16 @@ func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 	}
 }
 
-// scan makes one attempt at a scan. As keys arrive, it removes them from the span of the request r,
-// so that a retry resumes where this attempt stopped. The result `found` is true if any keys
-// arrived. The error is nil if the scan reached the end of the span, or if yield returned false.
-func (s *server) scan(
-	ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
+// scanAttempt makes one attempt at a scan. As keys arrive, it removes them from the span of the
+// request r, so that a retry resumes where this attempt stopped. The result `found` is true if any
+// keys arrived. The error is nil if the scan reached the end of the span, or if yield returned
+// false.
+func scanAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
 ) (found bool, e *Error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewKVClient(s.conn).
+	stream, err := almanacv1.NewKVClient(s.Conn).
 		Scan(ctx, r, grpc.ForceCodecV2(chunkCodec{encoding.GetCodecV2("proto")}))
 	for c := (chunk{}); err == nil; {
 		if err = stream.RecvMsg(&c); err != nil {

@@ -86,7 +86,7 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 // Get returns a schedule. It fails with [ReasonNotFound] if there is none.
 func (s *Schedules) Get(ctx context.Context, topic, name string) (Schedule, error) {
 	request, response := &almanacv1.SchedulesGetRequest{Topic: topic, Name: name}, new(almanacv1.SchedulesGetResponse)
-	if err := s.c.unary(ctx, retry.Idempotent, almanacv1.Schedules_Get_FullMethodName, request, response); err != nil {
+	if err := s.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Schedules_Get_FullMethodName, request, response); err != nil {
 		return Schedule{}, err
 	}
 	return scheduleOf(name, response.GetSchedule()), nil
@@ -99,7 +99,7 @@ func (s *Schedules) List(ctx context.Context, topic string) iter.Seq2[Schedule, 
 		for after := ""; ; {
 			request, page := &almanacv1.SchedulesListRequest{Topic: topic, After: after},
 				new(almanacv1.SchedulesListResponse)
-			if err := s.c.unary(ctx, retry.Unhedged, almanacv1.Schedules_List_FullMethodName, request, page); err != nil {
+			if err := s.c.pool.Unary(ctx, retry.Unhedged, almanacv1.Schedules_List_FullMethodName, request, page); err != nil {
 				yield(Schedule{}, err)
 				return
 			}
@@ -137,7 +137,7 @@ func (s *Schedules) Delete(ctx context.Context, topic, name string) error {
 func (s *Schedules) change(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
-	err := s.c.unaryWriteWithRetries(ctx, id, method, request, response)
+	err := s.c.pool.Write(ctx, id, method, request, response)
 	if e, ok := errors.AsType[*Error](err); ok && e.Reason == ReasonUnknownOutcome {
 		e.Remedy = "check the schedule with `almanac schedule show`, or repeat the call, which is safe"
 	}

@@ -13,27 +13,24 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
-
-// stableStreamAge is how long a stream must stay open to reset the reconnect backoff.
-const stableStreamAge = 5 * time.Second
 
 // run keeps the subscription connected until the caller closes it or an error ends it.
 func (s *Subscription) run(ctx context.Context) {
 	defer close(s.done)
 	defer s.cancel()
 	go s.supervise(ctx)
-	a := attempts{c: s.c}
+	a := transport.Call{Pool: s.c.pool}
 	for n := 0; ; n++ {
-		server, e := a.reach(ctx, a.server())
+		node, e := a.Connect(ctx)
 		began := time.Now()
 		streamFailed := false // Close does not wait for a cluster that refuses all connections.
 		if e == nil {
-			e = s.session(ctx, server)
+			e = s.session(ctx, node)
 			streamFailed = e != nil
 		}
 		if s.finished(streamFailed) {
@@ -48,13 +45,13 @@ func (s *Subscription) run(ctx context.Context) {
 		}
 		s.streamErr = e
 		s.mu.Unlock()
-		if time.Since(began) > stableStreamAge {
+		if time.Since(began) > transport.StableStreamAge {
 			n = 0
 		}
 		if s.joinedBefore() {
-			e = s.resume(ctx, &a, server, e, n)
+			e = a.HandleStreamFailure(ctx, node, e, n)
 		} else {
-			e = a.handleFailure(ctx, server, e)
+			e = a.HandleFailure(ctx, node, e)
 		}
 		if e != nil {
 			s.fail(e)
@@ -72,26 +69,6 @@ func (s *Subscription) joinedBefore() bool {
 	}
 }
 
-// resume decides whether to reconnect after a stream failed with the error e. If so, it waits for
-// the backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
-func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
-	broken := rpcerr.IsBrokenStream(e) || rpcerr.IsFromProxy(e)
-	if !retry.Transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
-		return e
-	}
-	a.unreachable.since = time.Time{} // restart the connect timeout for the next stream
-	a.next = s.c.hinted(e)
-	if a.next == nil && (retry.ShouldFailOver(e) || broken || e.Reason == ReasonDeadline) {
-		a.next = s.c.after(from)
-		s.c.reconnect(from)
-		// If the node has only lost this topic's leaders, the client's other calls must stay.
-		if !rpcerr.IsRejected(e) || e.Reason != ReasonUnavailable {
-			s.c.failOver(from)
-		}
-	}
-	return retry.Sleep(ctx, s.c.opts.pause(n), e)
-}
-
 func (s *Subscription) fail(e *Error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -101,7 +78,7 @@ func (s *Subscription) fail(e *Error) {
 
 // session runs one stream until it ends, or its node is silent. It returns nil if the server ended
 // the stream without an error.
-func (s *Subscription) session(ctx context.Context, node *server) *Error {
+func (s *Subscription) session(ctx context.Context, node *transport.Server) *Error {
 	ctx, cancel := context.WithCancel(ctx)
 	via, open := s.restart(ctx, node)
 	ended := make(chan *Error)
@@ -131,17 +108,17 @@ func (s *Subscription) session(ctx context.Context, node *server) *Error {
 	return e
 }
 
-func (s *Subscription) runStream(ctx context.Context, node *server, open *almanacv1.SubscribeRequest) *Error {
+func (s *Subscription) runStream(ctx context.Context, node *transport.Server, open *almanacv1.SubscribeRequest) *Error {
 	var sender sync.WaitGroup
 	defer sender.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewEventsClient(node.conn).Subscribe(ctx)
+	stream, err := almanacv1.NewEventsClient(node.Conn).Subscribe(ctx)
 	if err != nil {
 		return rpcerr.MarkNotSent(rpcerr.FromStatus(err))
 	}
 	s.mu.Lock()
-	s.heartbeat.received = node.meterOf(stream)
+	s.heartbeat.received = node.MeterOf(stream)
 	s.mu.Unlock()
 	if err := stream.Send(open); err != nil && !errors.Is(err, io.EOF) {
 		return rpcerr.FromStatus(err)
@@ -151,7 +128,7 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 		return rpcerr.FromStatus(err)
 	}
 	if wire.ViaProxy(stream) {
-		node.proxied.Store(true)
+		node.Proxied.Store(true)
 	}
 	opened := first.GetOpened()
 	if opened == nil {
@@ -208,7 +185,9 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 // restart resets the subscription's state for a new stream, and returns its connection and its
 // first message. It queues unconfirmed acks for resending. It also drops the prefetched events,
 // because the server will redeliver them.
-func (s *Subscription) restart(ctx context.Context, node *server) (*server, *almanacv1.SubscribeRequest) {
+func (s *Subscription) restart(
+	ctx context.Context, node *transport.Server,
+) (*transport.Server, *almanacv1.SubscribeRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.joinedBefore() { // a node checks the policy only for a member's first stream
@@ -220,8 +199,8 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 	// New ones may fail too, so the streams alternate between both kinds.
 	needsNewConnection := s.silentOpenings > 0 && s.heartbeat.via == s.node
 	s.heartbeat = heartbeat{via: node}
-	if node.proxied.Load() || needsNewConnection {
-		s.heartbeat.via = s.c.ownConnection(ctx, node)
+	if node.Proxied.Load() || needsNewConnection {
+		s.heartbeat.via = s.c.pool.OwnConnection(ctx, node)
 	}
 	s.node = node
 	for _, q := range s.updates {

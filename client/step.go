@@ -206,7 +206,7 @@ func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) 
 		if s.stored != nil {
 			break
 		}
-		if !again || retry.Sleep(ctx, s.job.sub.c.opts.pause(n), nil) != nil {
+		if !again || s.job.sub.c.pool.Pause(ctx, n, nil) != nil {
 			return zero, failure
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -130,11 +131,11 @@ type Subscription struct {
 	streamErr *Error    // the error that explains why the subscription currently has no stream
 	notice    *Error    // why the server last said it is not delivering events; cleared by the next delivery
 
-	memberID           uint64  // identifies this member across its streams
-	streams            uint32  // number of streams opened so far
-	keepsEvents        bool    // see almanacv1.SubscribeOpened
-	keepsUntilDeadline bool    // likewise
-	node               *server // of the current or the last stream
+	memberID           uint64            // identifies this member across its streams
+	streams            uint32            // number of streams opened so far
+	keepsEvents        bool              // see almanacv1.SubscribeOpened
+	keepsUntilDeadline bool              // likewise
+	node               *transport.Server // of the current or the last stream
 	heartbeat          heartbeat
 	reachedAllAt       time.Time // below feature level 6, when a pong last showed contact with all leaders
 	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
@@ -169,7 +170,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		},
 		answers: newAnswerSet(), updates: map[updateKey]*updateQueue{}, extending: map[uint64][]extension{},
 	}
-	ctx, stop := e.c.withTimeout(ctx)
+	ctx, stop := e.c.pool.WithTimeout(ctx)
 	defer stop()
 	go s.run(life)
 	select {

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // The client rejects invalid UTF-8 in any string field before it sends anything.
@@ -11,7 +12,7 @@ func TestInvalidTextIsAnInvalidArgument(t *testing.T) {
 	s, c := start(t)
 	ctx := t.Context()
 	const bad = "bad\xff"
-	large := make([]byte, maxStreamPublishBytes+1) // large publishes use another path
+	large := make([]byte, transport.MaxStreamPublishBytes+1) // large publishes use another path
 	publish := func(topic string, events ...NewEvent) func() error {
 		return func() error { _, err := c.Events.Publish(ctx, topic, events...); return err }
 	}

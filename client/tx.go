@@ -12,8 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // Tx is the transaction that [Client.Update] passes to its callback. It reads keys from one
@@ -61,7 +61,7 @@ type txKey struct{ keyspace, key string }
 //
 // The keys may be in any keyspaces (see [Tx.WithKeyspace]), and the events in any topics.
 func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64, err error) {
-	ctx, cancel := c.withTimeout(ctx)
+	ctx, cancel := c.pool.WithTimeout(ctx)
 	defer cancel()
 	return c.update(ctx, f)
 }
@@ -90,7 +90,7 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		if !outdated(err) {
 			return revision, err
 		}
-		if e := retry.Sleep(ctx, c.opts.pause(n), rpcerr.FromStatus(err)); e != nil {
+		if e := c.pool.Pause(ctx, n, rpcerr.FromStatus(err)); e != nil {
 			return 0, e
 		}
 	}
@@ -131,7 +131,7 @@ func (kv *KV) revision(ctx context.Context) (uint64, error) {
 
 // kv returns the KV through which the transaction calls the cluster.
 func (t *transaction) kv(keyspace string) *KV {
-	return &KV{c: t.c, keyspace: keyspace, patience: transactional}
+	return &KV{c: t.c, keyspace: keyspace, patience: transport.Transactional}
 }
 
 // WithKeyspace returns a Tx that belongs to the same transaction but operates on another keyspace.

@@ -13,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // allWrites has a call for each way in which the client sends a write. Topic "t" must exist.
@@ -27,7 +28,7 @@ var allWrites = map[string]func(context.Context, *Client) error{
 	},
 	"publish": func(ctx context.Context, c *Client) error { return second(c.Events.Publish(ctx, "t", NewEvent{})) },
 	"large publish": func(ctx context.Context, c *Client) error {
-		return second(c.Events.Publish(ctx, "t", NewEvent{Payload: make([]byte, 2*maxStreamPublishBytes)}))
+		return second(c.Events.Publish(ctx, "t", NewEvent{Payload: make([]byte, 2*transport.MaxStreamPublishBytes)}))
 	},
 	"cancel": func(ctx context.Context, c *Client) error {
 		return second(c.Events.Cancel(ctx, "t", EventRef{MessageID: "e"}))

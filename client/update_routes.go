@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"google.golang.org/grpc/connectivity"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // An update uses only a connection that is ready. A firewall may hide the discovered nodes, and a
@@ -12,32 +12,34 @@ import (
 
 // updateRoute is the connection of one call of UpdateDeliveries.
 type updateRoute struct {
-	node         *server
-	via          *server   // normally the node's second connection
-	besideStream bool      // `via` is the stream's connection instead
-	checkedAt    time.Time // when the call began, or was last found to be slow
-	received     byteMeter // last read at that time
+	node         *transport.Server
+	via          *transport.Server   // normally the node's second connection
+	besideStream bool                // `via` is the stream's connection instead
+	checkedAt    time.Time           // when the call began, or was last found to be slow
+	received     transport.ByteMeter // last read at that time
 }
 
 // routeUpdates returns a route to the first possible node, or nil. It skips busy connections.
-func (s *Subscription) routeUpdates(ctx context.Context, first *server, busy map[*server]*updateRoute) *updateRoute {
-	for _, node := range s.c.candidates(first) {
+func (s *Subscription) routeUpdates(
+	ctx context.Context, first *transport.Server, busy map[*transport.Server]*updateRoute,
+) *updateRoute {
+	for _, node := range s.c.pool.Candidates(first) {
 		route := s.routeTo(ctx, node)
 		if route != nil && busy[route.via] == nil {
 			route.checkedAt = time.Now()
-			route.received = route.via.meter()
+			route.received = route.via.Meter()
 			return route
 		}
 	}
 	return nil
 }
 
-func (s *Subscription) routeTo(ctx context.Context, node *server) *updateRoute {
-	second, err := s.c.secondConnection(node)
+func (s *Subscription) routeTo(ctx context.Context, node *transport.Server) *updateRoute {
+	second, err := s.c.pool.SecondConnection(node)
 	if err != nil { // The client is closed.
 		return nil
 	}
-	if second.readySoon(ctx) {
+	if second.ReadySoon(ctx) {
 		return &updateRoute{node: node, via: second}
 	}
 	s.mu.Lock()
@@ -48,13 +50,6 @@ func (s *Subscription) routeTo(ctx context.Context, node *server) *updateRoute {
 	return &updateRoute{node: node, via: s.heartbeat.via, besideStream: true}
 }
 
-// readySoon waits briefly for a connection. If that is not ready, its dial continues.
-func (s *server) readySoon(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, connectPause)
-	defer cancel()
-	return s.conn.GetState() != connectivity.TransientFailure && s.connected(ctx) == nil
-}
-
 // renewRoute dials the node of a slow call again if its connection is silent, or if a new one may
 // lead to another node. It reports whether another call on the route is worthwhile.
 func (s *Subscription) renewRoute(route *updateRoute) bool {
@@ -62,8 +57,8 @@ func (s *Subscription) renewRoute(route *updateRoute) bool {
 		return true
 	}
 	route.checkedAt = time.Now()
-	if route.received.read() == 0 {
-		return route.via.redial()
+	if route.received.Read() == 0 {
+		return route.via.Redial()
 	}
-	return s.c.reconnect(route.via)
+	return s.c.pool.Reconnect(route.via)
 }

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
 // Behind a load balancer, only a new connection reaches another node.
@@ -24,9 +26,8 @@ func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
 }
 
 func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{level6: true, nodes: []string{DefaultEndpoint}}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		discoverNode(s.c, s.c.current())
 		if err := errors.Join(s.Ack(e), s.Flush(within(t, time.Minute))); err != nil {
 			t.Fatal(err)
 		}
@@ -42,10 +43,20 @@ func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
 	})
 }
 
-func discoverNode(c *Client, node *server) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.nodes = append(c.nodes, node)
+// nodeList reports nodes without any routes.
+type nodeList struct {
+	almanacv1.UnimplementedClusterServer
+	addresses []string
+}
+
+func (l nodeList) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
+	m := &almanacv1.RoutesResponse{Complete: true}
+	for i, address := range l.addresses {
+		m.Nodes = append(m.Nodes, &almanacv1.Node{NodeId: uint64(i + 1), Address: address})
+	}
+	err := stream.Send(m)
+	<-stream.Context().Done()
+	return err
 }
 
 func wantHeld(t *testing.T, s *Subscription, e *Event) {
@@ -60,9 +71,8 @@ func wantHeld(t *testing.T, s *Subscription, e *Event) {
 }
 
 func TestMemberNeedsNoNewConnection(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{level6: true, nodes: []string{DefaultEndpoint}}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		discoverNode(s.c, s.c.current())
 		f.full.Store(true)
 		f.frozen.Store(true)
 		time.AfterFunc(8*time.Second, func() { f.frozen.Store(false) })
@@ -72,10 +82,10 @@ func TestMemberNeedsNoNewConnection(t *testing.T) {
 
 func TestExtensionsSkipNodesBehindAFirewall(t *testing.T) {
 	f := &slowEvents{level6: true}
+	for i := range 9 {
+		f.nodes = append(f.nodes, fmt.Sprintf("hidden%d:7400", i))
+	}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		for i := range 9 {
-			discoverNode(s.c, must[*server](t)(s.c.server(fmt.Sprintf("hidden%d:7400", i))))
-		}
 		wantHeld(t, s, e)
 	})
 }

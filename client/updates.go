@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -24,6 +24,9 @@ const (
 	// maxUpdateBytes keeps a call below a proxy's usual limit of 1 MiB, with its framing.
 	maxUpdateBytes = 960 << 10
 )
+
+// updateTimeout limits one call.
+const updateTimeout = 10 * time.Second
 
 // update is a change to one delivery. Its functions are called with Subscription.mu held.
 type update struct {
@@ -45,8 +48,8 @@ type updateKey struct {
 
 // updateQueue holds the unconfirmed updates of one key. The mutex of the Subscription protects it.
 type updateQueue struct {
-	list []*update // a goroutine runs sendUpdates while this is not empty
-	node *server   // where the last call succeeded, if it was during the current stream
+	list []*update         // a goroutine runs sendUpdates while this is not empty
+	node *transport.Server // where the last call succeeded, if it was during the current stream
 	// window stays open for extensions, which are urgent, and are dropped at their deadlines.
 	window sendWindow
 }
@@ -80,7 +83,7 @@ func (s *Subscription) queueUpdate(partition uint32, u *update) {
 	if len(q.list) == 1 {
 		first := s.node
 		if !key.extension { // The stream has already tried its own node.
-			first = s.c.after(first)
+			first = s.c.pool.After(first)
 		}
 		go s.sendUpdates(q, cmp.Or(q.node, first))
 	}
@@ -94,22 +97,22 @@ func updateDelay(ackDeadline time.Duration) time.Duration {
 
 // sendUpdates empties a queue. A slow call continues beside the next one, because the cause may be
 // a slow commit, which would be no faster elsewhere.
-func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
+func (s *Subscription) sendUpdates(q *updateQueue, next *transport.Server) {
 	ctx, cancel := context.WithCancel(s.life)
 	defer cancel()
-	finished, busy := make(chan *updateCall), map[*server]*updateRoute{}
+	finished, busy := make(chan *updateCall), map[*transport.Server]*updateRoute{}
 	for failures, limit := 0, maxUpdates; ctx.Err() == nil; {
 		updates := s.wantedUpdates(q, limit)
 		if len(updates) == 0 {
 			return
 		}
 		delay := updateDelay(s.AckDeadline())
-		maps.DeleteFunc(busy, func(_ *server, route *updateRoute) bool {
+		maps.DeleteFunc(busy, func(_ *transport.Server, route *updateRoute) bool {
 			return time.Since(route.checkedAt) >= delay && s.renewRoute(route)
 		})
 		if route := s.routeUpdates(ctx, next, busy); route != nil {
 			busy[route.via] = route
-			next = s.c.after(route.node)
+			next = s.c.pool.After(route.node)
 			go s.callUpdate(ctx, &updateCall{updateRoute: route, updates: updates}, finished)
 		} else {
 			delay = membertime.Ping // A connection may become ready.
@@ -124,13 +127,13 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 				continue
 			}
 			if !call.besideStream {
-				s.c.reconnect(call.via)
+				s.c.pool.Reconnect(call.via)
 			}
 			if call.err != nil && call.err.Reason == ReasonTooLarge {
 				limit = max(len(call.updates)/2, 1)
 			}
 			// A permanent error also ends the stream, and with it ctx.
-			_ = retry.Sleep(ctx, s.c.opts.pause(failures), nil)
+			_ = s.c.pool.Pause(ctx, failures, nil)
 			failures++
 		}
 	}
@@ -156,9 +159,9 @@ func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finishe
 	for _, u := range call.updates {
 		request.Updates = append(request.Updates, u.message)
 	}
-	limited, cancel := context.WithTimeout(ctx, defaultRetryFor)
+	limited, cancel := context.WithTimeout(ctx, updateTimeout)
 	defer cancel()
-	call.err = call.via.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
+	call.err = call.via.Unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
 	select {
 	case finished <- call:
 	case <-ctx.Done():

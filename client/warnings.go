@@ -14,11 +14,11 @@ import (
 // noClient reports the warnings of the calls that work without a client: those for the outbox.
 var noClient = new(Client)
 
-func (c *Client) logger() *slog.Logger { return cmp.Or(c.opts.Logger, slog.Default()) }
+func (c *Client) logger() *slog.Logger { return cmp.Or(c.log, slog.Default()) }
 
 func (c *Client) warn(message string) {
-	if c.opts.Warn != nil {
-		c.opts.Warn(message)
+	if c.onWarning != nil {
+		c.onWarning(message)
 	} else {
 		c.logger().Warn("almanac: " + message)
 	}

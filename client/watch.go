@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
 // WatchOptions are the settings of a watch.
@@ -43,15 +44,15 @@ func (kv *KV) Watch(ctx context.Context, span Span, o WatchOptions) iter.Seq2[Ke
 		w.request.Start, w.request.End = span.bounds()
 		for {
 			w.failures++
-			e := kv.c.resume(ctx, retry.Idempotent, func(s *server) (bool, *Error) {
-				return streamed(ctx, almanacv1.NewKVClient(s.conn).Watch, w.request, w.take)
+			e := kv.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) {
+				return transport.Streamed(ctx, almanacv1.NewKVClient(s.Conn).Watch, w.request, w.take)
 			})
 			if e == nil {
 				return
 			}
-			resumable := w.request.StartedAt != 0 && retry.Transient(e) && kv.c.opts.RetryFor >= 0
-			if ctx.Err() == nil && (resumable || kv.c.opts.auth.shouldRelogin(e, w.failures)) {
-				e = retry.Sleep(ctx, kv.c.opts.pause(w.failures), e)
+			resumable := w.request.StartedAt != 0 && retry.Transient(e) && kv.c.pool.Options.RetryFor >= 0
+			if ctx.Err() == nil && (resumable || kv.c.pool.ShouldRelogin(e, w.failures)) {
+				e = kv.c.pool.Pause(ctx, w.failures, e)
 			}
 			if e != nil {
 				yield(KeyChange{}, e)

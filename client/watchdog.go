@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
@@ -19,8 +20,8 @@ const minDataBytes = 4 << 10
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
-	via       *server // the stream's connection, which may be its own
-	received  byteMeter
+	via       *transport.Server // the stream's connection, which may be its own
+	received  transport.ByteMeter
 	opened    bool      // the node has confirmed the stream
 	responded bool      // it has done that, or has sent a pong, since the last ping
 	token     uint64    // of the latest pong
@@ -55,7 +56,7 @@ func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > wire.ProxyBodyByte
 
 // countSent updates heartbeat.proxiedBytes. The caller must hold s.mu.
 func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
-	if !s.heartbeat.via.proxied.Load() {
+	if !s.heartbeat.via.Proxied.Load() {
 		return
 	}
 	for _, request := range requests {
@@ -66,7 +67,7 @@ func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
 // watch pings the node of the current stream. It returns true when the node is silent, and false
 // when ctx ends. The node may take `patience` longer to open the stream.
 func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silent bool) {
-	s.c.followSoon() // discovers the other nodes
+	s.c.pool.FollowSoon() // discovers the other nodes
 	// Counting intervals, not time, keeps a pause of this process from condemning the node.
 	for silence := -patience; !silent; {
 		select {
@@ -77,7 +78,7 @@ func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silen
 		silence += membertime.Ping
 
 		s.mu.Lock()
-		if s.showsLife(s.heartbeat.received.read()) {
+		if s.showsLife(s.heartbeat.received.Read()) {
 			silence = min(silence, 0)
 			if s.heartbeat.opened {
 				silence = 0
@@ -105,7 +106,7 @@ func (s *Subscription) showsLife(bytes uint64) bool {
 		// Below feature level 6, a node withholds its pongs when a leader is about to take its
 		// events back. The other leaders may still deliver.
 		return false
-	case s.heartbeat.via.proxied.Load():
+	case s.heartbeat.via.Proxied.Load():
 		// A proxy sends control frames itself, and the main connection also carries other nodes'
 		// data.
 		return s.heartbeat.via != s.node && bytes >= minDataBytes

@@ -173,9 +173,9 @@ func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
 func TestBytesOfAnotherConnectionDoNotKeepAStreamAlive(t *testing.T) {
 	f := &slowEvents{level6: true}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
-		<-time.After(minConnectionAge)
+		<-time.After(time.Second) // A younger connection is not replaced.
 		f.forgotten.Store(f.dials.Load())
-		s.c.reconnect(s.c.current())
+		s.c.pool.Reconnect(s.node)
 		synctest.Wait()
 		other := must[*Subscription](t)(s.c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"}))
 		defer other.cancel()

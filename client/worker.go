@@ -55,7 +55,7 @@ func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOption
 	} else {
 		err = unlessStopped(ctx, err)
 	}
-	closing, cancel := c.withTimeout(context.WithoutCancel(ctx))
+	closing, cancel := c.pool.WithTimeout(context.WithoutCancel(ctx))
 	defer cancel()
 	closed := make(chan error)
 	for _, s := range subs { // Each one may wait for a silent node.
@@ -81,7 +81,7 @@ func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
 		err := start()
 		e, ok := errors.AsType[*Error](err)
 		down := ok && (retry.Transient(e) || e.Reason == ReasonUnknownOutcome)
-		if !down || retry.Sleep(ctx, c.opts.pause(n), nil) != nil {
+		if !down || c.pool.Pause(ctx, n, nil) != nil {
 			return err
 		}
 		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",

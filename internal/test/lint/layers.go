@@ -157,7 +157,7 @@ func mayImport(from, to string) bool {
 	switch {
 	case b == tests || b == noLayer:
 		return false
-	case from == "client" && to == "internal/core/membertime": // both sides of a stream need its constants
+	case isUnder(from, "client") && to == "internal/core/membertime": // both sides of a stream need its constants
 		return true
 	case a == public:
 		return isUnder(to, "api") || !isUnder(from, "api") && isUnder(to, "client")

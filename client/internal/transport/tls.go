@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"bytes"
@@ -29,7 +29,7 @@ const (
 
 // tlsCredentials encrypts the connections to a server. If there is a client certificate, it also
 // authenticates the client (mutual TLS).
-type tlsCredentials struct{ *server }
+type tlsCredentials struct{ *Server }
 
 // ClientHandshake implements credentials.TransportCredentials. It reloads the certificates for each
 // connection, so a program picks up rotated certificates without a restart.
@@ -52,13 +52,13 @@ func (p tlsCredentials) ClientHandshake(
 		State:          conn.ConnectionState(),
 		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
 	}
-	return &tlsConn{Conn: conn, server: p.server}, info, nil
+	return &tlsConn{Conn: conn, server: p.Server}, info, nil
 }
 
 func (p tlsCredentials) handshake(ctx context.Context, authority string, raw net.Conn) (*tls.Conn, error) {
 	c, err := tlsConfig(p.certs)
 	if err != nil {
-		return nil, rpcerr.Wrap(err, &Error{Reason: ReasonInvalid,
+		return nil, rpcerr.Wrap(err, &rpcerr.Error{Reason: rpcerr.ReasonInvalid,
 			Message: "the certificates in " + p.certs + " cannot be used: " + err.Error(),
 			Remedy:  "specify a directory that contains " + caFile + ", " + certFile + " and " + keyFile + " (--certs)",
 		})
@@ -92,7 +92,7 @@ func (p tlsCredentials) OverrideServerName(string) error { return nil }
 // handshake, so a rejection arrives as an alert on the first read.
 type tlsConn struct {
 	*tls.Conn
-	server      *server
+	server      *Server
 	certChecked bool // accessed only by the reading goroutine
 }
 
@@ -148,9 +148,9 @@ func readPEM(dir, name string) ([]byte, error) {
 
 // explainTLS rewrites e to explain why the TLS connection failed. It returns false, and leaves e
 // unchanged, if the failure is unrelated to TLS.
-func explainTLS(e *Error, d *dialResult, s *server) bool {
+func explainTLS(e *rpcerr.Error, d *dialResult, s *Server) bool {
 	err, address, certs := d.err, s.address, s.certs
-	var own *Error
+	var own *rpcerr.Error
 	var record tls.RecordHeaderError
 	var host x509.HostnameError
 	var foreign x509.UnknownAuthorityError
@@ -189,7 +189,7 @@ func explainTLS(e *Error, d *dialResult, s *server) bool {
 	default:
 		return false
 	}
-	e.Reason = ReasonInvalid
+	e.Reason = rpcerr.ReasonInvalid
 	rpcerr.Wrap(err, e)
 	return true
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // authenticator attaches a bearer token to each call. It uses Options.Token, or else logs in with
@@ -37,7 +38,7 @@ type authenticator struct {
 const loginPatience = 2 * time.Second
 
 // attachToken adds the bearer token to the context of a call. It logs in through conn if necessary.
-func (p *authenticator) attachToken(
+func (a *authenticator) attachToken(
 	ctx context.Context, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
 	// Send no token with a login, because older servers reject a login that carries an expired
@@ -45,10 +46,10 @@ func (p *authenticator) attachToken(
 	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
 	}
-	token := p.token
-	if p.user != "" {
+	token := a.token
+	if a.user != "" {
 		var err error
-		if token, err = p.loginToken(ctx, conn); err != nil {
+		if token, err = a.loginToken(ctx, conn); err != nil {
 			return ctx, err
 		}
 	}
@@ -60,113 +61,114 @@ func (p *authenticator) attachToken(
 
 // loginToken returns the current login token. It logs in if there is no token, or if the token is
 // due for renewal. The calls of one connection share a login, but never wait for that of another.
-func (p *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (a *authenticator) loginToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	for ctx.Err() == nil {
-		if p.login != "" && time.Now().Before(p.renewAt) {
-			return p.login, nil
+		if a.login != "" && time.Now().Before(a.renewAt) {
+			return a.login, nil
 		}
-		if p.loginErr != nil && time.Since(p.rejectedAt) < time.Second {
-			return "", p.loginErr
+		if a.loginErr != nil && time.Since(a.rejectedAt) < time.Second {
+			return "", a.loginErr
 		}
-		pending := p.logins[conn]
+		pending := a.logins[conn]
 		if pending == nil || pending.Err() != nil {
-			return p.logIn(ctx, conn)
+			return a.logIn(ctx, conn)
 		}
-		p.mu.Unlock()
+		a.mu.Unlock()
 		select {
 		case <-pending.Done():
 		case <-ctx.Done():
 		}
-		p.mu.Lock()
+		a.mu.Lock()
 	}
 	return "", status.FromContextError(ctx.Err()).Err()
 }
 
-// logIn obtains a new token. The caller must hold p.mu, which logIn releases during the call.
-func (p *authenticator) logIn(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+// logIn obtains a new token. The caller must hold a.mu, which logIn releases during the call.
+func (a *authenticator) logIn(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	pending, finish := context.WithTimeout(ctx, loginPatience)
 	defer finish()
-	if p.logins == nil {
-		p.logins = map[*grpc.ClientConn]context.Context{}
+	if a.logins == nil {
+		a.logins = map[*grpc.ClientConn]context.Context{}
 	}
-	p.logins[conn] = pending
+	a.logins[conn] = pending
 	began := time.Now()
-	p.mu.Unlock()
-	r, err := almanacv1.NewAccessClient(conn).Login(ctx, &almanacv1.LoginRequest{User: p.user, Password: p.password})
-	p.mu.Lock()
-	if p.logins[conn] == pending {
-		delete(p.logins, conn)
+	a.mu.Unlock()
+	r, err := almanacv1.NewAccessClient(conn).Login(ctx, &almanacv1.LoginRequest{User: a.user, Password: a.password})
+	a.mu.Lock()
+	if a.logins[conn] == pending {
+		delete(a.logins, conn)
 	}
-	if code := status.Code(err); code == codes.Unauthenticated || code == codes.ResourceExhausted && p.loginErr != nil {
+	if code := status.Code(err); code == codes.Unauthenticated || code == codes.ResourceExhausted && a.loginErr != nil {
 		if code == codes.Unauthenticated {
-			p.loginErr = err
+			a.loginErr = err
 		}
-		p.rejectedAt = began
-		return "", p.loginErr
+		a.rejectedAt = began
+		return "", a.loginErr
 	}
 	if err != nil {
 		return "", err
 	}
-	p.loginErr = nil
-	p.login, p.loggedInAt, p.renewAt = r.GetToken(), began,
+	a.loginErr = nil
+	a.login, a.loggedInAt, a.renewAt = r.GetToken(), began,
 		began.Add(time.Duration(r.GetLastsMs())*time.Millisecond*4/5)
-	return p.login, nil
+	return a.login, nil
 }
 
 // onRenewal arranges for f to be called when the current login token is due for renewal. f receives
 // the token's remaining lifetime.
-func (p *authenticator) onRenewal(f func(left time.Duration)) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.login != "" {
-		lasts := p.renewAt.Sub(p.loggedInAt)
-		time.AfterFunc(time.Until(p.renewAt), func() { f(lasts / 4) })
+func (a *authenticator) onRenewal(f func(left time.Duration)) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.login != "" {
+		lasts := a.renewAt.Sub(a.loggedInAt)
+		time.AfterFunc(time.Until(a.renewAt), func() { f(lasts / 4) })
 	}
 }
 
-// shouldRelogin reports whether the client should log in again and reopen a stream that failed with
+// ShouldRelogin reports whether the client should log in again and reopen a stream that failed with
 // e. A new login helps if the login token has expired or was revoked. It does not help if the
 // client has just logged in and the stream keeps failing. `failures` is the number of consecutive
 // failures of the stream.
-func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
-	if e.Reason != ReasonUnauthenticated || p.user == "" {
+func (p *Pool) ShouldRelogin(e *rpcerr.Error, failures int) bool {
+	a := p.Options.auth
+	if e.Reason != rpcerr.ReasonUnauthenticated || a.user == "" {
 		return false
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.loginErr == nil && (failures < 3 || time.Since(p.loggedInAt) > time.Minute)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.loginErr == nil && (failures < 3 || time.Since(a.loggedInAt) > time.Minute)
 }
 
 // passwordRejected reports whether the last login failed because of a wrong password.
-func (p *authenticator) passwordRejected() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.loginErr != nil
+func (a *authenticator) passwordRejected() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.loginErr != nil
 }
 
 // observe inspects the error of a call and returns it unchanged. If the node rejected the login
 // token, observe discards the token, so that the next call logs in again.
-func (p *authenticator) observe(method string, err error) error {
-	if p.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {
-		p.forget()
+func (a *authenticator) observe(method string, err error) error {
+	if a.user != "" && method != almanacv1.Access_Login_FullMethodName && status.Code(err) == codes.Unauthenticated {
+		a.forget()
 	}
 	return err
 }
 
-func (p *authenticator) forget() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.login = ""
+func (a *authenticator) forget() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.login = ""
 }
 
-// watch wraps a stream, so that the error that ends the stream is passed to p.observe.
-func (p *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStream {
-	if p.user == "" {
+// watch wraps a stream, so that the error that ends the stream is passed to a.observe.
+func (a *authenticator) watch(method string, s grpc.ClientStream) grpc.ClientStream {
+	if a.user == "" {
 		return s
 	}
-	return &loginStream{s, p, method}
+	return &loginStream{s, a, method}
 }
 
 // loginStream is a stream that is authenticated with a login token.

@@ -1,7 +1,8 @@
-package client
+package transport
 
 import (
 	"cmp"
+	"context"
 	"encoding/binary"
 	"hash/fnv"
 	"math/rand/v2"
@@ -10,7 +11,65 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
+
+// Publish sends a request, with retries. Its events succeed or fail independently, so the function
+// `record` gets the response or the error of each attempt, and returns the error to retry, or nil.
+func (p *Pool) Publish(
+	ctx context.Context, request *almanacv1.PublishRequest,
+	record func(*almanacv1.PublishResponse, *rpcerr.Error) *rpcerr.Error,
+) *rpcerr.Error {
+	size := 0
+	for _, e := range request.Events {
+		size += EventBytes(e)
+	}
+	p.FollowSoon()
+	c := Call{
+		Pool: p, Class: retry.Deduplicated, ID: request.RequestId, began: time.Now(),
+		Target: Target{in: place{topic: request.Topic}, key: p.routePublish(request, size)},
+	}
+	for {
+		s, failure := c.Connect(ctx)
+		var response *almanacv1.PublishResponse
+		if failure == nil {
+			response, failure = c.publish(ctx, s, request, size)
+		}
+		failure = record(response, failure)
+		if failure == nil {
+			return nil
+		}
+		if e := c.HandleFailure(ctx, s, failure); e != nil {
+			return e
+		}
+	}
+}
+
+// MaxStreamPublishBytes is the size of the largest publish request that is sent on the shared
+// stream. A larger request would delay the other calls on the stream, so it uses a unary call.
+const MaxStreamPublishBytes = 64 << 10
+
+// publish makes one attempt to send the request. size is its estimated size in bytes.
+func (c *Call) publish(
+	ctx context.Context, s *Server, request *almanacv1.PublishRequest, size int,
+) (*almanacv1.PublishResponse, *rpcerr.Error) {
+	if size > MaxStreamPublishBytes {
+		response := new(almanacv1.PublishResponse)
+		return response, c.unaryWriteAttempt(ctx, s, almanacv1.Events_Publish_FullMethodName, request, response)
+	}
+	m, err := s.openStream(ctx)
+	if err != nil {
+		return nil, err
+	}
+	deadline, _ := ctx.Deadline()
+	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Publish{Publish: request}}
+	reply, err := c.streamAttempt(ctx, s, m, deadline, call)
+	if err != nil {
+		return nil, err
+	}
+	return reply.GetPublish(), nil
+}
 
 // partitioner is a sticky partitioner for events that have neither an ordering key nor a message
 // ID. Publishes that are close in time get the same partition, so that they are batched into the
@@ -77,9 +136,9 @@ func responsive(ranges []route, number uint32) bool {
 //
 // The result is a routing key, which directs the request to the node that leads the first event's
 // partition. The result is nil if the client does not know the topic's ranges.
-func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
-	ranges := c.routes.in(place{topic: r.GetTopic()})
-	number := c.partitioner.choose(ranges, bytes)
+func (p *Pool) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
+	ranges := p.routes.in(place{topic: r.GetTopic()})
+	number := p.partitioner.choose(ranges, bytes)
 	r.Partition = &number
 	if len(ranges) == 0 || len(r.GetEvents()) == 0 {
 		return nil
@@ -107,4 +166,14 @@ func partitionBound(decimal []byte) []byte {
 		return nil
 	}
 	return binary.BigEndian.AppendUint32(nil, uint32(n))
+}
+
+// EventBytes estimates the size of an event in a request.
+func EventBytes(e *almanacv1.NewEvent) int {
+	const framing = 16 // bytes of protobuf overhead per event; also a generous estimate for each header
+	n := framing + len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey())
+	for _, h := range e.GetHeaders() {
+		n += framing + len(h.GetName()) + len(h.GetValue())
+	}
+	return n
 }

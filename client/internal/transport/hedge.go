@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -36,13 +36,13 @@ const hedgeTimeout = time.Second
 //     abandons the attempt after a while, so that the caller can retry on another server.
 //
 // If no retries remain, the client never abandons the attempt.
-func (a *attempts) streamAttempt(
-	ctx context.Context, s *server, m *mux.Mux, deadline time.Time, call *almanacv1.StreamCall,
-) (*almanacv1.StreamReply, *Error) {
-	c, checkInterval := a.c, hedgeDelay
-	if a.id != nil {
+func (c *Call) streamAttempt(
+	ctx context.Context, s *Server, m *mux.Mux, deadline time.Time, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, *rpcerr.Error) {
+	p, checkInterval := c.Pool, hedgeDelay
+	if c.ID != nil {
 		checkInterval = writeStallTimeout
-		if e := c.requests.assign(ctx, deadline, m, a.id); e != nil {
+		if e := p.requests.assign(ctx, deadline, m, c.ID); e != nil {
 			return nil, e
 		}
 	}
@@ -50,13 +50,13 @@ func (a *attempts) streamAttempt(
 	if e := rpcerr.Expired(ctx, left); e != nil {
 		return nil, e
 	}
-	if s.proxied.Load() && proto.Size(call) > wire.ProxyBodyBytes {
+	if s.Proxied.Load() && proto.Size(call) > wire.ProxyBodyBytes {
 		reply, e, called := s.callUnary(ctx, deadline, call)
 		if called {
 			return reply, e
 		}
 	}
-	if a.target.to == Auto && a.id == nil {
+	if c.Target.to == Auto && c.ID == nil {
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())
 	}
@@ -67,17 +67,17 @@ func (a *attempts) streamAttempt(
 	reply, e, inFlight := m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	for checks := 1; inFlight; checks++ {
 		unresponsive := m.Unresponsive(f)
-		if a.id != nil && unresponsive {
-			c.failOver(s)
+		if c.ID != nil && unresponsive {
+			p.failOver(s)
 		}
 		switch {
-		case unresponsive && a.server() != s && !a.last() && a.waitedEnough(s, checks):
+		case unresponsive && c.server() != s && !c.last() && c.waitedEnough(s, checks):
 			if reply, e := m.Cancel(f); reply != nil || e != nil {
 				return reply, e
 			}
-			return nil, rpcerr.MarkUnknown(&Error{Reason: ReasonUnavailable, Message: "no response from " + s.address})
-		case a.id == nil:
-			if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, checks); done {
+			return nil, rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
+		case c.ID == nil:
+			if reply, e, done := p.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
 			}
 		}
@@ -87,31 +87,31 @@ func (a *attempts) streamAttempt(
 }
 
 // waitedEnough reports whether to abandon an attempt on an unresponsive server.
-func (a *attempts) waitedEnough(s *server, checks int) bool {
-	if a.id == nil {
+func (c *Call) waitedEnough(s *Server, checks int) bool {
+	if c.ID == nil {
 		return s.avoided()
 	}
 	const first = writeStallIntervals * writeStallTimeout
-	return time.Duration(checks)*writeStallTimeout >= retry.Backoff(first, 1024*first, a.n)
+	return time.Duration(checks)*writeStallTimeout >= retry.Backoff(first, 1024*first, c.n)
 }
 
 // hedge sends the read to a second server and returns whichever response arrives first. A client
 // hedges only one read at a time, which limits the extra load on a slow cluster. The boolean result
 // is false if no usable response has arrived yet; the first request is then still in flight.
-func (c *Client) hedge(
-	ctx context.Context, s *server, m *mux.Mux, f *mux.Flight, deadline time.Time, call *almanacv1.StreamCall, round int,
-) (*almanacv1.StreamReply, *Error, bool) {
-	others := c.candidates(s)[1:]
-	if len(others) == 0 || !c.hedging.CompareAndSwap(false, true) {
+func (p *Pool) hedge(
+	ctx context.Context, s *Server, m *mux.Mux, f *mux.Flight, deadline time.Time, call *almanacv1.StreamCall, round int,
+) (*almanacv1.StreamReply, *rpcerr.Error, bool) {
+	others := p.Candidates(s)[1:]
+	if len(others) == 0 || !p.hedging.CompareAndSwap(false, true) {
 		return nil, nil, false
 	}
-	defer c.hedging.Store(false)
+	defer p.hedging.Store(false)
 	other := others[round%len(others)]
 	ctx, cancel := context.WithTimeout(ctx, hedgeTimeout)
 	defer cancel()
 	type result struct {
 		reply *almanacv1.StreamReply
-		err   *Error
+		err   *rpcerr.Error
 	}
 	second := make(chan result, 1)
 	copied := proto.Clone(call).(*almanacv1.StreamCall)
@@ -133,7 +133,7 @@ func (c *Client) hedge(
 		_, _ = m.Cancel(f)
 		if unresponsive {
 			s.avoid()
-			c.used.CompareAndSwap(s, other)
+			p.used.CompareAndSwap(s, other)
 		}
 		return a.reply, a.err, true
 	}
@@ -142,19 +142,19 @@ func (c *Client) hedge(
 // unaryReadAttempt makes one attempt of a unary read. If another server is available, the first
 // three attempts time out after 250 ms, 1 s and 4 s. These short timeouts keep a frozen server from
 // blocking the read.
-func (a *attempts) unaryReadAttempt(
-	ctx context.Context, s *server, method string, request, response proto.Message,
-) *Error {
-	timeout := retry.Backoff(hedgeDelay, 16*hedgeDelay, 2*a.n)
-	if deadline, ok := ctx.Deadline(); a.n > 2 || a.last() ||
-		len(a.c.candidates(s)) == 1 || ok && time.Until(deadline) < timeout {
-		return s.unary(ctx, method, request, response)
+func (c *Call) unaryReadAttempt(
+	ctx context.Context, s *Server, method string, request, response proto.Message,
+) *rpcerr.Error {
+	timeout := retry.Backoff(hedgeDelay, 16*hedgeDelay, 2*c.n)
+	if deadline, ok := ctx.Deadline(); c.n > 2 || c.last() ||
+		len(c.Pool.Candidates(s)) == 1 || ok && time.Until(deadline) < timeout {
+		return s.Unary(ctx, method, request, response)
 	}
 	short, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	e := s.unary(short, method, request, response)
-	if e != nil && e.Reason == ReasonDeadline {
-		return rpcerr.MarkUnknown(&Error{Reason: ReasonUnavailable, Message: "no response from " + s.address})
+	e := s.Unary(short, method, request, response)
+	if e != nil && e.Reason == rpcerr.ReasonDeadline {
+		return rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
 	}
 	return e
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
@@ -22,7 +21,7 @@ const levelTimeout = 5 * time.Second
 //
 // It is not enough that this server knows the field, because the server could be rolled back before
 // the request arrives. The cluster's feature level, in contrast, never falls.
-func (s *server) checkLevel(ctx context.Context, request any) *Error {
+func (s *Server) checkLevel(ctx context.Context, request any) *rpcerr.Error {
 	m, ok := request.(proto.Message)
 	if !ok || needsNoLevel(m) {
 		return nil
@@ -34,14 +33,14 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 	ctx, cancel := context.WithTimeout(ctx, levelTimeout)
 	defer cancel()
 	response := new(almanacv1.LevelResponse)
-	e := s.unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
+	e := s.Unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
 	if e == nil && response.Level >= needed {
 		s.level.Store(response.Level)
 		return nil
 	}
-	if e == nil || e.Reason == ReasonUnimplemented { // releases up to level 4 lack the call
-		e = &Error{
-			Reason:  ReasonUnimplemented,
+	if e == nil || e.Reason == rpcerr.ReasonUnimplemented { // releases up to level 4 lack the call
+		e = &rpcerr.Error{
+			Reason:  rpcerr.ReasonUnimplemented,
 			Message: fmt.Sprintf("the field %s needs feature level %d, which the cluster lacks", field, needed),
 			Remedy:  rpcerr.RemedyFinalize,
 		}
@@ -64,8 +63,8 @@ func needsNoLevel(request proto.Message) bool {
 type levelStream struct {
 	grpc.ClientStream
 	ctx    context.Context
-	server *server
-	failed atomic.Pointer[Error]
+	server *Server
+	failed atomic.Pointer[rpcerr.Error]
 }
 
 // SendMsg implements grpc.ClientStream.
@@ -83,39 +82,6 @@ func (s *levelStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
 	if e := s.failed.Load(); err != nil && e != nil {
 		return e
-	}
-	return err
-}
-
-// Finalize finalizes a rolling upgrade, which enables the new release's features and rules out a
-// rollback. It returns when every node has converted its data directory. It is idempotent.
-func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
-	response := new(almanacv1.FinalizeResponse)
-	err := k.callNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
-		response, ReasonUnimplemented)
-	if ReasonOf(err) == ReasonUnimplemented {
-		return nil, &Error{
-			Reason:  ReasonInvalid,
-			Message: "cannot finalize the upgrade: every node that the client reached still runs the old release",
-			Remedy:  rpcerr.RemedyFinalize,
-		}
-	}
-	if err != nil {
-		return nil, err
-	}
-	return response, nil
-}
-
-// callNewerNode makes a call that must work during an upgrade. If a node rejects it with the reason
-// that an earlier release would give, the client tries its other nodes.
-func (k *Cluster) callNewerNode(
-	ctx context.Context, class retry.Class, method string, request, response proto.Message, tooOld Reason,
-) (err error) {
-	for _, s := range k.c.candidates(k.c.current()) {
-		k.c.used.Store(s)
-		if err = k.c.unary(ctx, class, method, request, response); ReasonOf(err) != tooOld {
-			break
-		}
 	}
 	return err
 }

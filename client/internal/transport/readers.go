@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"math"
@@ -27,7 +27,7 @@ func (p *readLoad) end(began time.Time) {
 
 // server returns the node that should receive a call for a key. It returns nil if the client does
 // not know that node or is not connected to it.
-func (r *routes) server(to ReadSource, in place, key []byte) *server {
+func (r *routes) server(to Source, in place, key []byte) *Server {
 	switch to {
 	case Leader:
 	case Auto:
@@ -57,8 +57,8 @@ const fewCalls = 32
 // batch of calls waiting to be sent, pickReader chooses it, so that the read joins the batch.
 // Otherwise pickReader picks two of the servers at random and returns the one with less load (the
 // power of two choices).
-func pickReader(all []*server) (best *server) {
-	var few [8]*server
+func pickReader(all []*Server) (best *Server) {
+	var few [8]*Server
 	list, fastest := few[:0], int64(math.MaxInt64/2)
 	for _, s := range all {
 		if s.failedRecently() || !s.ready() {
@@ -95,7 +95,7 @@ func pickReader(all []*server) (best *server) {
 
 // failedRecently reports whether the server failed so recently that load-balanced reads must still
 // avoid it (see readAvoidFor).
-func (s *server) failedRecently() bool {
+func (s *Server) failedRecently() bool {
 	until := s.avoidUntil.Load()
 	return until != 0 && time.Now().UnixNano() < until-int64(avoidFor-readAvoidFor)
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"bufio"
@@ -22,10 +22,10 @@ const defaultPort = "7400"
 
 // parseEndpoint returns the host:port address of an endpoint. An endpoint is HOST or HOST:PORT,
 // with an optional http:// or https:// prefix and an optional trailing slash.
-func parseEndpoint(endpoint string) (string, *Error) {
-	bad := func(problem string) (string, *Error) {
-		return "", &Error{
-			Reason:  ReasonInvalid,
+func parseEndpoint(endpoint string) (string, *rpcerr.Error) {
+	bad := func(problem string) (string, *rpcerr.Error) {
+		return "", &rpcerr.Error{
+			Reason:  rpcerr.ReasonInvalid,
 			Message: fmt.Sprintf("endpoint %q %s", endpoint, problem),
 			Remedy:  "write it as host:port, for example " + DefaultEndpoint,
 		}
@@ -88,7 +88,7 @@ type dialResult struct {
 }
 
 // dial connects to a server and records the result for later error messages.
-func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
+func (s *Server) dial(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := connect(ctx, address)
 	if err != nil || s.certs == "" { // with TLS, a success is recorded later, by ClientHandshake
 		s.lastDial.Store(&dialResult{err: err})
@@ -107,11 +107,11 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 // unreachable returns the error for a server that the client cannot connect to. If the port is
 // open, unreachable sends an HTTP probe to find out what listens there, so that the error is more
 // specific.
-func (s *server) unreachable(ctx context.Context) *Error {
-	e := rpcerr.MarkNotSent(&Error{
-		Reason:  ReasonUnavailable,
+func (s *Server) unreachable(ctx context.Context) *rpcerr.Error {
+	e := rpcerr.MarkNotSent(&rpcerr.Error{
+		Reason:  rpcerr.ReasonUnavailable,
 		Message: "cannot connect to a node at " + s.address,
-		Remedy:  RemedyUnreachable,
+		Remedy:  rpcerr.RemedyUnreachable,
 	})
 	d := s.lastDial.Load()
 	switch {
@@ -133,7 +133,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 			if s.certs != "" {
 				break
 			}
-			e.Reason = ReasonInvalid
+			e.Reason = rpcerr.ReasonInvalid
 			e.Message = s.address + " accepts only encrypted connections"
 			e.Remedy = remedyCerts
 		default:
@@ -146,8 +146,8 @@ func (s *server) unreachable(ctx context.Context) *Error {
 }
 
 // explainHTTPPort rewrites e to report that the address appears to be the HTTP port of a node.
-func explainHTTPPort(e *Error, address string) {
-	e.Reason = ReasonInvalid
+func explainHTTPPort(e *rpcerr.Error, address string) {
+	e.Reason = rpcerr.ReasonInvalid
 	e.Message = address + " speaks HTTP/1.1, so it may be the HTTP port of a node"
 	e.Remedy = "use the node's client address, which --listen sets: port " + defaultPort + " by default"
 }
@@ -171,7 +171,7 @@ func dialReason(err error) string {
 
 // speaksHTTP probes whether the server's address answers HTTP/1. It returns the status code of the
 // response, or 0 if there is no response.
-func (s *server) speaksHTTP(ctx context.Context) int {
+func (s *Server) speaksHTTP(ctx context.Context) int {
 	const timeout = 500 * time.Millisecond
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"slices"
@@ -41,18 +41,18 @@ func (r *reconnector) init(address string) {
 	r.lastAt = time.Now()
 }
 
-// reconnect gives the later calls to a server a new connection, unless its address is known to be
+// Reconnect gives the later calls to a server a new connection, unless its address is known to be
 // that of a single node. It reports whether the connection is now a recent one.
-func (c *Client) reconnect(s *server) bool {
-	c.mu.Lock()
-	direct := slices.ContainsFunc(c.nodes, func(n *server) bool { return n.address == s.address })
-	c.mu.Unlock()
-	return !direct && s.redial()
+func (p *Pool) Reconnect(s *Server) bool {
+	p.mu.Lock()
+	direct := slices.ContainsFunc(p.nodes, func(n *Server) bool { return n.address == s.address })
+	p.mu.Unlock()
+	return !direct && s.Redial()
 }
 
-// redial is like Client.reconnect, for any address.
-func (s *server) redial() bool {
-	if s.conn.GetState() != connectivity.Ready {
+// Redial is like Pool.Reconnect, for any address.
+func (s *Server) Redial() bool {
+	if s.Conn.GetState() != connectivity.Ready {
 		return false
 	}
 	r := &s.reconnector

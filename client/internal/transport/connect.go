@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -20,8 +20,8 @@ const (
 
 // reached is the result of connecting to one server.
 type reached struct {
-	server *server
-	err    *Error
+	server *Server
+	err    *rpcerr.Error
 }
 
 // unreachable is the state of a call that cannot connect to any server.
@@ -30,35 +30,38 @@ type unreachable struct {
 	notified bool      // Options.Trying has been called
 }
 
+// Connect returns a connected server for the call's next attempt.
+func (c *Call) Connect(ctx context.Context) (*Server, *rpcerr.Error) { return c.reach(ctx, c.server()) }
+
 // reach connects to a server and returns it. It tries the server `first` before any other. If that
 // connection fails or is slow, reach also dials the other servers, with a short delay between
 // dials. The server that connects soonest becomes the default server.
-func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
-	if first.conn.GetState() == connectivity.Ready {
+func (c *Call) reach(ctx context.Context, first *Server) (*Server, *rpcerr.Error) {
+	if first.Conn.GetState() == connectivity.Ready {
 		first.noteReady()
-		a.unreachable.since = time.Time{}
+		c.unreachable.since = time.Time{}
 		return first, nil
 	}
-	return a.dial(ctx, a.c.candidates(first))
+	return c.dial(ctx, c.Pool.Candidates(first))
 }
 
-func (s *server) noteReady() {
+func (s *Server) noteReady() {
 	if !s.worked.Load() { // Every call comes here, and a read does not contend.
 		s.worked.Store(true)
 	}
 }
 
 // dial connects to one of the candidates, and prefers the earlier ones.
-func (a *attempts) dial(ctx context.Context, candidates []*server) (*server, *Error) {
+func (c *Call) dial(ctx context.Context, candidates []*Server) (*Server, *rpcerr.Error) {
 	first := candidates[0]
-	if a.unreachable.since.IsZero() {
-		a.unreachable.since = time.Now()
+	if c.unreachable.since.IsZero() {
+		c.unreachable.since = time.Now()
 	}
-	within, cancel := context.WithDeadline(ctx, a.unreachable.since.Add(a.connectFor(ctx)))
+	within, cancel := context.WithDeadline(ctx, c.unreachable.since.Add(c.connectFor(ctx)))
 	defer cancel()
 	next := time.NewTimer(0) // fires when it is time to dial the next candidate
 	defer next.Stop()
-	quiet := time.NewTimer(time.Until(a.unreachable.since.Add(quietFor)))
+	quiet := time.NewTimer(time.Until(c.unreachable.since.Add(quietFor)))
 	defer quiet.Stop()
 	results := make(chan reached, len(candidates))
 	var failures []reached
@@ -72,12 +75,12 @@ func (a *attempts) dial(ctx context.Context, candidates []*server) (*server, *Er
 				next.Reset(connectPause)
 			}
 		case <-quiet.C:
-			a.notifyTrying(candidates)
+			c.notifyTrying(candidates)
 		case r := <-results:
 			if r.err == nil {
-				a.unreachable = unreachable{}
+				c.unreachable = unreachable{}
 				if r.server != first {
-					a.c.used.CompareAndSwap(first, r.server)
+					c.Pool.used.CompareAndSwap(first, r.server)
 				}
 				return r.server, nil
 			}
@@ -96,27 +99,27 @@ func (a *attempts) dial(ctx context.Context, candidates []*server) (*server, *Er
 
 // notifyTrying passes the candidates' addresses to the callback Options.Trying. It does so only
 // once per outage.
-func (a *attempts) notifyTrying(candidates []*server) {
-	if a.unreachable.notified || a.c.opts.Trying == nil {
+func (c *Call) notifyTrying(candidates []*Server) {
+	if c.unreachable.notified || c.Pool.Options.Trying == nil {
 		return
 	}
-	a.unreachable.notified = true
+	c.unreachable.notified = true
 	var addresses []string
 	for _, s := range candidates {
 		addresses = append(addresses, s.address)
 	}
-	a.c.opts.Trying(addresses)
+	c.Pool.Options.Trying(addresses)
 }
 
 // joinDialErrors combines the connection errors of several servers into one error. The combined
 // error is retryable unless all failures are permanent. A failure is permanent if, for example, a
 // program other than Almanac listens at the address.
-func joinDialErrors(failures []reached) *Error {
+func joinDialErrors(failures []reached) *rpcerr.Error {
 	e := *failures[0].err
 	messages := make([]string, len(failures))
 	for i, f := range failures {
 		messages[i] = f.err.Message
-		if f.err.Reason == ReasonUnavailable {
+		if f.err.Reason == rpcerr.ReasonUnavailable {
 			e.Reason, e.Remedy = f.err.Reason, f.err.Remedy
 			rpcerr.MarkNotSent(&e)
 		}
@@ -127,9 +130,9 @@ func joinDialErrors(failures []reached) *Error {
 
 // connected waits until the client is connected to the server. It returns an error if the
 // connection fails or ctx ends.
-func (s *server) connected(ctx context.Context) *Error {
+func (s *Server) connected(ctx context.Context) *rpcerr.Error {
 	for {
-		state := s.conn.GetState()
+		state := s.Conn.GetState()
 		switch state {
 		case connectivity.Ready:
 			s.noteReady()
@@ -139,14 +142,21 @@ func (s *server) connected(ctx context.Context) *Error {
 		case connectivity.Shutdown:
 			return rpcerr.Closed("the client")
 		case connectivity.Idle:
-			s.conn.Connect()
+			s.Conn.Connect()
 		}
-		if !s.conn.WaitForStateChange(ctx, state) {
-			return rpcerr.MarkNotSent(&Error{
-				Reason:  ReasonUnavailable,
+		if !s.Conn.WaitForStateChange(ctx, state) {
+			return rpcerr.MarkNotSent(&rpcerr.Error{
+				Reason:  rpcerr.ReasonUnavailable,
 				Message: "cannot connect to a node at " + s.address + ": connection timed out",
-				Remedy:  RemedyUnreachable,
+				Remedy:  rpcerr.RemedyUnreachable,
 			})
 		}
 	}
+}
+
+// ReadySoon waits briefly for a connection. If that is not ready, its dial continues.
+func (s *Server) ReadySoon(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, connectPause)
+	defer cancel()
+	return s.Conn.GetState() != connectivity.TransientFailure && s.connected(ctx) == nil
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"testing"
@@ -21,7 +21,7 @@ func TestReadsGoToAllReaders(t *testing.T) {
 		c := open(t, clienttest.Network{"a:1": first, "b:1": second}, "a:1")
 		follow(t, c)
 		for _, id := range []uint64{1, 2} {
-			for c.routes.server(Node(id), place{}, []byte("k")) == nil { // connects
+			for c.routes.server(Source(id), place{}, []byte("k")) == nil { // connects
 				<-time.After(time.Millisecond)
 			}
 		}
@@ -35,9 +35,9 @@ func TestReadsGoToAllReaders(t *testing.T) {
 			_, b2 := second.Received()
 			return a2 - a, b2 - b
 		}
-		get := func(options ...ReadOption) func() {
+		read := func(from Source) func() {
 			return func() {
-				if _, err := c.KV.Get(t.Context(), []byte("k"), options...); err != nil {
+				if _, err := get(t.Context(), c, from); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -52,18 +52,18 @@ func TestReadsGoToAllReaders(t *testing.T) {
 			}
 			return 0
 		}
-		if node := only(get(ReadFrom(Leader))); node != 1 {
+		if node := only(read(Leader)); node != 1 {
 			t.Errorf("node %d gets the leader's reads", node)
 		}
-		if node := only(get(ReadFrom(Node(2)))); node != 2 {
+		if node := only(read(2)); node != 2 {
 			t.Errorf("node %d gets the second one's reads", node)
 		}
-		if node := only(func() { must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil)) }); node != 1 {
+		if node := only(func() { put(t, c, "k") }); node != 1 {
 			t.Errorf("node %d gets the writes", node)
 		}
 		// Each node is asked, however long the other one took.
 		for a, b := 0, 0; a == 0 || b == 0; {
-			more, others := calls(get())
+			more, others := calls(read(Auto))
 			a, b = a+more, b+others
 		}
 		// Reads that come at the same time share a frame, until it has enough of them.
@@ -84,7 +84,7 @@ func TestReadsGoToAllReaders(t *testing.T) {
 			s.load.frame.Store(0)
 		}
 		second.Stop()
-		calls(get())
+		calls(read(Auto))
 	})
 }
 
@@ -96,34 +96,16 @@ func TestHedgedReadSurvivesFrozenChainReplica(t *testing.T) {
 	first.RouteList = []*almanacv1.Route{{RangeId: 3, Keyspace: "default", Leader: 1, Readers: []uint64{1, 2}}}
 	follow(t, c)
 	for _, id := range []uint64{1, 2} {
-		for c.routes.server(Node(id), place{}, []byte("k")) == nil { // connects
+		for c.routes.server(Source(id), place{}, []byte("k")) == nil { // connects
 			<-time.After(time.Millisecond)
 		}
 	}
-	c.opts.RetryFor = -1
+	c.Options.RetryFor = -1
 	close(freeze)
 	for range 8 {
 		c.endpoints[0].avoidUntil.Store(0)
 		for !c.endpoints[0].avoided() { // the other one gets about half of the reads
-			must[*KeyValue](t)(c.KV.Get(t.Context(), []byte("k")))
+			must[*almanacv1.KeyValue](t)(get(t.Context(), c, Auto))
 		}
-	}
-}
-
-func TestReadOptions(t *testing.T) {
-	var info ReadInfo
-	o := mergeReadOptions([]ReadOption{Local(), Bounded(time.Second), ReadFrom(Node(3)), Explain(&info), {}})
-	if o.consistency != almanacv1.Consistency_CONSISTENCY_BOUNDED || o.staleness != 1000 ||
-		o.from.node() != 3 || o.info != &info {
-		t.Errorf("got %+v", o)
-	}
-	if Leader.node() != 0 || (&ReadOption{}).source() != Auto {
-		t.Error("a read names a node although any may serve it")
-	}
-	o.explain(&almanacv1.ReadInfo{
-		NodeId: 3, Path: almanacv1.ReadPath_READ_PATH_TAIL, StalenessMs: -1, VersionsBehind: 2, ConfigEpoch: 6,
-	})
-	if want := (ReadInfo{Node: 3, Path: "tail", Staleness: -time.Millisecond, Behind: 2, Epoch: 6}); info != want {
-		t.Errorf("got %+v", info)
 	}
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -60,7 +60,9 @@ func (r *requestIDs) now() int64 {
 // assign fills in the request ID, unless an earlier attempt has already done so. A request ID
 // contains the cluster's time. If the client does not know that time yet, assign waits until a
 // server reports it on the stream m.
-func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux.Mux, id *almanacv1.RequestId) *Error {
+func (r *requestIDs) assign(
+	ctx context.Context, deadline time.Time, m *mux.Mux, id *almanacv1.RequestId,
+) *rpcerr.Error {
 	if id.Number != 0 {
 		return nil
 	}
@@ -77,13 +79,13 @@ func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux.Mux,
 		case <-m.Ended():
 			return m.Failure()
 		case <-r.unsupported:
-			return &Error{
-				Reason:  ReasonUnimplemented,
+			return &rpcerr.Error{
+				Reason:  rpcerr.ReasonUnimplemented,
 				Message: "the node's version does not report the cluster's time, which this client needs for writes",
-				Remedy:  rpcerr.RemedyOf(ReasonUnimplemented),
+				Remedy:  rpcerr.RemedyOf(rpcerr.ReasonUnimplemented),
 			}
 		case <-ctx.Done():
-			return rpcerr.MarkNotSent(rpcerr.Interrupted(ctx.Err(), &Error{
+			return rpcerr.MarkNotSent(rpcerr.Interrupted(ctx.Err(), &rpcerr.Error{
 				Message: "the server does not know the cluster's time, because the system range (range 1) has had no " +
 					"leader with a quorum since the server started",
 				Remedy: "check that a majority of the nodes is running: `almanac cluster status`",

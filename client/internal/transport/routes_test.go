@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"encoding/binary"
@@ -14,7 +14,7 @@ import (
 )
 
 // follow makes a client watch the routing table immediately, instead of after followDelay.
-func follow(t *testing.T, c *Client) {
+func follow(t *testing.T, c *Pool) {
 	c.following.Do(func() { go c.follow(t.Context()) })
 }
 
@@ -42,7 +42,7 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 			_, a := first.Received()
 			_, b := second.Received()
 			for _, key := range keys {
-				must[uint64](t)(c.KV.Put(t.Context(), []byte(key), nil))
+				put(t, c, key)
 			}
 			_, a2 := first.Received()
 			_, b2 := second.Received()
@@ -55,12 +55,8 @@ func TestCallsFollowTheRoutes(t *testing.T) {
 		if a, _ := puts("m", "n"); a != 2 {
 			t.Errorf("the first node got %d calls", a)
 		}
-		if got := c.candidates(c.current()); len(got) != 3 {
+		if got := c.Candidates(c.current()); len(got) != 3 {
 			t.Errorf("the client knows %d servers", len(got))
-		}
-		if list := must[[]Route](t)(c.Cluster.Routes(t.Context(), "")); len(list) != 3 ||
-			string(list[1].Start) != "m" || list[1].LeaderAddress != "b:1" {
-			t.Errorf("got %v", list)
 		}
 		_ = c.Close()
 	})
@@ -97,9 +93,9 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		}
 		c := open(t, network, "a:1")
 		follow(t, c)
-		var leaders []*server
+		var leaders []*Server
 		for _, p := range []uint32{0, 4} {
-			leader := func() *server {
+			leader := func() *Server {
 				return c.routes.leader(place{topic: "t"}, binary.BigEndian.AppendUint32(nil, p))
 			}
 			s := leader()
@@ -108,14 +104,14 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 			}
 			leaders = append(leaders, s)
 		}
-		publish := func(n int, e NewEvent) {
+		publish := func(n int) {
 			t.Helper()
 			for range n {
 				c.partitioner.bytes = 0 // the last choice has expired
-				must[[]Published](t)(c.Events.Publish(t.Context(), "t", e))
+				publishOne(t, c, "")
 			}
 		}
-		publish(publishes, NewEvent{})
+		publish(publishes)
 		for p, n := range seen {
 			if n < publishes/partitions/2 || n > publishes/partitions*2 {
 				t.Errorf("partition %d got %d of %d events", p, n, publishes)
@@ -123,14 +119,14 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		}
 		for i := range 50 {
 			_, before := network["a:1"].Received()
-			p := must[[]Published](t)(c.Events.Publish(t.Context(), "t", NewEvent{MessageID: fmt.Sprint(i)}))
-			if _, after := network["a:1"].Received(); (after > before) != (p[0].Partition < 4) {
-				t.Errorf("an event with an id went to partition %d through the other node", p[0].Partition)
+			partition := publishOne(t, c, fmt.Sprint(i))
+			if _, after := network["a:1"].Received(); (after > before) != (partition < 4) {
+				t.Errorf("an event with an id went to partition %d through the other node", partition)
 			}
 		}
 		leaders[0].avoid()
 		seen = [partitions]int{}
-		publish(publishes/10, NewEvent{})
+		publish(publishes / 10)
 		if n := seen[0] + seen[1] + seen[2] + seen[3]; n > 0 {
 			t.Errorf("%d events went to partitions whose leader is silent", n)
 		}
@@ -141,7 +137,7 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 func TestPartitionerFindsTheOnlyResponsiveLeader(t *testing.T) {
 	const partitions = 1024
 	last := binary.BigEndian.AppendUint32(nil, partitions-1)
-	ranges := []route{{end: last, partitions: partitions}, {start: last, partitions: partitions, leader: &server{}}}
+	ranges := []route{{end: last, partitions: partitions}, {start: last, partitions: partitions, leader: &Server{}}}
 	for range 100 {
 		var p partitioner
 		if got := p.choose(ranges, 1) % partitions; got != partitions-1 {

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"bytes"
@@ -41,7 +41,7 @@ type routes struct {
 // keyspace and topic. The ranges are sorted by start key.
 type table struct {
 	ranges map[place][]route
-	nodes  map[uint64]*server // by node ID
+	nodes  map[uint64]*Server // by node ID
 	// partial is set if the table covers only the places that are keys of `ranges`.
 	partial bool
 }
@@ -53,8 +53,8 @@ type place struct{ keyspace, topic string }
 type route struct {
 	start, end []byte
 	partitions uint32    // the topic's partition count; 0 for a keyspace
-	leader     *server   // nil if it is unknown
-	readers    []*server // the servers that can serve reads without contacting the leader
+	leader     *Server   // nil if it is unknown
+	readers    []*Server // the servers that can serve reads without contacting the leader
 }
 
 // in returns the ranges of a keyspace or topic, or nil if the client does not know them.
@@ -110,7 +110,7 @@ func find(list []route, key []byte) *route {
 
 // leader returns the server that leads the range of a key. It returns nil unless the client knows
 // that server and is connected to it.
-func (r *routes) leader(in place, key []byte) *server {
+func (r *routes) leader(in place, key []byte) *Server {
 	to := find(r.in(in), key)
 	if !to.hasLeader() || !to.leader.ready() {
 		return nil
@@ -120,9 +120,9 @@ func (r *routes) leader(in place, key []byte) *server {
 
 // ready reports whether the client is connected to the server. If not, it starts connecting in the
 // background for later calls.
-func (s *server) ready() bool {
-	if s.live() == nil && s.conn.GetState() != connectivity.Ready {
-		s.conn.Connect()
+func (s *Server) ready() bool {
+	if s.live() == nil && s.Conn.GetState() != connectivity.Ready {
+		s.Conn.Connect()
 		return false
 	}
 	return true
@@ -132,35 +132,35 @@ func (s *server) ready() bool {
 func (r *route) hasLeader() bool { return r != nil && r.leader != nil && !r.leader.avoided() }
 
 // avoid steers calls away from the server until avoidFor has passed.
-func (s *server) avoid() { s.avoidUntil.Store(time.Now().Add(avoidFor).UnixNano()) }
+func (s *Server) avoid() { s.avoidUntil.Store(time.Now().Add(avoidFor).UnixNano()) }
 
-func (s *server) avoided() bool {
+func (s *Server) avoided() bool {
 	until := s.avoidUntil.Load()
 	return until != 0 && time.Now().UnixNano() < until
 }
 
-// followSoon starts watching the routing table after followDelay. Only its first call has an
+// FollowSoon starts watching the routing table after followDelay. Only its first call has an
 // effect.
-func (c *Client) followSoon() {
-	c.following.Do(func() { time.AfterFunc(followDelay, func() { c.follow(c.ctx) }) })
+func (p *Pool) FollowSoon() {
+	p.following.Do(func() { time.AfterFunc(followDelay, func() { p.follow(p.ctx) }) })
 }
 
 // follow keeps the routes up to date until ctx ends.
-func (c *Client) follow(ctx context.Context) {
+func (p *Pool) follow(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		// Do not keep retrying a wrong password. Each failed login also delays the logins of this
 		// user's other clients on the same host.
-		if c.opts.auth.passwordRejected() {
+		if p.Options.auth.passwordRejected() {
 			_ = retry.Sleep(ctx, time.Second, nil)
 			continue
 		}
-		a, began := attempts{c: c, unreachable: unreachable{notified: true}}, time.Now()
-		s, e := a.reach(ctx, c.current())
+		c, began := Call{Pool: p, unreachable: unreachable{notified: true}}, time.Now()
+		s, e := c.reach(ctx, p.current())
 		if e == nil {
 			stream, restart := context.WithCancel(ctx)
-			request := c.routes.request(restart)
-			e = s.followRoutes(stream, request, func(known map[uint64]*almanacv1.Route, nodes map[uint64]string) bool {
-				c.learn(request.Only, known, nodes)
+			request := p.routes.request(restart)
+			e = s.FollowRoutes(stream, request, func(known map[uint64]*almanacv1.Route, nodes map[uint64]string) bool {
+				p.learn(request.Only, known, nodes)
 				return true
 			})
 			outdated := stream.Err() != nil
@@ -171,29 +171,29 @@ func (c *Client) follow(ctx context.Context) {
 			// The node is too old to support the Routes RPC. The client then cannot generate
 			// request IDs either: they contain the cluster's time, which such a node does not
 			// report.
-			if e.Reason == ReasonUnimplemented {
-				close(c.requests.unsupported)
+			if e.Reason == rpcerr.ReasonUnimplemented {
+				close(p.requests.unsupported)
 				return
 			}
-			if e.Reason != ReasonUnauthenticated { // expired credentials are not the node's fault
-				c.failOver(s)
+			if e.Reason != rpcerr.ReasonUnauthenticated { // expired credentials are not the node's fault
+				p.failOver(s)
 			}
 		}
-		if time.Since(began) > stableStreamAge {
+		if time.Since(began) > StableStreamAge {
 			n = 0
 		}
-		_ = retry.Sleep(ctx, c.opts.pause(n), nil) // the error means that ctx has ended, which also ends the loop
+		_ = p.Pause(ctx, n, nil) // the error means that ctx has ended, which also ends the loop
 	}
 }
 
-// followRoutes watches the requested routes. After each change, it passes two maps to the callback
+// FollowRoutes watches the requested routes. After each change, it passes two maps to the callback
 // f: routes by range ID, and addresses by node ID. It returns nil once f returns false.
-func (s *server) followRoutes(
+func (s *Server) FollowRoutes(
 	ctx context.Context, r *almanacv1.RoutesRequest, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
-) *Error {
+) *rpcerr.Error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewClusterClient(s.conn).Routes(ctx, r)
+	stream, err := almanacv1.NewClusterClient(s.Conn).Routes(ctx, r)
 	if err != nil {
 		return rpcerr.FromStatus(err)
 	}
@@ -220,19 +220,19 @@ func (s *server) followRoutes(
 
 // learn installs a new routing table. It also remembers the cluster's nodes. The client falls back
 // to them if none of its configured endpoints responds.
-func (c *Client) learn(only *almanacv1.RouteOwners, known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
-	nodes := make(map[uint64]*server)
+func (p *Pool) learn(only *almanacv1.RouteOwners, known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
+	nodes := make(map[uint64]*Server)
 	for id, address := range addresses {
-		if s, err := c.server(address); err == nil { // if this fails, calls go to another node
+		if s, err := p.server(address); err == nil { // if this fails, calls go to another node
 			nodes[id] = s
 		}
 	}
-	c.mu.Lock()
-	c.nodes = nil
+	p.mu.Lock()
+	p.nodes = nil
 	for _, id := range slices.Sorted(maps.Keys(nodes)) { // A rotation needs a stable order.
-		c.nodes = append(c.nodes, nodes[id])
+		p.nodes = append(p.nodes, nodes[id])
 	}
-	c.mu.Unlock()
+	p.mu.Unlock()
 	t := table{make(map[place][]route), nodes, only != nil}
 	for _, name := range only.GetKeyspaces() {
 		t.ranges[place{keyspace: name}] = nil
@@ -260,5 +260,5 @@ func (c *Client) learn(only *almanacv1.RouteOwners, known map[uint64]*almanacv1.
 	for _, list := range t.ranges {
 		slices.SortFunc(list, func(a, b route) int { return bytes.Compare(a.start, b.start) })
 	}
-	c.routes.table.Store(&t)
+	p.routes.table.Store(&t)
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -27,7 +27,7 @@ func (c *countingConn) Read(b []byte) (int, error) {
 }
 
 // counting makes a new connection the server's latest one, and counts its bytes.
-func (s *server) counting(conn net.Conn) net.Conn {
+func (s *Server) counting(conn net.Conn) net.Conn {
 	counted, ok := conn.(*countingConn)
 	if !ok {
 		counted = &countingConn{Conn: conn}
@@ -36,33 +36,33 @@ func (s *server) counting(conn net.Conn) net.Conn {
 	return counted
 }
 
-// byteMeter watches the connection of one stream or call. Behind a load balancer, another
+// ByteMeter watches the connection of one stream or call. Behind a load balancer, another
 // connection to the same address says nothing about its node. The zero value sees no bytes.
-type byteMeter struct {
+type ByteMeter struct {
 	connection *countingConn
 	last       uint64
 }
 
-// meter watches the connection that new calls use.
-func (s *server) meter() byteMeter {
-	m := byteMeter{connection: s.latest.Load()}
-	m.read()
+// Meter watches the connection that new calls use.
+func (s *Server) Meter() ByteMeter {
+	m := ByteMeter{connection: s.latest.Load()}
+	m.Read()
 	return m
 }
 
-// meterOf watches the connection of a stream that has just been created, unless that connection has
+// MeterOf watches the connection of a stream that has just been created, unless that connection has
 // already been replaced.
-func (s *server) meterOf(stream grpc.ClientStream) byteMeter {
-	m := s.meter()
+func (s *Server) MeterOf(stream grpc.ClientStream) ByteMeter {
+	m := s.Meter()
 	p, ok := peer.FromContext(stream.Context())
 	if !ok || m.connection == nil || !reflect.DeepEqual(p.LocalAddr, m.connection.LocalAddr()) {
-		return byteMeter{}
+		return ByteMeter{}
 	}
 	return m
 }
 
-// read returns the number of bytes since the previous call.
-func (m *byteMeter) read() uint64 {
+// Read returns the number of bytes since the previous call.
+func (m *ByteMeter) Read() uint64 {
 	if m.connection == nil {
 		return 0
 	}
@@ -75,7 +75,7 @@ func (m *byteMeter) read() uint64 {
 // could not set the sockets' options.
 type countingCredentials struct {
 	credentials.TransportCredentials
-	server *server
+	server *Server
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
@@ -89,27 +89,10 @@ func (c countingCredentials) ClientHandshake(
 func (c countingCredentials) Clone() credentials.TransportCredentials { return c }
 
 // dialCounting is the dialer of a client whose DialOptions may replace countingCredentials.
-func (s *server) dialCounting(ctx context.Context, address string) (net.Conn, error) {
+func (s *Server) dialCounting(ctx context.Context, address string) (net.Conn, error) {
 	conn, err := s.dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
 	return s.counting(conn), nil
-}
-
-// ownConnection returns a new entry for a server, which counts only one stream's bytes. Its
-// connection closes when ctx ends, or the client is closed.
-func (c *Client) ownConnection(ctx context.Context, s *server) *server {
-	own, err := newServer(s.address, c.requests, c.opts)
-	if err != nil { // The same arguments have succeeded for s.
-		return s
-	}
-	go func() {
-		select {
-		case <-ctx.Done():
-		case <-c.ctx.Done():
-		}
-		_ = own.close()
-	}()
-	return own
 }

@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -10,11 +10,13 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
 // pair returns a client of two servers. It uses the first, which stops responding when freeze is
 // closed. The connection stays open, so keepalive pings do not detect the problem.
-func pair(t *testing.T) (c *Client, first, second *clienttest.Server, freeze chan struct{}) {
+func pair(t *testing.T) (c *Pool, first, second *clienttest.Server, freeze chan struct{}) {
 	t.Helper()
 	first, second, freeze = clienttest.Start(), clienttest.Start(), make(chan struct{})
 	t.Cleanup(first.Stop)
@@ -32,7 +34,7 @@ func pair(t *testing.T) (c *Client, first, second *clienttest.Server, freeze cha
 		return nil
 	}
 	c = open(t, clienttest.Network{"a:1": first, "b:1": second}, "a:1", "b:1")
-	must[*KeyValue](t)(c.KV.Get(t.Context(), []byte("k")))
+	must[*almanacv1.KeyValue](t)(get(t.Context(), c, Auto))
 	return c, first, second, freeze
 }
 
@@ -46,7 +48,7 @@ func TestHedgedReadsSurviveFrozenEndpoint(t *testing.T) {
 		var wg sync.WaitGroup
 		for range 200 {
 			wg.Go(func() {
-				if _, err := c.KV.Get(t.Context(), []byte("k")); err != nil {
+				if _, err := get(t.Context(), c, Auto); err != nil {
 					t.Error(err)
 				}
 			})
@@ -57,15 +59,17 @@ func TestHedgedReadsSurviveFrozenEndpoint(t *testing.T) {
 		}
 		c.used.Store(c.endpoints[0])
 		began = time.Now()
-		if _, err := c.Events.ListTopics(t.Context()); err != nil {
+		err := c.Unary(t.Context(), retry.Idempotent, almanacv1.Events_ListTopics_FullMethodName,
+			new(almanacv1.ListTopicsRequest), new(almanacv1.ListTopicsResponse))
+		if err != nil {
 			t.Error(err)
 		}
 		if took := time.Since(began); took > 10*time.Second {
 			t.Errorf("a unary read took %s", took)
 		}
 		began = time.Now()
-		must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))
-		must[*KeyValue](t)(c.KV.Get(t.Context(), []byte("k")))
+		put(t, c, "k")
+		must[*almanacv1.KeyValue](t)(get(t.Context(), c, Auto))
 		if took := time.Since(began); took > 2*time.Second {
 			t.Errorf("later calls took %s", took)
 		}
@@ -85,7 +89,7 @@ func TestWritesFailOverFromFrozenEndpoint(t *testing.T) {
 			again.Store(call.GetPut().GetRequestId().GetAgain())
 			return nil
 		}
-		must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), nil))
+		put(t, c, "k")
 		if _, calls := second.Received(); calls != 1 || !again.Load() {
 			t.Errorf("the second server got %d calls, the last as another try: %v", calls, again.Load())
 		}
@@ -103,7 +107,7 @@ func TestWriteWaitsLongerOnEachSlowAttempt(t *testing.T) {
 				return nil
 			}
 		}
-		must[uint64](t)(open(t, network, "a:1", "b:1").KV.Put(t.Context(), []byte("k"), nil))
+		put(t, open(t, network, "a:1", "b:1"), "k")
 		_, first := network["a:1"].Received()
 		if _, second := network["b:1"].Received(); first+second != 2 {
 			t.Errorf("the servers got %d and %d calls", first, second)
@@ -131,7 +135,7 @@ func TestHedgingIsLimitedToOneRead(t *testing.T) {
 		var wg sync.WaitGroup
 		for range reads {
 			wg.Go(func() {
-				if _, err := c.KV.Get(ctx, []byte("k")); ReasonOf(err) != ReasonDeadline {
+				if _, err := get(ctx, c, Auto); rpcerr.ReasonOf(err) != rpcerr.ReasonDeadline {
 					t.Errorf("got %v", err)
 				}
 			})
@@ -162,7 +166,7 @@ func TestHedgedReadUsesFirstResponse(t *testing.T) {
 			return nil
 		}
 		c := open(t, clienttest.Network{"a:1": first, "b:1": second}, "a:1", "b:1")
-		if kv := must[*KeyValue](t)(c.KV.Get(t.Context(), []byte("k"))); string(kv.Value) != "first" {
+		if kv := must[*almanacv1.KeyValue](t)(get(t.Context(), c, Auto)); string(kv.Value) != "first" {
 			t.Errorf("got %+v", kv)
 		}
 		if c.current().address != "a:1" {

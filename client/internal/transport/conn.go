@@ -1,4 +1,4 @@
-package client
+package transport
 
 import (
 	"context"
@@ -8,19 +8,17 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Conn returns a gRPC connection for calling the nodes' other APIs, such as etcd's, with the
-// client's credentials. Its calls are not retried, and return plain gRPC errors. After a unary call
-// has timed out or failed with the code Unavailable, later calls go to another node.
-func (c *Client) Conn() grpc.ClientConnInterface { return sharedConn{c} }
+// Conn returns a connection whose calls go to the default server, and are not retried.
+func (p *Pool) Conn() grpc.ClientConnInterface { return sharedConn{p} }
 
-type sharedConn struct{ c *Client }
+type sharedConn struct{ pool *Pool }
 
 // Invoke implements grpc.ClientConnInterface.
 func (s sharedConn) Invoke(ctx context.Context, method string, request, reply any, o ...grpc.CallOption) error {
-	to := s.c.current()
-	err := to.conn.Invoke(ctx, method, request, reply, o...)
+	to := s.pool.current()
+	err := to.Conn.Invoke(ctx, method, request, reply, o...)
 	if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
-		s.c.failOver(to)
+		s.pool.failOver(to)
 	}
 	return err
 }
@@ -29,5 +27,5 @@ func (s sharedConn) Invoke(ctx context.Context, method string, request, reply an
 func (s sharedConn) NewStream(
 	ctx context.Context, d *grpc.StreamDesc, method string, o ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return s.c.current().conn.NewStream(ctx, d, method, o...)
+	return s.pool.current().Conn.NewStream(ctx, d, method, o...)
 }

@@ -1,7 +1,8 @@
-package client
+package transport
 
 import (
 	"errors"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 )
 
@@ -54,5 +56,38 @@ func TestCertificateFilesFromWindowsAreAccepted(t *testing.T) {
 		if err := d.NewUser(t.TempDir(), "bob"); err != nil {
 			t.Errorf("%s: the CA cannot issue: %v", name, err)
 		}
+	}
+}
+
+// A node that crashes during a handshake resets the connection, and so does a node without TLS.
+// Only the latter resets every connection.
+func TestSingleResetIsNotReportedAsMissingTLS(t *testing.T) {
+	ca := certs.Dir{Path: t.TempDir(), Now: time.Now}
+	if err := ca.NewAuthority(); err != nil {
+		t.Fatal(err)
+	}
+	l := listen(t)
+	go func() {
+		for {
+			conn, err := l.Accept()
+			if err != nil {
+				return
+			}
+			_, _ = conn.Read(make([]byte, 1))
+			_ = conn.(*net.TCPConn).SetLinger(0) // so that Close resets it
+			_ = conn.Close()
+		}
+	}()
+	s := &Server{address: l.Addr().String(), certs: ca.Path}
+	for _, want := range []rpcerr.Reason{rpcerr.ReasonUnavailable, rpcerr.ReasonInvalid} {
+		conn, err := s.dial(t.Context(), s.address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, _, err = tlsCredentials{s}.ClientHandshake(t.Context(), s.address, conn)
+		if e := s.unreachable(t.Context()); err == nil || e.Reason != want {
+			t.Errorf("after %v: %v (%s), want %s", err, e, e.Reason, want)
+		}
+		_ = conn.Close()
 	}
 }

@@ -1,0 +1,126 @@
+package transport
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
+)
+
+// Unary makes a unary call. The retry class k determines after which errors the call is retried.
+func (p *Pool) Unary(ctx context.Context, k retry.Class, method string, request, response proto.Message) error {
+	c := Call{Pool: p, Class: k}
+	return c.Unary(ctx, method, request, response)
+}
+
+// Write sends a write as a unary call, and retries it if necessary. The argument
+// `id` must point to the request's own ID field, which must be empty. The first attempt assigns the
+// ID, which makes the retries idempotent.
+func (p *Pool) Write(
+	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
+) error {
+	c := Call{Pool: p, Class: retry.Deduplicated, ID: id}
+	return c.Unary(ctx, method, request, response)
+}
+
+// Unary runs the retry loop of a unary call.
+func (c *Call) Unary(ctx context.Context, method string, request, response proto.Message) error {
+	if e := rpcerr.CheckText(request); e != nil {
+		return e
+	}
+	ctx, cancel := c.Pool.WithTimeout(ctx)
+	defer cancel()
+	c.began = time.Now()
+	for {
+		s, e := c.Connect(ctx)
+		switch {
+		case e != nil:
+		case c.ID != nil:
+			e = c.unaryWriteAttempt(ctx, s, method, request, response)
+		case c.Class == retry.Idempotent:
+			e = c.unaryReadAttempt(ctx, s, method, request, response)
+		default:
+			e = s.Unary(ctx, method, request, response)
+		}
+		if e == nil {
+			return nil
+		}
+		if e = c.HandleFailure(ctx, s, e); e != nil {
+			return e
+		}
+	}
+}
+
+// unaryWriteAttempt makes a single attempt of a unary write. On the first attempt, it assigns the
+// request ID.
+func (c *Call) unaryWriteAttempt(
+	ctx context.Context, s *Server, method string, request, response proto.Message,
+) *rpcerr.Error {
+	m, err := s.openStream(ctx)
+	if err != nil {
+		return err
+	}
+	deadline, _ := ctx.Deadline()
+	if err := c.Pool.requests.assign(ctx, deadline, m, c.ID); err != nil {
+		return err
+	}
+	return s.Unary(ctx, method, request, response)
+}
+
+// Unary makes one attempt of a unary call. If it fails, the error records whether the request may
+// have reached the server.
+func (s *Server) Unary(ctx context.Context, method string, request, response any) *rpcerr.Error {
+	deadline, _ := ctx.Deadline()
+	if e := rpcerr.Expired(ctx, wire.Remaining(deadline)); e != nil {
+		return e
+	}
+	var to peer.Peer // gRPC sets it once it has chosen a connection for the call
+	err := s.Conn.Invoke(ctx, method, request, response, grpc.Peer(&to))
+	if err == nil {
+		return nil
+	}
+	if to.Addr == nil {
+		return rpcerr.MarkNotSent(rpcerr.FromStatus(err))
+	}
+	return rpcerr.FromStatus(err)
+}
+
+// CallCurrentNode makes a call that applies to the node at the current endpoint. It never fails
+// over, because sending Init to two nodes could form two clusters.
+func (p *Pool) CallCurrentNode(ctx context.Context, method string, request, response proto.Message) error {
+	ctx, cancel := p.WithTimeout(ctx)
+	defer cancel()
+	c := Call{Pool: p}
+	s, e := c.dial(ctx, []*Server{p.current()})
+	if e == nil {
+		e = s.Unary(ctx, method, request, response)
+	}
+	if e == nil {
+		return nil
+	}
+	if e = rpcerr.AsWrite(e); rpcerr.IsUnknown(e) {
+		return rpcerr.UnknownOutcome(e, e)
+	}
+	return e
+}
+
+// CallNewerNode makes a call that must work during an upgrade. If a node rejects it with the reason
+// that an earlier release would give, the client tries its other nodes.
+func (p *Pool) CallNewerNode(
+	ctx context.Context, class retry.Class, method string, request, response proto.Message, tooOld rpcerr.Reason,
+) (err error) {
+	for _, s := range p.Candidates(p.current()) {
+		p.used.Store(s)
+		if err = p.Unary(ctx, class, method, request, response); rpcerr.ReasonOf(err) != tooOld {
+			break
+		}
+	}
+	return err
+}
