@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/acks"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -85,7 +86,7 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: f.level6},
 			}})
 		case m.GetPing() != nil && f.lacksLeader.Load():
-			data := &almanacv1.Error{Message: strings.Repeat("x", minDataBytes)}
+			data := &almanacv1.Error{Message: strings.Repeat("x", 4<<10)}
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: data}})
 		case m.GetPing() != nil:
 			f.pings.Add(1)
@@ -182,10 +183,10 @@ func TestCloseWaitsForASlowCommit(t *testing.T) {
 func TestUnconfirmedNacksAreBounded(t *testing.T) {
 	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		for ctx := within(t, slowCommit/2); e != nil && f.nacked.Load() < 2*maxUnconfirmedNacks; e, _ = s.Next(ctx) {
+		for ctx := within(t, slowCommit/2); e != nil && f.nacked.Load() < 2*acks.MaxUnconfirmedNacks; e, _ = s.Next(ctx) {
 			_ = s.Nack(NackOptions{}, e)
 		}
-		if n := f.nacked.Load(); n < maxUnconfirmedNacks || n > maxUnconfirmedNacks+2 {
+		if n := f.nacked.Load(); n < acks.MaxUnconfirmedNacks || n > acks.MaxUnconfirmedNacks+2 {
 			t.Errorf("%d nacks are unconfirmed", n)
 		}
 		must[*Event](t)(s.Next(within(t, slowCommit)))
@@ -274,7 +275,7 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 	f := &slowEvents{level6: true}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		s.mu.Lock()
-		s.deliver([]*almanacv1.Delivery{{Partition: 1, Attempt: 1, DeadlineMs: time.Hour.Milliseconds()}})
+		streamHandler{s}.deliver([]*almanacv1.Delivery{{Partition: 1, Attempt: 1, DeadlineMs: time.Hour.Milliseconds()}})
 		s.mu.Unlock()
 		f.frozen.Store(true)
 		ctx, stop := s.Hold(within(t, defaultAckTimeout), must[*Event](t)(s.Next(t.Context())))
@@ -301,7 +302,7 @@ func TestFlushWaitsForAnAckWhoseEventIsRedelivered(t *testing.T) {
 		time.AfterFunc(time.Second, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			s.deliver([]*almanacv1.Delivery{{Attempt: e.Attempt + 1, Position: e.Position.proto()}})
+			streamHandler{s}.deliver([]*almanacv1.Delivery{{Attempt: e.Attempt + 1, Position: e.Position.proto()}})
 		})
 		if err := s.Ack(e); err != nil {
 			t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
@@ -121,7 +122,7 @@ func (k *consumer) step(ctx context.Context) error {
 	attempt, giveUp := context.WithCancel(ctx)
 	defer giveUp()
 	var committing atomic.Bool // The range may be back before f returns.
-	defer k.s.hold(append(waiting, events...), &holder{unreachable: func() {
+	defer k.s.hold(append(waiting, events...), &holds.Holder{Unreachable: func() {
 		if committing.Load() {
 			giveUp()
 		}
@@ -202,7 +203,7 @@ func (k *consumer) giveBack() {
 	_ = k.s.Nack(NackOptions{Snooze: true}, events...)
 	k.batches = nil
 	k.s.mu.Lock()
-	k.s.returnQueued()
+	k.s.prefetch.returnQueued()
 	k.s.mu.Unlock()
 	k.report(ConsumeFailure{Events: events, Err: &Error{
 		Reason: ReasonUnavailable, Message: "the range of an event does not respond, so the batch returns to its group",
@@ -271,7 +272,7 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	defer s.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
 		return s.inbox.deliveryOf(e) == nil
-	}), s.endedErr()
+	}), s.session.Err()
 }
 
 // mayHaveLost reports whether another member may have received one of the events.
@@ -281,7 +282,7 @@ func (s *Subscription) mayHaveLost(events []*Event) bool {
 	now := time.Now()
 	return slices.ContainsFunc(events, func(e *Event) bool {
 		d := s.inbox.deliveryOf(e)
-		return d == nil || !now.Before(d.confirmedUntil) || s.sessionTimesOut(d)
+		return d == nil || !now.Before(d.ConfirmedUntil()) || s.session.TimesOut(d.ReachedAt)
 	})
 }
 

@@ -42,8 +42,8 @@ func runConsumeTest(t *testing.T, events int, f func(*consumeTest)) {
 			topicWith(t, c, "t", 0, strconv.Itoa(i))
 		}
 		sub.mu.Lock()
-		sub.started = true // so that the first batch has all events
-		sub.signal()
+		sub.prefetch.started = true // so that the first batch has all events
+		sub.prefetch.signal()
 		sub.mu.Unlock()
 		synctest.Wait()
 		f(&consumeTest{t, s, c, sub})

@@ -446,11 +446,6 @@ func position(p *almanacv1.Position) Position {
 	return Position{DueMS: p.GetDueMs(), Sequence: p.GetSequence()}
 }
 
-// before reports whether p precedes q.
-func (p Position) before(q Position) bool {
-	return p.DueMS < q.DueMS || p.DueMS == q.DueMS && p.Sequence < q.Sequence
-}
-
 func (p Position) proto() *almanacv1.Position {
 	return &almanacv1.Position{DueMs: p.DueMS, Sequence: p.Sequence}
 }

@@ -10,7 +10,9 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/updates"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -19,6 +21,13 @@ func TestHoldSignalsBeforeAShortenedDeadline(t *testing.T) {
 	f := &slowEvents{level6: true}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		f.frozen.Store(true)
+		var sent []*updates.Update
+		s.mu.Lock()
+		s.holds.Update = func(partition uint32, u *updates.Update) {
+			sent = append(sent, u)
+			s.updates.Queue(partition, u)
+		}
+		s.mu.Unlock()
 		ctx, stop := s.Hold(within(t, short), e)
 		defer stop()
 		for _, by := range []time.Duration{time.Hour, short} {
@@ -27,29 +36,10 @@ func TestHoldSignalsBeforeAShortenedDeadline(t *testing.T) {
 			}
 		}
 		s.mu.Lock()
-		overtaken := extension{of: s.inbox.held[e.id()], by: time.Hour, attempt: 1, at: time.Now(), number: 1}
-		s.confirmExtension(overtaken, almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED)
+		sent[0].Confirm(almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED) // The second has overtaken it.
 		s.mu.Unlock()
 		if <-ctx.Done(); context.Cause(ctx) != ErrEventLost {
 			t.Error("the handler has outlived a deadline that the cluster may have set")
-		}
-	})
-}
-
-func TestStreamSendsTheLatestExtensionOfAnEvent(t *testing.T) {
-	f := &slowEvents{}
-	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		for _, by := range []time.Duration{time.Hour, time.Second, time.Hour} {
-			s.extend(s.inbox.held[e.id()], time.Now(), by)
-		}
-		var sent []int64
-		for _, request := range s.outgoingExtensions() {
-			sent = append(sent, request.GetExtend().GetByMs())
-		}
-		if !slices.Equal(sent, []int64{time.Hour.Milliseconds()}) {
-			t.Errorf("the stream extends the deadline by %v ms", sent)
 		}
 	})
 }
@@ -71,7 +61,7 @@ func TestLateAnswerDoesNotSilentlyEndALaterDelivery(t *testing.T) {
 		must[*Event](t)(s.Next(t.Context()))
 		<-time.After(defaultAckTimeout - time.Second)
 		s.mu.Lock()
-		s.deliver([]*almanacv1.Delivery{{Position: first.Position.proto(), Attempt: 2}})
+		streamHandler{s}.deliver([]*almanacv1.Delivery{{Position: first.Position.proto(), Attempt: 2}})
 		s.mu.Unlock()
 		ctx, stop := s.Hold(t.Context(), must[*Event](t)(s.Next(t.Context())))
 		defer stop()
@@ -113,37 +103,20 @@ func TestConsumeGivesBackABatchWhoseRangeDoesNotRespond(t *testing.T) {
 	})
 }
 
-func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
-	f := &slowEvents{level6: true}
-	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		s.mu.Lock()
-		s.inbox.setTimeout(3 * time.Second)
-		s.heartbeat.sentAt = time.Time{} // The stream lags.
-		d := s.inbox.held[e.id()]
-		s.mu.Unlock()
-		ctx, stop := s.Hold(t.Context(), e)
-		defer stop()
-		s.confirmStart(ctx, e)
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		if d.extensions == 0 || d.allowed != defaultAckTimeout {
-			t.Errorf("the member has asked %d times for a deadline of %v", d.extensions, d.allowed)
-		}
-	})
+type laggingStream struct {
+	holds.Stream
+	until time.Time
 }
+
+func (s laggingStream) Lagging() bool { return time.Now().Before(s.until) }
 
 func TestUnconfirmedStartFreesItsSlot(t *testing.T) {
 	f := &slowEvents{level6: true, failsUpdates: true}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		s.mu.Lock()
-		s.heartbeat.sentAt = time.Now().Add(-time.Minute) // The stream lags.
-		s.mu.Unlock()
 		const lag = 8 * time.Second
-		time.AfterFunc(lag, func() {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			s.heartbeat.sentAt = time.Now()
-		})
+		s.mu.Lock()
+		s.holds.Stream = laggingStream{s.session, time.Now().Add(lag)}
+		s.mu.Unlock()
 		began := time.Now()
 		w := &worker{plan: func(*Event) jobPlan {
 			return jobPlan{run: func(*job) ([]byte, error) {
@@ -222,7 +195,7 @@ func TestLostDeliveryDoesNotAffectItsSuccessor(t *testing.T) {
 		must[*Event](t)(s.Next(t.Context()))
 		<-time.After(defaultAckTimeout - time.Second)
 		s.mu.Lock()
-		s.deliver([]*almanacv1.Delivery{{Position: lost.Position.proto(), Attempt: 2, Id: "id"}})
+		streamHandler{s}.deliver([]*almanacv1.Delivery{{Position: lost.Position.proto(), Attempt: 2, Id: "id"}})
 		s.mu.Unlock()
 		_ = s.Nack(NackOptions{}, lost)
 		next := must[*Event](t)(s.Next(t.Context()))

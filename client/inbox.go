@@ -5,6 +5,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
@@ -17,7 +18,7 @@ const defaultAckTimeout = 30 * time.Second
 // the Subscription protects the inbox.
 type inbox struct {
 	queue    []*delivery
-	held     map[eventID]*delivery // all unacked events, whether still queued or already returned to the application
+	held     map[wire.EventID]*delivery // all unacked events, whether still queued or already returned to the application
 	settled  settledAcks
 	granted  int           // number of credits that the server has, or that deliveries use
 	given    uint64        // number of events returned to the application, over all streams
@@ -33,12 +34,19 @@ type inbox struct {
 	shortest   time.Duration // the shortest ack deadline that has arrived since the queue was empty
 }
 
+func newInbox(prefetch int) inbox {
+	return inbox{
+		held: map[wire.EventID]*delivery{}, timeout: defaultAckTimeout,
+		settled: settledAcks{limit: max(1000, 4*prefetch), highest: map[wire.AckKey]wire.EventID{}},
+	}
+}
+
 // restart prepares the inbox for a new stream. It drops the queued and the expired deliveries,
 // because the server redelivers them to this or another member. If the member keeps the other
 // events, they keep their credits too.
 func (b *inbox) restart(now time.Time, kept bool) {
 	for _, d := range b.held {
-		if d.state == deliveryQueued || d.expired(now) {
+		if d.state == deliveryQueued || d.Expired(now) {
 			b.remove(d, deliveryLost)
 		}
 	}
@@ -92,7 +100,7 @@ func (b *inbox) stalled(now time.Time) bool {
 // overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
 // early, as a safety margin, because the server measures the deadline with a different clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
-	return d.expired(now.Add(min(b.timeout, d.allowed) / 10))
+	return d.Expired(now.Add(min(b.timeout, d.Allowed) / 10))
 }
 
 // expire frees the flow-control credits of events that have missed their ack deadline. The server
@@ -100,11 +108,11 @@ func (b *inbox) overdue(d *delivery, now time.Time) bool {
 // a late ack.
 func (b *inbox) expire(now time.Time) {
 	for _, d := range b.held {
-		if !d.expired(now) {
+		if !d.Expired(now) {
 			continue
 		}
 		b.free(d)
-		if now.Sub(d.deadline) >= 9*b.timeout {
+		if d.Expired(now.Add(-9 * b.timeout)) {
 			b.remove(d, deliveryLost)
 		}
 	}
@@ -113,14 +121,16 @@ func (b *inbox) expire(now time.Time) {
 // arrive adds a new delivery to the queue. Pass true for `acked` if the client has already acked
 // the event or nacked this delivery, and is waiting for the server's confirmation.
 func (b *inbox) arrive(d *delivery, acked bool) {
-	d.usesCredit, d.attempt = true, d.event.Attempt
-	d.allowed = b.timeout
+	id := d.event.id()
+	d.ID = id
+	d.ReachedAt = d.event.ReceivedAt
+	d.usesCredit = true
+	d.Allowed = b.timeout
 	if len(b.queue) == 0 {
 		b.progressAt = d.event.ReceivedAt
-		b.shortest = d.allowed
+		b.shortest = d.Allowed
 	}
-	b.shortest = min(b.shortest, d.allowed)
-	id := d.event.id()
+	b.shortest = min(b.shortest, d.Allowed)
 	h := b.held[id]
 	switch {
 	case b.settled.has(id) && !d.event.Replayed || acked:
@@ -131,8 +141,8 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		// on an earlier stream, it uses no flow-control credit on the current stream. In that case,
 		// h takes over the credit that d uses.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
-		h.receipt = h.orLater(d.receipt)
-		h.allowed = min(h.allowed, d.allowed)
+		h.Receipt = h.OrLater(d.Receipt)
+		h.Allowed = min(h.Allowed, d.Allowed)
 	default: // either a new event, or a redelivery after the application missed the ack deadline
 		if h != nil {
 			b.remove(h, deliveryLost)
@@ -159,8 +169,16 @@ func (b *inbox) remove(d *delivery, end deliveryState) {
 		b.free(d)
 	}
 	d.state = end
+	d.End()
 	if end == deliveryLost {
-		d.notifyLost()
+		d.NotifyLost()
+	}
+}
+
+// notifyAllLost signals every holder, because the subscription ends.
+func (b *inbox) notifyAllLost() {
+	for _, d := range b.held {
+		d.NotifyLost()
 	}
 }
 
@@ -221,48 +239,37 @@ func (b *inbox) ack(e *Event) *delivery {
 	return d
 }
 
-// ackBatch lists acked events of one partition.
-type ackBatch struct {
-	ackKey
-	positions []Position
-}
-
 // settledAcks remembers the acks that the server has recently confirmed, in order to drop
 // duplicates. An acked event can arrive again if the leader redelivered the event before applying
 // the ack.
 type settledAcks struct {
 	limit   int // number of recent acks to remember
-	batches []ackBatch
-	n       int                 // total number of acks in all stored batches
-	highest map[ackKey]Position // highest delivered position of each partition
+	batches [][]wire.EventID
+	n       int                          // total number of acks in all stored batches
+	highest map[wire.AckKey]wire.EventID // highest delivered position of each partition
 }
 
-// add remembers a batch of acks. It forgets the oldest batches once they are not needed to keep
-// s.limit acks.
-func (s *settledAcks) add(batch ackBatch) {
+// add remembers a batch of acks with the same key. It forgets the oldest batches once they are not
+// needed to keep s.limit acks.
+func (s *settledAcks) add(batch []wire.EventID) {
 	s.batches = append(s.batches, batch)
-	s.n += len(batch.positions)
-	for s.n-len(s.batches[0].positions) >= s.limit {
-		s.n -= len(s.batches[0].positions)
-		s.batches[0], s.batches = ackBatch{}, s.batches[1:]
+	s.n += len(batch)
+	for s.n-len(s.batches[0]) >= s.limit {
+		s.n -= len(s.batches[0])
+		s.batches[0], s.batches = nil, s.batches[1:]
 	}
 }
 
 // has reports whether an event was acked recently. Usually the event's position is higher than any
 // seen before in its partition. Such an event cannot be a duplicate, so no search is needed.
-func (s *settledAcks) has(id eventID) bool {
-	if s.highest[id.ackKey].before(id.position) {
-		s.highest[id.ackKey] = id.position
+func (s *settledAcks) has(id wire.EventID) bool {
+	if s.highest[id.AckKey].Before(id) {
+		s.highest[id.AckKey] = id
 		return false
 	}
 	for _, batch := range s.batches {
-		if batch.ackKey != id.ackKey {
-			continue
-		}
-		for _, p := range batch.positions {
-			if p == id.position {
-				return true
-			}
+		if batch[0].AckKey == id.AckKey && slices.Contains(batch, id) {
+			return true
 		}
 	}
 	return false

@@ -6,6 +6,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
@@ -14,12 +15,12 @@ type inboxModel struct {
 	b         inbox
 	prefetch  int
 	now       time.Time
-	credits   int                   // the server's
-	next      uint64                // sequence of the next new event
-	sent      []eventID             // by this stream, at least once
-	unsettled map[eventID]bool      // acked, but not confirmed by the server
-	acked     map[eventID]bool      // acked and confirmed
-	handling  map[eventID]time.Time // by the application, since when
+	credits   int                        // the server's
+	next      uint64                     // sequence of the next new event
+	sent      []wire.EventID             // by this stream, at least once
+	unsettled map[wire.EventID]bool      // acked, but not confirmed by the server
+	acked     map[wire.EventID]bool      // acked and confirmed
+	handling  map[wire.EventID]time.Time // by the application, since when
 }
 
 const modelTimeout = 10 * time.Second
@@ -27,18 +28,25 @@ const modelTimeout = 10 * time.Second
 func newInboxModel(prefetch int) *inboxModel {
 	return &inboxModel{
 		b: inbox{
-			held: map[eventID]*delivery{}, timeout: modelTimeout, granted: prefetch,
-			settled: settledAcks{limit: 1000, highest: map[ackKey]Position{}},
+			held: map[wire.EventID]*delivery{}, timeout: modelTimeout, granted: prefetch,
+			settled: settledAcks{limit: 1000, highest: map[wire.AckKey]wire.EventID{}},
 		},
 		prefetch: prefetch, now: time.Now(), credits: prefetch,
-		unsettled: map[eventID]bool{}, acked: map[eventID]bool{}, handling: map[eventID]time.Time{},
+		unsettled: map[wire.EventID]bool{}, acked: map[wire.EventID]bool{}, handling: map[wire.EventID]time.Time{},
 	}
 }
 
-func (m *inboxModel) deliver(id eventID) {
+func idAt(partition uint32, dueMS int64, sequence uint64) wire.EventID {
+	return (&Event{Partition: partition, Position: Position{dueMS, sequence}}).id()
+}
+
+func (m *inboxModel) event(id wire.EventID) *Event {
+	return &Event{Partition: id.Partition, Position: Position{id.DueMS, id.Sequence}, ReceivedAt: m.now}
+}
+
+func (m *inboxModel) deliver(id wire.EventID) {
 	m.credits--
-	m.b.arrive(&delivery{event: Event{Partition: id.partition, Position: id.position, ReceivedAt: m.now}},
-		m.unsettled[id])
+	m.b.arrive(&delivery{event: *m.event(id)}, m.unsettled[id])
 	m.sent = append(m.sent, id)
 }
 
@@ -47,7 +55,7 @@ func (m *inboxModel) New(t *rapid.T) {
 		t.Skip()
 	}
 	m.next++
-	m.deliver(eventID{ackKey{partition: uint32(m.next % 3)}, Position{DueMS: int64(m.next / 4), Sequence: m.next}})
+	m.deliver(idAt(uint32(m.next%3), int64(m.next/4), m.next))
 }
 
 // Copy redelivers events that the leader considers lost, overdue or unacked.
@@ -78,7 +86,7 @@ func (m *inboxModel) Ack(t *rapid.T) {
 		if _, ok := m.handling[id]; ok && rapid.Bool().Draw(t, "ack") {
 			delete(m.handling, id)
 			m.unsettled[id] = true
-			m.b.ack(&Event{Partition: id.partition, generation: id.generation, Position: id.position})
+			m.b.ack(m.event(id))
 		}
 	}
 }
@@ -87,7 +95,7 @@ func (m *inboxModel) Settle(t *rapid.T) {
 	for id := range m.unsettled {
 		delete(m.unsettled, id)
 		m.acked[id] = true
-		m.b.settled.add(ackBatch{ackKey: id.ackKey, positions: []Position{id.position}})
+		m.b.settled.add([]wire.EventID{id})
 	}
 }
 
@@ -140,16 +148,16 @@ func TestInboxModel(t *testing.T) {
 }
 
 func TestSettledAcksAreBounded(t *testing.T) {
-	s := settledAcks{limit: 10, highest: map[ackKey]Position{}}
+	s := settledAcks{limit: 10, highest: map[wire.AckKey]wire.EventID{}}
 	for i := range uint64(100) {
-		id := eventID{ackKey{partition: 1}, Position{Sequence: i + 1}}
+		id := idAt(1, 0, i+1)
 		if s.has(id) {
 			t.Fatalf("%v is new", id)
 		}
-		s.add(ackBatch{ackKey: id.ackKey, positions: []Position{id.position}})
+		s.add([]wire.EventID{id})
 	}
-	if s.n != 10 || len(s.batches) != 10 || !s.has(eventID{ackKey{partition: 1}, Position{Sequence: 91}}) ||
-		s.has(eventID{ackKey{partition: 1}, Position{Sequence: 90}}) {
+	if s.n != 10 || len(s.batches) != 10 || !s.has(idAt(1, 0, 91)) ||
+		s.has(idAt(1, 0, 90)) {
 		t.Fatalf("%d remembered in %d batches", s.n, len(s.batches))
 	}
 }

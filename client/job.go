@@ -10,6 +10,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
@@ -39,7 +40,7 @@ func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job
 	j.held, j.cancel = context.WithCancelCause(ctx)
 	j.Context = j.held
 	j.failures.Store(e.Failures)
-	j.release = s.hold([]*Event{e}, &holder{lost: func() { j.cancel(ErrEventLost) }})
+	j.release = s.hold([]*Event{e}, &holds.Holder{Lost: func() { j.cancel(ErrEventLost) }})
 	return j
 }
 

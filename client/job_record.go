@@ -94,17 +94,17 @@ func (j *job) deliveryID() (string, error) {
 	if d == nil {
 		return "", j.lose()
 	}
-	if d.deliveryID == "" {
+	if d.DeliveryID == "" {
 		return "", errNoRecords()
 	}
-	return d.deliveryID, nil
+	return d.DeliveryID, nil
 }
 
 // requireRecords fails if the cluster is below feature level 6.
 func (s *Subscription) requireRecords() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.keepsUntilDeadline {
+	if !s.session.KeepsUntilDeadline() {
 		return errNoRecords()
 	}
 	return nil

@@ -23,13 +23,13 @@ const (
 // unacked events within 6 s, they wait for their ack deadlines.
 func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Lock()
-	if !s.closing {
-		s.closing = true
+	if !s.session.Closing() {
+		s.session.Close()
 		s.closedAt = time.Now()
 		close(s.closed)
-		s.notifyAllLost()
+		s.inbox.notifyAllLost()
 	}
-	s.wakeSender()
+	s.session.Wake()
 	s.mu.Unlock()
 	for s.unconfirmed() != nil { // releaseIfCloseWaits can add answers during a flush.
 		if s.Flush(ctx) != nil {
@@ -52,22 +52,10 @@ func (s *Subscription) Close(ctx context.Context) error {
 	return nil
 }
 
-// releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
-// range may be unavailable. Normally the end of the stream does that. The caller must hold s.mu.
-func (s *Subscription) releaseIfCloseWaits() {
-	if !s.closing || !s.keepsEvents || s.answers.empty() || time.Since(s.closedAt) < membertime.NodeSilence {
-		return
-	}
-	s.returnQueued()
-	for _, d := range s.inbox.held {
-		s.nack(&d.event, &NackOptions{Snooze: true})
-	}
-}
-
 // mustLeave reports whether events may wait for their deadlines unless a stream ends normally. The
 // inbox cannot tell, because it lacks those that were lost with a stream. The caller must hold
 // s.mu.
-func (s *Subscription) mustLeave() bool { return s.started && s.keepsUntilDeadline }
+func (s *Subscription) mustLeave() bool { return s.prefetch.started && s.session.KeepsUntilDeadline() }
 
 // closeDelay returns how long Close waits for the end of the stream.
 func (s *Subscription) closeDelay() time.Duration {
@@ -76,18 +64,8 @@ func (s *Subscription) closeDelay() time.Duration {
 	switch {
 	case s.mustLeave():
 		return leaveTimeout
-	case s.streamErr == nil:
+	case s.session.StreamErr() == nil:
 		return closeTimeout
 	}
 	return 0
-}
-
-// finished reports whether the subscription is closed, and needs no further stream.
-func (s *Subscription) finished(streamFailed bool) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if streamFailed && s.mustLeave() {
-		return false
-	}
-	return s.closing && s.answers.empty()
 }

@@ -5,7 +5,9 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/acks"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // maxNackDelay is the cluster's limit. A nack with a longer delay would end its subscription.
@@ -53,33 +55,44 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	o.Error = truncate(o.Error, maxErrorBytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.endedErr(); err != nil {
+	if err := s.session.Err(); err != nil {
 		return err
 	}
-	if o.Snooze && !s.keepsEvents {
+	if o.Snooze && !s.session.KeepsEvents() {
 		return &Error{
 			Reason:  ReasonUnimplemented,
 			Message: "the cluster does not support snoozing until its upgrade is finalized",
 			Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
 		}
 	}
+	n := &acks.Nack{DelayMS: wire.Millis(o.Delay), GiveUp: o.GiveUp, Snooze: o.Snooze, Error: o.Error}
 	for _, e := range events {
-		s.nack(e, &o)
+		s.nack(e, n)
 	}
 	return nil
 }
 
 // nack queues the nack of one event. The caller must hold s.mu.
-func (s *Subscription) nack(e *Event, o *NackOptions) {
-	id := e.id()
-	// The event may be back before the server has confirmed the nack of its previous delivery.
-	if was := s.answers.unconfirmed[id]; was != nil && (was.nack == nil || was.attempt >= e.Attempt) {
-		return
+func (s *Subscription) nack(e *Event, n *acks.Nack) {
+	d := s.inbox.held[e.id()]
+	superseded := d != nil && d.supersedes(e)
+	if !superseded && !s.acks.Covers(e.id(), e.Attempt) {
+		s.answer(e, n)
 	}
-	if d := s.inbox.held[id]; d != nil && d.supersedes(e) {
-		return
+}
+
+// giveBack returns an event to its group without a failure. The caller must hold s.mu.
+func (s *Subscription) giveBack(e *Event) { s.nack(e, &acks.Nack{Snooze: true}) }
+
+// answer removes an event from the inbox, and queues its nack, or its ack if `nack` is nil. The
+// caller must hold s.mu.
+func (s *Subscription) answer(e *Event, nack *acks.Nack) {
+	a := &acks.Answer{EventID: e.id(), Receipt: wire.Receipt{Attempt: e.Attempt}, Nack: nack}
+	if d := s.inbox.ack(e); d != nil {
+		a.Receipt = d.OrLater(a.Receipt)
+		a.DueBy = d.ConfirmedUntil()
 	}
-	s.answer(e, o)
+	s.acks.Add(a)
 }
 
 // AckUpTo is a cumulative ack. It acks e and every event of the same partition that this
@@ -88,7 +101,7 @@ func (s *Subscription) AckUpTo(e *Event) error {
 	events := []*Event{e}
 	s.mu.Lock()
 	for id, d := range s.inbox.held {
-		if id.ackKey == e.id().ackKey && d.state == deliveryTaken && d.event.taken < e.taken {
+		if id.AckKey == e.id().AckKey && d.state == deliveryTaken && d.event.taken < e.taken {
 			events = append(events, &d.event)
 		}
 	}

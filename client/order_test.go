@@ -69,7 +69,7 @@ func TestAckRefersToLatestDelivery(t *testing.T) {
 		server.Redeliver("t", "g")
 		for again := uint32(0); again != 2; <-time.After(time.Millisecond) {
 			s.mu.Lock()
-			again = s.inbox.held[e.id()].attempt
+			again = s.inbox.held[e.id()].Attempt
 			s.mu.Unlock()
 		}
 		if err := s.Ack(e); err != nil {

@@ -43,7 +43,7 @@ func newEventSource(subs []*Subscription) *eventSource {
 	p := &eventSource{subs: subs, arrived: make(chan struct{}, 1), refillBy: make([]time.Time, len(subs))}
 	if len(subs) > 1 {
 		for _, s := range subs {
-			s.joinPool(p.arrived)
+			s.prefetch.joinPool(p.arrived)
 		}
 	}
 	return p
@@ -63,10 +63,10 @@ func (p *eventSource) next(ctx context.Context) (*Subscription, *Event, error) {
 	for ctx.Err() == nil {
 		var refilled <-chan time.Time
 		for i, s := range p.subs {
-			if s.ask() {
+			if s.prefetch.ask() {
 				p.refillBy[i] = time.Now().Add(refillDelay)
 			}
-			if e, err := s.tryNext(new(int), 0); e != nil || err != nil {
+			if e, err := s.prefetch.tryNext(new(int), 0); e != nil || err != nil {
 				return s, e, err
 			}
 			if left := time.Until(p.refillBy[i]); left > 0 {
@@ -89,7 +89,7 @@ func (p *eventSource) withdrawDemand() {
 	defer p.mu.Unlock()
 	p.asking = false
 	for _, s := range p.subs {
-		s.stopAsking()
+		s.prefetch.stopAsking()
 	}
 }
 
@@ -101,43 +101,3 @@ const (
 	prefetching           // it keeps events ready for the next free slot
 	resting               // it grants no credits, and returns what still arrives
 )
-
-func (s *Subscription) joinPool(arrived chan struct{}) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.arrived = arrived
-	s.pool = resting
-}
-
-// ask requests an event for a free slot, and reports whether the subscription has rested.
-func (s *Subscription) ask() (rested bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	d := &s.inbox.demand
-	absent := d.limited && d.waiting == 0 && time.Since(d.withdrawnAt) > longAbsence
-	rested = s.pool == resting || absent
-	s.pool = prefetching
-	d.waiting, d.batch = 1, 1
-	return rested
-}
-
-func (s *Subscription) stopAsking() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	d := &s.inbox.demand
-	if d.waiting > 0 {
-		d.withdrawnAt = time.Now()
-	}
-	d.waiting = 0
-	d.wanted = 0
-	d.handling = 0
-	s.wakeSender()
-}
-
-// restIfPooled stops the prefetching of a pooled subscription. The caller must hold s.mu.
-func (s *Subscription) restIfPooled() {
-	if s.pool == prefetching {
-		s.pool = resting
-		s.inbox.demand.waiting = 0
-	}
-}

@@ -1,20 +1,20 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/acks"
+	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
-	"github.com/almanacdb/almanac/client/internal/transport"
-	"github.com/almanacdb/almanac/internal/core/membertime"
+	"github.com/almanacdb/almanac/client/internal/session"
+	"github.com/almanacdb/almanac/client/internal/updates"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // defaultPrefetch is the default of SubscribeOptions.Prefetch.
@@ -82,71 +82,76 @@ func (e *Event) Lateness() time.Duration {
 	return e.ReceivedAt.Sub(time.UnixMilli(e.Position.DueMS))
 }
 
-// ackKey identifies the events that can be batched into one ack.
-type ackKey struct {
-	partition  uint32
-	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
+func (e *Event) id() wire.EventID {
+	key := wire.AckKey{Partition: e.Partition, Generation: e.generation}
+	return wire.EventID{AckKey: key, DueMS: e.Position.DueMS, Sequence: e.Position.Sequence}
 }
-
-// eventID identifies an event within a subscription. It includes the consumer group's generation, a
-// number that increases when the group is reset. An event that is redelivered after a reset
-// therefore has a new ID, and is not dropped as a duplicate.
-type eventID struct {
-	ackKey
-	position Position
-}
-
-func (e *Event) id() eventID { return eventID{ackKey{e.Partition, e.generation}, e.Position} }
 
 // Subscription receives the due events of a topic as a member of a consumer group, with
 // at-least-once delivery. If it loses its connection, it reconnects automatically, resends its
 // unconfirmed acks, and claims the events that the application is processing.
-//
-// One goroutine owns the connection, and starts a sender goroutine for each stream.
 type Subscription struct {
 	c       *Client
 	options SubscribeOptions
 	life    context.Context // ends with the subscription
 	cancel  context.CancelFunc
-
-	arrived chan struct{} // signalled when the inbox has events
-	wake    chan struct{} // signalled when the sender has work
-	opened  chan struct{} // closed once the subscription has joined the group
 	closed  chan struct{} // closed when the caller closes the subscription
-	done    chan struct{} // closed when the connection's goroutine has ended
+	done    chan struct{} // closed when the session has ended
 
-	mu        sync.Mutex
-	inbox     inbox
-	answers   answerSet
-	groupID   uint64                 // ID of the joined group; 0 if no node has reported it
-	extended  []extension            // deadline extensions that are waiting to be sent
-	extending map[uint64][]extension // sent extensions that await confirmation, by ack ID
-	lastAck   uint64
-	ackPause  bool // acks are paused for backoff after a failure
-	pauses    int  // number of consecutive times that the subscription has backed off
-	started   bool // the application has called Next, so the server may deliver
-	closing   bool
-	closedAt  time.Time // when `closing` was set
-	err       *Error    // why the subscription ended; nil while it runs or after Close
-	streamErr *Error    // the error that explains why the subscription currently has no stream
-	notice    *Error    // why the server last said it is not delivering events; cleared by the next delivery
+	// One mutex protects all parts, so that an event moves between them atomically.
+	mu       sync.Mutex
+	session  *session.Session // the stream, with its pings and reconnects
+	inbox    inbox            // the events that have no answer yet
+	prefetch prefetcher       // the credits
+	holds    holds.Keeper     // the extensions of ack deadlines
+	acks     *acks.Sender     // the answers that are not confirmed yet
+	updates  *updates.Sender  // the calls beside the stream
 
-	memberID           uint64            // identifies this member across its streams
-	streams            uint32            // number of streams opened so far
-	keepsEvents        bool              // see almanacv1.SubscribeOpened
-	keepsUntilDeadline bool              // likewise
-	node               *transport.Server // of the current or the last stream
-	heartbeat          heartbeat
-	reachedAllAt       time.Time // below feature level 6, when a pong last showed contact with all leaders
-	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
-	draining           bool      // the application takes no further events
-	pool               poolState
-	withheld           int  // number of free credits that the server must not get
-	reporting          bool // a timer will set reportDue
-	reportDue          bool // the server must be told how many events the application has taken
-
-	updates    map[updateKey]*updateQueue
+	closedAt   time.Time
+	notice     *Error     // why the server last said it is not delivering events; cleared by the next delivery
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
+}
+
+// newSubscription connects the parts of a subscription with each other.
+func newSubscription(c *Client, o SubscribeOptions) *Subscription {
+	s := &Subscription{c: c, options: o, closed: make(chan struct{}), done: make(chan struct{})}
+	s.life, s.cancel = context.WithCancel(context.Background())
+	s.inbox = newInbox(o.Prefetch)
+	ackDeadline := func() time.Duration { return s.inbox.timeout }
+	s.session = session.New(c.pool, o.proto(), &s.mu, streamHandler{s})
+	s.updates = updates.NewSender(updates.Env{
+		Mu: &s.mu, Life: s.life, Pool: c.pool, Topic: o.Topic, Group: o.Group,
+		Stream: s.session.Route, AckDeadline: ackDeadline, AfterCall: s.prefetch.signal,
+	})
+	s.acks = acks.NewSender(acks.Env{
+		Mu: &s.mu, Pause: c.pool.Options.Pause, Wake: s.session.Wake, NextAckID: s.session.NextAckID,
+		Update: s.updates.Queue, Acked: s.inbox.settled.add,
+	})
+	s.holds = holds.Keeper{
+		Mu: &s.mu, Stream: s.session, AckDeadline: ackDeadline, Update: s.updates.Queue,
+		Active: func(now time.Time) {
+			s.prefetch.noteProgress(now)
+			s.session.NoteActivity()
+		},
+		// A redelivery is then no longer a duplicate.
+		Refused: func(l *holds.Lease) { s.inbox.remove(s.inbox.held[l.ID], deliveryLost) },
+	}
+	s.prefetch = prefetcher{
+		mu: &s.mu, inbox: &s.inbox, session: s.session, acks: s.acks, giveBack: s.giveBack,
+		limit: o.Prefetch, arrived: make(chan struct{}, 1),
+	}
+	return s
+}
+
+func (o *SubscribeOptions) proto() *almanacv1.SubscribeOpen {
+	open := &almanacv1.SubscribeOpen{
+		Topic: o.Topic, Group: o.Group, Member: o.Member, Policy: o.Policy, Mode: o.Mode,
+		Start: almanacv1.StartRule_START_RULE_EARLIEST, TellsTaken: true,
+	}
+	if o.Start == Latest {
+		open.Start = almanacv1.StartRule_START_RULE_LATEST
+	}
+	return open
 }
 
 // Subscribe joins a consumer group, and creates the group if it does not exist. ctx limits only the
@@ -158,33 +163,25 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	if e := rpcerr.CheckText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group, Member: o.Member}); e != nil {
 		return nil, e
 	}
-	o.Policy = proto.CloneOf(o.Policy) // copied, because every reconnect resends the policy
-	life, cancel := context.WithCancel(context.Background())
-	s := &Subscription{
-		c: e.c, options: o, life: life, cancel: cancel,
-		arrived: make(chan struct{}, 1), wake: make(chan struct{}, 1),
-		opened: make(chan struct{}), closed: make(chan struct{}), done: make(chan struct{}),
-		inbox: inbox{
-			held: map[eventID]*delivery{}, timeout: defaultAckTimeout,
-			settled: settledAcks{limit: max(1000, 4*o.Prefetch), highest: map[ackKey]Position{}},
-		},
-		answers: newAnswerSet(), updates: map[updateKey]*updateQueue{}, extending: map[uint64][]extension{},
-	}
+	s := newSubscription(e.c, o)
 	ctx, stop := e.c.pool.WithTimeout(ctx)
 	defer stop()
-	go s.run(life)
+	go func() {
+		defer close(s.done)
+		defer s.cancel()
+		s.session.Run(s.life)
+	}()
 	select {
-	case <-s.opened:
+	case <-s.session.Joined():
 		return s, nil
 	case <-s.done:
-		cancel()
 		return nil, s.failure()
 	case <-ctx.Done():
-		cancel()
+		s.cancel()
 		<-s.done
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return nil, rpcerr.Interrupted(ctx.Err(), s.streamErr)
+		return nil, rpcerr.Interrupted(ctx.Err(), s.session.StreamErr())
 	}
 }
 
@@ -200,27 +197,24 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) { return s.next
 // next is like Next, for a caller that will take up to `accepted` events.
 func (s *Subscription) next(ctx context.Context, accepted int) (*Event, error) {
 	counted := 0
-	defer s.stopWaiting(&counted)
+	defer s.prefetch.stopWaiting(&counted)
 	for {
-		e, err := s.tryNext(&counted, accepted)
+		e, err := s.prefetch.tryNext(&counted, accepted)
 		if e != nil || err != nil {
 			return e, err
 		}
 		select {
-		case <-s.arrived:
+		case <-s.prefetch.arrived:
 		case <-s.closed:
 		case <-s.done:
-			if e, err := s.tryNext(&counted, 0); e != nil || err != nil {
+			if e, err := s.prefetch.tryNext(&counted, 0); e != nil || err != nil {
 				return e, err
 			}
 			return nil, s.failure()
 		case <-ctx.Done():
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if s.streamErr == nil {
-				return nil, rpcerr.Interrupted(ctx.Err(), s.notice)
-			}
-			return nil, rpcerr.Interrupted(ctx.Err(), s.streamErr)
+			return nil, rpcerr.Interrupted(ctx.Err(), cmp.Or(s.session.StreamErr(), s.notice))
 		}
 	}
 }
@@ -234,60 +228,6 @@ func (s *Subscription) Notice() error {
 		return nil
 	}
 	return s.notice
-}
-
-// tryNext returns the next queued event without blocking, or nil if there is none. In that case,
-// the caller waits for `accepted` events; see demand.await.
-func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.closing {
-		return nil, rpcerr.Closed("the subscription")
-	}
-	s.started = true
-	now := time.Now()
-	s.noteProgress(now)
-	e := s.inbox.next(now)
-	if e != nil {
-		accepted = 0
-	}
-	s.inbox.demand.await(counted, accepted)
-	if e != nil && !s.reporting {
-		s.reporting = true
-		time.AfterFunc(membertime.TakenReport, s.reportTaken)
-	}
-	s.signal()
-	return e, nil
-}
-
-// noteProgress records that the application is active. That does not undo a stall, during which the
-// queued events may have gone to other members. The caller must hold s.mu.
-func (s *Subscription) noteProgress(now time.Time) {
-	if s.inbox.stalled(now) {
-		s.returnQueued()
-	}
-	s.inbox.progressAt = now
-}
-
-func (s *Subscription) reportTaken() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.reporting, s.reportDue = false, true
-	s.wakeSender()
-}
-
-// signal wakes a caller of Next if events are queued. It also wakes the sender goroutine if there
-// are flow control credits to return to the server. The caller must hold s.mu.
-func (s *Subscription) signal() {
-	if len(s.inbox.queue) > 0 {
-		select {
-		case s.arrived <- struct{}{}:
-		default:
-		}
-	}
-	if s.freeCredits() > 0 || s.inbox.demand.limited {
-		s.wakeSender()
-	}
 }
 
 // NextBatch waits for one event, and returns it together with any further events that have already
@@ -307,7 +247,7 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 		}
 		batch = append(batch, e)
 	}
-	s.signal()
+	s.prefetch.signal()
 	return batch, nil
 }
 
@@ -318,7 +258,7 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 func (s *Subscription) Ack(events ...*Event) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err := s.endedErr(); err != nil {
+	if err := s.session.Err(); err != nil {
 		return err
 	}
 	for _, e := range events {
@@ -327,25 +267,13 @@ func (s *Subscription) Ack(events ...*Event) error {
 	return nil
 }
 
-// endedErr returns an error if the subscription is closed or has failed. In both cases, events can
-// no longer be acked. The caller must hold s.mu.
-func (s *Subscription) endedErr() error {
-	switch {
-	case s.closing:
-		return rpcerr.Closed("the subscription")
-	case s.err != nil:
-		return s.err
-	}
-	return nil
-}
-
 // Flush waits until all acks so far are committed.
 func (s *Subscription) Flush(ctx context.Context) error {
 	s.mu.Lock()
-	pending := slices.Collect(maps.Keys(s.answers.unconfirmed))
+	pending := s.acks.Unconfirmed()
 	s.mu.Unlock()
-	for _, id := range pending {
-		if err := s.flushOne(ctx, id); err != nil {
+	for _, a := range pending {
+		if err := s.flushOne(ctx, a.EventID); err != nil {
 			return err
 		}
 	}
@@ -353,9 +281,9 @@ func (s *Subscription) Flush(ctx context.Context) error {
 }
 
 // flushOne waits until the cluster has confirmed the ack or nack of one event.
-func (s *Subscription) flushOne(ctx context.Context, id eventID) *Error {
+func (s *Subscription) flushOne(ctx context.Context, id wire.EventID) *Error {
 	s.mu.Lock()
-	confirmed, err := s.answers.confirmation(id), s.err
+	confirmed, err := s.acks.Confirmation(id), s.session.Failure()
 	s.mu.Unlock()
 	if confirmed == nil {
 		return nil
@@ -375,20 +303,12 @@ func (s *Subscription) flushOne(ctx context.Context, id eventID) *Error {
 	return nil
 }
 
-// wakeSender signals the sender goroutine without blocking.
-func (s *Subscription) wakeSender() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
-
 // failure returns the error that ended the subscription.
 func (s *Subscription) failure() *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err != nil {
-		return s.err
+	if e := s.session.Failure(); e != nil {
+		return e
 	}
 	return rpcerr.Closed("the subscription")
 }
@@ -397,19 +317,19 @@ func (s *Subscription) failure() *Error {
 func (s *Subscription) unconfirmed() *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.answers.empty() {
+	if s.acks.Len() == 0 {
 		return nil
 	}
 	e := &Error{
 		Reason:  ReasonUnknownOutcome,
-		Message: fmt.Sprintf("%d acks were not confirmed", len(s.answers.unconfirmed)),
+		Message: fmt.Sprintf("%d acks were not confirmed", s.acks.Len()),
 		Remedy:  "expect the cluster to redeliver any event whose ack was not committed",
 	}
 	// Close itself cancels the stream, which explains nothing.
-	if s.err != nil && !errors.Is(s.err, context.Canceled) {
-		e.Reason = s.err.Reason
-		e.Message += ": " + s.err.Message
-		return rpcerr.Wrap(s.err, e)
+	if cause := s.session.Failure(); cause != nil && !errors.Is(cause, context.Canceled) {
+		e.Reason = cause.Reason
+		e.Message += ": " + cause.Message
+		return rpcerr.Wrap(cause, e)
 	}
 	return e
 }

@@ -32,14 +32,14 @@ func (e *Event) suspect() bool { return e.Unanswered >= suspectThreshold }
 
 // snoozeSuspect postpones a suspect while another one runs. The delay grows, so that a long wait
 // costs few writes. Its jitter separates the events.
-func (s *Subscription) snoozeSuspect(e *Event) error {
+func snoozeSuspect(s *Subscription, e *Event) error {
 	mean := min(time.Duration(e.Attempt)*suspectDelayPerAttempt, maxSuspectDelay)
 	if err := s.Nack(NackOptions{Snooze: true, Delay: retry.Jitter(mean, 0.5, 1.5)}, e); err != nil {
 		return err
 	}
 	suspectSnoozes.RLock()
 	defer suspectSnoozes.RUnlock()
-	s.awaitAnswer(e)
+	awaitAnswer(s, e)
 	return nil
 }
 
@@ -50,7 +50,7 @@ func awaitSuspectSnoozes() {
 }
 
 // awaitAnswer waits for a while until the cluster has confirmed the ack or nack of an event.
-func (s *Subscription) awaitAnswer(e *Event) {
+func awaitAnswer(s *Subscription, e *Event) {
 	ctx, cancel := context.WithTimeout(s.life, confirmationTimeout)
 	defer cancel()
 	_ = s.flushOne(ctx, e.id())

@@ -7,7 +7,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // txEventOp is one buffered operation on events or jobs.
@@ -91,7 +93,7 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	err := tx.addEventOp(len(events), invalid,
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
 	if err == nil {
-		tx.holds = append(tx.holds, s.hold(events, &holder{}))
+		tx.holds = append(tx.holds, s.hold(events, &holds.Holder{}))
 	}
 	return err
 }
@@ -119,14 +121,14 @@ func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error 
 func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing {
+	if s.session.Closing() {
 		return rpcerr.Closed("the subscription")
 	}
-	r.GroupId = s.groupID
+	r.GroupId = s.session.GroupID()
 	var last *almanacv1.Ack
 	for i, e := range events {
 		if e.Topic != s.options.Topic || e.group != s.options.Group ||
-			e.groupID != 0 && s.groupID != 0 && e.groupID != s.groupID {
+			e.groupID != 0 && s.session.GroupID() != 0 && e.groupID != s.session.GroupID() {
 			return &Error{
 				Reason: ReasonInvalid,
 				Message: fmt.Sprintf("event %d does not belong to the subscription of group %s to topic %s",
@@ -140,7 +142,7 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 		}
 		attempt := e.Attempt
 		if d := s.inbox.held[e.id()]; d != nil {
-			attempt = max(attempt, d.attempt)
+			attempt = max(attempt, d.Attempt)
 		}
 		last.Positions, last.Attempts = append(last.Positions, e.Position.proto()), append(last.Attempts, attempt)
 	}
@@ -153,20 +155,15 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var last ackBatch
+	acked := map[wire.AckKey][]wire.EventID{}
 	for _, e := range events {
-		id := e.id()
 		s.inbox.ack(e)
-		if id.ackKey != last.ackKey && len(last.positions) > 0 {
-			s.inbox.settled.add(last)
-			last.positions = nil
-		}
-		if last.ackKey = id.ackKey; settled {
-			last.positions = append(last.positions, id.position)
+		if settled {
+			acked[e.id().AckKey] = append(acked[e.id().AckKey], e.id())
 		}
 	}
-	if len(last.positions) > 0 {
-		s.inbox.settled.add(last)
+	for _, batch := range acked {
+		s.inbox.settled.add(batch)
 	}
-	s.signal()
+	s.prefetch.signal()
 }

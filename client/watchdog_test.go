@@ -106,23 +106,6 @@ func TestIdleMemberEchoesPongs(t *testing.T) {
 	}
 }
 
-func TestHeartbeatSeesHowLongAPongHasWaited(t *testing.T) {
-	opened := time.Unix(1000, 0)
-	h := heartbeat{sentAt: opened}
-	for _, x := range []struct{ sent, received, waited time.Duration }{
-		{time.Second, time.Second, 0},
-		{2 * time.Second, 12 * time.Second, 10 * time.Second},
-		{20 * time.Second, 20 * time.Second, 0},
-		{24 * time.Hour, 24*time.Hour + 10*time.Second, 0}, // The clocks have drifted apart.
-	} {
-		now := opened.Add(x.received)
-		h.notePong(uint64(x.sent.Milliseconds()), now)
-		if waited := now.Sub(h.sentAt).Round(time.Second); waited != x.waited {
-			t.Errorf("the pong of %v seems to have waited for %v", x.sent, waited)
-		}
-	}
-}
-
 func TestBelowLevel6OnlyAJobsLeaderPostponesItsSignal(t *testing.T) {
 	for name, c := range map[string]struct{ lacksLeader, extends, signalled bool }{
 		"all leaders respond":      {},
@@ -159,11 +142,11 @@ func TestMemberPingsAsSoonAsItsStreamOpens(t *testing.T) {
 func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
 	f := &slowEvents{level6: true}
 	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
-		s.withhold(1)
+		s.prefetch.withhold(1)
 		f.forgotten.Store(f.dials.Load())
 		_ = s.Ack(first, must[*Event](t)(s.Next(t.Context())))
 		s.mu.Lock()
-		s.setLimited(true)
+		s.prefetch.setLimited(true)
 		s.mu.Unlock()
 		must[*Event](t)(s.Next(within(t, 10*time.Second)))
 	})
@@ -175,7 +158,10 @@ func TestBytesOfAnotherConnectionDoNotKeepAStreamAlive(t *testing.T) {
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		<-time.After(time.Second) // A younger connection is not replaced.
 		f.forgotten.Store(f.dials.Load())
-		s.c.pool.Reconnect(s.node)
+		s.mu.Lock()
+		node, _ := s.session.Route()
+		s.mu.Unlock()
+		s.c.pool.Reconnect(node)
 		synctest.Wait()
 		other := must[*Subscription](t)(s.c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"}))
 		defer other.cancel()

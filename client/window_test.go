@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/updates"
 )
 
 // overload makes slowEvents time out on large batches of answers, and on those with a locked event.
@@ -21,7 +22,7 @@ type overload struct {
 }
 
 func (o overload) commit(sequences []uint64) *almanacv1.Error {
-	if len(sequences) <= 5*minWindow && !slices.Contains(sequences, o.locked) {
+	if len(sequences) <= 5*updates.MinWindow && !slices.Contains(sequences, o.locked) {
 		select {
 		case o.sizes <- len(sequences):
 		default:
@@ -93,7 +94,7 @@ func (s overloadedStream) RecvMsg(m any) error {
 // answerBacklog answers many events at once, and returns how many stay unconfirmed for a minute.
 func (o overload) answerBacklog(t *testing.T, nack bool) (unconfirmed int) {
 	f := &slowEvents{
-		prefetch: 15 * minWindow,
+		prefetch: 15 * updates.MinWindow,
 		level6:   !o.onStream,
 		options:  []grpc.ServerOption{grpc.UnaryInterceptor(o.unary), grpc.StreamInterceptor(o.stream)},
 	}
@@ -114,7 +115,7 @@ func (o overload) answerBacklog(t *testing.T, nack bool) (unconfirmed int) {
 		<-time.After(time.Minute)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		unconfirmed = len(s.answers.unconfirmed)
+		unconfirmed = s.acks.Len()
 	})
 	return unconfirmed
 }
@@ -126,7 +127,7 @@ func TestBatchThatTimesOutIsResentInParts(t *testing.T) {
 				if n := (overload{onStream: onStream}).answerBacklog(t, nack); n > 0 {
 					t.Errorf("%d answers are unconfirmed", n)
 				}
-				if n := (overload{onStream: onStream, locked: 1}).answerBacklog(t, nack); n > minWindow {
+				if n := (overload{onStream: onStream, locked: 1}).answerBacklog(t, nack); n > updates.MinWindow {
 					t.Errorf("a locked event blocks %d answers", n)
 				}
 			})
@@ -135,7 +136,7 @@ func TestBatchThatTimesOutIsResentInParts(t *testing.T) {
 }
 
 func TestWindowDoublesAfterEachSuccess(t *testing.T) {
-	want := []int{minWindow, 2 * minWindow, 4 * minWindow}
+	want := []int{updates.MinWindow, 2 * updates.MinWindow, 4 * updates.MinWindow}
 	for _, onStream := range []bool{true, false} {
 		o := overload{onStream: onStream, sizes: make(chan int, len(want))}
 		o.answerBacklog(t, false)

@@ -125,25 +125,3 @@ func nackFor(err error) (o NackOptions) {
 	}
 	return o
 }
-
-// drain makes the subscription request no further events, and return those that the application
-// has not taken.
-func (s *Subscription) drain() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.draining = true
-	s.returnQueued()
-}
-
-// returnQueued gives the prefetched events back to the group. If the
-// cluster cannot do that without counting a failure, they wait for Close. The caller must hold
-// s.mu.
-func (s *Subscription) returnQueued() {
-	for s.keepsEvents {
-		e := s.inbox.next(time.Now())
-		if e == nil {
-			return
-		}
-		s.nack(e, &NackOptions{Snooze: true})
-	}
-}

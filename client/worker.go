@@ -138,7 +138,7 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 		interrupt(ErrEventLost)
 	}
 	for _, s := range subs {
-		s.drain()
+		s.prefetch.drain()
 	}
 	w.running.Wait()
 	return err
@@ -171,19 +171,11 @@ func (w *worker) addStuck(n int) {
 	usable := w.concurrency - w.stuck
 	for _, s := range w.source.subs {
 		spare := max(s.options.Prefetch-usable, 0)
-		s.withhold(min(w.stuck, spare))
+		s.prefetch.withhold(min(w.stuck, spare))
 	}
 	if usable == 0 {
 		w.stopTaking(ErrWorkerStuck)
 	}
-}
-
-// withhold keeps the subscription n events below its Prefetch.
-func (s *Subscription) withhold(n int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.withheld = n
-	s.wakeSender()
 }
 
 // handle runs or postpones one event. If it abandons the handler, it returns the channel that will
@@ -194,10 +186,10 @@ func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandon
 	}
 	if suspectSlot.TryLock() {
 		defer suspectSlot.Unlock()
-		defer s.awaitAnswer(e) // The next suspect may crash the process.
+		defer awaitAnswer(s, e) // The next suspect may crash the process.
 		return w.run(ctx, s, e)
 	}
-	err := s.snoozeSuspect(e)
+	err := snoozeSuspect(s, e)
 	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
 		return w.run(ctx, s, e)
 	}
@@ -243,20 +235,8 @@ func (w *worker) answer(j *job, result []byte, err error) {
 	case <-pending.Done():
 	case w.lateAnswers <- struct{}{}:
 		context.AfterFunc(pending, func() { <-w.lateAnswers })
-		j.sub.freeCredit(j.event)
+		j.sub.prefetch.freeCredit(j.event)
 	}
-}
-
-// freeCredit asks for another event in place of one that the application still holds. It returns
-// the prefetched events, because those of an unavailable range would each wait in the same way.
-func (s *Subscription) freeCredit(e *Event) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if d := s.inbox.deliveryOf(e); d != nil {
-		s.inbox.free(d)
-	}
-	s.returnQueued()
-	s.wakeSender()
 }
 
 // call passes the handler's result to `finish`, however the handler ends. It first waits for the

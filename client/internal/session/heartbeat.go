@@ -1,4 +1,4 @@
-package client
+package session
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 // minDataBytes is more than the HTTP/2 control frames that a node sends between two pings.
 const minDataBytes = 4 << 10
 
-// heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
+// heartbeat is the state of one stream's pings.
 type heartbeat struct {
 	via       *transport.Server // the stream's connection, which may be its own
 	received  transport.ByteMeter
@@ -44,9 +44,9 @@ func (h *heartbeat) notePong(token uint64, now time.Time) {
 	h.responded = true
 }
 
-// lagging reports whether the stream is so far behind that its prefetched events may have gone to
+// Lagging reports whether the stream is so far behind that its prefetched events may have gone to
 // other members. The caller must hold s.mu.
-func (s *Subscription) lagging() bool {
+func (s *Session) Lagging() bool {
 	return s.keepsUntilDeadline && time.Since(s.heartbeat.sentAt) > membertime.NodeSilence
 }
 
@@ -55,7 +55,7 @@ func (s *Subscription) lagging() bool {
 func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > wire.ProxyBodyBytes }
 
 // countSent updates heartbeat.proxiedBytes. The caller must hold s.mu.
-func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
+func (s *Session) countSent(requests ...*almanacv1.SubscribeRequest) {
 	if !s.heartbeat.via.Proxied.Load() {
 		return
 	}
@@ -66,8 +66,8 @@ func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
 
 // watch pings the node of the current stream. It returns true when the node is silent, and false
 // when ctx ends. The node may take `patience` longer to open the stream.
-func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silent bool) {
-	s.c.pool.FollowSoon() // discovers the other nodes
+func (s *Session) watch(ctx context.Context, patience time.Duration) (silent bool) {
+	s.pool.FollowSoon() // discovers the other nodes
 	// Counting intervals, not time, keeps a pause of this process from condemning the node.
 	for silence := -patience; !silent; {
 		select {
@@ -88,7 +88,7 @@ func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silen
 		s.heartbeat.responded = false
 		// A last ping could echo a late pong, and so promise to stay.
 		s.heartbeat.pingDue = s.keepsEvents && !silent
-		s.wakeSender()
+		s.Wake()
 		s.mu.Unlock()
 	}
 	return true
@@ -96,13 +96,14 @@ func (s *Subscription) watch(ctx context.Context, patience time.Duration) (silen
 
 // showsLife reports whether to stay with a node that has sent so many bytes since the last ping. On
 // a slow link, its pongs wait behind deliveries. The caller must hold s.mu.
-func (s *Subscription) showsLife(bytes uint64) bool {
+func (s *Session) showsLife(bytes uint64) bool {
+	held, _ := s.handler.Load()
 	switch {
 	case s.heartbeat.responded || !s.keepsEvents:
 		return true
 	case s.heartbeat.mayBeCut():
 		return false
-	case !s.keepsUntilDeadline && len(s.inbox.held) > 0:
+	case !s.keepsUntilDeadline && held > 0:
 		// Below feature level 6, a node withholds its pongs when a leader is about to take its
 		// events back. The other leaders may still deliver.
 		return false
@@ -116,55 +117,29 @@ func (s *Subscription) showsLife(bytes uint64) bool {
 	return bytes >= minDataBytes
 }
 
+// NoteActivity lets the next ping say that the application has extended a deadline.
+func (s *Session) NoteActivity() { s.heartbeat.extended = true }
+
 // outgoingPing returns the ping to send now, if any. The caller must hold s.mu.
-func (s *Subscription) outgoingPing() []*almanacv1.SubscribeRequest {
+func (s *Session) outgoingPing() []*almanacv1.SubscribeRequest {
 	h := &s.heartbeat
 	if !h.pingDue {
 		return nil
 	}
-	ping := &almanacv1.SubscribePing{Token: h.token, Active: h.extended || len(s.inbox.queue) == 0}
+	_, queued := s.handler.Load()
+	ping := &almanacv1.SubscribePing{Token: h.token, Active: h.extended || queued == 0}
 	h.pingDue, h.extended = false, false
 	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: ping}}}
 }
 
-// supervise does the periodic work that must continue while the subscription has no stream.
-func (s *Subscription) supervise(ctx context.Context) {
-	ticker := time.NewTicker(membertime.Ping)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-		s.mu.Lock()
-		s.repeatLateAnswers()
-		s.checkSessionTimeout()
-		s.releaseIfCloseWaits()
-		s.mu.Unlock()
-	}
-}
-
-// checkSessionTimeout signals the handlers whose sessions are about to time out. The caller must
-// hold s.mu.
-func (s *Subscription) checkSessionTimeout() {
-	if s.keepsUntilDeadline {
-		return
-	}
-	for _, d := range s.inbox.held {
-		if s.sessionTimesOut(d) {
-			d.notifyLost()
-		}
-	}
-}
-
-// sessionTimesOut reports whether a cluster below feature level 6 is about to give an event to
+// TimesOut reports whether a cluster below feature level 6 is about to give an event to
 // another member. An open stream proves nothing, because its node may not reach the event's leader.
+// That leader last heard of the member at reachedAt.
 // The caller must hold s.mu.
-func (s *Subscription) sessionTimesOut(d *delivery) bool {
+func (s *Session) TimesOut(reachedAt time.Time) bool {
 	const limit = membertime.Session - membertime.Contact - membertime.Ping
 	if s.keepsUntilDeadline || !s.keepsEvents {
 		return false
 	}
-	return time.Since(s.reachedAllAt) >= limit && time.Since(d.reachedAt) >= limit
+	return time.Since(s.reachedAllAt) >= limit && time.Since(reachedAt) >= limit
 }

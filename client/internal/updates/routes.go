@@ -1,4 +1,4 @@
-package client
+package updates
 
 import (
 	"context"
@@ -20,10 +20,10 @@ type updateRoute struct {
 }
 
 // routeUpdates returns a route to the first possible node, or nil. It skips busy connections.
-func (s *Subscription) routeUpdates(
+func (s *Sender) routeUpdates(
 	ctx context.Context, first *transport.Server, busy map[*transport.Server]*updateRoute,
 ) *updateRoute {
-	for _, node := range s.c.pool.Candidates(first) {
+	for _, node := range s.env.Pool.Candidates(first) {
 		route := s.routeTo(ctx, node)
 		if route != nil && busy[route.via] == nil {
 			route.checkedAt = time.Now()
@@ -34,25 +34,26 @@ func (s *Subscription) routeUpdates(
 	return nil
 }
 
-func (s *Subscription) routeTo(ctx context.Context, node *transport.Server) *updateRoute {
-	second, err := s.c.pool.SecondConnection(node)
+func (s *Sender) routeTo(ctx context.Context, node *transport.Server) *updateRoute {
+	second, err := s.env.Pool.SecondConnection(node)
 	if err != nil { // The client is closed.
 		return nil
 	}
 	if second.ReadySoon(ctx) {
 		return &updateRoute{node: node, via: second}
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if node != s.node || s.streamErr != nil {
+	s.env.Mu.Lock()
+	defer s.env.Mu.Unlock()
+	streamNode, via := s.env.Stream()
+	if node != streamNode || via == nil {
 		return nil
 	}
-	return &updateRoute{node: node, via: s.heartbeat.via, besideStream: true}
+	return &updateRoute{node: node, via: via, besideStream: true}
 }
 
 // renewRoute dials the node of a slow call again if its connection is silent, or if a new one may
 // lead to another node. It reports whether another call on the route is worthwhile.
-func (s *Subscription) renewRoute(route *updateRoute) bool {
+func (s *Sender) renewRoute(route *updateRoute) bool {
 	if route.besideStream { // The stream replaces its connection itself.
 		return true
 	}
@@ -60,5 +61,5 @@ func (s *Subscription) renewRoute(route *updateRoute) bool {
 	if route.received.Read() == 0 {
 		return route.via.Redial()
 	}
-	return s.c.pool.Reconnect(route.via)
+	return s.env.Pool.Reconnect(route.via)
 }

@@ -1,0 +1,257 @@
+package client
+
+import (
+	"sync"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/acks"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/session"
+	"github.com/almanacdb/almanac/internal/core/membertime"
+)
+
+// prefetcher is a subscription's flow control. It decides how many events to ask for, hands them to
+// the application, and gives back those that the application will not take soon.
+type prefetcher struct {
+	mu       *sync.Mutex // that of the subscription
+	inbox    *inbox
+	session  *session.Session
+	acks     *acks.Sender
+	giveBack func(*Event)
+	limit    int           // SubscribeOptions.Prefetch
+	arrived  chan struct{} // signalled when the inbox has events
+
+	started   bool // the application has called Next, so the server may deliver
+	draining  bool // the application takes no further events
+	pool      poolState
+	withheld  int  // number of free credits that the server must not get
+	reporting bool // a timer will set reportDue
+	reportDue bool // the server must be told how many events the application has taken
+}
+
+// tryNext returns the next queued event without blocking, or nil if there is none. In that case,
+// the caller waits for `accepted` events; see demand.await.
+func (p *prefetcher) tryNext(counted *int, accepted int) (*Event, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.session.Closing() {
+		return nil, rpcerr.Closed("the subscription")
+	}
+	p.started = true
+	now := time.Now()
+	p.noteProgress(now)
+	e := p.inbox.next(now)
+	if e != nil {
+		accepted = 0
+	}
+	p.inbox.demand.await(counted, accepted)
+	if e != nil && !p.reporting {
+		p.reporting = true
+		time.AfterFunc(membertime.TakenReport, p.reportTaken)
+	}
+	p.signal()
+	return e, nil
+}
+
+// noteProgress records that the application is active. That does not undo a stall, during which the
+// queued events may have gone to other members. The caller must hold p.mu.
+func (p *prefetcher) noteProgress(now time.Time) {
+	if p.inbox.stalled(now) {
+		p.returnQueued()
+	}
+	p.inbox.progressAt = now
+}
+
+func (p *prefetcher) reportTaken() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.reporting, p.reportDue = false, true
+	p.session.Wake()
+}
+
+// afterDeliveries follows the arrival of events in the inbox. The caller must hold p.mu.
+func (p *prefetcher) afterDeliveries() {
+	if p.draining || p.pool == resting {
+		p.returnQueued()
+	}
+	p.signal()
+}
+
+// signal wakes a caller of Next if events are queued. It also wakes the sender goroutine if there
+// are flow control credits to return to the server. The caller must hold p.mu.
+func (p *prefetcher) signal() {
+	if len(p.inbox.queue) > 0 {
+		select {
+		case p.arrived <- struct{}{}:
+		default:
+		}
+	}
+	if p.freeCredits() > 0 || p.inbox.demand.limited {
+		p.session.Wake()
+	}
+}
+
+// stopWaiting notes that a call returns without an event.
+func (p *prefetcher) stopWaiting(counted *int) {
+	if *counted > 0 {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.inbox.demand.await(counted, 0)
+	}
+}
+
+// freeCredits returns how many more events the subscription wants now. The caller must hold p.mu.
+func (p *prefetcher) freeCredits() int {
+	takesEvents := p.started && !p.draining && !p.session.Closing() && p.pool != resting
+	if !takesEvents || p.acks.Congested() {
+		return 0
+	}
+	return max(p.limit-p.withheld-p.inbox.granted, 0)
+}
+
+// outgoingCredit returns the credits and the progress report to send now. The caller must hold
+// p.mu.
+func (p *prefetcher) outgoingCredit(report bool) []*almanacv1.SubscribeRequest {
+	b := p.inbox
+	credits := p.freeCredits()
+	demandChanged := b.demand.update(b.taken)
+	report = (report || p.reportDue || b.demand.limited) && b.taken > b.reported
+	p.reportDue = false
+	if credits == 0 && !demandChanged && !report && !p.session.Closing() {
+		return nil
+	}
+	m := b.creditMessage(credits)
+	if p.session.Closing() {
+		m.Wanted = new(uint64(0))
+	}
+	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}}
+}
+
+// drain makes the subscription request no further events, and return those that the application
+// has not taken.
+func (p *prefetcher) drain() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.draining = true
+	p.returnQueued()
+}
+
+// returnQueued gives the prefetched events back to the group. If the
+// cluster cannot do that without counting a failure, they wait for Close. The caller must hold
+// p.mu.
+func (p *prefetcher) returnQueued() {
+	for p.session.KeepsEvents() {
+		e := p.inbox.next(time.Now())
+		if e == nil {
+			return
+		}
+		p.giveBack(e)
+	}
+}
+
+// withhold keeps the subscription n events below its Prefetch.
+func (p *prefetcher) withhold(n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.withheld = n
+	p.session.Wake()
+}
+
+// freeCredit asks for another event in place of one that the application still holds. It returns
+// the prefetched events, because those of an unavailable range would each wait in the same way.
+func (p *prefetcher) freeCredit(e *Event) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if d := p.inbox.deliveryOf(e); d != nil {
+		p.inbox.free(d)
+	}
+	p.returnQueued()
+	p.session.Wake()
+}
+
+// setLimited adopts the server's statement on the group's limits. The caller must hold p.mu.
+func (p *prefetcher) setLimited(limited bool) {
+	d := &p.inbox.demand
+	if d.limited != limited {
+		d.limited = limited
+		p.session.Wake()
+	}
+	if p.surplusLimit() > 0 && !d.watching {
+		d.watching = true
+		time.AfterFunc(surplusTimeout, p.returnSurplus)
+	}
+}
+
+// surplusLimit returns how long an event may stay in the inbox, or 0 if there is no limit. The
+// caller must hold p.mu.
+func (p *prefetcher) surplusLimit() time.Duration {
+	switch {
+	case p.pool != unpooled:
+		return pooledSurplusTimeout
+	case p.inbox.demand.limited:
+		return surplusTimeout
+	}
+	return 0
+}
+
+// returnSurplus gives the prefetched events back to the group, and stops prefetching, if the
+// application has left one of them in the inbox for too long.
+func (p *prefetcher) returnSurplus() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	b, now := p.inbox, time.Now()
+	b.demand.watching = false
+	if p.surplusLimit() == 0 || len(b.queue) == 0 || !p.session.KeepsEvents() || p.session.Err() != nil {
+		return
+	}
+	if left := p.surplusLimit() - now.Sub(b.queue[0].event.ReceivedAt); left > 0 {
+		b.demand.watching = true
+		time.AfterFunc(left, p.returnSurplus)
+		return
+	}
+	p.returnQueued()
+	p.restIfPooled()
+	b.demand.wanted, b.demand.handling, b.demand.recent = 0, 0, [2]int{}
+	p.session.Wake()
+}
+
+func (p *prefetcher) joinPool(arrived chan struct{}) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.arrived = arrived
+	p.pool = resting
+}
+
+// ask requests an event for a free slot, and reports whether the subscription has rested.
+func (p *prefetcher) ask() (rested bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	d := &p.inbox.demand
+	absent := d.limited && d.waiting == 0 && time.Since(d.withdrawnAt) > longAbsence
+	rested = p.pool == resting || absent
+	p.pool = prefetching
+	d.waiting, d.batch = 1, 1
+	return rested
+}
+
+func (p *prefetcher) stopAsking() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	d := &p.inbox.demand
+	if d.waiting > 0 {
+		d.withdrawnAt = time.Now()
+	}
+	d.waiting = 0
+	d.wanted = 0
+	d.handling = 0
+	p.session.Wake()
+}
+
+// restIfPooled stops the prefetching of a pooled subscription. The caller must hold p.mu.
+func (p *prefetcher) restIfPooled() {
+	if p.pool == prefetching {
+		p.pool = resting
+		p.inbox.demand.waiting = 0
+	}
+}
