@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/results"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
-	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/client/internal/steps"
 )
 
 // A parent checks its children after half of their age, within these bounds.
@@ -50,7 +50,7 @@ func runAll[R any](
 	if err := checkChildren(name, children); err != nil {
 		return nil, err
 	}
-	outcomes, err := withStep(ctx, kindStep, name, func(s *step) ([]childOutcome, error) {
+	outcomes, err := withStep(ctx, steps.KindStep, name, func(s *step) ([]childOutcome, error) {
 		s.job.sub.c.warnIfLossy(new(R))
 		if err := prepare(); err != nil {
 			return nil, err
@@ -90,12 +90,12 @@ func runAll[R any](
 }
 
 func checkChildren(name string, children []NewEvent) error {
-	maxNameBytes := maxStepNameBytes - len(chunkName("", maxJobsPerRequest))
+	maxNameBytes := steps.MaxNameBytes - len(chunkName("", maxJobsPerRequest))
 	switch {
 	case len(children) > maxJobsPerRequest:
-		return unstorable(rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
+		return steps.Unstorable(rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
 	case len(name) > maxNameBytes:
-		return unstorable(rpcerr.Invalid("the name %q must have at most %d bytes", name, maxNameBytes))
+		return steps.Unstorable(rpcerr.Invalid("the name %q must have at most %d bytes", name, maxNameBytes))
 	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
 		return rpcerr.Invalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
 	}
@@ -152,22 +152,22 @@ func newJobID() string {
 func (b *childBatch) outcomes(ctx context.Context, parent *step) (all []childOutcome, _ error) {
 	var records []*almanacv1.JobRecord
 	for n := 0; len(all) < b.Count; n++ {
-		s, err := parent.job.openStep(ctx, kindStep, chunkName(parent.name, n))
+		s, err := parent.job.openStep(ctx, steps.KindStep, chunkName(parent.Name, n))
 		if err != nil {
 			return nil, err
 		}
-		if s.stored == nil && records == nil {
+		if s.Stored == nil && records == nil {
 			records, err = b.await(ctx, parent)
 			if err != nil {
 				return nil, err
 			}
 		}
-		if s.stored == nil {
-			if err := s.store(encodeChunk(records[len(all):])); err != nil {
+		if s.Stored == nil {
+			if err := s.Store(encodeChunk(records[len(all):])); err != nil {
 				return nil, err
 			}
 		}
-		chunk, err := decodeValue[[]childOutcome](s.valueName(), s.stored.Value)
+		chunk, err := decodeValue[[]childOutcome](s.valueName(), s.Stored.Value)
 		if err != nil {
 			return nil, err
 		}
@@ -183,8 +183,8 @@ func (b *childBatch) await(ctx context.Context, parent *step) ([]*almanacv1.JobR
 	isOver := func() (bool, error) { return b.collect(j, records) }
 	over, err := isOver()
 	if err == nil && !over {
-		delay := min(max(parent.age()/2, minChildrenDelay), maxChildrenDelay)
-		err = j.calls.block(ctx, parent.name, delay, isOver)
+		delay := min(max(parent.Age()/2, minChildrenDelay), maxChildrenDelay)
+		err = j.calls.Block(ctx, parent.Name, delay, isOver)
 	}
 	return records, err
 }
@@ -217,14 +217,6 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 		incomplete = response.Incomplete
 	}
 	return true, nil
-}
-
-// age returns how long before this attempt the step was stored.
-func (s *step) age() time.Duration {
-	if s.stored.AtMs == 0 {
-		return 0
-	}
-	return wire.Duration(s.record.NowMs - s.stored.AtMs)
 }
 
 // encodeChunk encodes as many of the first outcomes as fit into a step, and at least one.
@@ -307,5 +299,5 @@ func (s *step) warnOfChangedChildren() {
 	e := s.job.event
 	cause := fmt.Sprintf("children of %q %q", e.Topic, e.Task())
 	s.job.sub.c.warnOncePer(cause, fmt.Sprintf("RunAll %q of job %q in topic %q has other children than in an earlier "+
-		"attempt, and returns the outcomes of the original ones; compute the list in a step", s.name, e.name(), e.Topic))
+		"attempt, and returns the outcomes of the original ones; compute the list in a step", s.Name, e.name(), e.Topic))
 }

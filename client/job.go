@@ -12,11 +12,12 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // job is one attempt of a worker to process an event. It is also the handler's context, which is
-// how steps find it.
+// how steps find it, and implements steps.Job.
 type job struct {
 	context.Context // `held`, with the job's time limit
 
@@ -27,9 +28,9 @@ type job struct {
 	cancel  context.CancelCauseFunc
 	release func() // stops extending the ack deadline
 
-	calls    callGate
-	record   recordCache
-	progress progressWriter
+	calls    steps.Gate
+	record   steps.Record
+	progress steps.ProgressWriter
 	failures atomic.Uint32 // number of failures since the job last stored a new name
 	skipped  atomic.Bool   // the suspension has kept a new step from running
 }
@@ -39,6 +40,7 @@ func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job
 	j := &job{sub: s, event: e, plan: plan}
 	j.held, j.cancel = context.WithCancelCause(ctx)
 	j.Context = j.held
+	j.record = steps.Record{Job: j, Pool: s.c.pool, Topic: e.Topic, Group: e.group, Event: e.id()}
 	j.failures.Store(e.Failures)
 	j.release = s.hold([]*Event{e}, &holds.Holder{Lost: func() { j.cancel(ErrEventLost) }})
 	return j
@@ -78,22 +80,28 @@ func (j *job) showFailures() {
 	}
 }
 
-// lose ends the handler's context, and returns the cause.
-func (j *job) lose() error {
+// Lose ends the handler's context, and returns the cause.
+func (j *job) Lose() error {
 	j.cancel(ErrEventLost)
 	return ErrEventLost
 }
 
 // answer ends the delivery with the handler's result, which may be nil, or with its error.
 func (j *job) answer(result []byte, handlerErr error) {
-	j.progress.flush()
-	hasProgress := j.progress.used()
-	hasSteps := j.calls.used()
-	err := j.calls.outcome(handlerErr)
-	if s, ok := errors.AsType[*suspension](err); ok {
-		err = j.suspend(s.write, handlerErr)
+	j.progress.Flush()
+	hasProgress := j.progress.Used()
+	hasSteps := j.calls.Used()
+	err := handlerErr
+	if !errors.Is(err, ErrJobTimeout) {
+		err = j.calls.Outcome(err)
+	}
+	if s, ok := errors.AsType[*steps.Suspension](err); ok {
+		err = j.suspend(s.Write, handlerErr)
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
+	}
+	if steps.IsUnstorable(err) {
+		err = GiveUp(err)
 	}
 	interrupted := j.held.Err() != nil
 	if err != nil && !interrupted && !nackFor(err).Snooze {
@@ -101,7 +109,7 @@ func (j *job) answer(result []byte, handlerErr error) {
 	}
 	j.release()
 	j.cancel(nil)
-	j.sub.reportResult(j.event, err, interrupted)
+	j.report(err, interrupted)
 }
 
 // noteFailure logs the failure of the attempt, and returns the error with which to nack the event.
@@ -114,7 +122,7 @@ func (j *job) noteFailure(err error) error {
 	if task := e.Task(); task != "" {
 		log = log.With("task", task)
 	}
-	if step := j.calls.failedStep(); step != "" {
+	if step := j.calls.FailedStep(); step != "" {
 		log = log.With("step", step)
 		err = &stepError{err, step}
 	}
@@ -143,6 +151,9 @@ func (e *stepError) Error() string {
 	return truncate(first, max(maxErrorBytes-len(suffix), 0)) + suffix + text[len(first):]
 }
 
+// skipRetryDelay limits a suspension that has kept a new step from running.
+const skipRetryDelay = time.Minute
+
 // suspend is writeAnswer for a suspension, which overrides the handler's error.
 func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
 	if handlerErr != nil && !errors.Is(handlerErr, ErrSuspended) {
@@ -167,9 +178,62 @@ func (j *job) writeAnswer(w *almanacv1.RecordWrite) error {
 	defer cancel()
 	stop := context.AfterFunc(j.held, func() { time.AfterFunc(confirmationTimeout, cancel) })
 	defer stop()
-	_, err := j.write(ctx, w)
+	_, err := j.record.Write(ctx, w)
 	if err == nil && w.Action == almanacv1.RecordAction_RECORD_ACTION_SUSPEND {
 		return Snooze(0)
 	}
 	return err
+}
+
+// DeliveryID returns the ID of the event's latest delivery, which a new leader may have repeated.
+func (j *job) DeliveryID() (string, error) {
+	j.sub.mu.Lock()
+	defer j.sub.mu.Unlock()
+	d := j.sub.inbox.deliveryOf(j.event)
+	if d == nil {
+		return "", j.Lose()
+	}
+	if d.DeliveryID == "" {
+		return "", steps.ErrNoRecords()
+	}
+	return d.DeliveryID, nil
+}
+
+// Advanced resets the count of failures, because the job has stored a new name.
+func (j *job) Advanced() { j.failures.Store(0) }
+
+// call passes the handler's result to `finish`, however the handler ends. It first waits for the
+// steps that are still in flight.
+func (j *job) call(finish func([]byte, error)) {
+	var result []byte
+	err := errors.New("the handler ended its goroutine")
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("the handler panicked: %v", p)
+		}
+		j.calls.Close(j)
+		finish(result, err)
+	}()
+	result, err = j.plan.run(j)
+}
+
+// report acks or nacks the event, whose handler has ended with err.
+func (j *job) report(err error, interrupted bool) {
+	s, e := j.sub, j.event
+	s.mu.Lock()
+	d := s.inbox.held[e.id()]
+	s.mu.Unlock()
+	// Both calls fail only if the subscription has ended, which Work reports.
+	switch mine := d != nil && &d.event == e; {
+	case err == nil && (mine || d == nil):
+		_ = s.Ack(e)
+	case !mine: // a nack could end the delivery that another handler has now
+	case interrupted && !errors.As(err, new(*verdict)): // the job itself has not failed
+		_ = s.Nack(NackOptions{Snooze: true}, e)
+	default:
+		o := nackFor(err)
+		if err := s.Nack(o, e); ReasonOf(err) == ReasonUnimplemented {
+			_ = s.Nack(NackOptions{Delay: o.Delay, Error: err.Error()}, e)
+		}
+	}
 }

@@ -6,11 +6,11 @@ import (
 	"fmt"
 
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/steps"
 )
 
 // These are the cluster's limits on the records of jobs.
 const (
-	maxStepNameBytes  = 256
 	maxValueBytes     = 256 << 10
 	maxProgressBytes  = 4 << 10
 	maxJobsPerRequest = 1000
@@ -35,19 +35,11 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 	return data, nil
 }
 
-// unstorableError says that the job's record cannot take a write. A retry would only repeat the
-// effects that precede the write, so the job becomes a dead letter.
-type unstorableError struct{ error }
-
-func unstorable(err error) error { return &unstorableError{GiveUp(err)} }
-
-func (e *unstorableError) Unwrap() error { return e.error }
-
 func encodeResult[R any](c *Client, result R) ([]byte, error) {
 	c.warnIfLossy(result)
 	data, err := encodeValue("the job's result", &result, maxValueBytes)
 	if err != nil {
-		return nil, unstorable(err)
+		return nil, steps.Unstorable(err)
 	}
 	return data, nil
 }

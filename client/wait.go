@@ -6,6 +6,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
@@ -19,7 +20,7 @@ func Sleep(ctx context.Context, name string, d time.Duration) error {
 	w := &almanacv1.RecordWrite{
 		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wire.Millis(max(d, 0))),
 	}
-	_, err := withStep(ctx, kindSleep, name, func(s *step) (bool, error) { return s.wait(ctx, w) })
+	_, err := withStep(ctx, steps.KindSleep, name, func(s *step) (bool, error) { return s.Wait(ctx, &s.job.calls, w) })
 	return err
 }
 
@@ -31,11 +32,11 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 	if timeout != 0 {
 		w.DurationMs = new(wire.Millis(max(timeout, 0)))
 	}
-	value, err = withStep(ctx, kindWait, name, func(s *step) (zero T, _ error) {
-		if signalled, err := s.wait(ctx, w); !signalled || err != nil {
+	value, err = withStep(ctx, steps.KindWait, name, func(s *step) (zero T, _ error) {
+		if signalled, err := s.Wait(ctx, &s.job.calls, w); !signalled || err != nil {
 			return zero, err
 		}
-		signal, err := s.signal()
+		signal, err := s.Signal()
 		if err != nil {
 			return zero, err
 		}
@@ -46,37 +47,7 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 	return value, received, err
 }
 
-// wait starts or checks a sleep or a wait, and suspends the job unless that is over.
-func (s *step) wait(ctx context.Context, w *almanacv1.RecordWrite) (signalled bool, err error) {
-	switch s.stored.GetState() {
-	case almanacv1.StepState_STEP_STATE_SIGNALLED:
-		return true, nil
-	case almanacv1.StepState_STEP_STATE_SLEPT, almanacv1.StepState_STEP_STATE_TIMED_OUT:
-		return false, nil
-	}
-	var outcome almanacv1.RecordOutcome
-	isOver := func() (_ bool, err error) {
-		outcome, err = s.write(w)
-		return outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING, err
-	}
-	over, err := isOver()
-	if err == nil && !over {
-		err = s.job.calls.block(ctx, s.name, 0, isOver)
-	}
-	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_SIGNALLED, err
-}
-
-// signal returns the signal that has ended a wait.
-func (s *step) signal() (*almanacv1.JobStep, error) {
-	if signal, err := findStep(s.record.Signals, kindStep, s.name); signal != nil || err != nil {
-		return signal, err
-	}
-	record, err := s.job.reload()
-	if err != nil {
-		return nil, err
-	}
-	if signal, err := findStep(record.Signals, kindStep, s.name); signal != nil || err != nil {
-		return signal, err
-	}
-	return nil, &Error{Reason: ReasonInternal, Message: fmt.Sprintf("the job's record lacks its signal %q", s.name)}
-}
+// ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
+// handler should return it. Even if it does not, all further steps fail with the same error, and
+// the worker suspends the job.
+var ErrSuspended = steps.ErrSuspended

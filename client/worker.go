@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/steps"
 )
 
 // abandonDelay is how long a handler may take to return after its time limit. The worker keeps the
@@ -217,7 +218,7 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 // answer is like job.answer, but a late write to the job's record continues without a slot and a
 // credit. Its range may be unavailable, and must not stop the jobs of the others.
 func (w *worker) answer(j *job, result []byte, err error) {
-	if result == nil && !j.calls.used() && !j.progress.used() {
+	if result == nil && !j.calls.Used() && !j.progress.Used() {
 		j.answer(result, err) // This does not block.
 		return
 	}
@@ -237,21 +238,6 @@ func (w *worker) answer(j *job, result []byte, err error) {
 		context.AfterFunc(pending, func() { <-w.lateAnswers })
 		j.sub.prefetch.freeCredit(j.event)
 	}
-}
-
-// call passes the handler's result to `finish`, however the handler ends. It first waits for the
-// steps that are still in flight.
-func (j *job) call(finish func([]byte, error)) {
-	var result []byte
-	err := errors.New("the handler ended its goroutine")
-	defer func() {
-		if p := recover(); p != nil {
-			err = fmt.Errorf("the handler panicked: %v", p)
-		}
-		j.calls.close(j)
-		finish(result, err)
-	}()
-	result, err = j.plan.run(j)
 }
 
 // callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.
@@ -280,22 +266,12 @@ func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	return abandoned
 }
 
-// reportResult acks or nacks an event whose handler has ended with err.
-func (s *Subscription) reportResult(e *Event, err error, interrupted bool) {
+// requireRecords fails if the cluster is below feature level 6.
+func (s *Subscription) requireRecords() error {
 	s.mu.Lock()
-	d := s.inbox.held[e.id()]
-	s.mu.Unlock()
-	// Both calls fail only if the subscription has ended, which Work reports.
-	switch mine := d != nil && &d.event == e; {
-	case err == nil && (mine || d == nil):
-		_ = s.Ack(e)
-	case !mine: // a nack could end the delivery that another handler has now
-	case interrupted && !errors.As(err, new(*verdict)): // the job itself has not failed
-		_ = s.Nack(NackOptions{Snooze: true}, e)
-	default:
-		o := nackFor(err)
-		if err := s.Nack(o, e); ReasonOf(err) == ReasonUnimplemented {
-			_ = s.Nack(NackOptions{Delay: o.Delay, Error: err.Error()}, e)
-		}
+	defer s.mu.Unlock()
+	if !s.session.KeepsUntilDeadline() {
+		return steps.ErrNoRecords()
 	}
+	return nil
 }

@@ -1,10 +1,12 @@
-package client
+package steps
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -15,16 +17,14 @@ import (
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
-// ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
-// handler should return it. Even if it does not, all further steps fail with the same error, and
-// the worker suspends the job.
+// ErrSuspended is the error of the calls of a job that must wait.
 var ErrSuspended = errors.New("the job is suspended, and will run again later")
 
-// suspension is an ErrSuspended with the write that carries it out.
-type suspension struct{ write *almanacv1.RecordWrite }
+// Suspension is an ErrSuspended with the write that carries it out.
+type Suspension struct{ Write *almanacv1.RecordWrite }
 
-func (s *suspension) Error() string { return ErrSuspended.Error() }
-func (s *suspension) Unwrap() error { return ErrSuspended }
+func (s *Suspension) Error() string { return ErrSuspended.Error() }
+func (s *Suspension) Unwrap() error { return ErrSuspended }
 
 const (
 	// suspendDelay is the time that the goroutines of a handler have to reach their next step,
@@ -33,17 +33,15 @@ const (
 	suspendDelay = 100 * time.Millisecond
 	// recheckInterval is how often a blocked call asks the cluster whether its wait is over.
 	recheckInterval = time.Second
-	// skipRetryDelay limits a suspension that has kept a new step from running.
-	skipRetryDelay = time.Minute
 )
 
-// callGate admits the calls of one attempt: its steps, sleeps and waits. It halts the attempt once:
+// Gate admits the calls of one attempt: its steps, sleeps and waits. It halts the attempt once:
 // when all calls wait, or when one fails or is interrupted.
-type callGate struct {
+type Gate struct {
 	mu       sync.Mutex
 	names    map[string]bool
 	inFlight int                      // number of calls, including those that wait
-	waiting  map[string]time.Duration // by name; the value is the delay of callGate.block
+	waiting  map[string]time.Duration // by name; the value is the delay of Gate.Block
 	closed   bool                     // the handler has returned
 	changed  chan struct{}            // closed by the next change; nil if no goroutine waits for one
 
@@ -54,10 +52,13 @@ type callGate struct {
 	lateCall   string // the name of the first call that started after the failure
 }
 
-// claim reserves a name for the rest of the attempt.
-func (g *callGate) claim(name string) error {
-	if name == "" || len(name) > maxStepNameBytes || !utf8.ValidString(name) {
-		return unstorable(rpcerr.Invalid("the name %q must have 1 to %d bytes of UTF-8", name, maxStepNameBytes))
+// MaxNameBytes is the cluster's limit on the name of a step, sleep or wait.
+const MaxNameBytes = 256
+
+// Claim reserves a name for the rest of the attempt.
+func (g *Gate) Claim(name string) error {
+	if name == "" || len(name) > MaxNameBytes || !utf8.ValidString(name) {
+		return Unstorable(rpcerr.Invalid("the name %q must have 1 to %d bytes of UTF-8", name, MaxNameBytes))
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -68,8 +69,8 @@ func (g *callGate) claim(name string) error {
 	return nil
 }
 
-// enter admits a call, which must then leave.
-func (g *callGate) enter(name string) error {
+// Enter admits a call, which must then leave.
+func (g *Gate) Enter(name string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.failed && g.lateCall == "" {
@@ -82,15 +83,15 @@ func (g *callGate) enter(name string) error {
 		g.names, g.waiting = map[string]bool{}, map[string]time.Duration{}
 	}
 	if g.inFlight > 0 && insideStepFunction() {
-		return errNestedStep()
+		return ErrNested()
 	}
 	g.inFlight++
 	g.notify()
 	return nil
 }
 
-// leave ends a call. If no other is in flight, it runs whenIdle before it admits the next.
-func (g *callGate) leave(whenIdle func()) {
+// Leave ends a call. If no other is in flight, it runs whenIdle before it admits the next.
+func (g *Gate) Leave(whenIdle func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.inFlight--
@@ -100,9 +101,9 @@ func (g *callGate) leave(whenIdle func()) {
 	g.notify()
 }
 
-// fail halts the attempt with a call's error. Failures are not stored, so a handler that continued
+// Fail halts the attempt with a call's error. Failures are not stored, so a handler that continued
 // could take one branch in this attempt, and another in the next.
-func (g *callGate) fail(name string, err error) {
+func (g *Gate) Fail(name string, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.halt == nil && !g.closed {
@@ -113,9 +114,9 @@ func (g *callGate) fail(name string, err error) {
 	}
 }
 
-// interrupt records that the end of the job's context has cut a call short. The job is then not
+// Interrupt records that the end of the job's context has cut a call short. The job is then not
 // acked, even if its handler ignores the error.
-func (g *callGate) interrupt(cause error) {
+func (g *Gate) Interrupt(cause error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.halt == nil {
@@ -125,10 +126,10 @@ func (g *callGate) interrupt(cause error) {
 	g.notify()
 }
 
-// block holds a call until isOver reports the end of its wait, or the attempt halts. Once all calls
+// Block holds a call until isOver reports the end of its wait, or the attempt halts. Once all calls
 // are blocked, it suspends the job. That will wake after the delay, or if the delay is 0, when the
 // stored sleep or wait with this name is over.
-func (g *callGate) block(ctx context.Context, name string, delay time.Duration, isOver func() (bool, error)) error {
+func (g *Gate) Block(ctx context.Context, name string, delay time.Duration, isOver func() (bool, error)) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.waiting[name] = delay
@@ -163,7 +164,7 @@ func (g *callGate) block(ctx context.Context, name string, delay time.Duration, 
 	}
 }
 
-func suspensionFor(waiting map[string]time.Duration) *suspension {
+func suspensionFor(waiting map[string]time.Duration) *Suspension {
 	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND}
 	for _, name := range slices.Sorted(maps.Keys(waiting)) {
 		if ms := wire.Millis(waiting[name]); ms == 0 {
@@ -172,12 +173,12 @@ func suspensionFor(waiting map[string]time.Duration) *suspension {
 			w.DurationMs = &ms
 		}
 	}
-	return &suspension{w}
+	return &Suspension{w}
 }
 
-// close rejects further calls, and waits until those in flight have returned or ctx has ended.
+// Close rejects further calls, and waits until those in flight have returned or ctx has ended.
 // The handler has not seen their results, so the job must not succeed.
-func (g *callGate) close(ctx context.Context) {
+func (g *Gate) Close(ctx context.Context) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.closed = true
@@ -194,25 +195,25 @@ func (g *callGate) close(ctx context.Context) {
 	}
 }
 
-// used reports whether the attempt has made any call.
-func (g *callGate) used() bool {
+// Used reports whether the attempt has made any call.
+func (g *Gate) Used() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return len(g.names) > 0
 }
 
-// failedStep returns the name of the call whose failure has halted the attempt, or "".
-func (g *callGate) failedStep() string {
+// FailedStep returns the name of the call whose failure has halted the attempt, or "".
+func (g *Gate) FailedStep() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.failedCall
 }
 
-// outcome returns the error that ends the attempt, given that of its handler. Both may be nil.
-func (g *callGate) outcome(err error) error {
+// Outcome returns the error that ends the attempt, given that of its handler. Both may be nil.
+func (g *Gate) Outcome(err error) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.halt == nil || errors.Is(err, ErrJobTimeout) {
+	if g.halt == nil {
 		return err
 	}
 	if !g.failed {
@@ -221,8 +222,8 @@ func (g *callGate) outcome(err error) error {
 	if err == nil && g.cutShort {
 		err = g.halt
 	}
-	if err != nil && errors.As(g.halt, new(*unstorableError)) {
-		err = GiveUp(err) // The handler may have replaced the error.
+	if err != nil && IsUnstorable(g.halt) {
+		err = Unstorable(err) // The handler may have replaced the error.
 	}
 	if g.lateCall != "" {
 		return fmt.Errorf("%w (%q has not run, because an earlier step had failed; "+
@@ -233,7 +234,7 @@ func (g *callGate) outcome(err error) error {
 
 // reject returns why a call cannot continue, or nil, and records a call that the halt has ended.
 // The caller must hold g.mu.
-func (g *callGate) reject() error {
+func (g *Gate) reject() error {
 	if g.halt != nil {
 		g.cutShort = true
 		return g.halt
@@ -244,13 +245,13 @@ func (g *callGate) reject() error {
 	return nil
 }
 
-func errHandlerReturned() *Error {
-	return &Error{Reason: ReasonClosed, Message: "the job's handler has already returned"}
+func errHandlerReturned() *rpcerr.Error {
+	return &rpcerr.Error{Reason: rpcerr.ReasonClosed, Message: "the job's handler has already returned"}
 }
 
 // awaitChange releases g.mu until the next change, the timeout or the end of ctx. It reports
 // whether nothing has changed.
-func (g *callGate) awaitChange(ctx context.Context, timeout <-chan time.Time) (quiet bool) {
+func (g *Gate) awaitChange(ctx context.Context, timeout <-chan time.Time) (quiet bool) {
 	if g.changed == nil {
 		g.changed = make(chan struct{})
 	}
@@ -266,9 +267,32 @@ func (g *callGate) awaitChange(ctx context.Context, timeout <-chan time.Time) (q
 }
 
 // notify ends all calls of awaitChange. The caller must hold g.mu.
-func (g *callGate) notify() {
+func (g *Gate) notify() {
 	if g.changed != nil {
 		close(g.changed)
 		g.changed = nil
 	}
+}
+
+// ErrNested returns the error of a call inside the function of a step.
+func ErrNested() *rpcerr.Error {
+	return rpcerr.Invalid("the function of a step must not contain steps, sleeps or waits")
+}
+
+// CallFunction marks the stack for insideStepFunction.
+//
+//go:noinline
+func CallFunction(f func()) { f() }
+
+// insideStepFunction detects a nested call that uses the handler's context instead of the step's.
+// A sleep would otherwise wait forever for the step that contains it.
+func insideStepFunction() bool {
+	marker := reflect.ValueOf(CallFunction).Pointer()
+	var stack [128]uintptr
+	for _, pc := range stack[:runtime.Callers(0, stack[:])] {
+		if f := runtime.FuncForPC(pc); f != nil && f.Entry() == marker {
+			return true
+		}
+	}
+	return false
 }

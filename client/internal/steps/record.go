@@ -1,0 +1,128 @@
+// Package steps stores the steps, sleeps, waits, progress and result of a job in its record. Each
+// attempt has a [Record], whose [Entry.Store] stores a step, and a [Gate], which decides when the
+// attempt must sleep or stop. Values are bytes here; package client encodes them.
+package steps
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
+	"github.com/almanacdb/almanac/client/internal/wire"
+)
+
+// Job is one attempt to run a job, and the context of its handler.
+type Job interface {
+	context.Context
+	// DeliveryID returns the ID of the job's latest delivery, or fails if the worker has lost that.
+	DeliveryID() (string, error)
+	// Lose ends the attempt because the cluster has, and returns the error for its calls.
+	Lose() error
+	// Advanced is called when the job has stored a new name.
+	Advanced()
+}
+
+// Record holds a job's record as it was last loaded. It lacks the attempt's later writes,
+// which does no harm, because an attempt uses each name once.
+type Record struct {
+	Job          Job
+	Pool         *transport.Pool
+	Topic, Group string
+	Event        wire.EventID
+
+	mu     sync.Mutex // held during a load, so that concurrent steps share the first one
+	loaded *almanacv1.JobRecord
+}
+
+// load returns the job's record. Only the first call reads it from the cluster.
+func (r *Record) load() (*almanacv1.JobRecord, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.loaded != nil {
+		return r.loaded, nil
+	}
+	request := &almanacv1.RecordsLoadRequest{
+		Topic: r.Topic, Group: r.Group,
+		Events: []*almanacv1.EventRef{{Partition: r.Event.Partition, Handle: r.Event.Position()}},
+	}
+	response := new(almanacv1.RecordsLoadResponse)
+	for len(response.Records) == 0 {
+		err := r.Pool.Persist(r.Job, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
+			return s.Unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
+		})
+		if rpcerr.ReasonOf(err) == rpcerr.ReasonUnimplemented {
+			return nil, ErrNoRecords()
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	if response.Records[0].Status >= almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
+		return nil, r.Job.Lose()
+	}
+	r.loaded = response.Records[0]
+	return r.loaded, nil
+}
+
+// reload returns the record with all writes so far.
+func (r *Record) reload() (*almanacv1.JobRecord, error) {
+	r.mu.Lock()
+	r.loaded = nil
+	r.mu.Unlock()
+	return r.load()
+}
+
+// Write changes the job's record. It retries until ctx ends.
+func (r *Record) Write(ctx context.Context, w *almanacv1.RecordWrite) (outcome almanacv1.RecordOutcome, err error) {
+	w.DeliveryId, err = r.Job.DeliveryID()
+	if err != nil {
+		return 0, err
+	}
+	request := &almanacv1.RecordsWriteRequest{
+		Topic: r.Topic, Group: r.Group, Writes: []*almanacv1.RecordWrite{w},
+	}
+	err = r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
+		response := new(almanacv1.RecordsWriteResponse)
+		switch e := s.Unary(ctx, almanacv1.Records_Write_FullMethodName, request, response); {
+		case e != nil:
+			return e
+		case len(response.Results) != 1:
+			return &rpcerr.Error{Reason: rpcerr.ReasonInternal, Message: "the server did not return one result per write"}
+		case response.Results[0].Error != nil:
+			return rpcerr.FromProto(response.Results[0].Error)
+		}
+		outcome = response.Results[0].Outcome
+		return nil
+	})
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
+		return 0, r.Job.Lose()
+	}
+	if reason := rpcerr.ReasonOf(err); reason == rpcerr.ReasonTooLarge || reason == rpcerr.ReasonInvalid {
+		return 0, Unstorable(err)
+	}
+	return outcome, err
+}
+
+// ErrNoRecords returns the error for a cluster below feature level 6.
+func ErrNoRecords() *rpcerr.Error {
+	return &rpcerr.Error{
+		Reason:  rpcerr.ReasonUnimplemented,
+		Message: "the steps and results of jobs need feature level 6, which the cluster lacks",
+		Remedy:  rpcerr.RemedyFinalize,
+	}
+}
+
+// unstorableError says that the job's record cannot take a write. A retry would only repeat the
+// effects that precede the write, so the job becomes a dead letter.
+type unstorableError struct{ error }
+
+func (e *unstorableError) Unwrap() error { return e.error }
+
+// Unstorable marks an error as one that must make its job a dead letter.
+func Unstorable(err error) error { return &unstorableError{err} }
+
+// IsUnstorable reports whether err wraps an error of Unstorable.
+func IsUnstorable(err error) bool { return errors.As(err, new(*unstorableError)) }
