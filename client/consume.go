@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
-	"time"
 
 	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/retry"
@@ -262,43 +261,4 @@ func (k *consumer) acked(ctx context.Context, e *Event) bool {
 	}
 	_, groups, _ := k.c.Events.Get(ctx, e.Topic, EventRef{Partition: e.Partition, Handle: e.Position})
 	return slices.ContainsFunc(groups, func(g EventGroup) bool { return g.Group == e.group && g.State == "acked" })
-}
-
-// stillHeld filters a list of events, and keeps those that the application must still ack or nack.
-// It drops events that were already acked or nacked, and events that were redelivered after a
-// missed ack deadline. It returns an error if the subscription has ended.
-func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
-		return s.inbox.deliveryOf(e) == nil
-	}), s.session.Err()
-}
-
-// mayHaveLost reports whether another member may have received one of the events.
-func (s *Subscription) mayHaveLost(events []*Event) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	now := time.Now()
-	return slices.ContainsFunc(events, func(e *Event) bool {
-		d := s.inbox.deliveryOf(e)
-		return d == nil || !now.Before(d.ConfirmedUntil()) || s.session.TimesOut(d.ReachedAt)
-	})
-}
-
-// keepUnfinished saves unprocessed batches, so that the next call of Consume can continue with
-// them. Until that call, the client does not extend their ack deadlines. If the call never comes,
-// the deadlines expire and the cluster redelivers the events.
-func (s *Subscription) keepUnfinished(batches [][]*Event) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.unfinished = append(s.unfinished, batches...)
-}
-
-// takeUnfinished returns the batches that keepUnfinished has stored.
-func (s *Subscription) takeUnfinished() (batches [][]*Event) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	batches, s.unfinished = s.unfinished, nil
-	return batches
 }

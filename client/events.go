@@ -2,90 +2,23 @@ package client
 
 import (
 	"context"
-	"fmt"
+	"iter"
 	"strconv"
+	"strings"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/transport"
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Events is the part of the client API that manages topics, publishes events and subscribes to
 // them.
 type Events struct{ c *Client }
-
-// Topic is a named event stream.
-type Topic struct {
-	Name       string
-	ID         uint64
-	Partitions uint32
-	Protocol   string // the replication protocol: "raft" or "chain"
-	Replicas   uint32
-	Retention  time.Duration // how long events are kept after their due time; 0 means forever
-	Ranges     uint32        // number of ranges that hold its partitions
-	RangesLeft uint32        // after a change of Protocol, the number of ranges that still use the old protocol
-	Bytes      uint64        // approximate size of its events
-	Protected  bool          // whether the topic is protected against deletion
-	// In restricts the topic's replicas to nodes with this locality label, such as region=eu. Empty
-	// means no restriction.
-	In string
-	// LeadersIn is the locality label of the nodes that are preferred as leaders. It may be empty.
-	LeadersIn string
-
-	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together; 0 means none
-	MaxHorizon    time.Duration // maximum scheduling delay; 0 means that the topic sets no limit
-	// DedupWindow is how long the topic ignores further events with an already published message
-	// ID. Deduplication always lasts at least until the first event is due.
-	DedupWindow time.Duration
-	KeyIndex    bool // whether NewEvent.ExpectLast can be used
-
-	RetentionBytes uint64 // size above which the oldest events are deleted; 0 means no limit
-	// RetentionHard allows retention to delete events that a consumer group has not finished
-	// processing.
-	RetentionHard bool
-	QuotaBytes    uint64 // size above which publishes are rejected; 0 means no limit
-	RateEvents    uint64 // maximum number of events published per second; 0 means no limit
-	RateBytes     uint64 // maximum number of bytes published per second; 0 means no limit
-
-	// Pending describes the work that the cluster must still do before a new topic is ready.
-	// Requests to the topic may block until then. Only CreateTopic sets it.
-	Pending string
-}
-
-// TopicOptions are the settings of a new topic. For zero values the cluster uses its defaults.
-type TopicOptions struct {
-	Partitions  uint32
-	Protocol    string // the replication protocol: "raft" (the default) or "chain"
-	Replicas    uint32
-	Retention   time.Duration // how long events are kept after their due time; 0 means forever
-	IfNotExists bool          // return an existing topic unchanged, and warn if its settings differ
-	In          string        // keep all replicas on nodes with this locality label, such as region=eu
-	LeadersIn   string        // prefer leaders on nodes with this locality label
-
-	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together
-	MaxHorizon    time.Duration // maximum scheduling delay: how far ahead a due time may be
-	// DedupWindow is how long after a publish the topic ignores other events with the same message
-	// ID. If it is nil, the window is 7 days. Deduplication always lasts at least until the event
-	// falls due, even with a window of 0.
-	DedupWindow *time.Duration
-	// KeyIndex enables an index of ordering keys, which NewEvent.ExpectLast requires. It cannot be
-	// changed later.
-	KeyIndex bool
-
-	// RetentionBytes limits the total size of events and dead letters. Above the limit, the oldest
-	// events are deleted.
-	RetentionBytes uint64
-	// RetentionHard allows retention to delete events that a consumer group has not finished
-	// processing.
-	RetentionHard bool
-	// QuotaBytes limits the total size of events and dead letters. Above the limit, publishes are
-	// rejected.
-	QuotaBytes uint64
-	RateEvents uint64 // maximum number of events published per second
-	RateBytes  uint64 // maximum number of bytes published per second
-}
 
 // Position is the place of an event in its partition. Events are ordered by due time, then by
 // sequence.
@@ -105,336 +38,6 @@ type Header struct {
 	Value []byte
 }
 
-// NewEvent is an event to publish. Set either Due or Delay to schedule it; if neither is set, the
-// event is due immediately. The client rounds Due and Delay up to whole milliseconds, and treats a
-// negative Delay as 0. The cluster rejects a due time that is too far ahead: by default, more than
-// 100 years.
-type NewEvent struct {
-	Payload     []byte
-	Headers     []Header
-	MessageID   string // optional deduplication key; Publish ignores duplicates
-	OrderingKey []byte // events with the same key go to the same partition; may be empty
-	Due         time.Time
-	Delay       time.Duration
-	// Replace makes this event replace the pending event that has the same MessageID. The due time
-	// is replaced too. If no pending event has that ID, this event is published as a new event, and
-	// is not treated as a duplicate.
-	Replace bool
-	// ExpectLast provides optimistic concurrency control per ordering key. The event is published
-	// only if the last event with the same OrderingKey has the sequence number *ExpectLast. The
-	// value -1 requires that no event has that key. The topic must have KeyIndex enabled.
-	ExpectLast *int64
-	// OnlyIf is the event's guard: a condition on keys that is evaluated when the event falls due.
-	// The event is delivered only if the condition is true. Until the evaluation, the event can be
-	// cancelled or rescheduled. The zero Guard is always true.
-	OnlyIf Guard
-
-	traceparent string // the trace context in which a Publisher queued the event
-}
-
-// Published is the result of publishing one event.
-type Published struct {
-	Partition uint32
-	Position  Position
-	// Handle and Partition together identify the event. Unlike Position, Handle does not change
-	// when the event is rescheduled.
-	Handle    Position
-	Outcome   PublishOutcome
-	Duplicate bool // the message ID was in use; Position is that of the existing event
-	// LastSequence is set if Outcome is PublishConflict. It is the sequence number of the last
-	// event with the same ordering key, or -1 if there is none.
-	LastSequence int64
-	// Err is set if the publish failed. If its reason is ReasonUnknownOutcome, the event may have
-	// been published anyway.
-	Err *Error
-}
-
-// PublishOutcome is the result of publishing an event. It is 0 if the outcome is unknown.
-type PublishOutcome uint8
-
-// Outcomes of publishing an event.
-const (
-	PublishDone      PublishOutcome = 1 // published as a new event
-	PublishDuplicate PublishOutcome = 2 // not published: its message ID is in use
-	PublishReplaced  PublishOutcome = 3 // replaced the pending event with the same message ID
-	PublishConflict  PublishOutcome = 4 // not published: ExpectLast did not match
-	PublishRefused   PublishOutcome = 5 // not published: the topic rejected it
-)
-
-// String returns the outcome in one word.
-func (o PublishOutcome) String() string {
-	names := [...]string{"unknown", "published", "duplicate", "replaced", "conflict", "refused"}
-	return names[min(int(o), len(names)-1)]
-}
-
-// CreateTopic creates a topic.
-func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (Topic, error) {
-	request := &almanacv1.CreateTopicRequest{
-		Name: name, Partitions: o.Partitions, Protocol: o.Protocol, Replicas: o.Replicas,
-		RetentionMs: wire.Millis(o.Retention), IfNotExists: o.IfNotExists, In: o.In, LeadersIn: o.LeadersIn,
-		MaxEventBytes: o.MaxEventBytes, MaxHorizonMs: wire.Millis(o.MaxHorizon), KeyIndex: o.KeyIndex,
-		RetentionBytes: o.RetentionBytes, RetentionHard: o.RetentionHard,
-		QuotaBytes: o.QuotaBytes, RateEvents: o.RateEvents, RateBytes: o.RateBytes,
-	}
-	if o.DedupWindow != nil {
-		request.DedupWindowMs = new(wire.Millis(*o.DedupWindow))
-	}
-	k := retry.NonIdempotent
-	if o.IfNotExists {
-		k = retry.Rerunnable
-	}
-	response := new(almanacv1.CreateTopicResponse)
-	err := e.c.pool.Unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
-	if err != nil {
-		return Topic{}, err
-	}
-	if o.IfNotExists && !response.GetCreated() {
-		e.c.warnIfDifferent(fmt.Sprintf("topic %q", name), request, response.GetTopic())
-	}
-	t := topic(response.GetTopic())
-	t.Pending = response.GetPending()
-	return t, nil
-}
-
-// ListTopics returns all topics, sorted by name.
-func (e *Events) ListTopics(ctx context.Context) ([]Topic, error) {
-	response := new(almanacv1.ListTopicsResponse)
-	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_ListTopics_FullMethodName,
-		&almanacv1.ListTopicsRequest{}, response)
-	if err != nil {
-		return nil, err
-	}
-	topics := make([]Topic, 0, len(response.GetTopics()))
-	for _, t := range response.GetTopics() {
-		topics = append(topics, topic(t))
-	}
-	return topics, nil
-}
-
-// DescribeTopic returns one topic.
-func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) {
-	response := new(almanacv1.DescribeTopicResponse)
-	request := &almanacv1.DescribeTopicRequest{Name: name}
-	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_DescribeTopic_FullMethodName, request, response)
-	if err != nil {
-		return Topic{}, err
-	}
-	return topic(response.GetTopic()), nil
-}
-
-// AlterTopic changes the policy of a topic. Only the fields that are set in the request change.
-func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
-	response := new(almanacv1.AlterTopicResponse)
-	if err := e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
-		return Topic{}, err
-	}
-	return topic(response.GetTopic()), nil
-}
-
-// DeleteTopic deletes a topic with all its events and groups.
-func (e *Events) DeleteTopic(ctx context.Context, name string) error {
-	request := &almanacv1.DeleteTopicRequest{Name: name}
-	return e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_DeleteTopic_FullMethodName, request,
-		new(almanacv1.DeleteTopicResponse))
-}
-
-func topic(t *almanacv1.Topic) Topic {
-	return Topic{
-		Name:           t.GetName(),
-		ID:             t.GetTopicId(),
-		Partitions:     t.GetPartitions(),
-		Protocol:       t.GetProtocol(),
-		Replicas:       t.GetReplicas(),
-		Retention:      wire.Duration(t.GetRetentionMs()),
-		Ranges:         t.GetRanges(),
-		RangesLeft:     t.GetRangesLeft(),
-		Bytes:          t.GetBytes(),
-		In:             t.GetIn(),
-		LeadersIn:      t.GetLeadersIn(),
-		MaxEventBytes:  t.GetMaxEventBytes(),
-		MaxHorizon:     wire.Duration(t.GetMaxHorizonMs()),
-		DedupWindow:    wire.Duration(t.GetDedupWindowMs()),
-		KeyIndex:       t.GetKeyIndex(),
-		Protected:      t.GetProtected(),
-		RetentionBytes: t.GetRetentionBytes(),
-		RetentionHard:  t.GetRetentionHard(),
-		QuotaBytes:     t.GetQuotaBytes(),
-		RateEvents:     t.GetRateEvents(),
-		RateBytes:      t.GetRateBytes(),
-	}
-}
-
-// Publish adds events to a topic. It returns one Published for each event, in the same order. The
-// error is that of the first event that failed. By default, a call is limited to 10,000 events and
-// 16 MiB, and each event to 4 MiB.
-//
-// Each event succeeds or fails independently. Publish retries transient failures. The retries are
-// idempotent: each event is added at most once, even if a node crashes before it responds.
-func (e *Events) Publish(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
-	return e.publish(ctx, topic, false, events)
-}
-
-// PublishAtomic adds either all events to a topic or none. The events must belong to one partition,
-// so give them the same ordering key. A call is limited to 1,000 events and 1 MiB. Every ExpectLast
-// is checked against the state before the call, and so ignores the other events of the call.
-func (e *Events) PublishAtomic(ctx context.Context, topic string, events ...NewEvent) ([]Published, error) {
-	return e.publish(ctx, topic, true, events)
-}
-
-func (e *Events) publish(ctx context.Context, topic string, atomic bool, events []NewEvent) ([]Published, error) {
-	ctx, cancel := e.c.pool.WithTimeout(ctx)
-	defer cancel()
-	request := &almanacv1.PublishRequest{
-		Topic:     topic,
-		Events:    make([]*almanacv1.NewEvent, len(events)),
-		RequestId: new(almanacv1.RequestId),
-		Atomic:    atomic,
-	}
-	results := make([]Published, len(events))
-	for i := range events {
-		request.Events[i] = events[i].proto()
-		results[i].Err = errPending
-	}
-	if e := checkEvents(request); e != nil {
-		return results, failRest(results, e)
-	}
-	deadline, _ := ctx.Deadline()
-	began := time.Now()
-	failed := e.c.pool.Publish(ctx, request, func(response *almanacv1.PublishResponse, failure *Error) *Error {
-		if failure == nil {
-			return recordResults(results, response.GetResults(), func(e *Error) {
-				rpcerr.AttributeToDeadline(e, began, deadline)
-			})
-		}
-		if lost := rpcerr.AsWrite(failure); rpcerr.IsUnknown(lost) {
-			markOpenUnknown(results, rpcerr.UnknownOutcome(lost, lost))
-		}
-		return failure
-	})
-	if failed != nil {
-		return results, failRest(results, failed)
-	}
-	return results, firstError(results)
-}
-
-// errPending is the placeholder error of an event that has no result yet.
-var errPending = &Error{Reason: ReasonUnavailable}
-
-// pending reports whether the event has no result yet, or failed with a retryable error.
-func (p *Published) pending() bool { return p.Err != nil && retry.Idempotent.MayRetry(p.Err) }
-
-// open reports whether the event's outcome is still undecided. A retry always resends all events of
-// the request. So if another event triggers a retry, an undecided event can still get published.
-func (p *Published) open() bool {
-	return p.Err != nil && (p.Outcome == 0 || p.pending())
-}
-
-// markOpenUnknown sets the error e on every result whose outcome is still undecided. The reason of
-// e must be ReasonUnknownOutcome.
-func markOpenUnknown(results []Published, e *Error) {
-	for i := range results {
-		if results[i].open() {
-			results[i].Outcome, results[i].Err = 0, e
-		}
-	}
-}
-
-// failRest ends a publish call that failed with the error e. It sets an error on every event that
-// has no final result. An event that may have been published keeps its unknown outcome, unless e
-// proves that the event was not published. It returns the error of the first failed event.
-func failRest(results []Published, e *Error) error {
-	for i := range results {
-		switch p := &results[i]; {
-		case p.open() && rpcerr.IsUnknown(p.Err) && !retry.Conclusive(e):
-			p.Err = rpcerr.UnknownOutcome(p.Err, e)
-		case p.pending():
-			p.Err = e
-		}
-	}
-	if err := firstError(results); err != nil {
-		return err
-	}
-	return e
-}
-
-func firstError(results []Published) error {
-	for i := range results {
-		if results[i].Err != nil {
-			return results[i].Err
-		}
-	}
-	return nil
-}
-
-// checkEvents rejects events that no server would accept, before the client sends anything.
-func checkEvents(r *almanacv1.PublishRequest) *Error {
-	for i, e := range r.GetEvents() {
-		if e.GetDelayMs() > 0 && e.GetDueMs() > 0 {
-			return &Error{
-				Reason:  ReasonInvalid,
-				Message: fmt.Sprintf("event %d: a due time and a delay must not both be set", i),
-				Remedy:  "set either Due or Delay; leave both unset to make the event due immediately",
-			}
-		}
-	}
-	return rpcerr.CheckEventText(r)
-}
-
-// recordResults updates `results` with the responses of one attempt. It changes only the events
-// whose outcome was still undecided. If an event needs a retry, it returns that event's error.
-func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
-	if len(responses) != len(results) {
-		retryErr = rpcerr.MarkUnknown(&Error{
-			Reason:  ReasonUnknownOutcome,
-			Message: "the outcome of the publish is unknown: the server did not return one result per event",
-		})
-		markOpenUnknown(results, retryErr)
-		return retryErr
-	}
-	for i, p := range responses {
-		to := &results[i]
-		if !to.open() {
-			continue
-		}
-		before := to.Err
-		*to = Published{
-			Partition: p.GetPartition(), Outcome: PublishOutcome(p.GetOutcome()), LastSequence: p.GetLastSequence(),
-		}
-		if p.GetError() == nil {
-			to.Position, to.Handle, to.Duplicate = position(p.GetPosition()), position(p.GetHandle()), p.GetDuplicate()
-			continue
-		}
-		to.Err = rpcerr.FromProto(p.GetError())
-		check(to.Err)
-		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
-			retryErr = to.Err
-		}
-		// Keep the outcome unknown if an earlier attempt may have published the event. The new
-		// error shows only that this attempt failed.
-		if rpcerr.IsUnknown(before) && to.open() && !retry.Conclusive(to.Err) {
-			to.Outcome, to.Err = 0, rpcerr.UnknownOutcome(before, to.Err)
-		}
-	}
-	return retryErr
-}
-
-func (n *NewEvent) proto() *almanacv1.NewEvent {
-	p := &almanacv1.NewEvent{
-		Payload:     n.Payload,
-		MessageId:   n.MessageID,
-		OrderingKey: n.OrderingKey,
-		Replace:     n.Replace,
-		ExpectLast:  n.ExpectLast,
-		OnlyIf:      n.OnlyIf.proto(),
-		Traceparent: n.traceparent,
-	}
-	if !n.Due.IsZero() {
-		p.DueMs = wire.DueMillis(n.Due)
-	}
-	p.DelayMs, p.Headers = wire.Millis(max(n.Delay, 0)), protoHeaders(n.Headers)
-	return p
-}
-
 func protoHeaders(headers []Header) (list []*almanacv1.Header) {
 	for _, h := range headers {
 		list = append(list, &almanacv1.Header{Name: h.Name, Value: h.Value})
@@ -448,4 +51,373 @@ func position(p *almanacv1.Position) Position {
 
 func (p Position) proto() *almanacv1.Position {
 	return &almanacv1.Position{DueMs: p.DueMS, Sequence: p.Sequence}
+}
+
+// EventRef identifies an event of a topic in one of two ways:
+//   - By MessageID. If the event has an ordering key, OrderingKey must be set too.
+//   - By Partition and Handle.
+type EventRef struct {
+	MessageID   string
+	OrderingKey []byte
+	Partition   uint32
+	Handle      Position // the event's current position, or the one it was published at
+}
+
+func (r *EventRef) proto() *almanacv1.EventRef {
+	to := &almanacv1.EventRef{MessageId: r.MessageID, OrderingKey: r.OrderingKey, Partition: r.Partition}
+	if r.MessageID == "" || r.Handle != (Position{}) {
+		to.Handle = r.Handle.proto()
+	}
+	return to
+}
+
+// EventState is the scheduling state of an event.
+type EventState string
+
+// These are the possible values of EventState.
+const (
+	EventPending   EventState = "pending"
+	EventDue       EventState = "due"
+	EventCancelled EventState = "cancelled" // cancelled after it fell due
+	EventSkipped   EventState = "skipped"   // not delivered, because its OnlyIf condition was false
+)
+
+// StoredEvent is an event as it is stored in a topic.
+type StoredEvent struct {
+	Partition uint32
+	Position  Position
+	// Handle and Partition together identify the event. Unlike Position, Handle does not change
+	// when the event is rescheduled.
+	Handle      Position
+	State       EventState
+	MessageID   string
+	OrderingKey []byte
+	Headers     []Header
+	Payload     []byte
+	Size        uint64 // stored size, in bytes
+	// OnlyIf is the event's guard: the event is delivered only if this condition on keys holds. See
+	// [NewEvent]. If the guard's keyspace was deleted, OnlyIf.Keyspace contains the keyspace's ID
+	// instead of its name.
+	OnlyIf  Guard
+	Decided uint64 // the revision at which OnlyIf was evaluated; 0 until then
+	// OnlyIfHidden is true if the event's guard refers to keys that the caller has no permission to
+	// read. OnlyIf is then empty.
+	OnlyIfHidden bool
+}
+
+func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
+	to := StoredEvent{
+		Partition:    e.GetPartition(),
+		Position:     position(e.GetPosition()),
+		Handle:       position(e.GetHandle()),
+		State:        EventDue,
+		MessageID:    e.GetMessageId(),
+		OrderingKey:  e.GetOrderingKey(),
+		Payload:      e.GetPayload(),
+		Size:         e.GetSize(),
+		OnlyIf:       guard(e.GetOnlyIf()),
+		Decided:      e.GetDecided(),
+		OnlyIfHidden: e.GetOnlyIf() != nil && len(e.GetOnlyIf().GetCompares()) == 0,
+	}
+	switch e.GetState() {
+	case almanacv1.EventState_EVENT_STATE_PENDING:
+		to.State = EventPending
+	case almanacv1.EventState_EVENT_STATE_CANCELLED:
+		to.State = EventCancelled
+	case almanacv1.EventState_EVENT_STATE_SKIPPED:
+		to.State = EventSkipped
+	}
+	for _, h := range e.GetHeaders() {
+		to.Headers = append(to.Headers, Header{Name: h.GetName(), Value: h.GetValue()})
+	}
+	return to
+}
+
+// EventGroup is the delivery state of an event in one group.
+type EventGroup struct {
+	Group string
+	State string // unsettled, in_flight, acked, retrying or dead
+	// Since and Until describe the event's current delivery to a group member. Since is the time of
+	// the delivery, and Until is its ack deadline. Until is zero while the event waits in the
+	// member's prefetch buffer.
+	Since, Until time.Time
+	Failures     uint32    // nacks plus missed ack deadlines; set only if a retry is planned
+	Next         time.Time // earliest time of the next retry; zero if the event is not waiting for one
+}
+
+// Get returns an event and its delivery state in each group of its topic.
+func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
+	response := new(almanacv1.EventsGetResponse)
+	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
+	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
+		return StoredEvent{}, nil, err
+	}
+	var groups []EventGroup
+	for _, g := range response.GetGroups() {
+		groups = append(groups, EventGroup{
+			Group:    g.GetGroup(),
+			State:    strings.ToLower(strings.TrimPrefix(g.GetStanding().String(), "EVENT_STANDING_")),
+			Since:    wire.Time(g.GetSinceMs()),
+			Until:    wire.Time(g.GetUntilMs()),
+			Failures: g.GetFailures(),
+			Next:     wire.Time(g.GetNextMs()),
+		})
+	}
+	return storedEvent(response.GetEvent()), groups, nil
+}
+
+// EventFilter selects the events that match every field that is set.
+type EventFilter struct {
+	Due         bool      // select due events instead of pending ones
+	All         bool      // select both due and pending events
+	From, To    time.Time // select due times in the interval [From, To)
+	IDPrefix    string    // the message ID must start with this prefix
+	OrderingKey []byte
+	Headers     []Header // the event must have all of these headers
+}
+
+func (f *EventFilter) proto() *almanacv1.EventFilter {
+	to := &almanacv1.EventFilter{IdPrefix: f.IDPrefix, OrderingKey: f.OrderingKey, Headers: protoHeaders(f.Headers)}
+	switch {
+	case f.All:
+		to.States = almanacv1.EventStates_EVENT_STATES_ALL
+	case f.Due:
+		to.States = almanacv1.EventStates_EVENT_STATES_DUE
+	}
+	if !f.From.IsZero() {
+		to.FromMs = wire.DueMillis(f.From)
+	}
+	if !f.To.IsZero() {
+		to.ToMs = wire.DueMillis(f.To)
+	}
+	return to
+}
+
+// List iterates over the events of a topic in order of due time. A positive limit is the maximum
+// number of events. List streams the events, so only a few are in memory at a time. If a node
+// fails, List resumes on another node. If the iteration fails, it yields the error and stops.
+// Options.Timeout does not apply: only ctx limits the duration.
+func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
+	filter := proto.CloneOf(f.proto()) // copy, because the caller may reuse f's slices during the iteration
+	return func(yield func(StoredEvent, error) bool) {
+		r := &almanacv1.EventsListRequest{Topic: topic, Filter: filter, Limit: uint32(max(limit, 0))}
+		if e := rpcerr.CheckText(r); e != nil {
+			yield(StoredEvent{}, e)
+			return
+		}
+		if e := e.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) { return listAttempt(ctx, s, r, yield) }); e != nil {
+			yield(StoredEvent{}, e)
+		}
+	}
+}
+
+// listAttempt makes one attempt to list events from this server. It updates r, so that a retry
+// resumes where this attempt stopped.
+func listAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
+) (found bool, e *Error) {
+	return transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).List, r, func(piece *almanacv1.EventsListResponse) bool {
+		r.Token = piece.GetToken()
+		return yieldEvents(piece.GetEvents(), &r.Limit, yield) && len(r.Token) > 0
+	})
+}
+
+// yieldEvents passes each event to the callback `yield`, and reports whether the caller wants more
+// events. It decrements *limit, which is the number of events still wanted. An initial limit of 0
+// means no limit.
+func yieldEvents(events []*almanacv1.StoredEvent, limit *uint32, yield func(StoredEvent, error) bool) bool {
+	for _, e := range events {
+		if !yield(storedEvent(e), nil) {
+			return false
+		}
+	}
+	if *limit == 0 {
+		return true
+	}
+	*limit -= min(*limit, uint32(len(events)))
+	return *limit > 0
+}
+
+// EventAnswer is the outcome of cancelling or rescheduling an event.
+type EventAnswer string
+
+// These are the outcomes of Cancel and Reschedule.
+const (
+	AnswerCancelled EventAnswer = "cancelled" // the event was pending, and will not be delivered
+	// AnswerWithdrawn means that the event was already due, but was cancelled before any delivery.
+	AnswerWithdrawn EventAnswer = "withdrawn"
+	// AnswerHandedOut means that the event may already have been delivered to a subscriber. The
+	// event is cancelled anyway, so it is not redelivered even if a group has not acked it.
+	AnswerHandedOut        EventAnswer = "handed_out"
+	AnswerAlreadyCancelled EventAnswer = "already_cancelled" // an earlier call cancelled the event
+	AnswerNotFound         EventAnswer = "not_found"
+	AnswerMoved            EventAnswer = "moved"
+	AnswerAlreadyDue       EventAnswer = "already_due" // too late to reschedule: the event is due
+)
+
+// EventChange is the result of cancelling or rescheduling one event.
+type EventChange struct {
+	Answer    EventAnswer
+	Partition uint32
+	// Position is the event's position. After a reschedule, it is the new position. It is zero if
+	// the event was not found.
+	Position Position
+}
+
+func eventChange(c *almanacv1.EventChange) EventChange {
+	name := strings.ToLower(strings.TrimPrefix(c.GetAnswer().String(), "EVENT_ANSWER_"))
+	return EventChange{Answer: EventAnswer(name), Partition: c.GetPartition(), Position: position(c.GetPosition())}
+}
+
+// Cancel cancels events of a topic, by default at most 10,000 per call. It returns one result for
+// each event, in the order of refs. Even if the client retries the call, it takes effect at most
+// once. If the call fails with ReasonUnknownOutcome, some of the events may have been cancelled.
+func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
+	request := &almanacv1.EventsCancelRequest{
+		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{},
+	}
+	for i := range refs {
+		request.Events[i] = refs[i].proto()
+	}
+	response := new(almanacv1.EventsCancelResponse)
+	if err := e.c.pool.Write(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
+		response); err != nil {
+		return nil, err
+	}
+	changes := make([]EventChange, len(response.GetResults()))
+	for i, c := range response.GetResults() {
+		changes[i] = eventChange(c)
+	}
+	return changes, nil
+}
+
+// Reschedule changes the due time of a pending event. It uses only these fields of the argument
+// `to`:
+//   - Due or Delay sets the new due time. If neither is set, the event is due immediately.
+//   - Payload, if not nil, replaces the event's payload.
+func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
+	request, response := rescheduling(topic, &ref, &to), new(almanacv1.EventsRescheduleResponse)
+	request.RequestId = &almanacv1.RequestId{}
+	err := e.c.pool.Write(ctx, request.RequestId, almanacv1.Events_Reschedule_FullMethodName,
+		request, response)
+	return eventChange(response.GetResult()), err
+}
+
+func rescheduling(topic string, ref *EventRef, to *NewEvent) *almanacv1.EventsRescheduleRequest {
+	n := to.proto()
+	return &almanacv1.EventsRescheduleRequest{
+		Topic: topic, Event: ref.proto(), DueMs: n.GetDueMs(), DelayMs: n.GetDelayMs(), Payload: to.Payload,
+	}
+}
+
+// EventStep is the width of the time buckets into which [Events.Count] groups events.
+type EventStep uint8
+
+// These are the possible widths of the time buckets in [Events.Count].
+const (
+	AllTogether EventStep = iota
+	ByMinute
+	ByHour
+	ByDay
+)
+
+// CountOptions are the settings of [Events.Count].
+type CountOptions struct {
+	By       EventStep
+	TimeZone string // time zone of the bucket boundaries, such as Europe/Berlin; empty means UTC
+	Exact    bool   // count every event; by default, large counts are estimated
+	Waiting  bool   // also compute EventCount.Waiting
+}
+
+// EventCount is the number of events in one time bucket.
+type EventCount struct {
+	Start     time.Time // start of the bucket; zero if all events are counted together
+	Events    uint64
+	Bytes     uint64 // stored size of the events
+	Estimated bool
+	Waiting   uint64 // the due events that some group has yet to process; see CountOptions.Waiting
+}
+
+// Count counts the events of a topic that match a filter. It returns either one total, or one count
+// for each non-empty time bucket.
+func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o CountOptions) ([]EventCount, error) {
+	request := &almanacv1.EventsCountRequest{
+		Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact,
+		Outcomes: o.Waiting,
+	}
+	response := new(almanacv1.EventsCountResponse)
+	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
+		return nil, err
+	}
+	counts := make([]EventCount, len(response.GetCounts()))
+	for i, c := range response.GetCounts() {
+		counts[i] = EventCount{
+			Events: c.GetCount(), Bytes: c.GetBytes(), Estimated: c.GetEstimated(), Waiting: c.GetWaiting(),
+		}
+		if o.By != AllTogether {
+			counts[i].Start = time.UnixMilli(c.GetStartMs())
+		}
+	}
+	return counts, nil
+}
+
+// Cancels counts the events that CancelWhere cancelled.
+type Cancels struct {
+	Cancelled uint64 // events that were still pending
+	Withdrawn uint64 // events that fell due during the call, but had not been delivered
+	HandedOut uint64 // events that fell due during the call, and may have been delivered
+}
+
+// CancelOptions are the settings of [Events.CancelWhere].
+type CancelOptions struct {
+	// All confirms that the caller wants to cancel every pending event. It must be set if the
+	// filter does not restrict the events at all.
+	All    bool
+	DryRun bool // only count the matching events
+	// Progress, if set, is called periodically with the totals so far.
+	Progress func(Cancels)
+}
+
+// CancelWhere cancels all pending events that match a filter. If a node fails, CancelWhere resumes
+// on another node. After an error, it is safe to repeat the call. Options.Timeout does not apply:
+// only ctx limits the duration.
+func (e *Events) CancelWhere(
+	ctx context.Context, topic string, f EventFilter, o CancelOptions,
+) (total Cancels, _ error) {
+	r := &almanacv1.EventsCancelWhereRequest{Topic: topic, Filter: f.proto(), All: o.All, DryRun: o.DryRun}
+	if e := rpcerr.CheckText(r); e != nil {
+		return total, e
+	}
+	kind := retry.Rerunnable
+	if o.DryRun {
+		kind = retry.Idempotent
+	}
+	failed := e.c.pool.Resume(ctx, kind, func(s *transport.Server) (bool, *Error) {
+		before := total
+		err := cancelAttempt(ctx, s, r, &total, o.Progress)
+		return total != before, err
+	})
+	if failed != nil {
+		return total, failed
+	}
+	return total, nil
+}
+
+// cancelAttempt makes one attempt of the call on this server, and adds the resulting counts to
+// *total. It updates r, so that a retry resumes where this attempt stopped.
+func cancelAttempt(
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
+) *Error {
+	_, e := transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).CancelWhere, r,
+		func(n *almanacv1.EventsCancelWhereResponse) bool {
+			total.Cancelled += n.GetCancelled()
+			total.Withdrawn += n.GetWithdrawn()
+			total.HandedOut += n.GetHandedOut()
+			if progress != nil {
+				progress(*total)
+			}
+			r.Token = n.GetToken()
+			return len(r.Token) > 0
+		})
+	return e
 }

@@ -3,8 +3,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -13,8 +11,9 @@ import (
 	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/session"
+	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/updates"
-	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // defaultPrefetch is the default of SubscribeOptions.Prefetch.
@@ -46,45 +45,6 @@ type SubscribeOptions struct {
 	Prefetch int
 	// Member is this member's name in lists of running events. By default, they show its address.
 	Member string
-}
-
-// Event is an event as a subscription receives it. Each redelivery produces a new Event.
-type Event struct {
-	Topic       string
-	Partition   uint32
-	Position    Position // the event's position in its partition; Position.DueMS is its due time
-	MessageID   string
-	OrderingKey []byte
-	Headers     []Header
-	Payload     []byte
-	// Attempt counts the deliveries of this event to the group, including this one. The cluster may
-	// not have recorded every delivery, so a value of 1 does not guarantee that this is the first
-	// delivery.
-	Attempt  uint32
-	Replayed bool // the group had already processed this event, and a replay or redrive sent it again
-	// Failures is the number of earlier deliveries that were nacked or missed their deadline. A new
-	// step, sleep or wait resets it, once no other is in flight. A handler with concurrent steps
-	// should therefore read it only before, inside or after them.
-	Failures   uint32
-	ReceivedAt time.Time // arrival time, by this machine's clock
-	// Unanswered is the number of earlier deliveries whose member went away or missed the deadline.
-	Unanswered uint32
-
-	group      string
-	groupID    uint64 // 0 if the node did not report it
-	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
-	taken      uint64 // how many events the application received from the subscription before this one
-}
-
-// Lateness returns the time between the event's due time and its arrival at the client. It is
-// negative if this machine's clock is behind the cluster's time.
-func (e *Event) Lateness() time.Duration {
-	return e.ReceivedAt.Sub(time.UnixMilli(e.Position.DueMS))
-}
-
-func (e *Event) id() wire.EventID {
-	key := wire.AckKey{Partition: e.Partition, Generation: e.generation}
-	return wire.EventID{AckKey: key, DueMS: e.Position.DueMS, Sequence: e.Position.Sequence}
 }
 
 // Subscription receives the due events of a topic as a member of a consumer group, with
@@ -251,58 +211,6 @@ func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, erro
 	return batch, nil
 }
 
-// Ack acknowledges that the application has processed the events. It is asynchronous:
-// [Subscription.Flush] and [Subscription.Close] wait until the acks are committed. The client
-// resends acks that are lost. A late ack also ends a later delivery of its event to this
-// subscription, and the contexts of [Subscription.Hold] for that.
-func (s *Subscription) Ack(events ...*Event) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.session.Err(); err != nil {
-		return err
-	}
-	for _, e := range events {
-		s.answer(e, nil)
-	}
-	return nil
-}
-
-// Flush waits until all acks so far are committed.
-func (s *Subscription) Flush(ctx context.Context) error {
-	s.mu.Lock()
-	pending := s.acks.Unconfirmed()
-	s.mu.Unlock()
-	for _, a := range pending {
-		if err := s.flushOne(ctx, a.EventID); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// flushOne waits until the cluster has confirmed the ack or nack of one event.
-func (s *Subscription) flushOne(ctx context.Context, id wire.EventID) *Error {
-	s.mu.Lock()
-	confirmed, err := s.acks.Confirmation(id), s.session.Failure()
-	s.mu.Unlock()
-	if confirmed == nil {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	select {
-	case <-confirmed:
-	case <-s.done:
-		return s.unconfirmed()
-	case <-ctx.Done():
-		if e := s.unconfirmed(); e != nil {
-			return rpcerr.UnknownOutcome(e, rpcerr.Interrupted(ctx.Err(), e))
-		}
-	}
-	return nil
-}
-
 // failure returns the error that ended the subscription.
 func (s *Subscription) failure() *Error {
 	s.mu.Lock()
@@ -313,23 +221,91 @@ func (s *Subscription) failure() *Error {
 	return rpcerr.Closed("the subscription")
 }
 
-// unconfirmed returns an error if the server has not confirmed all acks.
-func (s *Subscription) unconfirmed() *Error {
+// keepUnfinished saves unprocessed batches, so that the next call of Consume can continue with
+// them. Until that call, the client does not extend their ack deadlines. If the call never comes,
+// the deadlines expire and the cluster redelivers the events.
+func (s *Subscription) keepUnfinished(batches [][]*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.acks.Len() == 0 {
-		return nil
+	s.unfinished = append(s.unfinished, batches...)
+}
+
+// takeUnfinished returns the batches that keepUnfinished has stored.
+func (s *Subscription) takeUnfinished() (batches [][]*Event) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	batches, s.unfinished = s.unfinished, nil
+	return batches
+}
+
+// requireRecords fails if the cluster is below feature level 6.
+func (s *Subscription) requireRecords() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.session.KeepsUntilDeadline() {
+		return steps.ErrNoRecords()
 	}
-	e := &Error{
-		Reason:  ReasonUnknownOutcome,
-		Message: fmt.Sprintf("%d acks were not confirmed", s.acks.Len()),
-		Remedy:  "expect the cluster to redeliver any event whose ack was not committed",
+	return nil
+}
+
+// A member leaves by ending a stream, which returns its events to the group. If that stream fails,
+// the member opens another one as usual, and ends that.
+
+const (
+	// leaveTimeout is how long Close waits for the end of a stream. It allows for two silent nodes.
+	leaveTimeout = 3 * membertime.NodeSilence
+	// closeTimeout replaces leaveTimeout if no event depends on that end.
+	closeTimeout = 250 * time.Millisecond
+)
+
+// Close leaves the group. Unacked events return to the group without a failure. Close waits until
+// every ack is committed, and fails if ctx ends first. If no node confirms the return of the
+// unacked events within 6 s, they wait for their ack deadlines.
+func (s *Subscription) Close(ctx context.Context) error {
+	s.mu.Lock()
+	if !s.session.Closing() {
+		s.session.Close()
+		s.closedAt = time.Now()
+		close(s.closed)
+		s.inbox.notifyAllLost()
 	}
-	// Close itself cancels the stream, which explains nothing.
-	if cause := s.session.Failure(); cause != nil && !errors.Is(cause, context.Canceled) {
-		e.Reason = cause.Reason
-		e.Message += ": " + cause.Message
-		return rpcerr.Wrap(cause, e)
+	s.session.Wake()
+	s.mu.Unlock()
+	for s.unconfirmed() != nil { // releaseIfCloseWaits can add answers during a flush.
+		if s.Flush(ctx) != nil {
+			break // The unconfirmed acks are reported below.
+		}
 	}
-	return e
+	select {
+	case <-s.done:
+	case <-time.After(s.closeDelay()):
+	case <-ctx.Done():
+	}
+	s.cancel()
+	<-s.done
+	if e := s.unconfirmed(); e != nil {
+		if ctx.Err() != nil {
+			return rpcerr.UnknownOutcome(e, rpcerr.Interrupted(ctx.Err(), e))
+		}
+		return e
+	}
+	return nil
+}
+
+// mustLeave reports whether events may wait for their deadlines unless a stream ends normally. The
+// inbox cannot tell, because it lacks those that were lost with a stream. The caller must hold
+// s.mu.
+func (s *Subscription) mustLeave() bool { return s.prefetch.started && s.session.KeepsUntilDeadline() }
+
+// closeDelay returns how long Close waits for the end of the stream.
+func (s *Subscription) closeDelay() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.mustLeave():
+		return leaveTimeout
+	case s.session.StreamErr() == nil:
+		return closeTimeout
+	}
+	return 0
 }

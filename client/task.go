@@ -3,7 +3,10 @@ package client
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
+	"math"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -73,9 +76,6 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 	}}
 }
 
-// Task returns the name of the event's task, or "" if it has none.
-func (e *Event) Task() string { return headerValue(e.Headers, headerTask) }
-
 func headerValue(headers []Header, name string) string {
 	for _, h := range headers {
 		if h.Name == name {
@@ -122,4 +122,66 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 		wire.Duration(group.GetBackoffMs()), wire.Duration(group.GetBackoffMaxMs()))
 	delay := retry.Jitter(retry.Backoff(first, limit, int(n)-1), 0.8, 1.2) // as in a group's own backoff
 	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
+}
+
+// encodeArgument returns the payload of a job, in the format of docs/developing/tasks.md.
+func encodeArgument[A any](argument A) ([]byte, error) {
+	if _, none := any(argument).(struct{}); none {
+		return []byte("{}"), nil
+	}
+	data, err := encodeValue("the task's argument", &argument, math.MaxInt)
+	return fmt.Appendf(nil, `{"args":[%s]}`, data), err
+}
+
+// decodeArgument reverses encodeArgument. Only a cron run may omit an argument that the task takes.
+func decodeArgument[A any](payload []byte, cron bool) (zero A, _ error) {
+	const what = "the task's arguments"
+	args, err := decodeArguments(payload)
+	_, takesNone := any(zero).(struct{})
+	switch {
+	case err != nil:
+		return zero, rpcerr.Invalid("cannot decode %s: %v", what, err)
+	case len(args) == 0 && (cron || takesNone):
+		return zero, nil
+	case len(args) != 1:
+		return zero, rpcerr.Invalid("cannot decode %s: there are %d, but a task in Go takes one", what, len(args))
+	case string(args[0]) == "null" && !nullable[A]():
+		return zero, rpcerr.Invalid("cannot decode %s: null is not a value of type %T", what, zero)
+	}
+	return decodeValue[A](what, args[0])
+}
+
+// nullable reports whether null stands for a value of A. The JSON decoder accepts it for any type.
+func nullable[A any]() bool {
+	data, err := json.Marshal(new(A))
+	return err == nil && string(data) == "null"
+}
+
+// decodeArguments returns the arguments in a payload. Python's keyword arguments count as one more.
+func decodeArguments(payload []byte) (args []json.RawMessage, _ error) {
+	if len(payload) == 0 {
+		return nil, nil
+	}
+	var call, kwargs map[string]json.RawMessage
+	if json.Unmarshal(payload, &call) != nil || call == nil {
+		return nil, errors.New("the payload is not a JSON object")
+	}
+	for key, value := range call {
+		switch key {
+		case "args":
+			if json.Unmarshal(value, &args) != nil || args == nil {
+				return nil, errors.New(`"args" is not an array`)
+			}
+		case "kwargs":
+			if json.Unmarshal(value, &kwargs) != nil || kwargs == nil {
+				return nil, errors.New(`"kwargs" is not an object`)
+			}
+		default:
+			return nil, fmt.Errorf(`the payload has the key %.64q, but only "args" and "kwargs" are allowed`, key)
+		}
+	}
+	if len(kwargs) > 0 {
+		args = append(args, call["kwargs"])
+	}
+	return args, nil
 }

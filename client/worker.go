@@ -1,277 +1,127 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"sync"
+	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/client/internal/retry"
-	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
-// abandonDelay is how long a handler may take to return after its time limit. The worker keeps the
-// event meanwhile, so that the retry does not overlap with the handler's cleanup.
-const abandonDelay = 5 * time.Second
-
-// maxLateFactor times a worker's concurrency limits its late answers, which would otherwise pile up
-// on a slow link.
-const maxLateFactor = 6
-
-// worker runs the handlers of one call of Work or Serve. Each unit of its concurrency is a slot.
-type worker struct {
-	concurrency int
-	stopTimeout time.Duration
-	results     bool // its jobs store results
-	plan        func(*Event) jobPlan
-
-	source      *eventSource
-	stopTaking  context.CancelCauseFunc
-	running     sync.WaitGroup // the slots, and the answers that write to records
-	lateAnswers chan struct{}  // has an element for each answer that has left its slot
-
-	mu    sync.Mutex
-	stuck int // number of slots that wait for an abandoned handler
+// WorkOptions are the settings of [Events.Work].
+type WorkOptions struct {
+	// SubscribeOptions select the topic and the group. The default of Prefetch is Concurrency here,
+	// so that a worker takes only the events that it can start.
+	SubscribeOptions
+	// Concurrency is the maximum number of handlers that run at once. 0 means 1.
+	Concurrency int
+	// StopTimeout is how long running handlers may continue after the worker's context has ended.
+	// Their contexts are then cancelled. 0 means no limit.
+	StopTimeout time.Duration
+	// Timeout is the time limit of each call of the handler. 0 means no limit. At the limit, the
+	// handler's context ends with the cause [ErrJobTimeout], and the event fails whatever the
+	// handler returns. A handler that is still running 5 s later is abandoned: Work no longer waits
+	// for it, but it counts against Concurrency until it returns.
+	Timeout time.Duration
 }
 
-// jobPlan says how to run an event.
-type jobPlan struct {
-	run     func(*job) (result []byte, err error)
-	timeout time.Duration
-	// afterFailure, if set, replaces the error of the job's n-th failure.
-	afterFailure func(n uint32, err error) error
+// ErrJobTimeout is the cause of a handler's context that has reached [WorkOptions.Timeout].
+var ErrJobTimeout = errors.New("the job exceeded its time limit")
+
+// ErrWorkerStuck is the error of [Events.Work] if abandoned handlers use up its concurrency. Only
+// the end of the process can stop them.
+var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their time limit; restart the process")
+
+// Work joins a consumer group, and calls the handler for each event in a goroutine of its own. It
+// extends the event's ack deadline for as long as the handler runs. The handler's result decides
+// what becomes of the event:
+//   - nil acks it.
+//   - An error from [Snooze] runs it again later, without counting a failure.
+//   - An error from [GiveUp] moves it to the dead-letter queue.
+//   - Any other error, or a panic, nacks it with the error's text.
+//
+// The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
+// does not end with ctx. An error that the handler returns after that counts as no failure.
+//
+// With that context, the handler can call [Step], [TxStep], [Sleep], [WaitFor], [RunAll] and
+// [SetProgress].
+//
+// An event whose [Event.Unanswered] is at least 2 may be crashing its workers. A process runs one
+// such event at a time, and snoozes the others.
+//
+// If the cluster is down at the start, Work warns and waits for it.
+//
+// When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
+// and returns nil. It returns an error if the subscription fails, or [ErrWorkerStuck].
+func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
+	return e.work(ctx, o, false, func(j *job) ([]byte, error) { return nil, handler(j, j.event) })
 }
 
-func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {
-	return &worker{concurrency: max(o.Concurrency, 1), stopTimeout: o.StopTimeout, results: results, plan: plan}
+// WorkWithResults is like [Events.Work], but stores the handler's value together with the ack, for
+// [Result] to return. The value may have 256 KiB as JSON.
+func WorkWithResults[R any](
+	ctx context.Context, c *Client, o WorkOptions, handler func(context.Context, *Event) (R, error),
+) error {
+	return c.Events.work(ctx, o, true, func(j *job) ([]byte, error) {
+		result, err := handler(j, j.event)
+		if err != nil {
+			return nil, err
+		}
+		return encodeResult(c, result)
+	})
 }
 
-// serve joins groups, runs their events until the worker stops, and leaves them.
-func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOptions) error {
-	subs, err := w.join(ctx, c, groups)
+func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler func(*job) ([]byte, error)) error {
+	if err := o.check(); err != nil {
+		return err
+	}
+	w := newWorker(&o, results, func(*Event) jobPlan { return jobPlan{run: handler, timeout: o.Timeout} })
+	return w.serve(ctx, e.c, o.SubscribeOptions)
+}
+
+func (o *WorkOptions) check() error {
+	if o.Concurrency < 0 || o.StopTimeout < 0 || o.Timeout < 0 {
+		return rpcerr.Invalid("the concurrency and the timeouts must not be negative")
+	}
+	return nil
+}
+
+var errStopTimeout = errors.New("the worker is stopping, and its stop timeout has expired")
+
+// verdict is an error that tells Work how to nack an event.
+type verdict struct {
+	error
+	nack NackOptions
+}
+
+func (v *verdict) Unwrap() error { return v.error }
+
+// Snooze returns an error that makes [Events.Work] run the event again after the delay. That counts
+// neither as a failure nor as a delivery, unless the cluster has an upgrade to finalize.
+// A delay of more than 365 days fails the attempt instead.
+func Snooze(delay time.Duration) error {
+	if delay > maxNackDelay {
+		return rpcerr.Invalid("a snooze must not exceed 365 days, but is %v", delay)
+	}
+	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
+}
+
+// GiveUp wraps an error, so that [Events.Work] dead-letters the event without retrying it.
+func GiveUp(err error) error {
 	if err == nil {
-		err = w.runSlots(ctx, subs)
-	} else {
-		err = unlessStopped(ctx, err)
+		err = errors.New("the handler gave up")
 	}
-	closing, cancel := c.pool.WithTimeout(context.WithoutCancel(ctx))
-	defer cancel()
-	closed := make(chan error)
-	for _, s := range subs { // Each one may wait for a silent node.
-		go func() { closed <- s.Close(closing) }()
-	}
-	for range subs {
-		err = cmp.Or(err, <-closed)
-	}
-	return err
+	return &verdict{err, NackOptions{GiveUp: true}}
 }
 
-// unlessStopped discards the error of a worker that was asked to stop during its start.
-func unlessStopped(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return nil
+func nackFor(err error) (o NackOptions) {
+	if v, ok := errors.AsType[*verdict](err); ok {
+		o = v.nack
 	}
-	return err
-}
-
-// awaitCluster repeats a part of a worker's start for as long as the cluster is down.
-func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
-	for n := 0; ; n++ {
-		err := start()
-		e, ok := errors.AsType[*Error](err)
-		down := ok && (retry.Transient(e) || e.Reason == ReasonUnknownOutcome)
-		if !down || c.pool.Pause(ctx, n, nil) != nil {
-			return err
-		}
-		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",
-			err, cmp.Or(e.Remedy, RemedyUnreachable)))
+	if !o.Snooze {
+		o.Error = strings.ToValidUTF8(err.Error(), "\uFFFD")
 	}
-}
-
-// join returns the subscriptions that it has opened, also after an error.
-func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions) (subs []*Subscription, _ error) {
-	for _, o := range groups {
-		if o.Prefetch <= 0 {
-			o.Prefetch = w.concurrency
-		}
-		var s *Subscription
-		err := c.awaitCluster(ctx, func() (err error) {
-			s, err = c.Events.Subscribe(ctx, o)
-			return err
-		})
-		if err != nil {
-			return subs, err
-		}
-		subs = append(subs, s)
-	}
-	if w.results {
-		return subs, subs[0].requireRecords()
-	}
-	return subs, nil
-}
-
-// runSlots runs events until ctx ends, a subscription fails or the worker is stuck. It then waits
-// for the running handlers.
-func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error) {
-	running, interrupt := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer interrupt(nil)
-	taking, stopTaking := context.WithCancelCause(ctx)
-	defer stopTaking(nil)
-	w.source, w.stopTaking = newEventSource(subs), stopTaking
-	failed := make(chan error, len(subs))
-	for _, s := range subs {
-		context.AfterFunc(s.life, func() { failed <- s.failure() })
-	}
-	w.lateAnswers = make(chan struct{}, maxLateFactor*w.concurrency)
-	for range w.concurrency {
-		w.running.Go(func() { w.runSlot(taking, running) })
-	}
-	select {
-	case <-taking.Done():
-		err = unlessStopped(ctx, context.Cause(taking))
-		if w.stopTimeout > 0 {
-			defer time.AfterFunc(w.stopTimeout, func() { interrupt(errStopTimeout) }).Stop()
-		}
-	case err = <-failed:
-		stopTaking(err)
-		interrupt(ErrEventLost)
-	}
-	for _, s := range subs {
-		s.prefetch.drain()
-	}
-	w.running.Wait()
-	return err
-}
-
-// runSlot handles one event at a time until `taking` ends. Handlers get the context `running`.
-func (w *worker) runSlot(taking, running context.Context) {
-	for taking.Err() == nil {
-		s, event, err := w.source.next(taking)
-		if err != nil {
-			return
-		}
-		abandoned := w.handle(running, s, event)
-		if abandoned == nil {
-			continue
-		}
-		select {
-		case <-abandoned:
-			w.addStuck(-1)
-		case <-taking.Done():
-		}
-	}
-}
-
-// addStuck changes the number of stuck slots. The worker prefetches no events for those.
-func (w *worker) addStuck(n int) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.stuck += n
-	usable := w.concurrency - w.stuck
-	for _, s := range w.source.subs {
-		spare := max(s.options.Prefetch-usable, 0)
-		s.prefetch.withhold(min(w.stuck, spare))
-	}
-	if usable == 0 {
-		w.stopTaking(ErrWorkerStuck)
-	}
-}
-
-// handle runs or postpones one event. If it abandons the handler, it returns the channel that will
-// receive the handler's result.
-func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
-	if !e.suspect() {
-		return w.run(ctx, s, e)
-	}
-	if suspectSlot.TryLock() {
-		defer suspectSlot.Unlock()
-		defer awaitAnswer(s, e) // The next suspect may crash the process.
-		return w.run(ctx, s, e)
-	}
-	err := snoozeSuspect(s, e)
-	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
-		return w.run(ctx, s, e)
-	}
-	return nil // Any other error has ended the subscription, which Work reports.
-}
-
-// run calls the handler, and acks or nacks the event. Its result is that of handle.
-func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
-	j := startJob(ctx, s, e, w.plan(e))
-	s.confirmStart(j, e)
-	if e.suspect() {
-		awaitSuspectSnoozes()
-	}
-	switch {
-	case j.Err() != nil:
-		j.answer(nil, j.Err())
-	case j.plan.timeout == 0:
-		j.call(func(result []byte, err error) { w.answer(j, result, err) })
-	default:
-		return w.callWithTimeout(j)
-	}
-	return nil
-}
-
-// answer is like job.answer, but a late write to the job's record continues without a slot and a
-// credit. Its range may be unavailable, and must not stop the jobs of the others.
-func (w *worker) answer(j *job, result []byte, err error) {
-	if result == nil && !j.calls.Used() && !j.progress.Used() {
-		j.answer(result, err) // This does not block.
-		return
-	}
-	pending, finish := context.WithCancel(context.Background())
-	w.running.Go(func() {
-		defer finish()
-		j.answer(result, err)
-	})
-	select {
-	case <-pending.Done():
-		return
-	case <-time.After(confirmationTimeout):
-	}
-	select {
-	case <-pending.Done():
-	case w.lateAnswers <- struct{}{}:
-		context.AfterFunc(pending, func() { <-w.lateAnswers })
-		j.sub.prefetch.freeCredit(j.event)
-	}
-}
-
-// callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.
-func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
-	deadline := time.Now().Add(j.plan.timeout)
-	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
-	defer cancel()
-	j.Context = limited
-	var result []byte
-	returned := make(chan error, 1)
-	go j.call(func(value []byte, err error) {
-		result = value
-		returned <- err
-	})
-	select {
-	case err := <-returned:
-		if time.Now().Before(deadline) {
-			w.answer(j, result, err)
-			return nil
-		}
-	case <-time.After(time.Until(deadline.Add(abandonDelay))):
-		abandoned = returned
-		w.addStuck(1) // before the answer frees the event's credit
-	}
-	w.answer(j, nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
-	return abandoned
-}
-
-// requireRecords fails if the cluster is below feature level 6.
-func (s *Subscription) requireRecords() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.session.KeepsUntilDeadline() {
-		return steps.ErrNoRecords()
-	}
-	return nil
+	return o
 }

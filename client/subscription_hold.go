@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/holds"
@@ -94,4 +95,26 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	if d := s.inbox.deliveryOf(e); d != nil {
 		s.holds.ConfirmStart(job, &d.Lease, besideSuspect, confirmationTimeout)
 	}
+}
+
+// stillHeld filters a list of events, and keeps those that the application must still ack or nack.
+// It drops events that were already acked or nacked, and events that were redelivered after a
+// missed ack deadline. It returns an error if the subscription has ended.
+func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool {
+		return s.inbox.deliveryOf(e) == nil
+	}), s.session.Err()
+}
+
+// mayHaveLost reports whether another member may have received one of the events.
+func (s *Subscription) mayHaveLost(events []*Event) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	return slices.ContainsFunc(events, func(e *Event) bool {
+		d := s.inbox.deliveryOf(e)
+		return d == nil || !now.Before(d.ConfirmedUntil()) || s.session.TimesOut(d.ReachedAt)
+	})
 }

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"fmt"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -9,7 +8,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
-	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // txEventOp is one buffered operation on events or jobs.
@@ -115,55 +113,4 @@ func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error 
 		t.eventOps = append(t.eventOps, a)
 	}
 	return nil
-}
-
-// toAck adds an ack for each event to the request r, in the order of the events.
-func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.session.Closing() {
-		return rpcerr.Closed("the subscription")
-	}
-	r.GroupId = s.session.GroupID()
-	var last *almanacv1.Ack
-	for i, e := range events {
-		if e.Topic != s.options.Topic || e.group != s.options.Group ||
-			e.groupID != 0 && s.session.GroupID() != 0 && e.groupID != s.session.GroupID() {
-			return &Error{
-				Reason: ReasonInvalid,
-				Message: fmt.Sprintf("event %d does not belong to the subscription of group %s to topic %s",
-					i, s.options.Group, s.options.Topic),
-				Remedy: "ack events with the subscription that returned them",
-			}
-		}
-		if last == nil || last.Partition != e.Partition || last.Generation != e.generation {
-			last = &almanacv1.Ack{Partition: e.Partition, Generation: e.generation}
-			r.Acks = append(r.Acks, last)
-		}
-		attempt := e.Attempt
-		if d := s.inbox.held[e.id()]; d != nil {
-			attempt = max(attempt, d.Attempt)
-		}
-		last.Positions, last.Attempts = append(last.Positions, e.Position.proto()), append(last.Attempts, attempt)
-	}
-	return nil
-}
-
-// release removes events from the subscription's inbox without sending an ack. Pass true for
-// `settled` if a transaction has already acked the events. The inbox then also drops any duplicates
-// of these events that arrive later.
-func (s *Subscription) release(settled bool, events ...*Event) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	acked := map[wire.AckKey][]wire.EventID{}
-	for _, e := range events {
-		s.inbox.ack(e)
-		if settled {
-			acked[e.id().AckKey] = append(acked[e.id().AckKey], e.id())
-		}
-	}
-	for _, batch := range acked {
-		s.inbox.settled.add(batch)
-	}
-	s.prefetch.signal()
 }

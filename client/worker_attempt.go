@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -128,11 +127,6 @@ func (j *job) noteFailure(err error) error {
 	}
 	log.ErrorContext(j, "almanac: a job has failed", "job", e.name(), "attempt", e.Attempt)
 	return err
-}
-
-// name identifies an event in messages.
-func (e *Event) name() string {
-	return cmp.Or(e.MessageID, fmt.Sprintf("%d/%v", e.Partition, e.Position))
 }
 
 // stepError adds the name of the failed step to the first line of a job's stored error.

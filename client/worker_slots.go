@@ -1,0 +1,314 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
+)
+
+// abandonDelay is how long a handler may take to return after its time limit. The worker keeps the
+// event meanwhile, so that the retry does not overlap with the handler's cleanup.
+const abandonDelay = 5 * time.Second
+
+// maxLateFactor times a worker's concurrency limits its late answers, which would otherwise pile up
+// on a slow link.
+const maxLateFactor = 6
+
+// worker runs the handlers of one call of Work or Serve. Each unit of its concurrency is a slot.
+type worker struct {
+	concurrency int
+	stopTimeout time.Duration
+	results     bool // its jobs store results
+	plan        func(*Event) jobPlan
+
+	source      *eventSource
+	stopTaking  context.CancelCauseFunc
+	running     sync.WaitGroup // the slots, and the answers that write to records
+	lateAnswers chan struct{}  // has an element for each answer that has left its slot
+
+	mu    sync.Mutex
+	stuck int // number of slots that wait for an abandoned handler
+}
+
+// jobPlan says how to run an event.
+type jobPlan struct {
+	run     func(*job) (result []byte, err error)
+	timeout time.Duration
+	// afterFailure, if set, replaces the error of the job's n-th failure.
+	afterFailure func(n uint32, err error) error
+}
+
+func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {
+	return &worker{concurrency: max(o.Concurrency, 1), stopTimeout: o.StopTimeout, results: results, plan: plan}
+}
+
+// serve joins groups, runs their events until the worker stops, and leaves them.
+func (w *worker) serve(ctx context.Context, c *Client, groups ...SubscribeOptions) error {
+	subs, err := w.join(ctx, c, groups)
+	if err == nil {
+		err = w.runSlots(ctx, subs)
+	} else {
+		err = unlessStopped(ctx, err)
+	}
+	closing, cancel := c.pool.WithTimeout(context.WithoutCancel(ctx))
+	defer cancel()
+	closed := make(chan error)
+	for _, s := range subs { // Each one may wait for a silent node.
+		go func() { closed <- s.Close(closing) }()
+	}
+	for range subs {
+		err = cmp.Or(err, <-closed)
+	}
+	return err
+}
+
+// unlessStopped discards the error of a worker that was asked to stop during its start.
+func unlessStopped(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return nil
+	}
+	return err
+}
+
+// awaitCluster repeats a part of a worker's start for as long as the cluster is down.
+func (c *Client) awaitCluster(ctx context.Context, start func() error) error {
+	for n := 0; ; n++ {
+		err := start()
+		e, ok := errors.AsType[*Error](err)
+		down := ok && (retry.Transient(e) || e.Reason == ReasonUnknownOutcome)
+		if !down || c.pool.Pause(ctx, n, nil) != nil {
+			return err
+		}
+		c.warnOncePer("outage at a worker's start", fmt.Sprintf("the worker waits for the cluster: %v; %s",
+			err, cmp.Or(e.Remedy, RemedyUnreachable)))
+	}
+}
+
+// join returns the subscriptions that it has opened, also after an error.
+func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions) (subs []*Subscription, _ error) {
+	for _, o := range groups {
+		if o.Prefetch <= 0 {
+			o.Prefetch = w.concurrency
+		}
+		var s *Subscription
+		err := c.awaitCluster(ctx, func() (err error) {
+			s, err = c.Events.Subscribe(ctx, o)
+			return err
+		})
+		if err != nil {
+			return subs, err
+		}
+		subs = append(subs, s)
+	}
+	if w.results {
+		return subs, subs[0].requireRecords()
+	}
+	return subs, nil
+}
+
+// runSlots runs events until ctx ends, a subscription fails or the worker is stuck. It then waits
+// for the running handlers.
+func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error) {
+	running, interrupt := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer interrupt(nil)
+	taking, stopTaking := context.WithCancelCause(ctx)
+	defer stopTaking(nil)
+	w.source, w.stopTaking = newEventSource(subs), stopTaking
+	failed := make(chan error, len(subs))
+	for _, s := range subs {
+		context.AfterFunc(s.life, func() { failed <- s.failure() })
+	}
+	w.lateAnswers = make(chan struct{}, maxLateFactor*w.concurrency)
+	for range w.concurrency {
+		w.running.Go(func() { w.runSlot(taking, running) })
+	}
+	select {
+	case <-taking.Done():
+		err = unlessStopped(ctx, context.Cause(taking))
+		if w.stopTimeout > 0 {
+			defer time.AfterFunc(w.stopTimeout, func() { interrupt(errStopTimeout) }).Stop()
+		}
+	case err = <-failed:
+		stopTaking(err)
+		interrupt(ErrEventLost)
+	}
+	for _, s := range subs {
+		s.prefetch.drain()
+	}
+	w.running.Wait()
+	return err
+}
+
+// runSlot handles one event at a time until `taking` ends. Handlers get the context `running`.
+func (w *worker) runSlot(taking, running context.Context) {
+	for taking.Err() == nil {
+		s, event, err := w.source.next(taking)
+		if err != nil {
+			return
+		}
+		abandoned := w.handle(running, s, event)
+		if abandoned == nil {
+			continue
+		}
+		select {
+		case <-abandoned:
+			w.addStuck(-1)
+		case <-taking.Done():
+		}
+	}
+}
+
+// addStuck changes the number of stuck slots. The worker prefetches no events for those.
+func (w *worker) addStuck(n int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.stuck += n
+	usable := w.concurrency - w.stuck
+	for _, s := range w.source.subs {
+		spare := max(s.options.Prefetch-usable, 0)
+		s.prefetch.withhold(min(w.stuck, spare))
+	}
+	if usable == 0 {
+		w.stopTaking(ErrWorkerStuck)
+	}
+}
+
+// handle runs or postpones one event. If it abandons the handler, it returns the channel that will
+// receive the handler's result.
+func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
+	if !e.suspect() {
+		return w.run(ctx, s, e)
+	}
+	if suspectSlot.TryLock() {
+		defer suspectSlot.Unlock()
+		defer awaitAnswer(s, e) // The next suspect may crash the process.
+		return w.run(ctx, s, e)
+	}
+	err := snoozeSuspect(s, e)
+	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
+		return w.run(ctx, s, e)
+	}
+	return nil // Any other error has ended the subscription, which Work reports.
+}
+
+// run calls the handler, and acks or nacks the event. Its result is that of handle.
+func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
+	j := startJob(ctx, s, e, w.plan(e))
+	s.confirmStart(j, e)
+	if e.suspect() {
+		awaitSuspectSnoozes()
+	}
+	switch {
+	case j.Err() != nil:
+		j.answer(nil, j.Err())
+	case j.plan.timeout == 0:
+		j.call(func(result []byte, err error) { w.answer(j, result, err) })
+	default:
+		return w.callWithTimeout(j)
+	}
+	return nil
+}
+
+// answer is like job.answer, but a late write to the job's record continues without a slot and a
+// credit. Its range may be unavailable, and must not stop the jobs of the others.
+func (w *worker) answer(j *job, result []byte, err error) {
+	if result == nil && !j.calls.Used() && !j.progress.Used() {
+		j.answer(result, err) // This does not block.
+		return
+	}
+	pending, finish := context.WithCancel(context.Background())
+	w.running.Go(func() {
+		defer finish()
+		j.answer(result, err)
+	})
+	select {
+	case <-pending.Done():
+		return
+	case <-time.After(confirmationTimeout):
+	}
+	select {
+	case <-pending.Done():
+	case w.lateAnswers <- struct{}{}:
+		context.AfterFunc(pending, func() { <-w.lateAnswers })
+		j.sub.prefetch.freeCredit(j.event)
+	}
+}
+
+// callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.
+func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
+	deadline := time.Now().Add(j.plan.timeout)
+	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
+	defer cancel()
+	j.Context = limited
+	var result []byte
+	returned := make(chan error, 1)
+	go j.call(func(value []byte, err error) {
+		result = value
+		returned <- err
+	})
+	select {
+	case err := <-returned:
+		if time.Now().Before(deadline) {
+			w.answer(j, result, err)
+			return nil
+		}
+	case <-time.After(time.Until(deadline.Add(abandonDelay))):
+		abandoned = returned
+		w.addStuck(1) // before the answer frees the event's credit
+	}
+	w.answer(j, nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
+	return abandoned
+}
+
+// A suspect is an event that may be crashing its workers. The events of a crashed process return
+// together, so a process runs one suspect at a time. The next crash then counts against no other.
+
+const (
+	// suspectThreshold is 2, so that one ordinary crash slows nothing down.
+	suspectThreshold = 2
+	// confirmationTimeout keeps an unavailable range from blocking the events of other ranges.
+	confirmationTimeout = 5 * time.Second
+
+	suspectDelayPerAttempt = 200 * time.Millisecond
+	maxSuspectDelay        = 20 * time.Second
+)
+
+// All workers of the process share these locks, because a crash ends all of them.
+var (
+	suspectSlot sync.Mutex // held until the result of the running suspect is confirmed
+	// suspectSnoozes is read-locked once for each snooze of a suspect that is not confirmed yet.
+	suspectSnoozes sync.RWMutex
+)
+
+func (e *Event) suspect() bool { return e.Unanswered >= suspectThreshold }
+
+// snoozeSuspect postpones a suspect while another one runs. The delay grows, so that a long wait
+// costs few writes. Its jitter separates the events.
+func snoozeSuspect(s *Subscription, e *Event) error {
+	mean := min(time.Duration(e.Attempt)*suspectDelayPerAttempt, maxSuspectDelay)
+	if err := s.Nack(NackOptions{Snooze: true, Delay: retry.Jitter(mean, 0.5, 1.5)}, e); err != nil {
+		return err
+	}
+	suspectSnoozes.RLock()
+	defer suspectSnoozes.RUnlock()
+	awaitAnswer(s, e)
+	return nil
+}
+
+// awaitSuspectSnoozes waits for the snoozes that are in flight, which a crash would lose.
+func awaitSuspectSnoozes() {
+	suspectSnoozes.Lock()
+	defer suspectSnoozes.Unlock()
+}
+
+// awaitAnswer waits for a while until the cluster has confirmed the ack or nack of an event.
+func awaitAnswer(s *Subscription, e *Event) {
+	ctx, cancel := context.WithTimeout(s.life, confirmationTimeout)
+	defer cancel()
+	_ = s.flushOne(ctx, e.id())
+}
