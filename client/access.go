@@ -59,7 +59,8 @@ func (a *Access) Set(ctx context.Context, on bool) (*almanacv1.AccessSetResponse
 func (a *Access) CreateUser(
 	ctx context.Context, r *almanacv1.CreateUserRequest,
 ) (*almanacv1.CreateUserResponse, error) {
-	return call[almanacv1.CreateUserResponse](ctx, a, retry.NonIdempotent, almanacv1.Access_CreateUser_FullMethodName, r)
+	return call[almanacv1.CreateUserResponse](ctx, a, retry.NonIdempotent,
+		almanacv1.Access_CreateUser_FullMethodName, r)
 }
 
 // AlterUser changes the grants, roles or password of a user, or revokes its credentials.
@@ -84,7 +85,8 @@ func (a *Access) ListUsers(ctx context.Context) ([]*almanacv1.User, error) {
 func (a *Access) CreateRole(
 	ctx context.Context, r *almanacv1.CreateRoleRequest,
 ) (*almanacv1.CreateRoleResponse, error) {
-	return call[almanacv1.CreateRoleResponse](ctx, a, retry.NonIdempotent, almanacv1.Access_CreateRole_FullMethodName, r)
+	return call[almanacv1.CreateRoleResponse](ctx, a, retry.NonIdempotent,
+		almanacv1.Access_CreateRole_FullMethodName, r)
 }
 
 // AlterRole changes the grants of a role.
@@ -109,7 +111,8 @@ func (a *Access) ListRoles(ctx context.Context) ([]*almanacv1.Role, error) {
 func (a *Access) CreateToken(
 	ctx context.Context, r *almanacv1.CreateTokenRequest,
 ) (*almanacv1.CreateTokenResponse, error) {
-	return call[almanacv1.CreateTokenResponse](ctx, a, retry.NonIdempotent, almanacv1.Access_CreateToken_FullMethodName, r)
+	return call[almanacv1.CreateTokenResponse](ctx, a, retry.NonIdempotent,
+		almanacv1.Access_CreateToken_FullMethodName, r)
 }
 
 // DeleteToken revokes a token.

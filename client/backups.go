@@ -41,7 +41,8 @@ func (b *Backups) Chunk(
 
 // End releases the snapshot that [Backups.Begin] took.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
-	return b.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
+	return b.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Backups_End_FullMethodName,
+		r, new(almanacv1.BackupsEndResponse))
 }
 
 // Load performs one step of a restore. Every step is safe to retry.

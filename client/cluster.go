@@ -48,7 +48,8 @@ func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResp
 // Status returns the state of the cluster and of the responding node.
 func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error) {
 	response := new(almanacv1.StatusResponse)
-	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Status_FullMethodName,
+		&almanacv1.StatusRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -59,7 +60,8 @@ func (k *Cluster) Status(ctx context.Context) (*almanacv1.StatusResponse, error)
 // node recomputes it at most once a second.
 func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, error) {
 	response := new(almanacv1.OverviewResponse)
-	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Overview_FullMethodName, &almanacv1.OverviewRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Overview_FullMethodName,
+		&almanacv1.OverviewRequest{}, response)
 	if err != nil {
 		return nil, err
 	}
@@ -83,7 +85,8 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic, LastKnown: k.lastKnown}
 	for {
 		response := new(almanacv1.RangesResponse)
-		if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
+		err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
+		if err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetRanges()...)
@@ -150,7 +153,8 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 // Split splits a range in two, so that a new range starts at the key or partition of the request.
 func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*almanacv1.SplitResponse, error) {
 	response := new(almanacv1.SplitResponse)
-	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response); err != nil {
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Split_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -161,7 +165,8 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 // Merge again with the MergedRangeId of the response.
 func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*almanacv1.MergeResponse, error) {
 	response := new(almanacv1.MergeResponse)
-	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -235,7 +240,8 @@ func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operato
 // Locks returns the locks of transactions that are being committed, oldest first.
 func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*almanacv1.LocksResponse, error) {
 	response := new(almanacv1.LocksResponse)
-	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response); err != nil {
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Locks_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -256,7 +262,8 @@ func (k *Cluster) Chains(
 ) (list []*almanacv1.Chain, err error) {
 	for request := (&almanacv1.ChainsRequest{RangeId: rangeID, Keyspace: keyspace, Topic: topic}); ; {
 		response := new(almanacv1.ChainsResponse)
-		if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response); err != nil {
+		err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Chains_FullMethodName, request, response)
+		if err != nil {
 			return nil, err
 		}
 		list = append(list, response.GetChains()...)
@@ -272,7 +279,8 @@ func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {
 	response := new(almanacv1.ChangeChainResponse)
-	return response, k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName, change, response)
+	return response, k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Cluster_ChangeChain_FullMethodName,
+		change, response)
 }
 
 // CancelOperator cancels a move that a user requested.
@@ -285,7 +293,8 @@ func (k *Cluster) CancelOperator(ctx context.Context, id uint64) error {
 // Settings returns the cluster-wide settings, sorted by name.
 func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 	response := new(almanacv1.SettingsResponse)
-	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Settings_FullMethodName, &almanacv1.SettingsRequest{}, response)
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Cluster_Settings_FullMethodName,
+		&almanacv1.SettingsRequest{}, response)
 	return response.GetSettings(), err
 }
 
@@ -301,8 +310,8 @@ func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setti
 // rollback. It returns when every node has converted its data directory. It is idempotent.
 func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
 	response := new(almanacv1.FinalizeResponse)
-	err := k.c.pool.CallNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
-		response, ReasonUnimplemented)
+	err := k.c.pool.CallNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName,
+		&almanacv1.FinalizeRequest{}, response, ReasonUnimplemented)
 	if ReasonOf(err) == ReasonUnimplemented {
 		return nil, &Error{
 			Reason:  ReasonInvalid,

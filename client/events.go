@@ -149,7 +149,8 @@ type EventGroup struct {
 func (e *Events) Get(ctx context.Context, topic string, ref EventRef) (StoredEvent, []EventGroup, error) {
 	response := new(almanacv1.EventsGetResponse)
 	request := &almanacv1.EventsGetRequest{Topic: topic, Event: ref.proto()}
-	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response); err != nil {
+	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Get_FullMethodName, request, response)
+	if err != nil {
 		return StoredEvent{}, nil, err
 	}
 	var groups []EventGroup
@@ -205,7 +206,8 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 			yield(StoredEvent{}, e)
 			return
 		}
-		if e := e.c.pool.Resume(ctx, retry.Idempotent, func(s *transport.Server) (bool, *Error) { return listAttempt(ctx, s, r, yield) }); e != nil {
+		attempt := func(s *transport.Server) (bool, *Error) { return listAttempt(ctx, s, r, yield) }
+		if e := e.c.pool.Resume(ctx, retry.Idempotent, attempt); e != nil {
 			yield(StoredEvent{}, e)
 		}
 	}
@@ -216,7 +218,8 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 func listAttempt(
 	ctx context.Context, s *transport.Server, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	return transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).List, r, func(piece *almanacv1.EventsListResponse) bool {
+	open := almanacv1.NewEventsClient(s.Conn).List
+	return transport.Streamed(ctx, open, r, func(piece *almanacv1.EventsListResponse) bool {
 		r.Token = piece.GetToken()
 		return yieldEvents(piece.GetEvents(), &r.Limit, yield) && len(r.Token) > 0
 	})
@@ -346,7 +349,8 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 		Outcomes: o.Waiting,
 	}
 	response := new(almanacv1.EventsCountResponse)
-	if err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
+	err := e.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Events_Count_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	counts := make([]EventCount, len(response.GetCounts()))
@@ -406,7 +410,8 @@ func (e *Events) CancelWhere(
 // cancelAttempt makes one attempt of the call on this server, and adds the resulting counts to
 // *total. It updates r, so that a retry resumes where this attempt stopped.
 func cancelAttempt(
-	ctx context.Context, s *transport.Server, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsCancelWhereRequest,
+	total *Cancels, progress func(Cancels),
 ) *Error {
 	_, e := transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).CancelWhere, r,
 		func(n *almanacv1.EventsCancelWhereResponse) bool {

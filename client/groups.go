@@ -70,7 +70,8 @@ func (g *Groups) List(ctx context.Context, topic string) ([]*almanacv1.Group, er
 func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.GroupsDescribeResponse, error) {
 	response := new(almanacv1.GroupsDescribeResponse)
 	request := &almanacv1.GroupsDescribeRequest{Topic: topic, Group: group}
-	if err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_Describe_FullMethodName, request, response); err != nil {
+	err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_Describe_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response, nil
@@ -81,7 +82,8 @@ func (g *Groups) Describe(ctx context.Context, topic, group string) (*almanacv1.
 func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv1.GroupMinute, error) {
 	response := new(almanacv1.GroupsLastHourResponse)
 	request := &almanacv1.GroupsLastHourRequest{Topic: topic, Group: group}
-	if err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response); err != nil {
+	err := g.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Groups_LastHour_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response.GetMinutes(), nil

@@ -51,7 +51,8 @@ func (j *Jobs) List(ctx context.Context, r *almanacv1.JobsListRequest) iter.Seq2
 // letter. It fails with ReasonNotFound if the event is neither retrying nor dead in the group.
 func (j *Jobs) Retry(ctx context.Context, topic, group string, event EventRef) error {
 	request := &almanacv1.JobsRetryRequest{Topic: topic, Group: group, Event: event.proto()}
-	return j.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Jobs_Retry_FullMethodName, request, new(almanacv1.JobsRetryResponse))
+	return j.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Jobs_Retry_FullMethodName,
+		request, new(almanacv1.JobsRetryResponse))
 }
 
 // maxErrorGroups is the number of groups that [Jobs.Count] keeps.
@@ -142,7 +143,8 @@ func (r *Records) Describe(
 	ctx context.Context, request *almanacv1.RecordsDescribeRequest,
 ) (*almanacv1.JobRecord, error) {
 	response := new(almanacv1.RecordsDescribeResponse)
-	if err := r.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Records_Describe_FullMethodName, request, response); err != nil {
+	err := r.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Records_Describe_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response.GetRecord(), nil

@@ -66,7 +66,7 @@ func (c *Client) warnIfLossy(value any) {
 		return
 	}
 	if field := lostField(t, map[reflect.Type]bool{}); field != "" {
-		c.warnOnce(fmt.Sprintf("JSON loses the unexported field %s in the arguments, results, steps and signals of jobs; "+
+		c.warnOnce(fmt.Sprintf("JSON loses the unexported field %s in the values of jobs; "+
 			"export it, or tag it with `json:\"-\"` if that is intended", field))
 	}
 }

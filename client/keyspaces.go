@@ -45,7 +45,8 @@ func (k *Keyspaces) Create(
 // Alter changes the policy of a keyspace, and returns the keyspace.
 func (k *Keyspaces) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterRequest) (*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesAlterResponse)
-	if err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Alter_FullMethodName, r, response); err != nil {
+	err := k.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Keyspaces_Alter_FullMethodName, r, response)
+	if err != nil {
 		return nil, err
 	}
 	return response.GetKeyspace(), nil
@@ -55,7 +56,8 @@ func (k *Keyspaces) Alter(ctx context.Context, r *almanacv1.KeyspacesAlterReques
 func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesDescribeResponse)
 	request := &almanacv1.KeyspacesDescribeRequest{Name: name}
-	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_Describe_FullMethodName, request, response); err != nil {
+	err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_Describe_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response.GetKeyspace(), nil
@@ -64,8 +66,8 @@ func (k *Keyspaces) Describe(ctx context.Context, name string) (*almanacv1.Keysp
 // List returns all keyspaces, sorted by name.
 func (k *Keyspaces) List(ctx context.Context) ([]*almanacv1.Keyspace, error) {
 	response := new(almanacv1.KeyspacesListResponse)
-	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_List_FullMethodName, &almanacv1.KeyspacesListRequest{},
-		response); err != nil {
+	if err := k.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Keyspaces_List_FullMethodName,
+		&almanacv1.KeyspacesListRequest{}, response); err != nil {
 		return nil, err
 	}
 	return response.GetKeyspaces(), nil

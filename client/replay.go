@@ -95,7 +95,8 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 // replayAttempt makes one attempt to stream the replayed events from this server. It updates r so
 // that the next attempt resumes where this one stopped.
 func replayAttempt(
-	ctx context.Context, s *transport.Server, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
+	ctx context.Context, s *transport.Server, r *almanacv1.EventsReplayRequest,
+	gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
 	// The variable `left` becomes true if the caller stops iterating partway through a response.
 	// The continuation token then stays unchanged, so a later replay repeats that whole response.
@@ -104,7 +105,8 @@ func replayAttempt(
 		left = !yield(e, err)
 		return !left
 	}
-	return transport.Streamed(ctx, almanacv1.NewEventsClient(s.Conn).Replay, r, func(piece *almanacv1.EventsReplayResponse) bool {
+	open := almanacv1.NewEventsClient(s.Conn).Replay
+	return transport.Streamed(ctx, open, r, func(piece *almanacv1.EventsReplayResponse) bool {
 		gone(piece.GetGoneMs())
 		more := yieldEvents(piece.GetEvents(), &r.Count, take)
 		if !left {

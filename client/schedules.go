@@ -86,7 +86,8 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 // Get returns a schedule. It fails with [ReasonNotFound] if there is none.
 func (s *Schedules) Get(ctx context.Context, topic, name string) (Schedule, error) {
 	request, response := &almanacv1.SchedulesGetRequest{Topic: topic, Name: name}, new(almanacv1.SchedulesGetResponse)
-	if err := s.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Schedules_Get_FullMethodName, request, response); err != nil {
+	err := s.c.pool.Unary(ctx, retry.Idempotent, almanacv1.Schedules_Get_FullMethodName, request, response)
+	if err != nil {
 		return Schedule{}, err
 	}
 	return scheduleOf(name, response.GetSchedule()), nil
@@ -99,7 +100,8 @@ func (s *Schedules) List(ctx context.Context, topic string) iter.Seq2[Schedule, 
 		for after := ""; ; {
 			request, page := &almanacv1.SchedulesListRequest{Topic: topic, After: after},
 				new(almanacv1.SchedulesListResponse)
-			if err := s.c.pool.Unary(ctx, retry.Unhedged, almanacv1.Schedules_List_FullMethodName, request, page); err != nil {
+			err := s.c.pool.Unary(ctx, retry.Unhedged, almanacv1.Schedules_List_FullMethodName, request, page)
+			if err != nil {
 				yield(Schedule{}, err)
 				return
 			}

@@ -299,5 +299,6 @@ func (s *step) warnOfChangedChildren() {
 	e := s.job.event
 	cause := fmt.Sprintf("children of %q %q", e.Topic, e.Task())
 	s.job.sub.c.warnOncePer(cause, fmt.Sprintf("RunAll %q of job %q in topic %q has other children than in an earlier "+
-		"attempt, and returns the outcomes of the original ones; compute the list in a step", s.Name, e.name(), e.Topic))
+		"attempt, and returns the outcomes of the original ones; compute the list in a step",
+		s.Name, e.name(), e.Topic))
 }

@@ -50,7 +50,7 @@ const defaultAckTimeout = 30 * time.Second
 // the Subscription protects the inbox.
 type inbox struct {
 	queue    []*delivery
-	held     map[wire.EventID]*delivery // all unacked events, whether still queued or already returned to the application
+	held     map[wire.EventID]*delivery // all unacked events, whether queued or taken
 	settled  settledAcks
 	granted  int           // number of credits that the server has, or that deliveries use
 	given    uint64        // number of events returned to the application, over all streams

@@ -152,7 +152,8 @@ func (s streamHandler) event(d *almanacv1.Delivery, now time.Time) Event {
 // releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
 // range may be unavailable. Normally the end of the stream does that.
 func (s streamHandler) releaseIfCloseWaits() {
-	if !s.session.Closing() || !s.session.KeepsEvents() || s.acks.Len() == 0 || time.Since(s.closedAt) < membertime.NodeSilence {
+	closeWaits := s.session.Closing() && s.acks.Len() > 0
+	if !closeWaits || !s.session.KeepsEvents() || time.Since(s.closedAt) < membertime.NodeSilence {
 		return
 	}
 	s.prefetch.returnQueued()

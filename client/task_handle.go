@@ -30,7 +30,8 @@ func ParseHandle[R any](c *Client, s string) (Handle[R], error) {
 		valid = err == nil && fields[i] != ""
 	}
 	if !valid {
-		return Handle[R]{}, rpcerr.Invalid("the handle %q must be QUEUE/ID or QUEUE/ID/KEY, with percent-encoded parts", s)
+		return Handle[R]{}, rpcerr.Invalid(
+			"the handle %q must be QUEUE/ID or QUEUE/ID/KEY, with percent-encoded parts", s)
 	}
 	return Handle[R]{c: c, queue: fields[0], id: fields[1], key: fields[2]}, nil
 }

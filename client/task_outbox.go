@@ -26,7 +26,8 @@ func SQL[T any](exec func(ctx context.Context, query string, args ...any) (T, er
 	return func(ctx context.Context, query string, args ...any) error {
 		if c, ok := ctx.Value(clientKey{}).(*Client); ok && pool != "" {
 			c.warnOnce(fmt.Sprintf("the Database is the pool %s, so its jobs, signals and cancels survive a rollback; "+
-				"pass the method of a transaction to client.SQL, or wrap the pool's in a function if that is intended", pool))
+				"pass the method of a transaction to client.SQL, "+
+				"or wrap the pool's in a function if that is intended", pool))
 		}
 		_, err := exec(ctx, query, args...)
 		return err

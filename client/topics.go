@@ -139,7 +139,8 @@ func (e *Events) DescribeTopic(ctx context.Context, name string) (Topic, error) 
 // AlterTopic changes the policy of a topic. Only the fields that are set in the request change.
 func (e *Events) AlterTopic(ctx context.Context, request *almanacv1.AlterTopicRequest) (Topic, error) {
 	response := new(almanacv1.AlterTopicResponse)
-	if err := e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response); err != nil {
+	err := e.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Events_AlterTopic_FullMethodName, request, response)
+	if err != nil {
 		return Topic{}, err
 	}
 	return topic(response.GetTopic()), nil

@@ -58,7 +58,8 @@ func (j *job) Value(key any) any {
 func jobOf(ctx context.Context) (*job, error) {
 	j, ok := ctx.Value(jobKey{}).(*job)
 	if !ok {
-		return nil, rpcerr.Invalid("steps, sleeps, waits and progress need the context that a worker passes to its handler")
+		return nil, rpcerr.Invalid(
+			"steps, sleeps, waits and progress need the context that a worker passes to its handler")
 	}
 	return j, nil
 }

@@ -209,7 +209,9 @@ func (s *Sender) Settle(result *almanacv1.AckResult) *rpcerr.Error {
 			return e
 		}
 	case len(outcomes) != 1 && len(outcomes) != len(batch):
-		return &rpcerr.Error{Reason: rpcerr.ReasonInternal, Message: "the server returned the wrong number of outcomes for an ack"}
+		return &rpcerr.Error{
+			Reason: rpcerr.ReasonInternal, Message: "the server returned the wrong number of outcomes for an ack",
+		}
 	default:
 		s.confirm(batch, outcomes)
 	}

@@ -265,7 +265,9 @@ func (m *Mux) enqueue(f *Flight, call *almanacv1.StreamCall) *rpcerr.Error {
 		if e := rpcerr.CheckText(call); e != nil {
 			return e
 		}
-		return rpcerr.Wrap(err, &rpcerr.Error{Reason: rpcerr.ReasonInvalid, Message: "the request cannot be encoded: " + err.Error()})
+		return rpcerr.Wrap(err, &rpcerr.Error{
+			Reason: rpcerr.ReasonInvalid, Message: "the request cannot be encoded: " + err.Error(),
+		})
 	}
 	into.bytes = encoded
 	into.calls++
@@ -355,7 +357,9 @@ func (m *Mux) streamEnded(stream *muxStream, err error) {
 	}
 	m.mu.Unlock()
 	if !expected {
-		m.Fail(rpcerr.Wrap(err, &rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "the server ended the stream"}))
+		m.Fail(rpcerr.Wrap(err, &rpcerr.Error{
+			Reason: rpcerr.ReasonUnavailable, Message: "the server ended the stream",
+		}))
 	}
 }
 
@@ -410,7 +414,9 @@ func (m *Mux) Fail(e *rpcerr.Error) {
 	}
 	if m.draining > 0 && e.Reason != rpcerr.ReasonClosed {
 		// The error of one stream does not prove that the calls on the others had no effect.
-		e = rpcerr.Wrap(e.Unwrap(), &rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: e.Message, Remedy: e.Remedy})
+		e = rpcerr.Wrap(e.Unwrap(), &rpcerr.Error{
+			Reason: rpcerr.ReasonUnavailable, Message: e.Message, Remedy: e.Remedy,
+		})
 	}
 	m.err = e
 	close(m.ended)
@@ -425,7 +431,8 @@ func (m *Mux) Fail(e *rpcerr.Error) {
 			rpcerr.MarkUnknown(&c)
 		}
 		if !refused && c.Reason != rpcerr.ReasonClosed && c.Reason != rpcerr.ReasonUnimplemented {
-			c.Reason = rpcerr.ReasonUnavailable // the stream failed as a whole, so its reason says nothing about this call
+			// The stream failed as a whole, so its reason says nothing about this call.
+			c.Reason = rpcerr.ReasonUnavailable
 		}
 		f.err = &c
 		f.done <- struct{}{}

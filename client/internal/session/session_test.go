@@ -62,10 +62,17 @@ func TestSessionReconnectsUntilItsMemberLeavesOrAnErrorIsPermanent(t *testing.T)
 	}
 }
 
+func atLevel6() *Session {
+	return &Session{
+		mu: new(sync.Mutex), handler: new(member), node: new(transport.Server),
+		keepsEvents: true, keepsUntilDeadline: true,
+	}
+}
+
 // A proxy that stops forwarding one stream still carries the others on the same connection.
 func TestSubscriptionNeedsPongsBeyondProxyLimit(t *testing.T) {
 	for _, proxied := range []bool{false, true} {
-		s := &Session{handler: new(member), node: new(transport.Server), keepsEvents: true, keepsUntilDeadline: true}
+		s := atLevel6()
 		s.heartbeat = heartbeat{via: s.node, opened: true}
 		s.node.Proxied.Store(proxied)
 		large := &almanacv1.SubscribeOpen{Member: strings.Repeat("m", wire.ProxyBodyBytes)}
@@ -83,7 +90,7 @@ func TestSubscriptionNeedsPongsBeyondProxyLimit(t *testing.T) {
 }
 
 func TestOnlyItsOwnDataShowsThatAProxiedStreamLives(t *testing.T) {
-	s := &Session{handler: new(member), node: new(transport.Server), keepsEvents: true, keepsUntilDeadline: true}
+	s := atLevel6()
 	for _, via := range []*transport.Server{s.node, new(transport.Server)} {
 		via.Proxied.Store(true)
 		s.heartbeat = heartbeat{via: via, opened: true}

@@ -137,7 +137,9 @@ func (s *Entry) Signal() (*almanacv1.JobStep, error) {
 	if signal, err := findStep(record.Signals, KindStep, s.Name); signal != nil || err != nil {
 		return signal, err
 	}
-	return nil, &rpcerr.Error{Reason: rpcerr.ReasonInternal, Message: fmt.Sprintf("the job's record lacks its signal %q", s.Name)}
+	return nil, &rpcerr.Error{
+		Reason: rpcerr.ReasonInternal, Message: fmt.Sprintf("the job's record lacks its signal %q", s.Name),
+	}
 }
 
 // Age returns how long before this attempt the step was stored.

@@ -90,7 +90,9 @@ func (r *Record) Write(ctx context.Context, w *almanacv1.RecordWrite) (outcome a
 		case e != nil:
 			return e
 		case len(response.Results) != 1:
-			return &rpcerr.Error{Reason: rpcerr.ReasonInternal, Message: "the server did not return one result per write"}
+			return &rpcerr.Error{
+				Reason: rpcerr.ReasonInternal, Message: "the server did not return one result per write",
+			}
 		case response.Results[0].Error != nil:
 			return rpcerr.FromProto(response.Results[0].Error)
 		}

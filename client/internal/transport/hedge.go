@@ -75,7 +75,7 @@ func (c *Call) streamAttempt(
 			if reply, e := m.Cancel(f); reply != nil || e != nil {
 				return reply, e
 			}
-			return nil, rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
+			return nil, s.errNoResponse()
 		case c.ID == nil:
 			if reply, e, done := p.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
@@ -84,6 +84,10 @@ func (c *Call) streamAttempt(
 		reply, e, inFlight = m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
 	}
 	return reply, e
+}
+
+func (s *Server) errNoResponse() *rpcerr.Error {
+	return rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
 }
 
 // waitedEnough reports whether to abandon an attempt on an unresponsive server.
@@ -99,7 +103,8 @@ func (c *Call) waitedEnough(s *Server, checks int) bool {
 // hedges only one read at a time, which limits the extra load on a slow cluster. The boolean result
 // is false if no usable response has arrived yet; the first request is then still in flight.
 func (p *Pool) hedge(
-	ctx context.Context, s *Server, m *mux.Mux, f *mux.Flight, deadline time.Time, call *almanacv1.StreamCall, round int,
+	ctx context.Context, s *Server, m *mux.Mux, f *mux.Flight, deadline time.Time,
+	call *almanacv1.StreamCall, round int,
 ) (*almanacv1.StreamReply, *rpcerr.Error, bool) {
 	others := p.Candidates(s)[1:]
 	if len(others) == 0 || !p.hedging.CompareAndSwap(false, true) {
@@ -154,7 +159,7 @@ func (c *Call) unaryReadAttempt(
 	defer cancel()
 	e := s.Unary(short, method, request, response)
 	if e != nil && e.Reason == rpcerr.ReasonDeadline {
-		return rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
+		return s.errNoResponse()
 	}
 	return e
 }
