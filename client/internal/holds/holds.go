@@ -38,7 +38,7 @@ type Keeper struct {
 	Active      func(now time.Time)                       // an extension has shown that the application makes progress
 	Refused     func(*Lease)                              // the cluster has taken back the event of a running lease
 
-	// Below feature level 6, extensions go on the stream.
+	// Below feature level 6, the stream carries the extensions.
 	queued   []extension
 	inFlight map[uint64][]extension // by ack ID
 }

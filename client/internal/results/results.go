@@ -1,5 +1,5 @@
-// Package results lets the callers that wait for the ends of jobs share a few long polls. It decides
-// which jobs go into which poll, and knows nothing of connections and retries.
+// Package results lets the callers that wait for the ends of jobs share a few long polls. It
+// decides which jobs go into which poll, and knows nothing of connections and retries.
 //
 // An open poll cannot take on more jobs, so new callers open another one. Beyond a limit, they wait
 // for a moment, and are then merged with the polls of about their own number. As in size-tiered

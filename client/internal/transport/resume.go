@@ -23,6 +23,7 @@ func (p *Pool) Resume(
 	return c.Resume(ctx, attempt)
 }
 
+// Resume is [Pool.Resume] for a call with further settings.
 func (c *Call) Resume(ctx context.Context, attempt func(*Server) (further bool, e *rpcerr.Error)) *rpcerr.Error {
 	for {
 		s, e := c.Connect(ctx)

@@ -25,7 +25,7 @@ var limits = map[string][]string{
 		"internal/gateway/etcd.MaxTxnOps",
 	},
 	"transaction over several ranges": {"internal/statemachine/mvcc.MaxOps", "internal/route/txn.MaxRanges"},
-	"gRPC response":                   {"bytes client.maxReceiveBytes"},
+	"gRPC response":                   {"bytes client/internal/transport.maxReceiveBytes"},
 	"headers per event":               {"internal/statemachine/timeline.MaxHeaders"},
 	"message ID, ordering key":        {"bytes internal/statemachine/timeline.MaxMessageID"},
 	"schedule": {
