@@ -196,7 +196,7 @@ func (b *inbox) pruneSuspects() {
 // remove ends a delivery that is queued or taken. A queued one keeps its credit until skip reaches
 // it.
 func (b *inbox) remove(d *delivery, end deliveryState) {
-	delete(b.held, d.event.id())
+	delete(b.held, d.ID)
 	if d.state == deliveryTaken {
 		b.free(d)
 	}
