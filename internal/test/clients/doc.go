@@ -1,5 +1,5 @@
-// Package clients runs one list of scenarios against the client libraries in clients/, on real
-// nodes and through a proxy that loses requests and responses. The package contains only tests.
+// Package clients runs one list of scenarios against the clients of all languages, on real nodes
+// and through a proxy that loses requests and responses. The package contains only tests.
 //
 // Each language supplies a driver: a program on the library's public API, without assertions. The
 // variable ALMANAC_DRIVERS lists the drivers, as in "typescript=PATH python=PATH". README.md in

@@ -4,8 +4,10 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -21,9 +23,22 @@ import (
 
 // These variables are read before TestMain clears the environment.
 var (
-	drivers = strings.Fields(os.Getenv("ALMANAC_DRIVERS"))
+	drivers = parseDrivers(os.Getenv("ALMANAC_DRIVERS"))
 	binary  = os.Getenv("ALMANAC_BIN")
 )
+
+// releasedPrefix marks the language of a driver that uses the last release's client.
+const releasedPrefix = "released-"
+
+// parseDrivers maps languages to paths, given a list of LANGUAGE=PATH.
+func parseDrivers(list string) map[string]string {
+	paths := make(map[string]string)
+	for entry := range strings.FieldsSeq(list) {
+		language, path, _ := strings.Cut(entry, "=")
+		paths[language] = path
+	}
+	return paths
+}
 
 func TestMain(m *testing.M) {
 	tier.ClearEnvironment()
@@ -36,55 +51,85 @@ const group = "workers"
 type settings struct {
 	Name      string   `json:"name"`
 	Endpoints []string `json:"endpoints"`
+	Nodes     []string `json:"nodes"`
 	User      string   `json:"user,omitempty"`
 	Password  string   `json:"password,omitempty"`
 	CA        string   `json:"ca,omitempty"`
 	Cert      string   `json:"cert,omitempty"`
 	Key       string   `json:"key,omitempty"`
 	CrashAt   string   `json:"crashAt,omitempty"`
+	TimeoutMS int64    `json:"timeoutMs,omitempty"`
 }
 
 // run is one language's part in a scenario. It has a topic and a prefix of keys, which both have
 // the run's name.
 type run struct {
 	settings
-	t       *testing.T
-	client  *client.Client
-	driver  string
-	process localcluster.Process
-	jobs    []string // the IDs of the published jobs, sorted
+	t        *testing.T
+	client   *client.Client
+	language string
+	driver   string
+	process  localcluster.Process
+	jobs     []string // the IDs of the published jobs, sorted
 }
 
-// newRuns returns a run for each language, which reaches the nodes through lossy proxies.
+// newRuns returns a run for each language, with its topic and its user.
 func newRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) (runs []*run) {
-	for _, entry := range drivers {
-		language, driver, _ := strings.Cut(entry, "=")
-		r := &run{t: t, client: c.Client, driver: driver}
-		r.Name = strings.ToLower(filepath.Base(t.Name())) + "-" + language
-		r.process.LogPath = filepath.Join(t.TempDir(), "output")
-		lossy := new(faults)
-		for _, n := range c.Nodes {
-			r.Endpoints = append(r.Endpoints, lossy.proxy(t, n.HTTP))
-		}
-		t.Cleanup(func() {
-			if r.process.Kill(); t.Failed() {
-				t.Logf("--- end of the output of %s ---\n%s", r.Name, r.process.LogTail(3000))
-			}
-		})
-		_, err := c.Client.Events.CreateTopic(r.context(), r.Name, client.TopicOptions{Partitions: 4})
-		r.must(err)
-		// A job whose delivery the proxy drops misses its deadline, and must not become a dead letter.
-		_, err = c.Client.Groups.Create(r.context(), &almanacv1.GroupsCreateRequest{
-			Topic: r.Name, Group: group, Policy: &almanacv1.GroupPolicy{
-				AckDeadlineMs: new(ackDeadline.Milliseconds()), BackoffMs: new(int64(10)),
-				MaxAttempts: new(uint32(100)), MaxDeliveries: new(uint32(100)),
-			},
-		})
-		r.must(err)
+	for _, language := range slices.Sorted(maps.Keys(drivers)) {
+		r := newRun(t, c, language)
+		r.createTopic(r.Name, ackDeadline)
 		r.createUser()
 		runs = append(runs, r)
 	}
 	return runs
+}
+
+// newRun returns a run that reaches the nodes through lossy proxies.
+func newRun(t *testing.T, c *proctest.Cluster, language string) *run {
+	r := &run{t: t, client: c.Client, language: language, driver: drivers[language]}
+	r.Name = strings.ToLower(filepath.Base(t.Name())) + "-" + language
+	r.process.LogPath = filepath.Join(t.TempDir(), "output")
+	lossy := new(faults)
+	proxy := lossy.proxy
+	if r.usesGRPC() {
+		proxy = lossy.tunnel
+	}
+	for _, n := range c.Nodes {
+		r.Nodes = append(r.Nodes, r.addressOf(n))
+		r.Endpoints = append(r.Endpoints, proxy(t, r.addressOf(n)))
+	}
+	t.Cleanup(func() {
+		r.process.Kill()
+		if t.Failed() {
+			t.Logf("--- end of the output of %s in %s ---\n%s", language, r.Name, r.process.LogTail(3000))
+		}
+	})
+	return r
+}
+
+func (r *run) released() bool { return strings.HasPrefix(r.language, releasedPrefix) }
+
+func (r *run) usesGRPC() bool { return strings.TrimPrefix(r.language, releasedPrefix) == "go" }
+
+// addressOf returns the address at which a node speaks the driver's protocol.
+func (r *run) addressOf(n *localcluster.Node) string {
+	if r.usesGRPC() {
+		return n.Address
+	}
+	return n.HTTP
+}
+
+func (r *run) createTopic(name string, ackDeadline time.Duration) {
+	_, err := r.client.Events.CreateTopic(r.context(), name, client.TopicOptions{Partitions: 4})
+	r.must(err)
+	// A job whose delivery the proxy drops misses its deadline, and must not become a dead letter.
+	_, err = r.client.Groups.Create(r.context(), &almanacv1.GroupsCreateRequest{
+		Topic: name, Group: group, Policy: &almanacv1.GroupPolicy{
+			AckDeadlineMs: new(ackDeadline.Milliseconds()), BackoffMs: new(int64(10)),
+			MaxAttempts: new(uint32(100)), MaxDeliveries: new(uint32(100)),
+		},
+	})
+	r.must(err)
 }
 
 // createUser gives the run a user who may use only its own keys and topic, and read one more key.
@@ -97,6 +142,11 @@ func (r *run) createUser() {
 			"read:" + own, "write:" + own, "read:default/settings", "publish:" + r.Name, "subscribe:" + r.Name,
 		}},
 	})
+	r.must(err)
+}
+
+func (r *run) grant(grants ...string) {
+	_, err := r.client.Access.AlterUser(r.context(), &almanacv1.AlterUserRequest{Name: r.User, Grants: grants})
 	r.must(err)
 }
 
@@ -114,11 +164,7 @@ func enableAccessControl(t *testing.T, c *proctest.Cluster) {
 }
 
 // bypassProxies makes the driver connect directly to the nodes.
-func (r *run) bypassProxies(c *proctest.Cluster) {
-	for i, n := range c.Nodes {
-		r.Endpoints[i] = n.HTTP
-	}
-}
+func (r *run) bypassProxies() { copy(r.Endpoints, r.Nodes) }
 
 func (r *run) context() context.Context { return poll.Context(r.t, 30*time.Second) }
 

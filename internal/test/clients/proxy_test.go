@@ -12,7 +12,21 @@ import (
 
 // faults decides which messages the proxies of one client lose. It counts instead of drawing random
 // numbers, so that every run of a scenario meets every kind of fault.
-type faults struct{ requests, lines atomic.Int64 }
+type faults struct{ requests, lines, chunks atomic.Int64 }
+
+// tunnel starts a lossy proxy for a node's gRPC address, and returns the proxy's address. It counts
+// only small chunks, because otherwise no large message would get through.
+func (f *faults) tunnel(t *testing.T, node string) string {
+	return tunnel{
+		node: func() string { return node },
+		inspect: func(_ string, chunk []byte, _ bool) error {
+			if len(chunk) < 1000 && f.chunks.Add(1)%100 == 0 {
+				return errCut
+			}
+			return nil
+		},
+	}.start(t)
+}
 
 // proxy starts a lossy proxy for a node's HTTP address, and returns the proxy's address.
 func (f *faults) proxy(t *testing.T, node string) string {

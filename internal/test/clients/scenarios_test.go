@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -48,11 +49,16 @@ func TestScenarios(t *testing.T) {
 	t.Run("TLS", writesOverTLS)
 	running.Wait()
 	running.Go(func() { t.Run("SlowLinkLosesNothing", func(t *testing.T) { slowLinkLosesNothing(t, c) }) })
+	running.Go(func() {
+		t.Run("TasksCrossLanguages", func(t *testing.T) { tasksCrossLanguages(t, c) })
+		t.Run("FirstQueueHasPriority", func(t *testing.T) { firstQueueHasPriority(t, c) })
+	})
 	t.Run("IsolatedNodeLosesNothing", func(t *testing.T) { isolatedNodeLosesNothing(t, c, isolated) })
 	running.Wait()
 	t.Run("WorkflowSurvivesEveryCrash", func(t *testing.T) { workflowSurvivesEveryCrash(t, c) })
 	t.Run("TransfersKeepTheirSum", func(t *testing.T) { transfersKeepTheirSum(t, c) })
 	t.Run("LongJobsRunOnce", func(t *testing.T) { longJobsRunOnce(t, c) })
+	t.Run("WorkersWaitForTheCluster", func(t *testing.T) { workersWaitForTheCluster(t, c) })
 }
 
 func writesTakeEffectOnce(t *testing.T, c *proctest.Cluster) {
@@ -134,7 +140,7 @@ func jobsCommitExactlyOnce(t *testing.T, c *proctest.Cluster) {
 func sigtermLosesNothing(t *testing.T, c *proctest.Cluster) {
 	runs := newRuns(t, c, time.Hour)
 	for _, r := range runs {
-		r.bypassProxies(c) // a dropped delivery would also wait for its deadline
+		r.bypassProxies() // a dropped delivery would also wait for its deadline
 		r.publishJobs(100, 200*time.Millisecond)
 		r.start("work")
 		r.awaitLines("start", 15)
@@ -243,6 +249,9 @@ func longJobsRunOnce(t *testing.T, c *proctest.Cluster) {
 	const deadline = 5 * time.Second
 	runs := newRuns(t, c, deadline)
 	for _, r := range runs {
+		if r.usesGRPC() {
+			r.bypassProxies() // A node takes a stream that closes for a crash, and returns its jobs.
+		}
 		r.publishJobs(5, 5*deadline) // the worker has free slots, so it would start a redelivery
 		r.start("work")
 	}
@@ -269,7 +278,9 @@ func awaitRejoin(c *proctest.Cluster, n *localcluster.Node) {
 func writesOverTLS(t *testing.T) {
 	dir := certs.Dir{Path: t.TempDir(), Now: time.Now}
 	root := filepath.Join(dir.Path, certs.Root)
-	err := errors.Join(dir.NewAuthority(), dir.EnsureNode("127.0.0.1"), dir.NewUser(root, certs.Root))
+	onlyCA := filepath.Join(t.TempDir(), "ca.crt") // The Go client would use a certificate beside it.
+	err := errors.Join(dir.NewAuthority(), dir.EnsureNode("127.0.0.1"), dir.NewUser(root, certs.Root),
+		os.Link(filepath.Join(root, "ca.crt"), onlyCA))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -279,17 +290,17 @@ func writesOverTLS(t *testing.T) {
 	c.Client = c.NewClient(client.Options{Certs: root})
 	c.Form()
 	for name, authenticate := range map[string]func(*settings){
-		"Password": func(*settings) {},
+		"Password": func(s *settings) { s.CA = onlyCA },
 		"Certificate": func(s *settings) {
 			s.User, s.Password = "", ""
+			s.CA = filepath.Join(root, "ca.crt")
 			s.Cert, s.Key = filepath.Join(root, "tls.crt"), filepath.Join(root, "tls.key")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runs := newRuns(t, c, time.Minute)
 			for _, r := range runs {
-				r.bypassProxies(c)
-				r.CA = filepath.Join(root, "ca.crt")
+				r.bypassProxies()
 				authenticate(&r.settings)
 			}
 			checkWrites(runs)

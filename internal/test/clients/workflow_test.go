@@ -15,12 +15,16 @@ var crashPoints = []string{
 	"after children", "after progress",
 }
 
+// The last release's client takes turns with the current one, as in a deploy and its rollback, so
+// each must read the steps of the other.
 func workflowSurvivesEveryCrash(t *testing.T, c *proctest.Cluster) {
-	runs := slices.DeleteFunc(newRuns(t, c, time.Second), func(r *run) bool {
-		return strings.Contains(r.Name, "-released-")
-	})
-	for _, point := range append(crashPoints, "") {
+	runs := newRuns(t, c, time.Second)
+	for i, point := range append(crashPoints, "") {
 		for _, r := range runs {
+			r.driver = drivers[r.language]
+			if current, ok := drivers[strings.TrimPrefix(r.language, releasedPrefix)]; ok && i%2 == 1 {
+				r.driver = current
+			}
 			r.CrashAt = point
 			r.start("workflow")
 		}

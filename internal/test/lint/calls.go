@@ -174,13 +174,16 @@ var exitCalls = map[string][]string{
 	"log": {"Fatal", "Fatalf", "Fatalln", "Panic", "Panicf", "Panicln"},
 }
 
+// testCommands are the programs that tests run, and that need an exit status.
+var testCommands = []string{"internal/test/mutation/gotest", "internal/test/clients/driver"}
+
 // Exits checks that only code in cmd/ terminates the process, and that other code panics only for a
 // violated invariant.
 func Exits(t *Tree) []Violation {
 	var out []Violation
 	for _, f := range t.product() {
 		if isUnder(f.Dir, "cmd") || isUnder(f.Dir, "internal/core/invariant") ||
-			f.Dir == "internal/test/mutation/gotest" { // a command, which needs an exit status
+			slices.Contains(testCommands, f.Dir) {
 			continue
 		}
 		names := packageNames(f)
