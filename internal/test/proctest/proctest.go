@@ -47,7 +47,8 @@ func CheckOut(t *testing.T, commit string) (source string) {
 		{"-C", source, "checkout", "--quiet", commit},
 	} {
 		if out, err := exec.Command("git", args...).CombinedOutput(); err != nil {
-			t.Fatalf("git %s: %v\n%s\nThis test needs the history of the repository.", strings.Join(args, " "), err, out)
+			t.Fatalf("git %s: %v\n%s\nThis test needs the history of the repository.",
+				strings.Join(args, " "), err, out)
 		}
 	}
 	return source
