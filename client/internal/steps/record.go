@@ -127,4 +127,7 @@ func (e *unstorableError) Unwrap() error { return e.error }
 func Unstorable(err error) error { return &unstorableError{err} }
 
 // IsUnstorable reports whether err wraps an error of Unstorable.
-func IsUnstorable(err error) bool { return errors.As(err, new(*unstorableError)) }
+func IsUnstorable(err error) bool {
+	_, ok := errors.AsType[*unstorableError](err)
+	return ok
+}
