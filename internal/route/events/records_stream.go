@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/admission"
 )
 
@@ -31,7 +32,7 @@ const (
 func (g *Gateway) StreamEndedJobs(
 	ctx context.Context, q *RecordQuery, memory *admission.MemoryLimiter, send func(Records) error,
 ) error {
-	s := &endedStream{recordsRead: newRecordsRead(g, q), memory: memory, send: send, sentAt: time.Now()}
+	s := &endedStream{recordsRead: newRecordsRead(g, q), memory: memory, send: send, sentAt: g.store.Clock().Mono()}
 	s.keepAlive = func() error { return s.sendList(nil) }
 	return s.onGroup(ctx, func(waiting context.Context) error { return s.follow(ctx, waiting, s.jobs, recordsBytes) })
 }
@@ -43,8 +44,10 @@ type endedStream struct {
 
 	mu     sync.Mutex
 	send   func(Records) error
-	sentAt time.Time
+	sentAt clock.Mono
 }
+
+func (s *endedStream) now() clock.Mono { return s.gateway.store.Clock().Mono() }
 
 // unsent returns a new list of the jobs that the stream has not sent.
 func unsent(jobs []*queriedJob) []*queriedJob {
@@ -99,7 +102,7 @@ func (s *endedStream) watch(ctx, waiting context.Context, jobs []*queriedJob, by
 	request := s.watchRequest(jobs)
 	request.ID = 1 + rand.Uint64N(math.MaxUint64)
 	interval := max(replica.AwaitPeriod, time.Duration(len(s.jobs))*rereadIntervalPerJob)
-	for began := time.Now(); time.Since(began) < interval; {
+	for end := s.now().Add(interval); s.now() < end; {
 		hint, err := s.gateway.router.WatchJobs(waiting, request)
 		if waiting.Err() != nil {
 			return nil
@@ -116,7 +119,7 @@ func (s *endedStream) watch(ctx, waiting context.Context, jobs []*queriedJob, by
 		if err := s.sendEnded(ctx, named, bytes); err != nil {
 			return err
 		}
-		// The leader names a job only once, so a job that has not ended after all needs a new watch.
+		// The leader names a job only once, so one that is still unfinished needs a new watch.
 		if !hint.Open || len(unsent(named)) > 0 {
 			break
 		}
@@ -151,9 +154,9 @@ func (s *endedStream) sendPage(ctx context.Context, jobs []*queriedJob, bytes in
 func (s *endedStream) sendList(list []Record) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(list) == 0 && time.Since(s.sentAt) < minKeepAliveInterval {
+	if len(list) == 0 && s.now().Sub(s.sentAt) < minKeepAliveInterval {
 		return nil
 	}
-	s.sentAt = time.Now()
+	s.sentAt = s.now()
 	return s.send(Records{List: list, NowMS: s.gateway.store.Timestamps().OracleTime()})
 }

@@ -214,12 +214,13 @@ func Exits(t *Tree) []Violation {
 
 // sleepsAllowed lists the test files that may call time.Sleep, each with its reason.
 var sleepsAllowed = map[string]string{
-	"internal/cluster/placement/create_test.go": "it advances the fake clock of package synctest",
-	"internal/gateway/etcd/lease_test.go":       "it advances the fake clock of package synctest",
-	"internal/gateway/etcd/watch_test.go":       "it advances the fake clock of package synctest",
-	"internal/gateway/subscriber/lease_test.go": "it advances the fake clock of package synctest",
-	"internal/route/leases/leases_test.go":      "it advances the fake clock of package synctest",
-	"internal/test/e2e/watch_test.go":           "it sets the length of outages and the rate of writes",
+	"internal/cluster/placement/create_test.go":    "it advances the fake clock of package synctest",
+	"internal/gateway/etcd/lease_test.go":          "it advances the fake clock of package synctest",
+	"internal/gateway/etcd/watch_test.go":          "it advances the fake clock of package synctest",
+	"internal/gateway/subscriber/lease_test.go":    "it advances the fake clock of package synctest",
+	"internal/route/events/records_stream_test.go": "it advances the fake clock of package synctest",
+	"internal/route/leases/leases_test.go":         "it advances the fake clock of package synctest",
+	"internal/test/e2e/watch_test.go":              "it sets the length of outages and the rate of writes",
 }
 
 // Sleeps checks that no test sleeps. A test waits for the event that it needs.
