@@ -69,8 +69,15 @@ func (x *EventReadReply) resetsWaitingJobs() bool {
 	return slices.ContainsFunc(x.Resets, func(e timeline.ResetEffect) bool { return e.Dropped|e.Woken != 0 })
 }
 
+// maxUnpacedJobs is the number of awaited jobs that take about a millisecond to read.
+const maxUnpacedJobs = 50
+
 // Scans reports whether the query may read many events.
 func (x *EventRead) Scans() bool {
+	if q := x.Records; q != nil {
+		// Workers that load their steps must not queue behind the callers that await them.
+		return q.OnlyEnded && len(q.Jobs) > maxUnpacedJobs
+	}
 	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil ||
 		(x.Schedules != nil && x.Schedules.Limit > 0)
 }

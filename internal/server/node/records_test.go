@@ -186,6 +186,23 @@ func (p *polled) readOverHTTP(method string) int {
 	return response.StatusCode
 }
 
+func TestRecordsAwaitOfManyJobsQueuesWithScans(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.awaitAll(1000)) // The jobs are unknown, which ends their wait.
+	for range p.node.memory.scans {
+		end, err := memberOf(p.node).store.BeginScan(p.ctx, 0, time.Minute)
+		p.check(nil, err)
+		defer end()
+	}
+	p.check(p.awaitAll(10))
+	ctx, cancel := context.WithTimeout(p.ctx, 300*time.Millisecond)
+	defer cancel()
+	if _, err := p.records().Await(ctx, awaitRequest(1000)); err == nil {
+		t.Error("the node read 1,000 jobs although all slots for scans were taken")
+	}
+}
+
 // A node of this size allows a connection only 32 ordinary streams.
 func TestRecordsAwaitAllServesManyStreamsUntilTheNodeStops(t *testing.T) {
 	t.Parallel()
