@@ -259,18 +259,20 @@ def test_concurrent_jobs_have_their_own_cache_clients_and_inherit_the_rest(node)
     together = threading.Barrier(2)
     tenant = ContextVar("tenant")
     tenant.set("acme")
-    clients = {caches["default"]}
+    clients = {(threading.get_ident(), caches["default"])}
 
     @queue.task()
     def use_cache():
-        clients.add(caches["default"])
+        clients.add((threading.get_ident(), caches["default"]))
         together.wait(TIMEOUT)
         return tenant.get(), timezone.get_current_timezone_name()
 
     with timezone.override("Asia/Tokyo"), node.client.start_serving([queue], concurrency=2):
         for handle in queue.enqueue_many([use_cache.prepare()] * 6):
             assert handle.result(TIMEOUT) == ["acme", "Asia/Tokyo"]
-    assert len(clients) == 3  # One belongs to this thread, and one to each slot.
+    assert (
+        len(clients) == len({client for _, client in clients}) == 3
+    )  # One belongs to this thread, and one to each slot.
 
 
 def test_fixture_serves_the_tasks_of_the_project(almanac_node, tasks):

@@ -8,9 +8,9 @@ framework that the program has not imported has no such objects, so this module 
 import contextvars
 import copy
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from queue import Empty, LifoQueue
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from almanac._core.callbacks import call_async, call_blocking
@@ -18,12 +18,12 @@ from almanac._core.callbacks import call_async, call_blocking
 J = TypeVar("J")
 
 
-class Frameworks:
+class Frameworks(threading.local):
     """Calls the handlers of one worker. Each call must have its own copy of the context."""
 
     def __init__(self) -> None:
-        # Later jobs reuse the cache clients, because each may have a pool of connections.
-        self._idle_caches: LifoQueue[dict[str, object]] = LifoQueue()
+        # The thread's later jobs reuse the clients, because each may have a pool of connections.
+        self._idle_caches: list[dict[str, object]] = []
 
     def call_blocking(self, handler: Callable[[J], object], job: J) -> object:
         with self._django_context(), _flask_context():
@@ -48,13 +48,13 @@ class Frameworks:
     def _own_caches(self, caches: Any) -> Iterator[None]:
         for alias in _open_caches(caches):
             del caches[alias]
-        with suppress(Empty):
-            for alias, client in self._idle_caches.get_nowait().items():
+        if self._idle_caches:
+            for alias, client in self._idle_caches.pop().items():
                 caches[alias] = client
         try:
             yield
         finally:
-            self._idle_caches.put(_open_caches(caches))
+            self._idle_caches.append(_open_caches(caches))
 
 
 def _open_caches(caches: Any) -> dict[str, object]:
