@@ -63,7 +63,7 @@ test("a watch ends at its timeout", () =>
 
 test("a value keeps its contents, or causes a warning", async (t) => {
   const [{ client }, warnings] = [node, captureWarnings(t)];
-  await client.put("v", { to: new Set(["kim"]), by: new Map([[1, new Set()]]), empty: {}, none: null });
+  await client.put("v", { to: new Set(["kim"]), by: new Map([["1", new Set()]]), empty: {}, none: null });
   assert.deepEqual((await client.get("v")).json(), { to: ["kim"], by: { 1: [] }, empty: {}, none: null });
   assert.equal(warnings(), "");
   const lossy = [Promise.resolve(), Number.NaN, new Error(), new Date(""), new Map([[{}, 1]]), new Set([1n]), /a/];
@@ -89,8 +89,10 @@ test("a type that loses data causes one warning", async (t) => {
   const task = node.client.queue("types").task("a");
   await task.enqueue(new Order(), new URL("https://example.com"));
   assert.equal(warnings(), "");
-  for (const value of [new Refund(), new Uint8Array(1)]) {
+  for (const value of [new Refund(), new Uint8Array(1), Buffer.from("a"), new Map([[1, 2]])]) {
     await task.enqueue(value, value);
     assert.match(warnings(), new RegExp(`^.*${value.constructor.name}.*$`));
   }
+  await node.client.put("numbered", new Map([[1, 2]]));
+  assert.deepEqual((await node.client.get("numbered")).json(), { 1: 2 });
 });

@@ -18,7 +18,10 @@ function keepContents(this: Record<string, unknown>, name: string, value: unknow
   if (types.isMap(value)) {
     const entries = [...(value as Map<string, unknown>)];
     const object = Object.fromEntries(entries.filter(([key]) => typeof key !== "object"));
-    if (Object.keys(object).length === entries.length) return object;
+    if (Object.keys(object).length === entries.length) {
+      if (entries.some(([key]) => typeof key !== "string")) warnLost("a Map with a key that is no string", "text");
+      return object;
+    }
     warnLost("a Map whose keys are not distinct texts or numbers", "{}");
   } else if (typeof value === "number") {
     warnLost(`${value}`, "null");
@@ -28,6 +31,8 @@ function keepContents(this: Record<string, unknown>, name: string, value: unknow
     warnLost("an invalid Date", "null");
   } else if ((typeof value === "function" || typeof value === "symbol") && name !== "") {
     warnLost(`a ${typeof value}`, "nothing");
+  } else if (Object(value).type === "Buffer" && Buffer.isBuffer(this[name])) {
+    warnLost("a Buffer", "an object with an array of numbers");
   } else if (types.isTypedArray(value)) {
     warnLost(`a ${value.constructor.name}`, "an object with a property for each element");
   } else if (hidesContents(value)) {
