@@ -128,7 +128,7 @@ type Client struct {
 	onWarning    func(message string) // may be nil
 	log          *slog.Logger         // may be nil
 	warned       sync.Map             // the causes of the warnings so far
-	checkedTypes sync.Map             // the types that warnIfLossy has seen
+	checkedTypes sync.Map             // the results of checkType
 }
 
 // Open returns a client. It does not connect yet, so nodes may start later.
