@@ -80,4 +80,5 @@ func TestExceededLimitMakesADeadLetterAtOnce(t *testing.T) {
 		j.publish(id)
 		wantJobError(t, errorOf(j.result(id)), dead) // A retry would wait for an hour.
 	}
+	wantError(t, errorOf(j.result("children")), `limit of 1000 (in step "all")`)
 }

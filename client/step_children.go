@@ -48,7 +48,7 @@ func runAll[R any](
 	ctx context.Context, name string, group results.Group, children []NewEvent, prepare func() error,
 ) ([]ChildResult[R], error) {
 	if err := checkChildren(name, children); err != nil {
-		return nil, err
+		return nil, &stepError{err, name} // The handler may continue, so the gate does not learn the name.
 	}
 	outcomes, err := withStep(ctx, steps.KindStep, name, func(s *step) ([]childOutcome, error) {
 		s.job.sub.c.warnIfLossy(new(R))
