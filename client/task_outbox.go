@@ -20,7 +20,8 @@ import (
 type Database func(ctx context.Context, query string, args ...any) error
 
 // SQL makes a Database of a driver's method: tx.Exec of pgx, or tx.ExecContext of database/sql.
-// The client warns if the method belongs to a pool, which commits each statement at once.
+// The client warns if the method belongs to a pool, which commits each statement at once. It
+// cannot recognize a pool behind an interface.
 func SQL[T any](exec func(ctx context.Context, query string, args ...any) (T, error)) Database {
 	pool := poolOf(exec)
 	return func(ctx context.Context, query string, args ...any) error {
