@@ -5,8 +5,9 @@ import enum
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
-from typing import NamedTuple
-from uuid import UUID
+from typing import Any, Literal, NamedTuple
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr
@@ -121,3 +122,70 @@ def test_pydantic_reports_what_it_cannot_convert(almanac, name, logged):
     with pytest.raises(JobError, match="result is unusable"):
         wrong.enqueue(ORDER.id, SecretStr("x")).result(TIMEOUT)
     assert "asterisks" in logged()
+
+
+class Charge(BaseModel):
+    amount: float | None = None
+    token: str = Field("", exclude=True)
+
+
+class Tip(Charge):
+    pass
+
+
+class Refund(BaseModel):
+    amount: float | None = None
+
+
+def echo(queue, annotation):
+    def same(value: annotation) -> annotation:
+        return value
+
+    return queue.task(name=queue.name)(same)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "change"),
+    [
+        (dict, {17: 1}, "other keys"),
+        (dict[str, Any], {"a": [Decimal(1)]}, "Decimal becomes str"),
+        (list, [Plan.FREE], "Plan becomes str"),
+        (Charge, Tip(), "Tip becomes Charge"),
+        (Charge | Refund, Refund(amount=1), "Refund becomes Charge"),
+        (Charge, Charge(token="t"), "excluded field"),
+        (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), "fixed offset"),
+        (dict, {"a": (1, 2.0, (), None)}, None),
+    ],
+)
+def test_pydantic_warns_once_about_a_value_that_it_changes(almanac, name, logged, annotation, value, change):
+    task = echo(almanac.queue(name, pydantic=True), annotation)
+    for _ in range(2):
+        task.prepare(value)
+    assert logged().count(change or "Pydantic") == (1 if change else 0)
+
+
+def test_pydantic_refuses_infinity(almanac, name):
+    queue = almanac.queue(name, pydantic=True)
+    for task in echo(queue, Charge), queue.reference("t"):
+        with pytest.raises(TypeError, match="has no inf"):
+            task.enqueue(Charge(amount=float("inf")))
+
+
+class Patch(BaseModel):
+    kind: Literal["patch"] = "patch"
+    id: UUID = Field(default_factory=uuid4)
+    name: str | None = None
+    email: str | None = None
+    added: list[str] = Field(default_factory=list)
+    removed: list[str] = Field(default_factory=list)
+
+
+def test_pydantic_keeps_unset_fields_unset_and_generated_values(almanac, name, logged):
+    queue = almanac.queue(name, pydantic=True)
+    patch = Patch(name=None)
+    patch.added.append("tag")
+    handle = echo(queue, dict[UUID, list[Patch]]).enqueue({ORDER.id: [patch]})
+    almanac.start_serving([queue])
+    [received] = handle.result(TIMEOUT)[ORDER.id]
+    assert received.model_dump(exclude_unset=True) == {"kind": "patch", "id": patch.id, "name": None, "added": ["tag"]}
+    assert not logged()

@@ -1,7 +1,6 @@
 """Converts a task's values by its annotations. Only a queue with `pydantic=True` imports it."""
 
 import inspect
-import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, get_type_hints
@@ -10,13 +9,12 @@ import pydantic
 
 from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter
+from almanac._tasks.pydantic_values import Adapter, changes, dump, load
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
     raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
 
-_Adapter = pydantic.TypeAdapter[Any]
-_ANY: _Adapter = pydantic.TypeAdapter(Any)
-_MASKED_SECRET = b'"**********"'
+_ANY: Adapter = pydantic.TypeAdapter(Any)
 
 
 def converter(task: str, function: Callable[..., Any] | None) -> Converter:
@@ -30,7 +28,8 @@ class _ByValue(Converter):
         self._task = task
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        return _dump(self._task, _ANY, args), _dump(self._task, _ANY, kwargs)
+        what = f"the arguments of {self._task}"
+        return dump(what, _ANY, args), dump(what, _ANY, kwargs)
 
 
 class _ByAnnotation(Converter):
@@ -39,7 +38,7 @@ class _ByAnnotation(Converter):
     def __init__(self, task: str, function: Callable[..., Any]) -> None:
         self._task = task
         self._function = function
-        self._adapters: dict[str, _Adapter] = {}
+        self._adapters: dict[str, Adapter] = {}
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         return self._convert_arguments(self._dump, args, kwargs)
@@ -68,7 +67,7 @@ class _ByAnnotation(Converter):
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self._function)
 
-    def _adapter(self, name: str) -> _Adapter | None:
+    def _adapter(self, name: str) -> Adapter | None:
         annotation = self._annotations.get(name, Any)
         if name not in self._adapters and annotation not in (Any, object):
             self._adapters[name] = pydantic.TypeAdapter(annotation)
@@ -91,17 +90,15 @@ class _ByAnnotation(Converter):
 
     def _dump(self, name: str, value: object) -> object:
         adapter = self._adapter(name)
-        return _dump(self._task, adapter, adapter.validate_python(value)) if adapter else value
+        if not adapter:
+            return value
+        what = f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"
+        valid = adapter.validate_python(value)
+        dumped = dump(what, adapter, valid)
+        for change in changes(valid, load(adapter, dumped)):
+            warn_once(f"Pydantic changes {what}: {change}")
+        return dumped
 
     def _load(self, name: str, value: object) -> object:
         adapter = self._adapter(name)
-        # A strict model accepts text as a UUID or a datetime only if it parses the JSON itself.
-        return adapter.validate_json(json.dumps(value), by_name=True) if adapter else value
-
-
-def _dump(task: str, adapter: _Adapter, value: object) -> Any:
-    # Fields keep their names, because their aliases for writing and for reading may differ.
-    encoded = adapter.dump_json(value, by_alias=False, round_trip=True)
-    if _MASKED_SECRET in encoded:
-        warn_once(f"Pydantic replaces a secret in the values of {task} with asterisks; let the task look it up")
-    return json.loads(encoded)
+        return load(adapter, value) if adapter else value
