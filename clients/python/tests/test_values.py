@@ -2,6 +2,7 @@
 
 import asyncio
 import enum
+import functools
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
@@ -12,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
-from almanac import AsyncAlmanac, JobError
+from almanac import Almanac, AsyncAlmanac, JobError
 
 TIMEOUT = 60
 
@@ -109,14 +110,9 @@ def test_pydantic_reports_what_it_cannot_convert(almanac, name, logged):
     def wrong(id: UUID, password: SecretStr | None = None) -> int:
         return id
 
-    @queue.task()
-    def unresolved(_: "Missing"): ...  # noqa: F821
-
     almanac.start_serving([queue])
     with pytest.raises(ValueError, match="valid UUID"):
         wrong.enqueue("x")
-    with pytest.raises(TypeError, match="TYPE_CHECKING"):
-        unresolved.enqueue(1)
     with pytest.raises(JobError, match="arguments of wrong are invalid"):
         queue.reference("wrong").enqueue("x").result(TIMEOUT)
     with pytest.raises(JobError, match="result is unusable"):
@@ -189,3 +185,24 @@ def test_pydantic_keeps_unset_fields_unset_and_generated_values(almanac, name, l
     [received] = handle.result(TIMEOUT)[ORDER.id]
     assert received.model_dump(exclude_unset=True) == {"kind": "patch", "id": patch.id, "name": None, "added": ["tag"]}
     assert not logged()
+
+
+def test_unresolved_annotation_fails_the_producer_and_the_start_of_a_worker(almanac, name):
+    queue = almanac.queue(name, pydantic=True)
+    task = echo(queue, "Missing")
+    with pytest.raises(TypeError, match="TYPE_CHECKING"):
+        task.enqueue(1)
+    with pytest.raises(TypeError, match="TYPE_CHECKING"):
+        almanac.start_serving([queue])
+
+
+def test_decorator_that_supplies_an_argument_needs_keywords(almanac, name):
+    def pay(client: Almanac, amount: Decimal) -> Decimal:
+        return 2 * amount
+
+    queue = almanac.queue(name, pydantic=True)
+    task = queue.task()(functools.wraps(pay)(lambda *args, **kwargs: pay(almanac, *args, **kwargs)))
+    almanac.start_serving([queue])
+    with pytest.raises(TypeError, match="by keyword"):
+        task.enqueue(Decimal(5))
+    assert task.enqueue(amount=Decimal(5)).result(TIMEOUT) == 10

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from almanac._blocking import bridge
+from almanac._tasks.serve import check_queues
 from almanac._tasks.settings import QueueSpec
 from almanac._worker.feed import retry_setup
 from almanac._worker.signals import stop_workers
@@ -54,6 +55,7 @@ def run(processes: int | None, *, queues: Sequence[QueueSpec], serve: Callable[[
     if pipe or not processes:
         serve()
         return
+    check_queues(queues[0].client, queues)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt):  # Until there are children, a signal simply ends the command.
         # A wrong setting ends the command, instead of restarting its children forever.

@@ -12,6 +12,9 @@ class Converter:
     A subclass may run the application's validators, so the I/O thread must not call it.
     """
 
+    def check(self) -> None:
+        """Raise an error if no job of the task could be converted."""
+
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         return args, kwargs
 

@@ -38,7 +38,13 @@ class _ByAnnotation(Converter):
     def __init__(self, task: str, function: Callable[..., Any]) -> None:
         self._task = task
         self._function = function
+        self._decorated = hasattr(function, "__wrapped__")
         self._adapters: dict[str, Adapter] = {}
+
+    def check(self) -> None:
+        # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
+        for name in ["return"] if self._decorated else self._annotations:
+            self._adapter(name)
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         return self._convert_arguments(self._dump, args, kwargs)
@@ -76,7 +82,9 @@ class _ByAnnotation(Converter):
     def _convert_arguments(
         self, convert: Callable[[str, object], object], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Arguments:
-        self._adapter("return")  # An unusable annotation must fail before the task has run.
+        self.check()
+        if args and self._decorated:
+            self._check_positions(args, kwargs)
         # Binding the positions and keywords finds their parameters, and keeps the call's form.
         bound = self._signature.bind_partial(*range(len(args)), **{keyword: keyword for keyword in kwargs})
         parameters: dict[int | str, str] = {}
@@ -87,6 +95,13 @@ class _ByAnnotation(Converter):
             [convert(parameters[position], value) for position, value in enumerate(args)],
             {keyword: convert(parameters[keyword], value) for keyword, value in kwargs.items()},
         )
+
+    def _check_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            remedy = "if its decorator supplies an argument, pass the others by keyword"
+            raise TypeError(f"the arguments do not match the annotations of {self._task}: {error}; {remedy}") from None
 
     def _dump(self, name: str, value: object) -> object:
         adapter = self._adapter(name)

@@ -41,6 +41,8 @@ def check_queues(client: object, queues: Sequence[QueueSpec]) -> None:
             raise ValueError(f"the queue {queue.name!r} belongs to another client")
         if not (queue.tasks or queue.discover):
             raise ValueError(f"the queue {queue.name!r} has no tasks; import the modules that declare them")
+        for task in queue.tasks.values():
+            task.converter.check()
 
 
 def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -> Source:
