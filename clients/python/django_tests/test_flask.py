@@ -33,7 +33,7 @@ def test_rollback_of_one_job_keeps_the_row_of_another(node, postgres):
         assert db.session.scalar(db.text("TABLE orders")) == 17
 
 
-def test_asyncio_jobs_have_their_own_application_context(node):
+def test_asyncio_jobs_have_their_own_application_context(node, caplog):
     async def main():
         async with AsyncAlmanac(node.endpoint) as client:
             await client.create_topic("flask-asyncio")
@@ -43,4 +43,6 @@ def test_asyncio_jobs_have_their_own_application_context(node):
                 assert await client.result("flask-asyncio", "g", id=id, timeout=TIMEOUT) == id
 
     with Flask(__name__).app_context():
+        g.job = "worker"
         asyncio.run(main())
+    assert caplog.text.count("without the worker's job") == 1

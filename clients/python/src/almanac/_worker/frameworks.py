@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from almanac._core.callbacks import call_async, call_blocking
+from almanac._core.warnings import warn_once
 
 J = TypeVar("J")
 
@@ -64,7 +65,16 @@ def _open_caches(caches: Any) -> dict[str, object]:
 def _flask_context() -> AbstractContextManager[object]:
     """Extensions keep a database session for each application context, and close it at its end."""
     app = _if_imported("flask", "current_app")  # Outside an application context, this proxy is false.
-    return app.app_context() if app else nullcontext()
+    if not app:
+        return nullcontext()
+    # The names with an underscore belong to extensions, which set them again.
+    if names := [name for name in list(_if_imported("flask", "g")) if not name.startswith("_")]:
+        warn_once(
+            f"Each job gets an empty flask.g, without the worker's {', '.join(names)}; "
+            "set such values in the handler or in a middleware, or keep them in app.config"
+        )
+    context: AbstractContextManager[object] = app.app_context()
+    return context
 
 
 def _if_imported(module: str, name: str) -> Any:
