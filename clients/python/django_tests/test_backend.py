@@ -66,7 +66,7 @@ def test_retries_send_signals_and_keep_the_last_error(tasks):
     assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 2, LookupError)
     signals = finished(tasks.signals_of.enqueue(result.id)).return_value
     assert signals == [["RUNNING", False], ["READY", True], ["RUNNING", False], ["FAILED", True]]
-    assert "return a + b" in finished(tasks.add.enqueue(1, "2")).errors[0].traceback
+    assert finished(tasks.add.enqueue(1, "2")).errors[0].traceback.splitlines()[2:] == ["    return a + b"]
     assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
 
 

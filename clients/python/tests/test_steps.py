@@ -612,3 +612,16 @@ def test_give_up_and_snooze_work_from_a_second_copy_of_the_package(run):
 
     with pytest.raises(JobError, match="dead: 0 failures"):
         run(handle, attempts=5)
+
+
+def test_failure_has_its_cause_and_the_public_name_of_its_class(run):
+    def handle(_):
+        try:
+            fail()
+        except OSError as error:
+            raise AlmanacError("internal", "x" * 2000) from error
+
+    with pytest.raises(
+        JobError, match=r"(?s)dead: almanac.AlmanacError: .*in handle.*\nCaused by OSError: smtp\n  File"
+    ):
+        run(handle)

@@ -8,12 +8,14 @@ from almanac._core.verdicts import is_give_up
 from almanac._events.job import Job
 from almanac._events.records import is_over_limit
 
-MAX_ERROR_BYTES = 1024
-_MIN_FRAME_BYTES = 400  # A long message leaves this much for the traceback.
+_MAX_ERROR_BYTES = 1024
+_MIN_FRAME_BYTES = 300  # A long message leaves this much for the traceback.
+_MAX_CAUSE_BYTES = 160  # for its message, and again for its frame
 _MAX_STEP_BYTES = 256
 _MAX_SOURCE_CHARACTERS = 120
 # The frames of these packages only carry an error from a step to its handler, and to the worker.
-_CARRIERS = "almanac.", "asyncio.", "concurrent.futures."
+_CARRIERS = "almanac.", "asyncio.", "concurrent.futures.", "asgiref.", "django.tasks."
+_PUBLIC_ERRORS = {"GiveUp", "JobError", "JobLost", "Snooze", "Suspended", "UnknownOutcomeError"}
 
 
 def gives_up(job: Job, error: BaseException) -> bool:
@@ -40,15 +42,42 @@ def in_step(name: str) -> str:
 
 def describe(error: BaseException, place: str) -> str:
     """Return the error to store. It omits the job's ID, so that equal failures stay equal."""
-    message = "".join(traceback.format_exception_only(error)).strip()
     if is_give_up(error):  # It is a decision, and has its own explanation.
-        return with_place(str(error) or message, place, MAX_ERROR_BYTES)
-    room = MAX_ERROR_BYTES - _size(message + place)
-    frames = _innermost_frames(error, max(room, _MIN_FRAME_BYTES))
-    return with_place(message, place, MAX_ERROR_BYTES - _size(frames)) + frames
+        return _with_place(str(error) or _message(error), place, _MAX_ERROR_BYTES)
+    return with_traceback(_message(error), error, place)
 
 
-def with_place(message: str, place: str, max_bytes: int) -> str:
+def with_traceback(message: str, error: BaseException, place: str) -> str:
+    """Add the place, the innermost frames and the root cause, as far as they fit."""
+    cause = _root_cause(error)
+    room = _MAX_ERROR_BYTES - _size(message + place + cause)
+    details = _innermost_frames(error, max(room, _MIN_FRAME_BYTES)) + cause
+    return _with_place(message, place, _MAX_ERROR_BYTES - _size(details)) + details
+
+
+def public_path(path: str) -> str:
+    """Replace the path of one of this package's errors, whose private module can change."""
+    if not path.startswith("almanac._"):
+        return path
+    name = path.rpartition(".")[2]
+    return f"almanac.{name}" if name in _PUBLIC_ERRORS else "almanac.AlmanacError"
+
+
+def _message(error: BaseException) -> str:
+    path, colon, rest = "".join(traceback.format_exception_only(error)).strip().partition(":")
+    return public_path(path) + colon + rest
+
+
+def _root_cause(error: BaseException) -> str:
+    for root in causes_of(error):
+        if root.__suppress_context__ and root.__cause__ is None:  # It was raised `from None`.
+            break
+    if root is error:
+        return ""
+    return f"\nCaused by {_cut(_message(root), _MAX_CAUSE_BYTES)}{_innermost_frames(root, _MAX_CAUSE_BYTES)}"
+
+
+def _with_place(message: str, place: str, max_bytes: int) -> str:
     """Append the place to the first line, and shorten the message to make room for it."""
     first, newline, rest = _cut(message, max_bytes - _size(place)).partition("\n")
     return first + place + newline + rest

@@ -15,12 +15,11 @@ from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
-import almanac
 from almanac import EventRef, Job, JobInfo
 from almanac._core.values import decode_time, encode_json
 from almanac._events import records
 from almanac._tasks.format import Address, decode_arguments, encode_arguments
-from almanac._worker.failures import MAX_ERROR_BYTES, with_place
+from almanac._worker.failures import public_path, with_traceback
 from almanac.django._discovery import find_task
 
 MAX_QUEUE_NAME = 30  # Django's IDs have fewer than 64 characters, of which the job's ID takes 33.
@@ -118,9 +117,7 @@ def set_state(result: TaskResult, info: JobInfo) -> None:
         path = re.match(r"(\w+(?:\.[\w<>]+)+): ", info.error)
         update(
             result,
-            errors=[
-                TaskError(exception_class_path=_public_path(path[1]) if path else _OWN_ERROR, traceback=info.error)
-            ],
+            errors=[TaskError(exception_class_path=public_path(path[1]) if path else _OWN_ERROR, traceback=info.error)],
         )
 
 
@@ -156,25 +153,16 @@ def stored_call(info: JobInfo) -> tuple[str, bytes] | None:
 
 
 def describe(error: BaseException) -> TaskError:
-    path = _public_path(f"{type(error).__module__}.{type(error).__qualname__}")
-    return TaskError(exception_class_path=path, traceback="".join(traceback.format_exception(error)))
+    return TaskError(exception_class_path=_class_path(error), traceback="".join(traceback.format_exception(error)))
 
 
 def encode_error(error: BaseException, place: str) -> str:
-    """Return the class and the message, and then as much of the traceback's end as fits."""
-    described = describe(error)
-    message = f"{described.exception_class_path}: {error}"
-    head = with_place(message, place, MAX_ERROR_BYTES // 4 + len(place.encode())).encode() + b"\n"
-    tail: bytes = described.traceback.encode(errors="replace")[len(head) - MAX_ERROR_BYTES :]
-    return (head + tail).decode(errors="ignore")
+    """Start with the full path of the class, which Django imports."""
+    return with_traceback(f"{_class_path(error)}: {error}", error, place)
 
 
-def _public_path(path: str) -> str:
-    """Django imports an error's class by its path, and private modules differ between releases."""
-    if not path.startswith("almanac._"):
-        return path
-    name = path.rpartition(".")[2]
-    return f"almanac.{name}" if name in almanac.__all__ else "almanac.AlmanacError"
+def _class_path(error: BaseException) -> str:
+    return public_path(f"{type(error).__module__}.{type(error).__qualname__}")
 
 
 def _is_outcome(stored: object) -> bool:
