@@ -49,18 +49,20 @@ var ignoredParameters = []string{
 	// Prisma
 	"schema", "pgbouncer", "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size",
 	"max_connection_lifetime", "max_idle_connection_lifetime",
-	// node-postgres and Supabase
-	"uselibpqcompat", "query_timeout", "supa",
+	// node-postgres, Postgres.js and Supabase
+	"uselibpqcompat", "query_timeout", "idle_timeout", "prepare", "supa",
 	// Django and SQLAlchemy
 	"conn_max_age", "conn_health_checks", "atomic_requests", "disable_server_side_cursors",
 	"prepared_statement_cache_size", "async_fallback",
-	// Rails, Doctrine and JDBC
-	"pool", "encoding", "prepared_statements", "serverVersion", "charset", "currentSchema", "prepareThreshold",
+	// Rails and Ecto
+	"pool", "encoding", "prepared_statements", "reconnect", "timeout", "pool_size",
+	// Doctrine and JDBC
+	"serverVersion", "charset", "currentSchema", "prepareThreshold", "ApplicationName",
 }
 
 // postgresScheme matches the schemes that frameworks use for PostgreSQL.
 var postgresScheme = regexp.MustCompile(
-	`^(jdbc:)?(postgres|postgresql|postgis|pgsql|psql|timescale|timescalegis)(\+\w+)?$`)
+	`^(jdbc:)?(postgres|postgresql|postgis|pgsql|psql|timescale|timescalegis|ecto)(\+\w+)?$`)
 
 // sslModes translates the parameters of node-postgres and asyncpg to values of sslmode.
 var sslModes = map[string]string{

@@ -54,6 +54,8 @@ func TestOpenAcceptsURLsOfOtherDrivers(t *testing.T) {
 	f := newFixture(t)
 	f.useNewCA()
 	for pattern, wantTLS := range map[string]string{
+		"ecto://SERVER?pool_size=10&timeout=5000&reconnect=true":              "TLSv1.3",
+		"postgres://SERVER?idle_timeout=5&prepare=false&ApplicationName=shop": "TLSv1.3",
 		"postgis://SERVER":                                                    "TLSv1.3",
 		"postgresql+psycopg://SERVER":                                         "TLSv1.3",
 		"postgresql+asyncpg://SERVER?ssl=require":                             "TLSv1.3",
