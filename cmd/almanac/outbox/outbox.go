@@ -46,11 +46,14 @@ func (d *database) flag(cmd *cobra.Command) {
 			"(env DATABASE_URL)")
 }
 
-func (d *database) open(ctx context.Context) (*outbox.Database, error) {
+func (d *database) open(ctx context.Context, a *cli.App) (*outbox.Database, error) {
 	address := cmp.Or(d.address, os.Getenv("DATABASE_URL"))
 	if cmp.Or(address, os.Getenv("PGHOST"), os.Getenv("PGDATABASE"), os.Getenv("PGSERVICE")) == "" {
 		return nil, cli.Usage(errors.New("no database is specified"),
 			"pass --database, or set DATABASE_URL, PGHOST, PGDATABASE or PGSERVICE")
+	}
+	if warning := outbox.AddressWarning(address); warning != "" {
+		a.Note(warning)
 	}
 	return outbox.Open(ctx, address)
 }
@@ -102,7 +105,7 @@ The command connects only to PostgreSQL.`,
 		Example: "  almanac outbox status --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			db, err := source.open(cmd.Context())
+			db, err := source.open(cmd.Context(), a)
 			if err != nil {
 				return err
 			}
@@ -152,7 +155,7 @@ With --rows discard, they move to the table almanac.outbox_failures.`,
 			if rows != "keep" && rows != "discard" {
 				return cli.Usagef("--rows must be keep or discard")
 			}
-			db, err := source.open(cmd.Context())
+			db, err := source.open(cmd.Context(), a)
 			if err != nil {
 				return err
 			}

@@ -61,7 +61,7 @@ func (f *relayFlags) run(ctx context.Context, a *cli.App) error {
 	if a.JSON() {
 		f.options.Log = slog.New(slog.NewJSONHandler(a.Err, nil))
 	}
-	db, err := f.source.open(ctx)
+	db, err := f.source.open(ctx, a)
 	if err != nil {
 		return err
 	}

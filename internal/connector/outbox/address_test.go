@@ -87,7 +87,8 @@ func TestOpenNamesTheOffendingPart(t *testing.T) {
 	check(t, err)
 	defer bouncer.Close()
 	for pattern, want := range map[string]string{
-		"mysql://SERVER": "scheme",
+		"postgres://SERVER?ssl=1":                                  "certificate",
+		"mysql://SERVER":                                           "scheme",
 		"postgres://SERVER?connect_timeout=5&sslmode=on":           "sslmode is invalid",
 		"postgres://SERVER?sslmode=require&connect_timeout=5s":     "connect_timeout is invalid",
 		"postgres://SERVER?hostaddr=localhost":                     "hostaddr is invalid",
@@ -100,6 +101,24 @@ func TestOpenNamesTheOffendingPart(t *testing.T) {
 	} {
 		_, err := Open(f.ctx, f.address(pattern))
 		wantError(t, err, want)
+	}
+}
+
+func TestCommandWarnsThatSSLTrueDoesNotVerify(t *testing.T) {
+	d := newDeployment(t)
+	ca := "&sslrootcert=" + d.useNewCA()
+	for parameters, want := range map[string]int{
+		"ssl=true":                     1,
+		"sslmode=verify-full&ssl=true": 1, // the last one counts
+		"ssl=true" + ca:                0,
+		"ssl=1" + ca:                   0,
+		"sslmode=require":              0,
+	} {
+		address := d.address("postgres://SERVER?" + parameters)
+		out, err := d.command("outbox", "status", "--database", address).CombinedOutput()
+		if err != nil || strings.Count(string(out), "does not verify") != want {
+			t.Errorf("%s: got %v and %s, want %d warnings", parameters, err, out, want)
+		}
 	}
 }
 
