@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/big"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -427,6 +428,15 @@ func TestTasksWarnOnceOfEachTypeThatJSONEmpties(t *testing.T) {
 		must(h.Result(k.ctx))(t)
 	}
 	k.wantWarnings("argument.n", "signal.n", "step.n", "result.n")
+
+	// The client encodes these through pointers, so they keep their values.
+	exact := client.NewTask[big.Int, big.Int](client.NewQueue("sums", client.QueueOptions{}), "t", client.TaskOptions{})
+	k.serve(exact.Handler(func(ctx context.Context, n big.Int) (big.Int, error) {
+		return client.Step(ctx, "s", constant(n))
+	}))
+	n := must(must(exact.Enqueue(k.ctx, k.c, *big.NewInt(7)))(t).Result(k.ctx))(t)
+	equal(t, n.Int64(), 7)
+	k.wantWarnings()
 }
 
 func TestServeWarnsOfAnUnlimitedRetentionUnlessItIsStated(t *testing.T) {

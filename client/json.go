@@ -36,7 +36,7 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 }
 
 func encodeResult[R any](c *Client, result R) ([]byte, error) {
-	c.warnIfLossy(result)
+	c.warnIfLossy(&result)
 	data, err := encodeValue("the job's result", &result, maxValueBytes)
 	if err != nil {
 		return nil, steps.Unstorable(err)

@@ -17,7 +17,8 @@ import (
 // large or cyclic.
 const maxInspectedValues = 1000
 
-// warnIfLossy warns once about each type within a value of which JSON omits a field.
+// warnIfLossy warns once about each type within a value of which JSON omits a field. The
+// caller must pass a pointer if it passes one to the encoder.
 func (c *Client) warnIfLossy(value any) {
 	budget := maxInspectedValues
 	c.inspect(reflect.ValueOf(value), &budget)
@@ -26,7 +27,7 @@ func (c *Client) warnIfLossy(value any) {
 // inspect looks into a value only if its type does not tell the types of all its parts.
 func (c *Client) inspect(v reflect.Value, budget *int) {
 	*budget--
-	if !v.IsValid() || *budget < 0 || !c.checkType(v.Type()) {
+	if !v.IsValid() || *budget < 0 || !c.checkType(encodedType{v.Type(), v.CanAddr()}) {
 		return
 	}
 	switch v.Kind() {
@@ -49,12 +50,19 @@ func (c *Client) inspect(v reflect.Value, budget *int) {
 	}
 }
 
+// encodedType is a type at some place in a value. JSON calls a method with a pointer receiver only
+// where that place is addressable.
+type encodedType struct {
+	reflect.Type
+	addressable bool
+}
+
 // checkType warns about a type's first loss, and reports whether the type contains an interface.
-func (c *Client) checkType(t reflect.Type) (hasInterface bool) {
+func (c *Client) checkType(t encodedType) (hasInterface bool) {
 	if known, ok := c.checkedTypes.Load(t); ok {
 		return known.(bool)
 	}
-	s := lossSearch{visited: map[reflect.Type]bool{}}
+	s := lossSearch{visited: map[encodedType]bool{}}
 	if loss := s.inType(t); loss != "" {
 		c.warnOnce("in the values of jobs, JSON loses " + loss + `, or tag it with json:"-" if the loss is intended`)
 	}
@@ -65,31 +73,46 @@ func (c *Client) checkType(t reflect.Type) (hasInterface bool) {
 // lossSearch walks a type as encoding/json does. Its methods describe the first field whose data is
 // lost, with a remedy, or return "".
 type lossSearch struct {
-	visited      map[reflect.Type]bool
+	visited      map[encodedType]bool
 	hasInterface bool
 }
 
-func (s *lossSearch) inType(t reflect.Type) string {
+func (s *lossSearch) inType(t encodedType) string {
 	if s.visited[t] {
 		return ""
 	}
 	s.visited[t] = true
-	if hasOwnEncoding(t) {
-		return lossByPromotion(t)
+	if !hasOwnEncoding(t.Type) {
+		return s.inParts(t)
 	}
+	methodIgnored := !t.addressable && !isMarshaler(t.Type) && isMarshaler(reflect.PointerTo(t.Type))
+	if !methodIgnored {
+		return lossByPromotion(t.Type)
+	}
+	if s.inParts(t) == "" {
+		return ""
+	}
+	return fmt.Sprintf("a %v that is passed by value, as in a map or an interface; use a pointer to it", t.Type)
+}
+
+func (s *lossSearch) inParts(t encodedType) string {
 	switch t.Kind() {
 	case reflect.Interface:
 		s.hasInterface = true
-	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		return s.inType(t.Elem())
+	case reflect.Pointer, reflect.Slice:
+		return s.inType(encodedType{t.Elem(), true})
+	case reflect.Array:
+		return s.inType(encodedType{t.Elem(), t.addressable})
+	case reflect.Map:
+		return s.inType(encodedType{t.Elem(), false})
 	case reflect.Struct:
-		return s.inFields([]reflect.Type{t}, map[string]bool{})
+		return s.inFields([]reflect.Type{t.Type}, t.addressable, map[string]bool{})
 	}
 	return ""
 }
 
 // inFields checks the last of a chain of embedded structs, whose fields share one JSON object.
-func (s *lossSearch) inFields(chain []reflect.Type, names map[string]bool) (loss string) {
+func (s *lossSearch) inFields(chain []reflect.Type, addressable bool, names map[string]bool) (loss string) {
 	t := chain[len(chain)-1]
 	for f := range t.Fields() {
 		tag, _, _ := strings.Cut(f.Tag.Get("json"), ",")
@@ -99,14 +122,14 @@ func (s *lossSearch) inFields(chain []reflect.Type, names map[string]bool) (loss
 		switch {
 		case !holdsData(f):
 		case embedded && tag == "" && !slices.Contains(chain, inner):
-			loss = s.inFields(append(chain, inner), names)
+			loss = s.inFields(append(chain, inner), addressable || f.Type.Kind() == reflect.Pointer, names)
 		case !embedded && !f.IsExported():
 			loss = fmt.Sprintf("the unexported field %v.%s; export it", t, f.Name)
 		case names[name]:
 			loss = fmt.Sprintf("a field %q of %v, which has several with that name; rename one", name, chain[0])
 		default:
 			names[name] = true
-			loss = s.inType(f.Type)
+			loss = s.inType(encodedType{f.Type, addressable})
 		}
 		if loss != "" {
 			break
@@ -159,11 +182,12 @@ func withoutPointer(t reflect.Type) reflect.Type {
 
 // hasOwnEncoding includes protobuf messages, whose unexported fields are only bookkeeping.
 func hasOwnEncoding(t reflect.Type) bool {
-	switch reflect.Zero(reflect.PointerTo(t)).Interface().(type) {
-	case json.Marshaler, encoding.TextMarshaler, proto.Message:
-		return true
-	}
-	return false
+	pointer := reflect.PointerTo(t)
+	return isMarshaler(pointer) || pointer.Implements(reflect.TypeFor[proto.Message]())
+}
+
+func isMarshaler(t reflect.Type) bool {
+	return t.Implements(reflect.TypeFor[json.Marshaler]()) || t.Implements(reflect.TypeFor[encoding.TextMarshaler]())
 }
 
 func holdsData(f reflect.StructField) bool {

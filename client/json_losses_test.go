@@ -1,6 +1,7 @@
 package client
 
 import (
+	"math/big"
 	"strings"
 	"sync"
 	"testing"
@@ -47,7 +48,11 @@ func TestClientWarnsOnlyOfDataThatJSONLoses(t *testing.T) {
 	for want, values := range map[string][]any{
 		"": {
 			nil, 1, struct{}{}, map[int64]any{}, &complete{cache: 1}, tagged{}, cycle,
-			encodedByValue{}, encodedByPointer{}, struct{ time.Time }{},
+			encodedByValue{}, &encodedByPointer{}, struct{ time.Time }{},
+			&struct{ N big.Int }{}, []big.Int{}, map[int]*big.Int{}, map[int]time.Time{},
+		},
+		"big.Int that is passed by value": {
+			big.Int{}, &map[int]big.Int{}, []any{big.Int{}}, map[int]struct{ N [1]big.Int }{},
 		},
 		`"ID" of client.ambiguous`: {ambiguous{}},
 		"client.booking.Room":      {booking{}, []*booking{}},

@@ -56,7 +56,7 @@ func Result[R any](ctx context.Context, c *Client, topic, group string, event Ev
 	if status := resultStatus(record); status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
 		return zero, &JobError{Status: status, Message: record.Error}
 	}
-	c.warnIfLossy(zero)
+	c.warnIfLossy(&zero)
 	return decodeValue[R]("the job's result", record.Result)
 }
 

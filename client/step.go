@@ -132,7 +132,7 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 	if err != nil {
 		return nil, err
 	}
-	s.job.sub.c.warnIfLossy(v)
+	s.job.sub.c.warnIfLossy(&v)
 	value, err = encodeValue(s.valueName(), &v, maxValueBytes)
 	if err != nil {
 		return nil, steps.Unstorable(err)

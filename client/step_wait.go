@@ -43,7 +43,7 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 			return zero, err
 		}
 		received = true
-		s.job.sub.c.warnIfLossy(zero)
+		s.job.sub.c.warnIfLossy(&zero)
 		return decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
 	})
 	return value, received, err

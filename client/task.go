@@ -67,7 +67,7 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 		if err != nil {
 			return nil, GiveUp(err)
 		}
-		j.sub.c.warnIfLossy(argument)
+		j.sub.c.warnIfLossy(&argument)
 		result, err := f(ctx, argument)
 		if err != nil {
 			return nil, err

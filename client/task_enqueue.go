@@ -90,7 +90,7 @@ func (t Task[A, R]) events(c *Client, arguments []A) ([]NewEvent, error) {
 	headers := append([]Header{{headerTask, []byte(t.name)}}, o.Headers...)
 	events := make([]NewEvent, len(arguments))
 	for i, argument := range arguments {
-		c.warnIfLossy(argument)
+		c.warnIfLossy(&arguments[i])
 		payload, err := encodeArgument(argument)
 		if err != nil {
 			return nil, err
