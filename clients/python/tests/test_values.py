@@ -3,6 +3,7 @@
 import asyncio
 import enum
 import functools
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
@@ -11,7 +12,7 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, PrivateAttr, SecretStr
 
 from almanac import Almanac, AsyncAlmanac, JobError
 
@@ -125,6 +126,19 @@ class Charge(BaseModel):
     token: str = Field("", exclude=True)
 
 
+class Traced(Charge):
+    _trace: UUID = PrivateAttr(default_factory=uuid4)
+
+
+class Mail(BaseModel):
+    subject: str | None = None
+
+
+class Swapped(BaseModel):
+    id: int = Field(alias="pk")
+    external: int = Field(alias="id")
+
+
 class Tip(Charge):
     pass
 
@@ -146,6 +160,10 @@ def echo(queue, annotation):
         (dict, {17: 1}, "other keys"),
         (dict[str, Any], {"a": [Decimal(1)]}, "Decimal becomes str"),
         (list, [Plan.FREE], "Plan becomes str"),
+        (Traced, Traced(), "private attributes"),
+        (Swapped, Swapped(pk=1, id=2), None),
+        (Mail | Refund, Refund(), None),
+        (dict[str, Mail], {"__all__": Mail(), "b": Mail(subject="s")}, None),
         (Charge, Tip(), "Tip becomes Charge"),
         (Charge | Refund, Refund(amount=1), "Refund becomes Charge"),
         (Charge, Charge(token="t"), "excluded field"),
@@ -176,14 +194,20 @@ class Patch(BaseModel):
     removed: list[str] = Field(default_factory=list)
 
 
-def test_pydantic_keeps_unset_fields_unset_and_generated_values(almanac, name, logged):
+def test_pydantic_omits_only_unset_fields_that_are_none(almanac, name, logged):
     queue = almanac.queue(name, pydantic=True)
     patch = Patch(name=None)
     patch.added.append("tag")
     handle = echo(queue, dict[UUID, list[Patch]]).enqueue({ORDER.id: [patch]})
     almanac.start_serving([queue])
     [received] = handle.result(TIMEOUT)[ORDER.id]
-    assert received.model_dump(exclude_unset=True) == {"kind": "patch", "id": patch.id, "name": None, "added": ["tag"]}
+    assert received.model_dump(exclude_unset=True) == {
+        "kind": "patch",
+        "id": patch.id,
+        "name": None,
+        "added": ["tag"],
+        "removed": [],
+    }
     assert not logged()
 
 
@@ -197,7 +221,7 @@ def test_unresolved_annotation_fails_the_producer_and_the_start_of_a_worker(alma
 
 
 def test_decorator_that_supplies_an_argument_needs_keywords(almanac, name):
-    def pay(client: Almanac, amount: Decimal) -> Decimal:
+    def pay(client: Almanac, amount: Decimal = Decimal()) -> Decimal:
         return 2 * amount
 
     queue = almanac.queue(name, pydantic=True)
@@ -206,3 +230,18 @@ def test_decorator_that_supplies_an_argument_needs_keywords(almanac, name):
     with pytest.raises(TypeError, match="by keyword"):
         task.enqueue(Decimal(5))
     assert task.enqueue(amount=Decimal(5)).result(TIMEOUT) == 10
+
+
+def test_pydantic_writes_sets_in_one_order(almanac, name):
+    letters = "abcdefghijklmnop"
+    handle = echo(almanac.queue(name, pydantic=True), dict[int, set[str]]).enqueue({1: set(letters)})
+    assert almanac.get_event(name, id=handle.id).json() == {"args": [{"1": list(letters)}]}
+
+
+def test_pydantic_refuses_an_iterator_and_a_field_as_a_default(almanac, name):
+    queue = almanac.queue(name, pydantic=True)
+    with pytest.raises(TypeError, match="use a list"):
+        echo(queue, Iterable[int]).enqueue([1])
+    field = Field(5)
+    with pytest.raises(TypeError, match="Annotated"):
+        queue.task(name="t")(lambda n=field: n).enqueue()

@@ -6,15 +6,13 @@ from functools import cached_property
 from typing import Any, get_type_hints
 
 import pydantic
+from pydantic.fields import FieldInfo
 
-from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter
-from almanac._tasks.pydantic_values import Adapter, changes, dump, load
+from almanac._tasks.pydantic_values import Adapter, dump, dump_untyped, load
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
     raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
-
-_ANY: Adapter = pydantic.TypeAdapter(Any)
 
 
 def converter(task: str, function: Callable[..., Any] | None) -> Converter:
@@ -29,7 +27,7 @@ class _ByValue(Converter):
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         what = f"the arguments of {self._task}"
-        return dump(what, _ANY, args), dump(what, _ANY, kwargs)
+        return dump_untyped(what, args), dump_untyped(what, kwargs)
 
 
 class _ByAnnotation(Converter):
@@ -45,11 +43,17 @@ class _ByAnnotation(Converter):
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
         for name in ["return"] if self._decorated else self._annotations:
             self._adapter(name)
+        for name, parameter in self._signature.parameters.items():
+            if isinstance(parameter.default, FieldInfo) and not self._decorated:
+                raise TypeError(f"the parameter {name!r} of {self._task} must have its Field in Annotated[...]")
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        self._check_positions(args, kwargs, allow_defaults=False)
         return self._convert_arguments(self._dump, args, kwargs)
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        # A deploy may have added a parameter with a default since the job was enqueued.
+        self._check_positions(args, kwargs, allow_defaults=True)
         return self._convert_arguments(self._load, args, kwargs)
 
     def dump_result(self, value: object) -> object:
@@ -83,8 +87,6 @@ class _ByAnnotation(Converter):
         self, convert: Callable[[str, object], object], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Arguments:
         self.check()
-        if args and self._decorated:
-            self._check_positions(args, kwargs)
         # Binding the positions and keywords finds their parameters, and keeps the call's form.
         bound = self._signature.bind_partial(*range(len(args)), **{keyword: keyword for keyword in kwargs})
         parameters: dict[int | str, str] = {}
@@ -96,23 +98,23 @@ class _ByAnnotation(Converter):
             {keyword: convert(parameters[keyword], value) for keyword, value in kwargs.items()},
         )
 
-    def _check_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        try:
-            self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            remedy = "if its decorator supplies an argument, pass the others by keyword"
-            raise TypeError(f"the arguments do not match the annotations of {self._task}: {error}; {remedy}") from None
+    def _check_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, allow_defaults: bool) -> None:
+        """A decorator that supplies an argument shifts the others, and leaves one unbound."""
+        if not (args and self._decorated):
+            return
+        bound = self._signature.bind_partial(*args, **kwargs).arguments
+        for name, parameter in self._signature.parameters.items():
+            has_position = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+            may_be_unbound = allow_defaults and parameter.default is not parameter.empty
+            if has_position and name not in bound and not may_be_unbound:
+                raise TypeError(f"{self._task} has a decorator and gets no {name!r}, so pass its arguments by keyword")
 
     def _dump(self, name: str, value: object) -> object:
         adapter = self._adapter(name)
         if not adapter:
             return value
         what = f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"
-        valid = adapter.validate_python(value)
-        dumped = dump(what, adapter, valid)
-        for change in changes(valid, load(adapter, dumped)):
-            warn_once(f"Pydantic changes {what}: {change}")
-        return dumped
+        return dump(what, adapter, adapter.validate_python(value))
 
     def _load(self, name: str, value: object) -> object:
         adapter = self._adapter(name)

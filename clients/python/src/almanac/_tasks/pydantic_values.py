@@ -5,9 +5,11 @@ import json
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
 from enum import Enum
-from typing import Any, Literal, get_args, get_origin
+from itertools import product
+from typing import Any
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter
 
@@ -15,14 +17,39 @@ from almanac._core.warnings import warn_once
 
 Adapter = TypeAdapter[Any]
 
+_ANY: Adapter = TypeAdapter(Any)
 # Plain JSON does not distinguish these types either.
 _FAMILIES = (list, tuple), (int, float), dict, str
 
 
-def dump(what: str, adapter: Adapter, value: object) -> Any:
+def dump(what: str, adapter: Adapter, value: object) -> object:
+    """Return the first form that reads back unchanged, or else warn and return the closest."""
     _check(what, value)
-    # Fields keep their names, because their aliases for writing and for reading may differ.
-    return json.loads(adapter.dump_json(value, by_alias=False, round_trip=True, exclude=_omissions(value) or None))
+    readable: list[tuple[list[str], object]] = []
+    errors = []
+    # A model's aliases for writing may differ from those for reading.
+    for by_alias, omissions in product([True, False], [_omissions(value), {}]):
+        try:
+            form = _write(adapter, value, by_alias=by_alias, exclude=omissions or None)
+            found = list(_changes(value, load(adapter, form)))
+        except Exception as error:  # A validator can raise anything for a form that it does not expect.
+            errors.append(error)
+            continue
+        if not found:
+            return form
+        readable.append((found, form))
+    if not readable:
+        raise errors[0]
+    found, form = min(readable, key=lambda candidate: len(candidate[0]))
+    for change in found:
+        warn_once(f"Pydantic changes {what}: {change}")
+    return form
+
+
+def dump_untyped(what: str, value: object) -> Any:
+    """Write all fields by name, because nothing can be read back without an annotation."""
+    _check(what, value)
+    return _write(_ANY, value, by_alias=False)
 
 
 def load(adapter: Adapter, value: object) -> object:
@@ -30,7 +57,7 @@ def load(adapter: Adapter, value: object) -> object:
     return adapter.validate_json(json.dumps(value), by_name=True)
 
 
-def changes(sent: Any, received: Any) -> Iterator[str]:
+def _changes(sent: Any, received: Any) -> Iterator[str]:
     """Describe the differences by their types, so that each is reported only once."""
     name = type(sent).__name__
     if _family(sent) != _family(received):
@@ -42,14 +69,33 @@ def changes(sent: Any, received: Any) -> Iterator[str]:
         if {(_family(key), key) for key in parts} != {(_family(key), key) for key in others}:
             yield f"{name} gets other keys; annotate their type"
         for key in parts.keys() & others.keys():
-            yield from changes(parts[key], others[key])
+            yield from _changes(parts[key], others[key])
+        if isinstance(sent, BaseModel) and any(_changes(sent.__pydantic_private__, received.__pydantic_private__)):
+            yield f"{name} loses its private attributes; make them fields"
     elif _is_comparable(sent) and (sent != received) is True:  # An array compares its elements.
         yield f"{name} gets another value; look for an excluded field, or a validator that is not idempotent"
+
+
+def _write(adapter: Adapter, value: object, **options: Any) -> object:
+    form = json.loads(adapter.dump_json(value, round_trip=True, **options))
+    with suppress(TypeError):  # A set of models would become one of dictionaries, which have no hash.
+        _sort_sets(adapter.dump_python(value, round_trip=True, **options), form)
+    return form
+
+
+def _sort_sets(typed: object, form: object) -> None:
+    """A set's order differs between processes, and `run_all` identifies a child by its payload."""
+    for typed_part, form_part in zip(_parts(typed).values(), _parts(form).values(), strict=False):
+        _sort_sets(typed_part, form_part)
+    if isinstance(typed, set | frozenset) and isinstance(form, list):
+        form.sort(key=json.dumps)
 
 
 def _check(what: str, value: object) -> None:
     if isinstance(value, float) and not math.isfinite(value):  # Pydantic would write null.
         raise TypeError(f"{what} cannot be stored as JSON, which has no {value}")
+    if isinstance(value, Iterator):
+        raise TypeError(f"{what} has an iterator, which can be read only once; use a list, also in the annotation")
     if _is_secret(value):
         warn_once(f"Pydantic replaces a secret in {what} with asterisks; let the task look it up")
     for part in _parts(value).values():
@@ -65,19 +111,8 @@ def _omissions(value: object) -> dict[Any, Any]:
 
 
 def _stays_unset(model: object, name: Any) -> bool:
-    """Unlike `exclude_unset`, it keeps generated values, changed defaults and discriminators."""
-    if not isinstance(model, BaseModel) or name in model.model_fields_set:
-        return False
-    field = type(model).model_fields.get(name)
-    if not field or _is_tag(field.annotation):
-        return False
-    if field.default_factory in (list, dict, set):
-        return not getattr(model, name)
-    return (getattr(model, name) == field.default) is True
-
-
-def _is_tag(annotation: object) -> bool:
-    return get_origin(annotation) is Literal and len(get_args(annotation)) == 1
+    """Partial updates need this for None. Other defaults may differ in the reader's process."""
+    return isinstance(model, BaseModel) and name not in model.model_fields_set and vars(model).get(name) is None
 
 
 def _parts(value: Any) -> Mapping[Any, object]:
