@@ -8,6 +8,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
+from copy import deepcopy
 from datetime import timedelta
 
 import pytest
@@ -625,3 +626,11 @@ def test_failure_has_its_cause_and_the_public_name_of_its_class(run):
         JobError, match=r"(?s)dead: almanac.AlmanacError: .*in handle.*\nCaused by OSError: smtp\n  File"
     ):
         run(handle)
+
+
+def test_failure_deep_in_a_library_keeps_the_frame_of_the_application(run):
+    def copy_lock():
+        deepcopy([[[[[[[[threading.Lock()]]]]]]]])
+
+    with pytest.raises(JobError, match=r"(?s)in copy_lock.*in deepcopy"):
+        run(lambda _: copy_lock())

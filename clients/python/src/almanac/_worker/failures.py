@@ -1,7 +1,9 @@
 """Classifies the error of a handler, and describes it for the cluster."""
 
 import linecache
+import sysconfig
 import traceback
+from types import CodeType
 
 from almanac._core.errors import causes_of
 from almanac._core.verdicts import is_give_up
@@ -15,6 +17,7 @@ _MAX_STEP_BYTES = 256
 _MAX_SOURCE_CHARACTERS = 120
 # The frames of these packages only carry an error from a step to its handler, and to the worker.
 _CARRIERS = "almanac.", "asyncio.", "concurrent.futures.", "asgiref.", "django.tasks."
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _PUBLIC_ERRORS = {"GiveUp", "JobError", "JobLost", "Snooze", "Suspended", "UnknownOutcomeError"}
 
 
@@ -84,17 +87,33 @@ def _with_place(message: str, place: str, max_bytes: int) -> str:
 
 
 def _innermost_frames(error: BaseException, max_bytes: int) -> str:
-    text = ""
-    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
-        if str(frame.f_globals.get("__name__")).startswith(_CARRIERS):
-            continue
-        code = frame.f_code
-        source = linecache.getline(code.co_filename, line or 0).strip()[:_MAX_SOURCE_CHARACTERS]
-        entry = f'\n  File "{code.co_filename}", line {line}, in {code.co_name}\n    {source}'.rstrip()
-        if text and _size(entry + text) > max_bytes:
+    """Include the application's innermost frame, even if those of a library would fill the room."""
+    frames = [
+        (frame.f_code, line or 0)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if not str(frame.f_globals.get("__name__")).startswith(_CARRIERS)
+    ]
+    if not frames:
+        return ""
+    own = max((i for i, (code, _) in enumerate(frames) if not _is_library(code.co_filename)), default=0)
+    kept = {own: _format_frame(*frames[own])}
+    for index in reversed(range(len(frames))):
+        more = kept | {index: _format_frame(*frames[index])}
+        if _size("".join(more.values())) > max_bytes:
             break
-        text = entry + text
-    return _cut(text, max_bytes)
+        kept = more
+    return _cut("".join(kept[index] for index in sorted(kept)), max_bytes)
+
+
+def _is_library(file: str) -> bool:
+    # Database libraries also have frames of generated code and of Cython.
+    generated = not file.endswith(".py")
+    return generated or file.startswith(_STANDARD_LIBRARY) or "site-packages" in file or "dist-packages" in file
+
+
+def _format_frame(code: CodeType, line: int) -> str:
+    source = linecache.getline(code.co_filename, line).strip()[:_MAX_SOURCE_CHARACTERS]
+    return f'\n  File "{code.co_filename}", line {line}, in {code.co_name}\n    {source}'.rstrip()
 
 
 def _size(text: str) -> int:
