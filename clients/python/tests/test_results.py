@@ -1,6 +1,7 @@
 """Many callers wait for their results with few requests."""
 
 import asyncio
+import threading
 
 import pytest
 
@@ -46,3 +47,27 @@ def test_results_arrive_without_the_stream(proxy, topic, response):
     proxy.faults["AwaitAll"] = lambda *_: response
     asyncio.run(await_one_by_one(proxy.endpoint, topic, 3, pause=0))
     assert proxy.bodies("AwaitAll")
+
+
+def test_renewed_poll_takes_over_the_other_small_ones(proxy, topic, until):
+    renew, finish = threading.Event(), threading.Event()
+
+    def hold(*_):
+        finish.wait(TIMEOUT)
+
+    proxy.script("Await", lambda *_: renew.wait(TIMEOUT) and (200, b""), *[hold] * 3)
+    proxy.faults["AwaitAll"] = hold
+
+    async def main():
+        callers = []
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            for n in range(3):
+                callers.append(asyncio.create_task(client.result(topic, "g", id=n)))
+                await asyncio.to_thread(until, lambda: len(proxy.bodies("Await")) >= len(callers))
+            renew.set()
+            await asyncio.to_thread(until, lambda: proxy.bodies("AwaitAll"))
+        await asyncio.gather(*callers, return_exceptions=True)
+
+    asyncio.run(main())
+    finish.set()
+    assert len(api.RecordsAwaitRequest.FromString(proxy.bodies("AwaitAll")[0]).events) == 3

@@ -69,21 +69,23 @@ class ResultPoller:
 
     def _schedule(self) -> None:
         if self._queue and not self._timer:
-            delay = _MERGE_DELAY if self._polls_to_merge() else 0
+            delay = _MERGE_DELAY if len(self._small_polls()) >= _MAX_SMALL_POLLS else 0
             # A request for several callers belongs to the trace of none of them.
             self._timer = asyncio.get_running_loop().call_later(delay, self._flush, context=Context())
 
-    def _polls_to_merge(self) -> list[asyncio.Task[None]]:
-        """Return the small polls by ascending size, if there are too many."""
-        small = [poll for poll, waiters in self._polls.items() if 0 < len(waiters) < MAX_ITEMS / 2]
-        return sorted(small, key=lambda poll: len(self._polls[poll])) if len(small) >= _MAX_SMALL_POLLS else []
+    def _small_polls(self) -> list[asyncio.Task[None]]:
+        return [poll for poll, waiters in self._polls.items() if 0 < len(waiters) < MAX_ITEMS / 2]
 
-    def _flush(self) -> None:
-        self._timer = None
-        for poll in self._polls_to_merge():
+    def _merge_into_queue(self) -> None:
+        for poll in sorted(self._small_polls(), key=lambda poll: len(self._polls[poll])):
             if len(self._polls[poll]) > 2 * len(self._queue):
                 break
             self._dissolve(poll)
+
+    def _flush(self) -> None:
+        self._timer = None
+        if len(self._small_polls()) >= _MAX_SMALL_POLLS:
+            self._merge_into_queue()
         for waiters in _batches(self._queue):
             self._polls[asyncio.create_task(self._run(waiters))] = waiters
         self._queue = {}
@@ -102,6 +104,8 @@ class ResultPoller:
         poll = asyncio.current_task()
         if poll in self._polls:
             self._dissolve(poll)
+            if waiters:  # Slow jobs must not occupy one of the node's polls each.
+                self._merge_into_queue()
             self._schedule()
 
     async def _stream(self, waiters: _Waiters) -> bool:
