@@ -102,7 +102,7 @@ def test_refused_poll_moves_the_worker(node, proxy, name, monkeypatch, response)
     assert polls(proxy)
 
 
-def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, name, until):
+def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, name, until, logged):
     queues, tasks = declare(proxied, name, 3)
     proxied.start_serving(queues, concurrency=1)
     until(lambda: any(len(poll.sources) == 3 for poll in polls(proxy)))
@@ -120,6 +120,7 @@ def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, na
         assert task.enqueue().result(TIMEOUT) == 7
     for (rank, found), (following, _) in itertools.pairwise(asked):
         assert following == (0 if found else (rank + 1) % 3)
+    assert logged().count("upgrade the nodes") == 1
 
     proxy.faults = {"Receive": lambda *_: None}
     for task in tasks:

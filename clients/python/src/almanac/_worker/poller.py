@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from almanac import api
 from almanac._core import errors
 from almanac._core.errors import AlmanacError
+from almanac._core.warnings import warn_once
 from almanac._method import Method, Request, Response
 from almanac._transport.retry import is_outage
 from almanac._transport.rotation import Rotation
@@ -79,6 +80,8 @@ class Poller:
             response = await self._call(api.Events.Receive, request, wait, others_wait=others_wait)
         except AlmanacError as error:
             return {feed: error}
+        if others_wait:
+            warn_once("A node of 0.2.0 makes a worker poll its queues one at a time, which is slow; upgrade the nodes")
         if len(response.events) == count:
             self._fallback_asked.clear()
         return {feed: response.events}
