@@ -111,7 +111,7 @@ class Lease:
             return await self._await_call(self.updater.submit(update, self.delivery.partition))
         resent_bytes = len(update.value) if update.name in self._failed_writes else 0
         try:
-            with self.updater.resends.admit(resent_bytes), marking_limits():
+            with self.updater.resend_limit.admit(resent_bytes), marking_limits():
                 return await self._await_call(self.updater.submit(update, self.delivery.partition))
         except AlmanacError:
             self._failed_writes.add(update.name)

@@ -14,7 +14,7 @@ from almanac._transport.batch import Batcher
 from almanac._transport.retry import Effect
 from almanac._transport.rotation import Rotation
 from almanac._transport.session import Session
-from almanac._worker.resends import Resends
+from almanac._worker.resend_limit import ResendLimit
 
 # A response waits for its slowest range, so partitions do not share requests for extensions. This
 # limit bounds the connections that a larger topic needs.
@@ -39,7 +39,7 @@ class Updater:
         self.group = group
         self._patience = 2 if parent else 1  # A repeat allows for a slow commit.
         self._fallbacks: dict[int, Updater] = parent._fallbacks if parent else {}
-        self.resends: Resends = parent.resends if parent else Resends()
+        self.resend_limit: ResendLimit = parent.resend_limit if parent else ResendLimit()
         self._batchers: dict[tuple[type[Update], int | None], Batcher[Update, int]] = {}
         self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
 

@@ -12,7 +12,7 @@ _MIN_BYTES = 1024  # Smaller values cost less than the requests around them.
 _MAX_BYTES = 256 * 1024
 
 
-class Resends:
+class ResendLimit:
     def __init__(self) -> None:
         self._bytes = 0
 
