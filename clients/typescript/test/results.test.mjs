@@ -59,3 +59,20 @@ for (const reason of ["unimplemented", "unavailable"]) {
     assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [0, 1, 2]);
   });
 }
+
+test("the polls of slow jobs merge when one of them must be sent again", async (t) => {
+  const sizes = [];
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    if (!method.startsWith("Await")) return forward();
+    sizes.push(fromBinary(RecordsAwaitRequestSchema, body).events.length);
+    return sizes.length === 4 ? rejection("busy") : forward();
+  });
+  const results = [];
+  for (const handle of await enqueue(client, "slow", 4)) {
+    results.push(handle.result({ timeout: "2m" }));
+    await until(() => sizes.length >= results.length);
+  }
+  await until(() => sizes.includes(4));
+  serve("slow");
+  assert.deepEqual(await Promise.all(results), [0, 1, 2, 3]);
+});

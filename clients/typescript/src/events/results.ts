@@ -158,8 +158,11 @@ export class ResultPoller {
     } catch (error) {
       if (poll.waiters.size > 0) await this.#handleFailure(poll, error);
     }
+    const unanswered = poll.waiters.size > 0;
     this.#close(poll);
-    this.#scheduleFlush();
+    // Slow jobs must not keep a poll each, because a node admits only a limited number.
+    if (unanswered) this.#merge();
+    else this.#scheduleFlush();
   }
 
   /**
