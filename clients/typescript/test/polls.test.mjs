@@ -8,7 +8,7 @@ import {
   ReceiveRequestSchema,
 } from "@almanacdb/client/api/events";
 import { fromBinary } from "@bufbuild/protobuf";
-import { clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
+import { captureWarnings, clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const run = async (task) => (await task.enqueue()).result();
@@ -70,6 +70,7 @@ for (const [reason, refuse] of Object.entries({
 }
 
 test("a worker asks an older node for each queue in order, until the upgrade", async (t) => {
+  const warnings = captureWarnings(t);
   let upgraded = false;
   const asked = [];
   const client = await clientThrough(t, node, ({ method, body, forward }) => {
@@ -86,6 +87,7 @@ test("a worker asks an older node for each queue in order, until the upgrade", a
   await run(tasks[2].using({ id: "x" }));
   await run(tasks[3].using({ id: "y" }));
   assert.match(asked.join(), /high,middle,job x,(high,middle,low,)+job y/);
+  assert.match(warnings(), /^.*upgrade the nodes$/);
   upgraded = true;
   await run(tasks[0]);
   await worker.stop();

@@ -1,5 +1,6 @@
 import { now } from "../core/clock.js";
 import { hasReason, itemError } from "../core/errors.js";
+import { warnOnce } from "../core/warnings.js";
 import { type Delivery, Events } from "../gen/almanac/v1/events_pb.js";
 import type { Policy } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
@@ -72,6 +73,7 @@ export class Poller<T> {
     const request = { max, waitMs: BigInt(wait), member: this.#member, ...encodeSource(feed) };
     try {
       const { events } = await this.#connection.call(Events.method.receive, request, this.#policy(wait, othersWait));
+      if (othersWait) warnOnce("a worker with several queues is slow on nodes up to 0.2.0; upgrade the nodes");
       if (events.length === max) this.#fallbackNext = undefined;
       return { feed, events };
     } catch (error) {
