@@ -8,9 +8,9 @@ import { endStatus, type FailedStatus, JobError } from "../events/records.js";
 import { Records } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { HeldJob } from "./held-job.js";
-import { type HeldRecord, Waiting } from "./held-record.js";
 import { hashChild, pairChildren } from "./pairing.js";
 import { markPermanent } from "./permanent.js";
+import { type StepStore, Waiting } from "./step-store.js";
 
 /** A job that `runAll` publishes. It gets a generated ID. */
 export type Child = Omit<NewEvent, "id" | "replace">;
@@ -50,7 +50,7 @@ const maxDelay = 60_000;
 
 export async function runAll<T>(
   job: HeldJob,
-  record: HeldRecord,
+  record: StepStore,
   name: string,
   children: Children,
 ): Promise<Collected<T>> {
@@ -70,7 +70,7 @@ export async function runAll<T>(
 }
 
 /** Copies the outcomes into steps, because the children may expire before the parent ends. */
-async function collect<T>(job: HeldJob, record: HeldRecord, name: string, batch: Batch): Promise<Collected<T>> {
+async function collect<T>(job: HeldJob, record: StepStore, name: string, batch: Batch): Promise<Collected<T>> {
   const outcomes: Outcome[] = [];
   let current: Outcome[] | undefined;
   for (let n = 0; outcomes.length < batch.keys.length; n++) {

@@ -10,10 +10,10 @@ import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { type Children, runAll } from "./children.js";
 import type { HeldJob, RecordChange } from "./held-job.js";
-import { HeldRecord, Waiting } from "./held-record.js";
 import { checkLimit, isPermanent, markPermanent } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
 import { markHandled } from "./rejections.js";
+import { StepStore, Waiting } from "./step-store.js";
 import { Suspension } from "./suspension.js";
 
 const maxSleep = millis("365d");
@@ -53,7 +53,7 @@ export class Steps {
   /** For each error, the name of the first call that has thrown it. */
   readonly #errors = new Map<unknown, string>();
   readonly #blocked = new Set<{ until: string | number; wake: () => void }>();
-  #record: Promise<HeldRecord> | undefined;
+  #record: Promise<StepStore> | undefined;
   #progress: ProgressWriter | undefined;
   #halt: Halt | undefined;
   #unsettled = 0;
@@ -85,7 +85,7 @@ export class Steps {
   }
 
   waitFor<T>(name: string, options: Optional<{ timeout: Duration }>): Promise<T> {
-    const wait = (record: HeldRecord) => {
+    const wait = (record: StepStore) => {
       rejectUnknown("waitFor", options);
       return record.wait(name, options.timeout === undefined ? undefined : sleepField(options.timeout));
     };
@@ -93,7 +93,7 @@ export class Steps {
   }
 
   runAll<T>(name: string, children: Children): Promise<PromiseSettledResult<T>[]> {
-    const run = (record: HeldRecord) => runAll<T>(this.#job, record, name, children);
+    const run = (record: StepStore) => runAll<T>(this.#job, record, name, children);
     return this.#call(name, run, (outcomes) => outcomes);
   }
 
@@ -151,14 +151,14 @@ export class Steps {
 
   async #call<V, T>(
     name: string,
-    run: (record: HeldRecord) => Promise<V | Waiting<V>>,
+    run: (record: StepStore) => Promise<V | Waiting<V>>,
     decode: (value: V) => T,
   ): Promise<T> {
     if (this.#halt) throw this.#refuse(name, this.#halt);
     this.#unsettled++;
     try {
       this.#claim(name);
-      this.#record ??= this.#job.load().then((record) => new HeldRecord(this.#job, this.#keyspace, record));
+      this.#record ??= this.#job.load().then((record) => new StepStore(this.#job, this.#keyspace, record));
       const value = await this.#track(name, this.#record.then(run));
       return decode(value instanceof Waiting ? await this.#block(name, value) : value);
     } catch (thrown) {

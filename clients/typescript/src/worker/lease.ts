@@ -184,12 +184,12 @@ export class Lease implements HeldJob {
    * Retries an update that has failed on its own, which the retries of its request do not cover.
    */
   async #deliver<T>(send: (updater: Updater) => Promise<T>, retryUntil: () => number, valueBytes = 0): Promise<T> {
-    const { resends } = this.#updater;
+    const { resendLimit } = this.#updater;
     for (let retries = 0; ; retries++) {
       const endpoint = this.#updater.nodes.current;
       try {
         if (retries === 0) return await send(this.#updater);
-        return await resends.run(valueBytes, () => send(this.#updater));
+        return await resendLimit.run(valueBytes, () => send(this.#updater));
       } catch (error) {
         this.#updater = this.#updater.fallback(this.#delivery.partition);
         this.#updater.nodes.failOver(endpoint);
@@ -197,7 +197,7 @@ export class Lease implements HeldJob {
         do {
           if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
           await sleep(backoff(pauses++));
-        } while (!resends.hasRoom(valueBytes));
+        } while (!resendLimit.hasRoom(valueBytes));
       }
     }
   }

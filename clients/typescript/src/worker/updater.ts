@@ -6,7 +6,7 @@ import { Batcher } from "../transport/batch.js";
 import type { Policy } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
 import type { Rotation } from "../transport/rotation.js";
-import { Resends } from "./resends.js";
+import { ResendLimit } from "./resend-limit.js";
 
 export interface Update {
   readonly action: DeliveryAction;
@@ -28,7 +28,7 @@ export const maxCallTimeout = 30_000;
 
 /** Makes the calls for a worker's deliveries. Concurrent jobs share their requests. */
 export class Updater {
-  readonly resends: Resends;
+  readonly resendLimit: ResendLimit;
   readonly #fallbacks: Map<number, Updater>;
   /** The part of the ack deadline for which a first attempt waits. */
   readonly #share: number;
@@ -59,7 +59,7 @@ export class Updater {
     readonly nodes: Rotation,
     parent?: Updater,
   ) {
-    this.resends = parent?.resends ?? new Resends();
+    this.resendLimit = parent?.resendLimit ?? new ResendLimit();
     this.#fallbacks = parent ? parent.#fallbacks : new Map();
     this.#share = parent ? 1 / 3 : 1 / 6; // A repeat allows for a slow commit.
   }

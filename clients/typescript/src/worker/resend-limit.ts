@@ -6,7 +6,7 @@ const maxBytes = 256 * 1024;
  * Limits the values that a worker sends again at the same time. On a slow link, concurrent uploads
  * would otherwise make each other time out forever.
  */
-export class Resends {
+export class ResendLimit {
   #bytes = 0;
 
   hasRoom(bytes: number): boolean {

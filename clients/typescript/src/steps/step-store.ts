@@ -32,7 +32,7 @@ const kinds: Partial<Record<StepState, Kind>> = {
 };
 
 /** The record of a running job. Each operation returns what is stored under its name, or stores it. */
-export class HeldRecord {
+export class StepStore {
   readonly #job: HeldJob;
   readonly #keyspace: string;
   readonly #key: string;
