@@ -215,9 +215,6 @@ func (l *rangeSubscription) useCredits(n int) {
 	l.unusedCredit -= n
 	switch {
 	case l.unusedCredit > 0:
-		if l.sub.hasLargeEvents() && l.throttle == nil {
-			l.turn.rechecks = 0 // The leader gets a few credits at a time, and responds to each grant.
-		}
 	case l.asked():
 		l.endTurn(supplyBacklogged)
 	default:

@@ -47,6 +47,17 @@ func (l *rangeSubscription) allowed() uint64 {
 	return max(least, min(l.granted, may, l.throttle.limit()))
 }
 
+// dropWithheldCredits forgets the credits that the leader cannot get yet. They would outlast their
+// polls, and each would then fetch an event only to return it. The polls that still wait grant new
+// ones. The caller must hold sub.mu.
+func (l *rangeSubscription) dropWithheldCredits() {
+	l.granted = max(l.allowed(), l.received)
+	l.unusedCredit = int(l.granted - l.received)
+	if !l.awaitsTurn() {
+		l.useCredits(0)
+	}
+}
+
 func (s *Subscription) hasLargeEvents() bool { return s.average > largeBytes }
 
 // leavesReserve reports whether the subscription can hold n more bytes without taking the memory

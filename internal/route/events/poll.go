@@ -111,12 +111,13 @@ func (p *poll) visitSources(now clock.Mono) pollPause {
 }
 
 // patience returns the time until which the poll waits for deliveries that a leader has announced.
-// That can exceed the poll's wait, because an empty response would be wrong.
-func (p *poll) patience() clock.Mono {
+// That can exceed the poll's wait, because an empty response would be wrong. A source that was
+// asked late still has time to respond.
+func (p *poll) patience(askedAt clock.Mono) clock.Mono {
 	if p.hasEvents {
 		return p.lingerUntil
 	}
-	return p.began.Add(membertime.Contact)
+	return max(p.began.Add(membertime.Contact), askedAt.Add(minPollWait))
 }
 
 // noteDelivery starts the time within which the poll fills its batch.

@@ -17,6 +17,7 @@ import (
 type pollSource struct {
 	sub        *Subscription
 	state      sourceState
+	askedAt    clock.Mono
 	place      *list.Element // in sub.polls, while the state is sourceAsked or sourceEmpty
 	demand     int           // the poll's part of sub.credit
 	deliveries []wire.Delivery
@@ -45,7 +46,7 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if x.state == sourceUnvisited {
-		x.enter(p)
+		x.enter(p, now)
 	}
 	if err := s.takeCongestion(); err != nil {
 		x.leave(err)
@@ -63,8 +64,8 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 		return pollPause{}, !full && p.left.Bytes > 0 && !s.expectsDeliveries()
 	case s.err != nil:
 		x.leave(s.err)
-	case x.state == sourceAsked && s.expectsDeliveries() && (p.hasEvents || now < p.patience()):
-		return pollPause{p.patience(), s.nextTurnEnd()}, false
+	case x.state == sourceAsked && s.expectsDeliveries() && (p.hasEvents || now < p.patience(x.askedAt)):
+		return pollPause{p.patience(x.askedAt), s.nextTurnEnd()}, false
 	default:
 		x.state = sourceEmpty
 	}
@@ -72,9 +73,10 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 }
 
 // enter puts the poll in line, and adds its demand to the credits. The caller must hold sub.mu.
-func (x *pollSource) enter(p *poll) {
+func (x *pollSource) enter(p *poll, now clock.Mono) {
 	s := x.sub
 	x.state = sourceAsked
+	x.askedAt = now
 	x.place = s.polls.PushBack(p.wake)
 	x.demand = p.left.Events
 	if s.latestSize > 0 {

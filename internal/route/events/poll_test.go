@@ -154,6 +154,46 @@ func TestPollKeepsWaitingAfterTheErrorOfOneQueue(t *testing.T) {
 	})
 }
 
+// The first poll has asked for 50 events before their size was known.
+func TestLargeEventsAreNotReadAgainAndAgainWithoutAPoll(t *testing.T) {
+	const count, size = 30, 200 << 10
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		m := w.at(1)
+		g := events.New(events.Options{Router: m.router, Store: m.store, Peers: m.peers, Deliveries: admission.NewPool(8 << 20)})
+		defer g.Close()
+		q := newQueues(t, w, g, 2)
+		defer q.close()
+		q.poll(50)
+		w.latency.Store(int64(time.Millisecond))
+		batches := countBatches(w)
+		q.publish(0, count, size)
+		q.publish(1, count, 0)
+		<-time.After(time.Second)
+		if read := batches.Load(); read > 10 {
+			t.Errorf("the leaders have sent %d batches", read)
+		}
+		for received := 0; received < count-10; {
+			got := q.poll(50)
+			received += got[0]
+			if got[0] == 0 || got[1] > 0 {
+				t.Fatalf("after %d large events, a poll got %v", received, got)
+			}
+		}
+	})
+}
+
+// countBatches counts the batches of large events between nodes from now on.
+func countBatches(w *world) *atomic.Int64 {
+	var batches atomic.Int64
+	w.lose(func(_, _ base.NodeID, m *wire.Message) bool {
+		if m.Call != nil && m.Call.Method == wire.MethodSessionEvents && len(m.Call.Body) > 100<<10 {
+			batches.Add(1)
+		}
+		return false
+	})
+	return &batches
+}
+
 // The clients of the large queue do not read their responses at first.
 func TestLargeEventsWaitForMemoryAndLeaveSomeToOthers(t *testing.T) {
 	const count, size, memory = 60, 200 << 10, 2 << 20
@@ -164,13 +204,7 @@ func TestLargeEventsWaitForMemoryAndLeaveSomeToOthers(t *testing.T) {
 		q := newQueues(t, w, g, 2)
 		defer q.close()
 		q.publish(0, count, size)
-		var batches atomic.Int64
-		w.lose(func(_, _ base.NodeID, m *wire.Message) bool {
-			if m.Call != nil && m.Call.Method == wire.MethodSessionEvents {
-				batches.Add(1)
-			}
-			return false
-		})
+		batches := countBatches(w)
 		limits := events.Poll{Events: 50, Bytes: 1 << 20, Wait: time.Second}
 		var unsent []func()
 		received := 0

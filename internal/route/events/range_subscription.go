@@ -143,6 +143,9 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		l.memory = memoryExhausted
 		l.missed(first + uint64(len(deliveries)))
 	}
+	if s.identity.Polls() && s.hasLargeEvents() {
+		l.dropWithheldCredits()
+	}
 	if s.credit == 0 {
 		s.giveBackSoon()
 	}
