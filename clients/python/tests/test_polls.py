@@ -21,20 +21,32 @@ def polls(proxy):
     return [api.ReceiveAnyRequest.FromString(body) for body in proxy.bodies("ReceiveAny")]
 
 
-def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until):
-    # At this rate, a job that the busy worker fetched and returned would not come again.
-    queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1"), almanac.queue(f"{name}-2")]
+def run_behind_a_long_job(almanac, queues, ranks, until):
+    """Enqueues a job for each rank while the only slot is taken, and returns the order in which they run."""
     order = []
     tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
     started, finish = threading.Event(), threading.Event()
-    queues[2].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
+    queues[-1].task(name="holds")(lambda: (started.set(), finish.wait(TIMEOUT))).enqueue()
     almanac.start_serving(queues, concurrency=1)
     assert started.wait(TIMEOUT)
-    for task in reversed(tasks):
-        task.enqueue()
+    for rank in ranks:
+        tasks[rank].enqueue()
     finish.set()
-    until(lambda: len(order) == 3)
-    assert order == [0, 1, 2]
+    until(lambda: len(order) == len(ranks))
+    return order
+
+
+def test_busy_worker_does_not_spend_the_rate_of_a_queue(almanac, name, until):
+    # At this rate, a job that the busy worker fetched and returned would not come again.
+    queues = [almanac.queue(name, rate="1/h"), almanac.queue(f"{name}-1")]
+    assert run_behind_a_long_job(almanac, queues, [0], until) == [0]
+
+
+def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until):
+    queues = [almanac.queue(f"{name}-{rank}") for rank in range(3)]
+    # A leader confirms a job just before it offers it, so only the second confirmation proves an offer.
+    order = run_behind_a_long_job(almanac, queues, [2, 1, 1, 0, 0], until)
+    assert order == [0, 0, 1, 1, 2]
 
 
 @pytest.mark.parametrize(("count", "size", "concurrency"), [(100, 0, 3), (40, LARGE_JOB, 40)], ids=["small", "large"])
