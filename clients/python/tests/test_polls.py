@@ -22,7 +22,7 @@ def polls(proxy):
 
 
 def run_behind_a_long_job(almanac, queues, ranks, until):
-    """Enqueues a job for each rank while the only slot is taken, and returns the order in which they run."""
+    """Enqueues a job for each rank while the only slot is taken, and returns their order."""
     order = []
     tasks = [queue.task(name="t")(lambda rank=rank: order.append(rank)) for rank, queue in enumerate(queues)]
     started, finish = threading.Event(), threading.Event()
@@ -44,7 +44,7 @@ def test_busy_worker_does_not_spend_the_rate_of_a_queue(almanac, name, until):
 
 def test_free_slot_takes_a_job_of_the_first_queue(almanac, name, until):
     queues = [almanac.queue(f"{name}-{rank}") for rank in range(3)]
-    # A leader confirms a job just before it offers it, so only the second confirmation proves an offer.
+    # A leader confirms a job just before it offers it, so a second job proves the first offer.
     order = run_behind_a_long_job(almanac, queues, [2, 1, 1, 0, 0], until)
     assert order == [0, 0, 1, 1, 2]
 
