@@ -159,6 +159,8 @@ func mayImport(from, to string) bool {
 		return false
 	case isUnder(from, "client") && to == "internal/core/membertime": // both sides of a stream need its constants
 		return true
+	case isUnder(from, "client") && to == "internal/core/history": // the dashboard decodes what workers write
+		return true
 	case a == public:
 		return isUnder(to, "api") || !isUnder(from, "api") && isUnder(to, "client")
 	case isUnder(to, "api"):
