@@ -656,6 +656,9 @@ type BackupsEndRequest struct {
 	// Set this field to BackupsBeginResponse.revision if the snapshot has been stored as a complete
 	// backup. The cluster then reports its time as that of its last backup.
 	SavedRevision uint64 `protobuf:"varint,3,opt,name=saved_revision,json=savedRevision,proto3" json:"saved_revision,omitempty"`
+	// If the saved backup is one of a regular series, the time between its backups, in milliseconds.
+	// Monitoring uses it to tell when a backup is overdue. It is ignored below feature level 7.
+	IntervalMs    uint64 `protobuf:"varint,4,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -707,6 +710,13 @@ func (x *BackupsEndRequest) GetNodeIds() []uint64 {
 func (x *BackupsEndRequest) GetSavedRevision() uint64 {
 	if x != nil {
 		return x.SavedRevision
+	}
+	return 0
+}
+
+func (x *BackupsEndRequest) GetIntervalMs() uint64 {
+	if x != nil {
+		return x.IntervalMs
 	}
 	return 0
 }
@@ -933,8 +943,12 @@ type BackupsLoadRequest struct {
 	Roles [][]byte `protobuf:"bytes,8,rep,name=roles,proto3" json:"roles,omitempty"`
 	// The ID of the cluster that the backup was taken from.
 	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Aborts all unfinished restores. All other fields are ignored.
-	Abort         bool `protobuf:"varint,10,opt,name=abort,proto3" json:"abort,omitempty"`
+	// Aborts all unfinished restores. A cluster that waits for its restore stops waiting. All other
+	// fields are ignored.
+	Abort bool `protobuf:"varint,10,opt,name=abort,proto3" json:"abort,omitempty"`
+	// Accepts a backup whose time lies in the future, if the cluster waits for its restore. Creating
+	// a target then advances the cluster's time to the backup's, which cannot be undone.
+	AdvanceTime   bool `protobuf:"varint,11,opt,name=advance_time,json=advanceTime,proto3" json:"advance_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1035,6 +1049,13 @@ func (x *BackupsLoadRequest) GetClusterId() string {
 func (x *BackupsLoadRequest) GetAbort() bool {
 	if x != nil {
 		return x.Abort
+	}
+	return false
+}
+
+func (x *BackupsLoadRequest) GetAdvanceTime() bool {
+	if x != nil {
+		return x.AdvanceTime
 	}
 	return false
 }
@@ -1146,7 +1167,7 @@ var File_almanac_v1_backups_proto protoreflect.FileDescriptor
 const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/backups.proto\x12\n" +
-	"almanac.v1\"/\n" +
+	"almanac.v1\x1a\x16almanac/v1/level.proto\"/\n" +
 	"\x13BackupsBeginRequest\x12\x18\n" +
 	"\awithout\x18\x01 \x03(\tR\awithout\"\xbd\x02\n" +
 	"\x14BackupsBeginResponse\x12\x0e\n" +
@@ -1197,11 +1218,13 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x14BackupsChunkResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\fR\arecords\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\x12\x12\n" +
-	"\x04same\x18\x03 \x01(\bR\x04same\"e\n" +
+	"\x04same\x18\x03 \x01(\bR\x04same\"\x8e\x01\n" +
 	"\x11BackupsEndRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\x12%\n" +
-	"\x0esaved_revision\x18\x03 \x01(\x04R\rsavedRevision\"\x14\n" +
+	"\x0esaved_revision\x18\x03 \x01(\x04R\rsavedRevision\x12'\n" +
+	"\vinterval_ms\x18\x04 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\n" +
+	"intervalMs\"\x14\n" +
 	"\x12BackupsEndResponse\"\xe7\x03\n" +
 	"\fBackupTarget\x12-\n" +
 	"\x05owner\x18\x01 \x01(\v2\x17.almanac.v1.BackupOwnerR\x05owner\x12\x12\n" +
@@ -1220,7 +1243,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x0fguards_can_wait\x18\f \x01(\bR\rguardsCanWait\x1a<\n" +
 	"\x0eKeyspacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xa1\x02\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xcc\x02\n" +
 	"\x12BackupsLoadRequest\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x122\n" +
 	"\atargets\x18\x02 \x03(\v2\x18.almanac.v1.BackupTargetR\atargets\x12\x18\n" +
@@ -1233,7 +1256,8 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\t \x01(\tR\tclusterId\x12\x14\n" +
 	"\x05abort\x18\n" +
-	" \x01(\bR\x05abort\"\x7f\n" +
+	" \x01(\bR\x05abort\x12)\n" +
+	"\fadvance_time\x18\v \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\vadvanceTime\"\x7f\n" +
 	"\x13BackupsLoadResponse\x122\n" +
 	"\atargets\x18\x01 \x03(\v2\x18.almanac.v1.BackupTargetR\atargets\x124\n" +
 	"\aaborted\x18\x02 \x01(\v2\x1a.almanac.v1.BackupsAbortedR\aaborted\"A\n" +
@@ -1306,6 +1330,7 @@ func file_almanac_v1_backups_proto_init() {
 	if File_almanac_v1_backups_proto != nil {
 		return
 	}
+	file_almanac_v1_level_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

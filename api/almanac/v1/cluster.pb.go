@@ -349,7 +349,9 @@ type StatusResponse struct {
 	// The state of the upgrade to the responding node's release; unset if the node does not know it.
 	Upgrade *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	// Descriptions of conditions that are worth knowing, but do not make the cluster unhealthy.
-	Advice        []string `protobuf:"bytes,14,rep,name=advice,proto3" json:"advice,omitempty"`
+	Advice []string `protobuf:"bytes,14,rep,name=advice,proto3" json:"advice,omitempty"`
+	// Set while a cluster that was started with --for-restore waits for its restore.
+	AwaitsRestore bool `protobuf:"varint,15,opt,name=awaits_restore,json=awaitsRestore,proto3" json:"awaits_restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,6 +482,13 @@ func (x *StatusResponse) GetAdvice() []string {
 		return x.Advice
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetAwaitsRestore() bool {
+	if x != nil {
+		return x.AwaitsRestore
+	}
+	return false
 }
 
 // Upgrade is the state of a rolling upgrade.
@@ -1022,7 +1031,10 @@ type GroupOverview struct {
 	LastDeadMs int64 `protobuf:"varint,8,opt,name=last_dead_ms,json=lastDeadMs,proto3" json:"last_dead_ms,omitempty"`
 	// The earliest time from which an unfinished job may run, in milliseconds since 1970. It lies in
 	// the future if all jobs are snoozed or in backoff, and is 0 if there are none.
-	ReadySinceMs  int64 `protobuf:"varint,9,opt,name=ready_since_ms,json=readySinceMs,proto3" json:"ready_since_ms,omitempty"`
+	ReadySinceMs int64 `protobuf:"varint,9,opt,name=ready_since_ms,json=readySinceMs,proto3" json:"ready_since_ms,omitempty"`
+	// The part of `retrying` that waits because of a failure. It can be too low if `retrying` exceeds
+	// 256, because only that many jobs of each partition are checked.
+	Failed        uint64 `protobuf:"varint,10,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1116,6 +1128,13 @@ func (x *GroupOverview) GetLastDeadMs() int64 {
 func (x *GroupOverview) GetReadySinceMs() int64 {
 	if x != nil {
 		return x.ReadySinceMs
+	}
+	return 0
+}
+
+func (x *GroupOverview) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
 	}
 	return 0
 }
@@ -5027,7 +5046,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
-	"\rStatusRequest\"\xad\x04\n" +
+	"\rStatusRequest\"\xd4\x04\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5046,7 +5065,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\bproblems\x18\v \x03(\tR\bproblems\x12)\n" +
 	"\x0elast_backup_ms\x18\f \x01(\x03H\x00R\flastBackupMs\x88\x01\x01\x12-\n" +
 	"\aupgrade\x18\r \x01(\v2\x13.almanac.v1.UpgradeR\aupgrade\x12\x16\n" +
-	"\x06advice\x18\x0e \x03(\tR\x06adviceB\x11\n" +
+	"\x06advice\x18\x0e \x03(\tR\x06advice\x12%\n" +
+	"\x0eawaits_restore\x18\x0f \x01(\bR\rawaitsRestoreB\x11\n" +
 	"\x0f_last_backup_ms\"g\n" +
 	"\aUpgrade\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\x12 \n" +
@@ -5096,7 +5116,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\awaiting\x18\x03 \x01(\x04R\awaiting\x1a6\n" +
 	"\bNowEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x90\x02\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xa8\x02\n" +
 	"\rGroupOverview\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
@@ -5107,7 +5127,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x05state\x18\a \x01(\x0e2\x16.almanac.v1.GroupStateR\x05state\x12 \n" +
 	"\flast_dead_ms\x18\b \x01(\x03R\n" +
 	"lastDeadMs\x12$\n" +
-	"\x0eready_since_ms\x18\t \x01(\x03R\freadySinceMs\"Q\n" +
+	"\x0eready_since_ms\x18\t \x01(\x03R\freadySinceMs\x12\x16\n" +
+	"\x06failed\x18\n" +
+	" \x01(\x04R\x06failed\"Q\n" +
 	"\x06Series\x12\x16\n" +
 	"\x06metric\x18\x01 \x01(\tR\x06metric\x12\x17\n" +
 	"\astep_ms\x18\x02 \x01(\x03R\x06stepMs\x12\x16\n" +

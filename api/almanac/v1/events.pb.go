@@ -1121,7 +1121,9 @@ type ListTopicsRequest struct {
 	// For pagination: return only names after this one. Pass the last name of the previous page.
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	// Maximum number of topics to return; 0 means no limit.
-	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Return only topics that have a group with this name. A queue has the group "workers".
+	WithGroup     string `protobuf:"bytes,4,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1175,6 +1177,13 @@ func (x *ListTopicsRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListTopicsRequest) GetWithGroup() string {
+	if x != nil {
+		return x.WithGroup
+	}
+	return ""
 }
 
 // ListTopicsResponse is the response to ListTopicsRequest.
@@ -5086,7 +5095,9 @@ type EventsCancelRequest struct {
 	// Makes retries idempotent. Without it, a delayed attempt could cancel an event that was
 	// published after the request. A retry must list the same events in the same order. Leave this
 	// field unset in a transaction.
-	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// End started workflows at once. Without it, they are asked to cancel, and can clean up first.
+	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5140,6 +5151,13 @@ func (x *EventsCancelRequest) GetRequestId() *RequestId {
 		return x.RequestId
 	}
 	return nil
+}
+
+func (x *EventsCancelRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 // EventsCancelResponse is the response to EventsCancelRequest.
@@ -6084,11 +6102,13 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x13CreateTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.almanac.v1.TopicR\x05topic\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x18\n" +
-	"\apending\x18\x03 \x01(\tR\apending\"[\n" +
+	"\apending\x18\x03 \x01(\tR\apending\"\x82\x01\n" +
 	"\x11ListTopicsRequest\x12\x1a\n" +
 	"\bcontains\x18\x01 \x01(\tR\bcontains\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"U\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12%\n" +
+	"\n" +
+	"with_group\x18\x04 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\aR\twithGroup\"U\n" +
 	"\x12ListTopicsResponse\x12)\n" +
 	"\x06topics\x18\x01 \x03(\v2\x11.almanac.v1.TopicR\x06topics\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\rR\x05total\"*\n" +
@@ -6411,12 +6431,13 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x12EventsListResponse\x12/\n" +
 	"\x06events\x18\x01 \x03(\v2\x17.almanac.v1.StoredEventR\x06events\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x17\n" +
-	"\agone_ms\x18\x03 \x01(\x03R\x06goneMs\"\x8f\x01\n" +
+	"\agone_ms\x18\x03 \x01(\x03R\x06goneMs\"\xad\x01\n" +
 	"\x13EventsCancelRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +
 	"\x06events\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\x06events\x124\n" +
 	"\n" +
-	"request_id\x18\x03 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"I\n" +
+	"request_id\x18\x03 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1c\n" +
+	"\x05force\x18\x04 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x05force\"I\n" +
 	"\x14EventsCancelResponse\x121\n" +
 	"\aresults\x18\x01 \x03(\v2\x17.almanac.v1.EventChangeR\aresults\"\x8e\x01\n" +
 	"\vEventChange\x12/\n" +

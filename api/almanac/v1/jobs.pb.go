@@ -43,6 +43,9 @@ const (
 	JobState_JOB_STATE_BACKOFF JobState = 6
 	// A member has postponed the job, and the time of its next attempt has not come.
 	JobState_JOB_STATE_SNOOZED JobState = 7
+	// The job has succeeded, and has a record. This state can only be listed, only alone, and always
+	// with the newest job first. It needs feature level 7.
+	JobState_JOB_STATE_SUCCEEDED JobState = 8
 )
 
 // Enum value maps for JobState.
@@ -56,6 +59,7 @@ var (
 		5: "JOB_STATE_READY",
 		6: "JOB_STATE_BACKOFF",
 		7: "JOB_STATE_SNOOZED",
+		8: "JOB_STATE_SUCCEEDED",
 	}
 	JobState_value = map[string]int32{
 		"JOB_STATE_UNSPECIFIED": 0,
@@ -66,6 +70,7 @@ var (
 		"JOB_STATE_READY":       5,
 		"JOB_STATE_BACKOFF":     6,
 		"JOB_STATE_SNOOZED":     7,
+		"JOB_STATE_SUCCEEDED":   8,
 	}
 )
 
@@ -320,7 +325,11 @@ type Job struct {
 	Number uint64 `protobuf:"varint,11,opt,name=number,proto3" json:"number,omitempty"`
 	// When the job last failed. It is 0 if it never has, or if the time is unknown, as in a list of
 	// only running or only retrying jobs.
-	FailedMs      int64 `protobuf:"varint,12,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
+	FailedMs int64 `protobuf:"varint,12,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
+	// The job is a started workflow that was asked to cancel.
+	Cancelling bool `protobuf:"varint,13,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
+	// For a succeeded job: when it ended.
+	EndedMs       int64 `protobuf:"varint,14,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -435,6 +444,20 @@ func (x *Job) GetNumber() uint64 {
 func (x *Job) GetFailedMs() int64 {
 	if x != nil {
 		return x.FailedMs
+	}
+	return 0
+}
+
+func (x *Job) GetCancelling() bool {
+	if x != nil {
+		return x.Cancelling
+	}
+	return false
+}
+
+func (x *Job) GetEndedMs() int64 {
+	if x != nil {
+		return x.EndedMs
 	}
 	return 0
 }
@@ -806,7 +829,9 @@ type JobsCountResponse struct {
 	// At most 500 groups of these jobs, in no particular order.
 	Errors []*JobErrorGroup `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
 	// The token with which to continue; empty if the count is complete.
-	Token         []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	Token []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	// How many of the counted jobs are snoozed. Nodes up to 0.2.0 do not report it.
+	Snoozed       uint64 `protobuf:"varint,4,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -860,6 +885,13 @@ func (x *JobsCountResponse) GetToken() []byte {
 		return x.Token
 	}
 	return nil
+}
+
+func (x *JobsCountResponse) GetSnoozed() uint64 {
+	if x != nil {
+		return x.Snoozed
+	}
+	return 0
 }
 
 // JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
@@ -951,7 +983,9 @@ type JobsChangeRequest struct {
 	// Only report what would change.
 	DryRun bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// Maximum number of jobs to change per second; 0 means no limit.
-	Rate          uint32 `protobuf:"varint,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	Rate uint32 `protobuf:"varint,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	// For a cancel: end started workflows at once, without their cleanup.
+	Force         bool `protobuf:"varint,8,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1035,6 +1069,13 @@ func (x *JobsChangeRequest) GetRate() uint32 {
 	return 0
 }
 
+func (x *JobsChangeRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // JobsChangeResponse is the result of one batch.
 type JobsChangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1046,7 +1087,9 @@ type JobsChangeResponse struct {
 	Token []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
 	// For a dry run: a token for the first call of the same change. That change then leaves out jobs
 	// that were published, or that have failed, started or become ready, since the dry run began.
-	StartToken    []byte `protobuf:"bytes,4,opt,name=start_token,json=startToken,proto3" json:"start_token,omitempty"`
+	StartToken []byte `protobuf:"bytes,4,opt,name=start_token,json=startToken,proto3" json:"start_token,omitempty"`
+	// The number of started workflows that were asked to cancel. `changed` does not include them.
+	Cancelling    uint64 `protobuf:"varint,5,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1107,6 +1150,13 @@ func (x *JobsChangeResponse) GetStartToken() []byte {
 		return x.StartToken
 	}
 	return nil
+}
+
+func (x *JobsChangeResponse) GetCancelling() uint64 {
+	if x != nil {
+		return x.Cancelling
+	}
+	return 0
 }
 
 // JobsLeft counts the jobs that a change has left alone for one reason.
@@ -1197,7 +1247,7 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x10_failed_after_msB\x13\n" +
 	"\x11_failed_before_msB\f\n" +
 	"\n" +
-	"_partition\"\xf6\x02\n" +
+	"_partition\"\xb1\x03\n" +
 	"\x03Job\x12-\n" +
 	"\x05event\x18\x01 \x01(\v2\x17.almanac.v1.StoredEventR\x05event\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.almanac.v1.JobStateR\x05state\x12\x18\n" +
@@ -1212,7 +1262,11 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\adied_ms\x18\n" +
 	" \x01(\x03R\x06diedMs\x12\x16\n" +
 	"\x06number\x18\v \x01(\x04R\x06number\x12\x1b\n" +
-	"\tfailed_ms\x18\f \x01(\x03R\bfailedMs\"\xc7\x02\n" +
+	"\tfailed_ms\x18\f \x01(\x03R\bfailedMs\x12\x1e\n" +
+	"\n" +
+	"cancelling\x18\r \x01(\bR\n" +
+	"cancelling\x12\x19\n" +
+	"\bended_ms\x18\x0e \x01(\x03R\aendedMs\"\xc7\x02\n" +
 	"\x0fJobsListRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12*\n" +
@@ -1237,16 +1291,17 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x123\n" +
 	"\bselector\x18\x03 \x01(\v2\x17.almanac.v1.JobSelectorR\bselector\x12\x14\n" +
 	"\x05token\x18\x04 \x01(\fR\x05token\x12\x19\n" +
-	"\bby_error\x18\x05 \x01(\bR\abyError\"r\n" +
+	"\bby_error\x18\x05 \x01(\bR\abyError\"\x8c\x01\n" +
 	"\x11JobsCountResponse\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x121\n" +
 	"\x06errors\x18\x02 \x03(\v2\x19.almanac.v1.JobErrorGroupR\x06errors\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\fR\x05token\"\x7f\n" +
+	"\x05token\x18\x03 \x01(\fR\x05token\x12\x18\n" +
+	"\asnoozed\x18\x04 \x01(\x04R\asnoozed\"\x7f\n" +
 	"\rJobErrorGroup\x12\x18\n" +
 	"\apattern\x18\x01 \x01(\tR\apattern\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12$\n" +
-	"\x0elast_failed_ms\x18\x04 \x01(\x03R\flastFailedMs\"\xe6\x01\n" +
+	"\x0elast_failed_ms\x18\x04 \x01(\x03R\flastFailedMs\"\x84\x02\n" +
 	"\x11JobsChangeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x123\n" +
@@ -1254,16 +1309,20 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05token\x18\x04 \x01(\fR\x05token\x12-\n" +
 	"\x06action\x18\x05 \x01(\x0e2\x15.almanac.v1.JobActionR\x06action\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x12\n" +
-	"\x04rate\x18\a \x01(\rR\x04rate\"\x8f\x01\n" +
+	"\x04rate\x18\a \x01(\rR\x04rate\x12\x1c\n" +
+	"\x05force\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x05force\"\xaf\x01\n" +
 	"\x12JobsChangeResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
 	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\fR\x05token\x12\x1f\n" +
 	"\vstart_token\x18\x04 \x01(\fR\n" +
-	"startToken\"8\n" +
+	"startToken\x12\x1e\n" +
+	"\n" +
+	"cancelling\x18\x05 \x01(\x04R\n" +
+	"cancelling\"8\n" +
 	"\bJobsLeft\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count*\xc2\x01\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count*\xdb\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x01\x12\x16\n" +
@@ -1272,7 +1331,8 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x11JOB_STATE_PENDING\x10\x04\x12\x13\n" +
 	"\x0fJOB_STATE_READY\x10\x05\x12\x15\n" +
 	"\x11JOB_STATE_BACKOFF\x10\x06\x12\x15\n" +
-	"\x11JOB_STATE_SNOOZED\x10\a*j\n" +
+	"\x11JOB_STATE_SNOOZED\x10\a\x12\x17\n" +
+	"\x13JOB_STATE_SUCCEEDED\x10\b*j\n" +
 	"\tJobAction\x12\x1a\n" +
 	"\x16JOB_ACTION_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10JOB_ACTION_RETRY\x10\x01\x12\x15\n" +

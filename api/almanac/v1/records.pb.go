@@ -41,6 +41,9 @@ const (
 	RecordAction_RECORD_ACTION_PROGRESS RecordAction = 5
 	// Ack the delivery, and store the optional `value` as the job's result.
 	RecordAction_RECORD_ACTION_FINISH RecordAction = 6
+	// End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED. It needs feature
+	// level 7.
+	RecordAction_RECORD_ACTION_CANCEL RecordAction = 7
 )
 
 // Enum value maps for RecordAction.
@@ -53,6 +56,7 @@ var (
 		4: "RECORD_ACTION_SUSPEND",
 		5: "RECORD_ACTION_PROGRESS",
 		6: "RECORD_ACTION_FINISH",
+		7: "RECORD_ACTION_CANCEL",
 	}
 	RecordAction_value = map[string]int32{
 		"RECORD_ACTION_UNSPECIFIED": 0,
@@ -62,6 +66,7 @@ var (
 		"RECORD_ACTION_SUSPEND":     4,
 		"RECORD_ACTION_PROGRESS":    5,
 		"RECORD_ACTION_FINISH":      6,
+		"RECORD_ACTION_CANCEL":      7,
 	}
 )
 
@@ -332,7 +337,9 @@ type RecordWrite struct {
 	// A duration of at most 365 days.
 	DurationMs *int64 `protobuf:"varint,5,opt,name=duration_ms,json=durationMs,proto3,oneof" json:"duration_ms,omitempty"`
 	// The names of the sleeps and waits that had the outcome RECORD_OUTCOME_WAITING.
-	Awaited       []string `protobuf:"bytes,6,rep,name=awaited,proto3" json:"awaited,omitempty"`
+	Awaited []string `protobuf:"bytes,6,rep,name=awaited,proto3" json:"awaited,omitempty"`
+	// Suspends a workflow, instead of `awaited` and duration_ms.
+	Suspension    *WorkflowSuspension `protobuf:"bytes,7,opt,name=suspension,proto3" json:"suspension,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -409,6 +416,87 @@ func (x *RecordWrite) GetAwaited() []string {
 	return nil
 }
 
+func (x *RecordWrite) GetSuspension() *WorkflowSuspension {
+	if x != nil {
+		return x.Suspension
+	}
+	return nil
+}
+
+// WorkflowSuspension states what a workflow's attempt has seen. The suspension ends as soon as the
+// record has more steps or signals, or a cancel that the attempt has not seen.
+type WorkflowSuspension struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of steps in the record.
+	Steps uint32 `protobuf:"varint,1,opt,name=steps,proto3" json:"steps,omitempty"`
+	// The number of signals.
+	Signals uint32 `protobuf:"varint,2,opt,name=signals,proto3" json:"signals,omitempty"`
+	// Whether the record was cancelling.
+	Cancelling bool `protobuf:"varint,3,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
+	// When the suspension ends at the latest; 0 if there is no such time. It never exceeds 365 days.
+	UntilMs       int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowSuspension) Reset() {
+	*x = WorkflowSuspension{}
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowSuspension) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowSuspension) ProtoMessage() {}
+
+func (x *WorkflowSuspension) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowSuspension.ProtoReflect.Descriptor instead.
+func (*WorkflowSuspension) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WorkflowSuspension) GetSteps() uint32 {
+	if x != nil {
+		return x.Steps
+	}
+	return 0
+}
+
+func (x *WorkflowSuspension) GetSignals() uint32 {
+	if x != nil {
+		return x.Signals
+	}
+	return 0
+}
+
+func (x *WorkflowSuspension) GetCancelling() bool {
+	if x != nil {
+		return x.Cancelling
+	}
+	return false
+}
+
+func (x *WorkflowSuspension) GetUntilMs() int64 {
+	if x != nil {
+		return x.UntilMs
+	}
+	return 0
+}
+
 // RecordsWriteRequest changes the records of one group's jobs.
 type RecordsWriteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -424,7 +512,7 @@ type RecordsWriteRequest struct {
 
 func (x *RecordsWriteRequest) Reset() {
 	*x = RecordsWriteRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -436,7 +524,7 @@ func (x *RecordsWriteRequest) String() string {
 func (*RecordsWriteRequest) ProtoMessage() {}
 
 func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -449,7 +537,7 @@ func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteRequest.ProtoReflect.Descriptor instead.
 func (*RecordsWriteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *RecordsWriteRequest) GetTopic() string {
@@ -484,7 +572,7 @@ type RecordsWriteResponse struct {
 
 func (x *RecordsWriteResponse) Reset() {
 	*x = RecordsWriteResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -496,7 +584,7 @@ func (x *RecordsWriteResponse) String() string {
 func (*RecordsWriteResponse) ProtoMessage() {}
 
 func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -509,7 +597,7 @@ func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteResponse.ProtoReflect.Descriptor instead.
 func (*RecordsWriteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *RecordsWriteResponse) GetResults() []*RecordWritten {
@@ -532,7 +620,7 @@ type RecordWritten struct {
 
 func (x *RecordWritten) Reset() {
 	*x = RecordWritten{}
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +632,7 @@ func (x *RecordWritten) String() string {
 func (*RecordWritten) ProtoMessage() {}
 
 func (x *RecordWritten) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +645,7 @@ func (x *RecordWritten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordWritten.ProtoReflect.Descriptor instead.
 func (*RecordWritten) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RecordWritten) GetOutcome() RecordOutcome {
@@ -594,7 +682,7 @@ type TxnStep struct {
 
 func (x *TxnStep) Reset() {
 	*x = TxnStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -606,7 +694,7 @@ func (x *TxnStep) String() string {
 func (*TxnStep) ProtoMessage() {}
 
 func (x *TxnStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -619,7 +707,7 @@ func (x *TxnStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnStep.ProtoReflect.Descriptor instead.
 func (*TxnStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TxnStep) GetTopic() string {
@@ -685,14 +773,18 @@ type JobRecord struct {
 	// The steps, sleeps and waits, the oldest first.
 	Steps []*JobStep `protobuf:"bytes,11,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The event's signals, the oldest first.
-	Signals       []*JobStep `protobuf:"bytes,12,rep,name=signals,proto3" json:"signals,omitempty"`
+	Signals []*JobStep `protobuf:"bytes,12,rep,name=signals,proto3" json:"signals,omitempty"`
+	// The job is a started workflow that was asked to cancel, and has not ended.
+	Cancelling bool `protobuf:"varint,13,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
+	// The number of the event's signals. Only a Load with `summary` sets it.
+	SignalCount   uint32 `protobuf:"varint,14,opt,name=signal_count,json=signalCount,proto3" json:"signal_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobRecord) Reset() {
 	*x = JobRecord{}
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -704,7 +796,7 @@ func (x *JobRecord) String() string {
 func (*JobRecord) ProtoMessage() {}
 
 func (x *JobRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -717,7 +809,7 @@ func (x *JobRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRecord.ProtoReflect.Descriptor instead.
 func (*JobRecord) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *JobRecord) GetIndex() uint32 {
@@ -804,6 +896,20 @@ func (x *JobRecord) GetSignals() []*JobStep {
 	return nil
 }
 
+func (x *JobRecord) GetCancelling() bool {
+	if x != nil {
+		return x.Cancelling
+	}
+	return false
+}
+
+func (x *JobRecord) GetSignalCount() uint32 {
+	if x != nil {
+		return x.SignalCount
+	}
+	return 0
+}
+
 // JobStep is a step, sleep, wait or signal.
 type JobStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -823,7 +929,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -835,7 +941,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -848,7 +954,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JobStep) GetName() string {
@@ -894,14 +1000,16 @@ type RecordsLoadRequest struct {
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The jobs' events, at most 1,000.
-	Events        []*EventRef `protobuf:"bytes,3,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*EventRef `protobuf:"bytes,3,rep,name=events,proto3" json:"events,omitempty"`
+	// Omit the steps and signals. A running workflow uses this to notice signals and cancels.
+	Summary       bool `protobuf:"varint,4,opt,name=summary,proto3" json:"summary,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecordsLoadRequest) Reset() {
 	*x = RecordsLoadRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -913,7 +1021,7 @@ func (x *RecordsLoadRequest) String() string {
 func (*RecordsLoadRequest) ProtoMessage() {}
 
 func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -926,7 +1034,7 @@ func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadRequest.ProtoReflect.Descriptor instead.
 func (*RecordsLoadRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RecordsLoadRequest) GetTopic() string {
@@ -950,6 +1058,13 @@ func (x *RecordsLoadRequest) GetEvents() []*EventRef {
 	return nil
 }
 
+func (x *RecordsLoadRequest) GetSummary() bool {
+	if x != nil {
+		return x.Summary
+	}
+	return false
+}
+
 // RecordsLoadResponse is the response to RecordsLoadRequest.
 type RecordsLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -962,7 +1077,7 @@ type RecordsLoadResponse struct {
 
 func (x *RecordsLoadResponse) Reset() {
 	*x = RecordsLoadResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1089,7 @@ func (x *RecordsLoadResponse) String() string {
 func (*RecordsLoadResponse) ProtoMessage() {}
 
 func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1102,7 @@ func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadResponse.ProtoReflect.Descriptor instead.
 func (*RecordsLoadResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RecordsLoadResponse) GetRecords() []*JobRecord {
@@ -1014,7 +1129,7 @@ type RecordsAwaitRequest struct {
 
 func (x *RecordsAwaitRequest) Reset() {
 	*x = RecordsAwaitRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1026,7 +1141,7 @@ func (x *RecordsAwaitRequest) String() string {
 func (*RecordsAwaitRequest) ProtoMessage() {}
 
 func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1039,7 +1154,7 @@ func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitRequest.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RecordsAwaitRequest) GetTopic() string {
@@ -1083,7 +1198,7 @@ type RecordsAwaitResponse struct {
 
 func (x *RecordsAwaitResponse) Reset() {
 	*x = RecordsAwaitResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1095,7 +1210,7 @@ func (x *RecordsAwaitResponse) String() string {
 func (*RecordsAwaitResponse) ProtoMessage() {}
 
 func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1108,7 +1223,7 @@ func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitResponse.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RecordsAwaitResponse) GetRecords() []*JobRecord {
@@ -1135,14 +1250,17 @@ type RecordsDescribeRequest struct {
 	// The job's event.
 	Event *EventRef `protobuf:"bytes,3,opt,name=event,proto3" json:"event,omitempty"`
 	// Also return the steps and signals.
-	Steps         bool `protobuf:"varint,4,opt,name=steps,proto3" json:"steps,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Steps bool `protobuf:"varint,4,opt,name=steps,proto3" json:"steps,omitempty"`
+	// Look for the message ID in all partitions, and describe the match that is due last. The event
+	// must then have only a message ID.
+	AnyOrderingKey bool `protobuf:"varint,5,opt,name=any_ordering_key,json=anyOrderingKey,proto3" json:"any_ordering_key,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RecordsDescribeRequest) Reset() {
 	*x = RecordsDescribeRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1272,7 @@ func (x *RecordsDescribeRequest) String() string {
 func (*RecordsDescribeRequest) ProtoMessage() {}
 
 func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1285,7 @@ func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RecordsDescribeRequest) GetTopic() string {
@@ -1198,18 +1316,27 @@ func (x *RecordsDescribeRequest) GetSteps() bool {
 	return false
 }
 
+func (x *RecordsDescribeRequest) GetAnyOrderingKey() bool {
+	if x != nil {
+		return x.AnyOrderingKey
+	}
+	return false
+}
+
 // RecordsDescribeResponse is the response to RecordsDescribeRequest.
 type RecordsDescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
-	Record        *JobRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	Record *JobRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	// With any_ordering_key: the partition and position of each match, the described one first.
+	Matches       []*EventRef `protobuf:"bytes,2,rep,name=matches,proto3" json:"matches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecordsDescribeResponse) Reset() {
 	*x = RecordsDescribeResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1348,7 @@ func (x *RecordsDescribeResponse) String() string {
 func (*RecordsDescribeResponse) ProtoMessage() {}
 
 func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,12 +1361,19 @@ func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RecordsDescribeResponse) GetRecord() *JobRecord {
 	if x != nil {
 		return x.Record
+	}
+	return nil
+}
+
+func (x *RecordsDescribeResponse) GetMatches() []*EventRef {
+	if x != nil {
+		return x.Matches
 	}
 	return nil
 }
@@ -1263,7 +1397,7 @@ type RecordsSignalRequest struct {
 
 func (x *RecordsSignalRequest) Reset() {
 	*x = RecordsSignalRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1409,7 @@ func (x *RecordsSignalRequest) String() string {
 func (*RecordsSignalRequest) ProtoMessage() {}
 
 func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1422,7 @@ func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalRequest.ProtoReflect.Descriptor instead.
 func (*RecordsSignalRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecordsSignalRequest) GetTopic() string {
@@ -1337,7 +1471,7 @@ type RecordsSignalResponse struct {
 
 func (x *RecordsSignalResponse) Reset() {
 	*x = RecordsSignalResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1483,7 @@ func (x *RecordsSignalResponse) String() string {
 func (*RecordsSignalResponse) ProtoMessage() {}
 
 func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1496,7 @@ func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalResponse.ProtoReflect.Descriptor instead.
 func (*RecordsSignalResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RecordsSignalResponse) GetOutcome() RecordOutcome {
@@ -1377,7 +1511,7 @@ var File_almanac_v1_records_proto protoreflect.FileDescriptor
 const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/records.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x18almanac/v1/request.proto\"\xe9\x01\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xb1\x02\n" +
 	"\vRecordWrite\x12\x1f\n" +
 	"\vdelivery_id\x18\x01 \x01(\tR\n" +
 	"deliveryId\x120\n" +
@@ -1386,9 +1520,19 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x05value\x18\x04 \x01(\fH\x00R\x05value\x88\x01\x01\x12$\n" +
 	"\vduration_ms\x18\x05 \x01(\x03H\x01R\n" +
 	"durationMs\x88\x01\x01\x12\x18\n" +
-	"\aawaited\x18\x06 \x03(\tR\aawaitedB\b\n" +
+	"\aawaited\x18\x06 \x03(\tR\aawaited\x12F\n" +
+	"\n" +
+	"suspension\x18\a \x01(\v2\x1e.almanac.v1.WorkflowSuspensionB\x06\xc0\xb6\xa8\x9a\x02\aR\n" +
+	"suspensionB\b\n" +
 	"\x06_valueB\x0e\n" +
-	"\f_duration_ms\"r\n" +
+	"\f_duration_ms\"\x7f\n" +
+	"\x12WorkflowSuspension\x12\x14\n" +
+	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
+	"\asignals\x18\x02 \x01(\rR\asignals\x12\x1e\n" +
+	"\n" +
+	"cancelling\x18\x03 \x01(\bR\n" +
+	"cancelling\x12\x19\n" +
+	"\buntil_ms\x18\x04 \x01(\x03R\auntilMs\"r\n" +
 	"\x13RecordsWriteRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
@@ -1404,7 +1548,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\vdelivery_id\x18\x03 \x01(\tR\n" +
 	"deliveryId\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x05 \x01(\fR\x05value\"\xfd\x02\n" +
+	"\x05value\x18\x05 \x01(\fR\x05value\"\xc0\x03\n" +
 	"\tJobRecord\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12-\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x15.almanac.v1.JobStatusR\x06status\x12\x1b\n" +
@@ -1418,18 +1562,23 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x03key\x18\n" +
 	" \x01(\tR\x03key\x12)\n" +
 	"\x05steps\x18\v \x03(\v2\x13.almanac.v1.JobStepR\x05steps\x12-\n" +
-	"\asignals\x18\f \x03(\v2\x13.almanac.v1.JobStepR\asignalsB\t\n" +
+	"\asignals\x18\f \x03(\v2\x13.almanac.v1.JobStepR\asignals\x12\x1e\n" +
+	"\n" +
+	"cancelling\x18\r \x01(\bR\n" +
+	"cancelling\x12!\n" +
+	"\fsignal_count\x18\x0e \x01(\rR\vsignalCountB\t\n" +
 	"\a_result\"\x90\x01\n" +
 	"\aJobStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.almanac.v1.StepStateR\x05state\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12\x13\n" +
 	"\x05at_ms\x18\x04 \x01(\x03R\x04atMs\x12\x19\n" +
-	"\buntil_ms\x18\x05 \x01(\x03R\auntilMs\"n\n" +
+	"\buntil_ms\x18\x05 \x01(\x03R\auntilMs\"\x90\x01\n" +
 	"\x12RecordsLoadRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12,\n" +
-	"\x06events\x18\x03 \x03(\v2\x14.almanac.v1.EventRefR\x06events\"F\n" +
+	"\x06events\x18\x03 \x03(\v2\x14.almanac.v1.EventRefR\x06events\x12 \n" +
+	"\asummary\x18\x04 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\asummary\"F\n" +
 	"\x13RecordsLoadResponse\x12/\n" +
 	"\arecords\x18\x01 \x03(\v2\x15.almanac.v1.JobRecordR\arecords\"\x99\x01\n" +
 	"\x13RecordsAwaitRequest\x12\x14\n" +
@@ -1443,14 +1592,16 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\arecords\x18\x01 \x03(\v2\x15.almanac.v1.JobRecordR\arecords\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\x02 \x01(\bR\n" +
-	"incomplete\"\x86\x01\n" +
+	"incomplete\"\xb8\x01\n" +
 	"\x16RecordsDescribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12*\n" +
 	"\x05event\x18\x03 \x01(\v2\x14.almanac.v1.EventRefR\x05event\x12\x14\n" +
-	"\x05steps\x18\x04 \x01(\bR\x05steps\"H\n" +
+	"\x05steps\x18\x04 \x01(\bR\x05steps\x120\n" +
+	"\x10any_ordering_key\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x0eanyOrderingKey\"x\n" +
 	"\x17RecordsDescribeResponse\x12-\n" +
-	"\x06record\x18\x01 \x01(\v2\x15.almanac.v1.JobRecordR\x06record\"\xb8\x01\n" +
+	"\x06record\x18\x01 \x01(\v2\x15.almanac.v1.JobRecordR\x06record\x12.\n" +
+	"\amatches\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\amatches\"\xb8\x01\n" +
 	"\x14RecordsSignalRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12*\n" +
 	"\x05event\x18\x02 \x01(\v2\x14.almanac.v1.EventRefR\x05event\x12\x12\n" +
@@ -1459,7 +1610,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"L\n" +
 	"\x15RecordsSignalResponse\x123\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xc7\x01\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xe1\x01\n" +
 	"\fRecordAction\x12\x1d\n" +
 	"\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12RECORD_ACTION_STEP\x10\x01\x12\x17\n" +
@@ -1467,7 +1618,8 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x12RECORD_ACTION_WAIT\x10\x03\x12\x19\n" +
 	"\x15RECORD_ACTION_SUSPEND\x10\x04\x12\x1a\n" +
 	"\x16RECORD_ACTION_PROGRESS\x10\x05\x12\x18\n" +
-	"\x14RECORD_ACTION_FINISH\x10\x06*\xd5\x01\n" +
+	"\x14RECORD_ACTION_FINISH\x10\x06\x12\x18\n" +
+	"\x14RECORD_ACTION_CANCEL\x10\a*\xd5\x01\n" +
 	"\rRecordOutcome\x12\x1e\n" +
 	"\x1aRECORD_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RECORD_OUTCOME_DONE\x10\x01\x12\x1c\n" +
@@ -1518,67 +1670,70 @@ func file_almanac_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_almanac_v1_records_proto_goTypes = []any{
 	(RecordAction)(0),               // 0: almanac.v1.RecordAction
 	(RecordOutcome)(0),              // 1: almanac.v1.RecordOutcome
 	(JobStatus)(0),                  // 2: almanac.v1.JobStatus
 	(StepState)(0),                  // 3: almanac.v1.StepState
 	(*RecordWrite)(nil),             // 4: almanac.v1.RecordWrite
-	(*RecordsWriteRequest)(nil),     // 5: almanac.v1.RecordsWriteRequest
-	(*RecordsWriteResponse)(nil),    // 6: almanac.v1.RecordsWriteResponse
-	(*RecordWritten)(nil),           // 7: almanac.v1.RecordWritten
-	(*TxnStep)(nil),                 // 8: almanac.v1.TxnStep
-	(*JobRecord)(nil),               // 9: almanac.v1.JobRecord
-	(*JobStep)(nil),                 // 10: almanac.v1.JobStep
-	(*RecordsLoadRequest)(nil),      // 11: almanac.v1.RecordsLoadRequest
-	(*RecordsLoadResponse)(nil),     // 12: almanac.v1.RecordsLoadResponse
-	(*RecordsAwaitRequest)(nil),     // 13: almanac.v1.RecordsAwaitRequest
-	(*RecordsAwaitResponse)(nil),    // 14: almanac.v1.RecordsAwaitResponse
-	(*RecordsDescribeRequest)(nil),  // 15: almanac.v1.RecordsDescribeRequest
-	(*RecordsDescribeResponse)(nil), // 16: almanac.v1.RecordsDescribeResponse
-	(*RecordsSignalRequest)(nil),    // 17: almanac.v1.RecordsSignalRequest
-	(*RecordsSignalResponse)(nil),   // 18: almanac.v1.RecordsSignalResponse
-	(*Error)(nil),                   // 19: almanac.v1.Error
-	(*EventRef)(nil),                // 20: almanac.v1.EventRef
-	(*RequestId)(nil),               // 21: almanac.v1.RequestId
+	(*WorkflowSuspension)(nil),      // 5: almanac.v1.WorkflowSuspension
+	(*RecordsWriteRequest)(nil),     // 6: almanac.v1.RecordsWriteRequest
+	(*RecordsWriteResponse)(nil),    // 7: almanac.v1.RecordsWriteResponse
+	(*RecordWritten)(nil),           // 8: almanac.v1.RecordWritten
+	(*TxnStep)(nil),                 // 9: almanac.v1.TxnStep
+	(*JobRecord)(nil),               // 10: almanac.v1.JobRecord
+	(*JobStep)(nil),                 // 11: almanac.v1.JobStep
+	(*RecordsLoadRequest)(nil),      // 12: almanac.v1.RecordsLoadRequest
+	(*RecordsLoadResponse)(nil),     // 13: almanac.v1.RecordsLoadResponse
+	(*RecordsAwaitRequest)(nil),     // 14: almanac.v1.RecordsAwaitRequest
+	(*RecordsAwaitResponse)(nil),    // 15: almanac.v1.RecordsAwaitResponse
+	(*RecordsDescribeRequest)(nil),  // 16: almanac.v1.RecordsDescribeRequest
+	(*RecordsDescribeResponse)(nil), // 17: almanac.v1.RecordsDescribeResponse
+	(*RecordsSignalRequest)(nil),    // 18: almanac.v1.RecordsSignalRequest
+	(*RecordsSignalResponse)(nil),   // 19: almanac.v1.RecordsSignalResponse
+	(*Error)(nil),                   // 20: almanac.v1.Error
+	(*EventRef)(nil),                // 21: almanac.v1.EventRef
+	(*RequestId)(nil),               // 22: almanac.v1.RequestId
 }
 var file_almanac_v1_records_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.RecordWrite.action:type_name -> almanac.v1.RecordAction
-	4,  // 1: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
-	7,  // 2: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
-	1,  // 3: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
-	19, // 4: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
-	2,  // 5: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
-	10, // 6: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
-	10, // 7: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
-	3,  // 8: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
-	20, // 9: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
-	9,  // 10: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
-	20, // 11: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
-	9,  // 12: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
-	20, // 13: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
-	9,  // 14: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
-	20, // 15: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
-	21, // 16: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 17: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
-	5,  // 18: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
-	11, // 19: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
-	13, // 20: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	13, // 21: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
-	15, // 22: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	17, // 23: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	6,  // 24: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	12, // 25: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	14, // 26: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	14, // 27: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
-	16, // 28: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	18, // 29: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	24, // [24:30] is the sub-list for method output_type
-	18, // [18:24] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	5,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
+	4,  // 2: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
+	8,  // 3: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
+	1,  // 4: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
+	20, // 5: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
+	2,  // 6: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
+	11, // 7: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
+	11, // 8: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
+	3,  // 9: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
+	21, // 10: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
+	10, // 11: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
+	21, // 12: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
+	10, // 13: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
+	21, // 14: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
+	10, // 15: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
+	21, // 16: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
+	21, // 17: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
+	22, // 18: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 19: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
+	6,  // 20: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
+	12, // 21: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
+	14, // 22: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
+	14, // 23: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	16, // 24: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	18, // 25: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	7,  // 26: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	13, // 27: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	15, // 28: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	15, // 29: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	17, // 30: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	19, // 31: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	26, // [26:32] is the sub-list for method output_type
+	20, // [20:26] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_records_proto_init() }
@@ -1588,17 +1743,18 @@ func file_almanac_v1_records_proto_init() {
 	}
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_records_proto_msgTypes[0].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[5].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[9].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[6].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_records_proto_rawDesc), len(file_almanac_v1_records_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

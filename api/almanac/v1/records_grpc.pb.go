@@ -55,7 +55,8 @@ type RecordsClient interface {
 	// `steps` the permission to subscribe.
 	Describe(ctx context.Context, in *RecordsDescribeRequest, opts ...grpc.CallOption) (*RecordsDescribeResponse, error)
 	// Signal stores a value once for all groups of an event, and ends their waits for its name. It
-	// fails with "not_found" if the event does not exist. It needs the permission to publish.
+	// fails with "not_found" if the event does not exist. It needs the permission to publish. Only a
+	// workflow can have several signals with one name.
 	Signal(ctx context.Context, in *RecordsSignalRequest, opts ...grpc.CallOption) (*RecordsSignalResponse, error)
 }
 
@@ -164,7 +165,8 @@ type RecordsServer interface {
 	// `steps` the permission to subscribe.
 	Describe(context.Context, *RecordsDescribeRequest) (*RecordsDescribeResponse, error)
 	// Signal stores a value once for all groups of an event, and ends their waits for its name. It
-	// fails with "not_found" if the event does not exist. It needs the permission to publish.
+	// fails with "not_found" if the event does not exist. It needs the permission to publish. Only a
+	// workflow can have several signals with one name.
 	Signal(context.Context, *RecordsSignalRequest) (*RecordsSignalResponse, error)
 	mustEmbedUnimplementedRecordsServer()
 }

@@ -36,6 +36,7 @@ var level5 = []string{
 	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes", "Group.RecordBytes",
 	"EventRead.Records", "EventReadReply.Records",
 	"Delivery.Unanswered", "Claim.Sequence", "SessionOpened.More", "SessionOpened.Stale",
+	"HeartbeatReply.Clock", "PlacementRequest.AdvanceTimeMS",
 }
 
 // flow are the fields that feature level 5 added for flow limits.

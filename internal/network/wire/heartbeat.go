@@ -94,6 +94,15 @@ type HeartbeatReply struct {
 	LowDisk, Silent []base.NodeID
 	// Wake lists sleeping replicas that must wake. It needs command.SleepLevel.
 	Wake []base.RangeID
+	// Clock lets the node check its wall clock. It is nil until the oracle has set its time.
+	Clock *MedianClock
+}
+
+// MedianClock bounds the median of the wall clocks of the system range's voters, in Unix
+// milliseconds. It is an interval, because the oracle's samples of those clocks arrive late.
+type MedianClock struct {
+	EarliestMS int64
+	LatestMS   int64
 }
 
 // Quotas lists the keyspaces that have reached their quotas.

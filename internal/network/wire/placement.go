@@ -52,6 +52,8 @@ type PlacementRequest struct {
 	Fits *Place
 	// Automatic lists restored range boundaries that may merge automatically.
 	Automatic *Boundaries
+	// AdvanceTimeMS moves the oracle's time forward to this Unix time, regardless of the clocks.
+	AdvanceTimeMS int64
 }
 
 // Boundaries lists the logical keys at which ranges start.

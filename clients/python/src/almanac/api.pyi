@@ -189,6 +189,8 @@ class Access:
     DeleteToken: _Method[DeleteTokenRequest, DeleteTokenResponse]
     ListTokens: _Method[ListTokensRequest, ListTokensResponse]
 
+# almanac/v1/level.proto
+
 # almanac/v1/backups.proto
 
 class BackupsBeginRequest(Message):
@@ -254,7 +256,8 @@ class BackupsEndRequest(Message):
     id: b.int
     node_ids: MutableSequence[b.int]
     saved_revision: b.int
-    def __init__(self, *, id: b.int | None = ..., node_ids: Iterable[b.int] | None = ..., saved_revision: b.int | None = ...) -> None: ...
+    interval_ms: b.int
+    def __init__(self, *, id: b.int | None = ..., node_ids: Iterable[b.int] | None = ..., saved_revision: b.int | None = ..., interval_ms: b.int | None = ...) -> None: ...
 
 class BackupsEndResponse(Message):
     def __init__(self) -> None: ...
@@ -285,7 +288,8 @@ class BackupsLoadRequest(Message):
     roles: MutableSequence[b.bytes]
     cluster_id: b.str
     abort: b.bool
-    def __init__(self, *, revision: b.int | None = ..., targets: Iterable[BackupTarget] | None = ..., records: b.bytes | None = ..., open: b.bool | None = ..., resume: b.bool | None = ..., check: b.bool | None = ..., users: Iterable[b.bytes] | None = ..., roles: Iterable[b.bytes] | None = ..., cluster_id: b.str | None = ..., abort: b.bool | None = ...) -> None: ...
+    advance_time: b.bool
+    def __init__(self, *, revision: b.int | None = ..., targets: Iterable[BackupTarget] | None = ..., records: b.bytes | None = ..., open: b.bool | None = ..., resume: b.bool | None = ..., check: b.bool | None = ..., users: Iterable[b.bytes] | None = ..., roles: Iterable[b.bytes] | None = ..., cluster_id: b.str | None = ..., abort: b.bool | None = ..., advance_time: b.bool | None = ...) -> None: ...
 
 class BackupsLoadResponse(Message):
     targets: MutableSequence[BackupTarget]
@@ -341,8 +345,6 @@ class Error(Message):
     message: b.str
     detail: ErrorDetail
     def __init__(self, *, code: b.int | None = ..., message: b.str | None = ..., detail: ErrorDetail | None = ...) -> None: ...
-
-# almanac/v1/level.proto
 
 # almanac/v1/compare.proto
 
@@ -505,7 +507,8 @@ class ListTopicsRequest(Message):
     contains: b.str
     after: b.str
     limit: b.int
-    def __init__(self, *, contains: b.str | None = ..., after: b.str | None = ..., limit: b.int | None = ...) -> None: ...
+    with_group: b.str
+    def __init__(self, *, contains: b.str | None = ..., after: b.str | None = ..., limit: b.int | None = ..., with_group: b.str | None = ...) -> None: ...
 
 class ListTopicsResponse(Message):
     topics: MutableSequence[Topic]
@@ -861,7 +864,8 @@ class EventsCancelRequest(Message):
     topic: b.str
     events: MutableSequence[EventRef]
     request_id: RequestId
-    def __init__(self, *, topic: b.str | None = ..., events: Iterable[EventRef] | None = ..., request_id: RequestId | None = ...) -> None: ...
+    force: b.bool
+    def __init__(self, *, topic: b.str | None = ..., events: Iterable[EventRef] | None = ..., request_id: RequestId | None = ..., force: b.bool | None = ...) -> None: ...
 
 class EventsCancelResponse(Message):
     results: MutableSequence[EventChange]
@@ -1157,7 +1161,8 @@ class StatusResponse(Message):
     last_backup_ms: b.int
     upgrade: Upgrade
     advice: MutableSequence[b.str]
-    def __init__(self, *, cluster_id: b.str | None = ..., nodes_alive: b.int | None = ..., nodes_total: b.int | None = ..., ranges: b.int | None = ..., ranges_below_target: b.int | None = ..., ranges_without_leader: b.int | None = ..., oracle: b.int | None = ..., oracle_node_id: b.int | None = ..., revision: b.int | None = ..., node: NodeStatus | None = ..., problems: Iterable[b.str] | None = ..., last_backup_ms: b.int | None = ..., upgrade: Upgrade | None = ..., advice: Iterable[b.str] | None = ...) -> None: ...
+    awaits_restore: b.bool
+    def __init__(self, *, cluster_id: b.str | None = ..., nodes_alive: b.int | None = ..., nodes_total: b.int | None = ..., ranges: b.int | None = ..., ranges_below_target: b.int | None = ..., ranges_without_leader: b.int | None = ..., oracle: b.int | None = ..., oracle_node_id: b.int | None = ..., revision: b.int | None = ..., node: NodeStatus | None = ..., problems: Iterable[b.str] | None = ..., last_backup_ms: b.int | None = ..., upgrade: Upgrade | None = ..., advice: Iterable[b.str] | None = ..., awaits_restore: b.bool | None = ...) -> None: ...
 
 class Upgrade(Message):
     state: b.str
@@ -1218,7 +1223,8 @@ class GroupOverview(Message):
     state: b.int
     last_dead_ms: b.int
     ready_since_ms: b.int
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., lag: b.int | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., last_dead_ms: b.int | None = ..., ready_since_ms: b.int | None = ...) -> None: ...
+    failed: b.int
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., lag: b.int | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., last_dead_ms: b.int | None = ..., ready_since_ms: b.int | None = ..., failed: b.int | None = ...) -> None: ...
 
 class Series(Message):
     metric: b.str
@@ -1703,6 +1709,7 @@ JOB_STATE_PENDING: Final = 4
 JOB_STATE_READY: Final = 5
 JOB_STATE_BACKOFF: Final = 6
 JOB_STATE_SNOOZED: Final = 7
+JOB_STATE_SUCCEEDED: Final = 8
 JOB_ACTION_UNSPECIFIED: Final = 0
 JOB_ACTION_RETRY: Final = 1
 JOB_ACTION_CANCEL: Final = 2
@@ -1735,7 +1742,9 @@ class Job(Message):
     died_ms: b.int
     number: b.int
     failed_ms: b.int
-    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ..., failed_ms: b.int | None = ...) -> None: ...
+    cancelling: b.bool
+    ended_ms: b.int
+    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ..., failed_ms: b.int | None = ..., cancelling: b.bool | None = ..., ended_ms: b.int | None = ...) -> None: ...
 
 class JobsListRequest(Message):
     topic: b.str
@@ -1775,7 +1784,8 @@ class JobsCountResponse(Message):
     count: b.int
     errors: MutableSequence[JobErrorGroup]
     token: b.bytes
-    def __init__(self, *, count: b.int | None = ..., errors: Iterable[JobErrorGroup] | None = ..., token: b.bytes | None = ...) -> None: ...
+    snoozed: b.int
+    def __init__(self, *, count: b.int | None = ..., errors: Iterable[JobErrorGroup] | None = ..., token: b.bytes | None = ..., snoozed: b.int | None = ...) -> None: ...
 
 class JobErrorGroup(Message):
     pattern: b.str
@@ -1792,14 +1802,16 @@ class JobsChangeRequest(Message):
     action: b.int
     dry_run: b.bool
     rate: b.int
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., action: b.int | None = ..., dry_run: b.bool | None = ..., rate: b.int | None = ...) -> None: ...
+    force: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., action: b.int | None = ..., dry_run: b.bool | None = ..., rate: b.int | None = ..., force: b.bool | None = ...) -> None: ...
 
 class JobsChangeResponse(Message):
     changed: b.int
     left: MutableSequence[JobsLeft]
     token: b.bytes
     start_token: b.bytes
-    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ...) -> None: ...
+    cancelling: b.int
+    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ..., cancelling: b.int | None = ...) -> None: ...
 
 class JobsLeft(Message):
     reason: b.str
@@ -1919,6 +1931,7 @@ RECORD_ACTION_WAIT: Final = 3
 RECORD_ACTION_SUSPEND: Final = 4
 RECORD_ACTION_PROGRESS: Final = 5
 RECORD_ACTION_FINISH: Final = 6
+RECORD_ACTION_CANCEL: Final = 7
 RECORD_OUTCOME_UNSPECIFIED: Final = 0
 RECORD_OUTCOME_DONE: Final = 1
 RECORD_OUTCOME_DUPLICATE: Final = 2
@@ -1952,7 +1965,15 @@ class RecordWrite(Message):
     value: b.bytes
     duration_ms: b.int
     awaited: MutableSequence[b.str]
-    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ...) -> None: ...
+    suspension: WorkflowSuspension
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ...) -> None: ...
+
+class WorkflowSuspension(Message):
+    steps: b.int
+    signals: b.int
+    cancelling: b.bool
+    until_ms: b.int
+    def __init__(self, *, steps: b.int | None = ..., signals: b.int | None = ..., cancelling: b.bool | None = ..., until_ms: b.int | None = ...) -> None: ...
 
 class RecordsWriteRequest(Message):
     topic: b.str
@@ -1990,7 +2011,9 @@ class JobRecord(Message):
     key: b.str
     steps: MutableSequence[JobStep]
     signals: MutableSequence[JobStep]
-    def __init__(self, *, index: b.int | None = ..., status: b.int | None = ..., result: b.bytes | None = ..., progress: b.bytes | None = ..., error: b.str | None = ..., failures: b.int | None = ..., next_ms: b.int | None = ..., ended_ms: b.int | None = ..., now_ms: b.int | None = ..., key: b.str | None = ..., steps: Iterable[JobStep] | None = ..., signals: Iterable[JobStep] | None = ...) -> None: ...
+    cancelling: b.bool
+    signal_count: b.int
+    def __init__(self, *, index: b.int | None = ..., status: b.int | None = ..., result: b.bytes | None = ..., progress: b.bytes | None = ..., error: b.str | None = ..., failures: b.int | None = ..., next_ms: b.int | None = ..., ended_ms: b.int | None = ..., now_ms: b.int | None = ..., key: b.str | None = ..., steps: Iterable[JobStep] | None = ..., signals: Iterable[JobStep] | None = ..., cancelling: b.bool | None = ..., signal_count: b.int | None = ...) -> None: ...
 
 class JobStep(Message):
     name: b.str
@@ -2004,7 +2027,8 @@ class RecordsLoadRequest(Message):
     topic: b.str
     group: b.str
     events: MutableSequence[EventRef]
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ...) -> None: ...
+    summary: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ..., summary: b.bool | None = ...) -> None: ...
 
 class RecordsLoadResponse(Message):
     records: MutableSequence[JobRecord]
@@ -2027,11 +2051,13 @@ class RecordsDescribeRequest(Message):
     group: b.str
     event: EventRef
     steps: b.bool
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., event: EventRef | None = ..., steps: b.bool | None = ...) -> None: ...
+    any_ordering_key: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., event: EventRef | None = ..., steps: b.bool | None = ..., any_ordering_key: b.bool | None = ...) -> None: ...
 
 class RecordsDescribeResponse(Message):
     record: JobRecord
-    def __init__(self, *, record: JobRecord | None = ...) -> None: ...
+    matches: MutableSequence[EventRef]
+    def __init__(self, *, record: JobRecord | None = ..., matches: Iterable[EventRef] | None = ...) -> None: ...
 
 class RecordsSignalRequest(Message):
     topic: b.str

@@ -8,6 +8,7 @@ import type { Error } from "./error_pb.js";
 import { file_almanac_v1_error } from "./error_pb.js";
 import type { EventRef } from "./events_pb.js";
 import { file_almanac_v1_events } from "./events_pb.js";
+import { file_almanac_v1_level } from "./level_pb.js";
 import type { RequestId } from "./request_pb.js";
 import { file_almanac_v1_request } from "./request_pb.js";
 import type { Message } from "@bufbuild/protobuf";
@@ -16,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/records.proto.
  */
 export const file_almanac_v1_records: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEiswEKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAlCCAoGX3ZhbHVlQg4KDF9kdXJhdGlvbl9tcyJcChNSZWNvcmRzV3JpdGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEicKBndyaXRlcxgDIAMoCzIXLmFsbWFuYWMudjEuUmVjb3JkV3JpdGUiQgoUUmVjb3Jkc1dyaXRlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLmFsbWFuYWMudjEuUmVjb3JkV3JpdHRlbiJdCg1SZWNvcmRXcml0dGVuEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUSIAoFZXJyb3IYAiABKAsyES5hbG1hbmFjLnYxLkVycm9yIlkKB1R4blN0ZXASDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSEwoLZGVsaXZlcnlfaWQYAyABKAkSDAoEbmFtZRgEIAEoCRINCgV2YWx1ZRgFIAEoDCKeAgoJSm9iUmVjb3JkEg0KBWluZGV4GAEgASgNEiUKBnN0YXR1cxgCIAEoDjIVLmFsbWFuYWMudjEuSm9iU3RhdHVzEhMKBnJlc3VsdBgDIAEoDEgAiAEBEhAKCHByb2dyZXNzGAQgASgMEg0KBWVycm9yGAUgASgJEhAKCGZhaWx1cmVzGAYgASgNEg8KB25leHRfbXMYByABKAMSEAoIZW5kZWRfbXMYCCABKAMSDgoGbm93X21zGAkgASgDEgsKA2tleRgKIAEoCRIiCgVzdGVwcxgLIAMoCzITLmFsbWFuYWMudjEuSm9iU3RlcBIkCgdzaWduYWxzGAwgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwQgkKB19yZXN1bHQibQoHSm9iU3RlcBIMCgRuYW1lGAEgASgJEiQKBXN0YXRlGAIgASgOMhUuYWxtYW5hYy52MS5TdGVwU3RhdGUSDQoFdmFsdWUYAyABKAwSDQoFYXRfbXMYBCABKAMSEAoIdW50aWxfbXMYBSABKAMiWAoSUmVjb3Jkc0xvYWRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiQKBmV2ZW50cxgDIAMoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYiPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQiewoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBAUIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCJqChZSZWNvcmRzRGVzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZhINCgVzdGVwcxgEIAEoCCJAChdSZWNvcmRzRGVzY3JpYmVSZXNwb25zZRIlCgZyZWNvcmQYASABKAsyFS5hbG1hbmFjLnYxLkpvYlJlY29yZCKSAQoUUmVjb3Jkc1NpZ25hbFJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoFZXZlbnQYAiABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEgwKBG5hbWUYAyABKAkSDQoFdmFsdWUYBCABKAwSKQoKcmVxdWVzdF9pZBgFIAEoCzIVLmFsbWFuYWMudjEuUmVxdWVzdElkIkMKFVJlY29yZHNTaWduYWxSZXNwb25zZRIqCgdvdXRjb21lGAEgASgOMhkuYWxtYW5hYy52MS5SZWNvcmRPdXRjb21lKscBCgxSZWNvcmRBY3Rpb24SHQoZUkVDT1JEX0FDVElPTl9VTlNQRUNJRklFRBAAEhYKElJFQ09SRF9BQ1RJT05fU1RFUBABEhcKE1JFQ09SRF9BQ1RJT05fU0xFRVAQAhIWChJSRUNPUkRfQUNUSU9OX1dBSVQQAxIZChVSRUNPUkRfQUNUSU9OX1NVU1BFTkQQBBIaChZSRUNPUkRfQUNUSU9OX1BST0dSRVNTEAUSGAoUUkVDT1JEX0FDVElPTl9GSU5JU0gQBirVAQoNUmVjb3JkT3V0Y29tZRIeChpSRUNPUkRfT1VUQ09NRV9VTlNQRUNJRklFRBAAEhcKE1JFQ09SRF9PVVRDT01FX0RPTkUQARIcChhSRUNPUkRfT1VUQ09NRV9EVVBMSUNBVEUQAhIaChZSRUNPUkRfT1VUQ09NRV9XQUlUSU5HEAMSGgoWUkVDT1JEX09VVENPTUVfRUxBUFNFRBAEEhwKGFJFQ09SRF9PVVRDT01FX1NJR05BTExFRBAFEhcKE1JFQ09SRF9PVVRDT01FX0xBVEUQBiqXAgoJSm9iU3RhdHVzEhoKFkpPQl9TVEFUVVNfVU5TUEVDSUZJRUQQABIWChJKT0JfU1RBVFVTX1BFTkRJTkcQARIUChBKT0JfU1RBVFVTX1JFQURZEAISFgoSSk9CX1NUQVRVU19SVU5OSU5HEAMSFgoSSk9CX1NUQVRVU19CQUNLT0ZGEAQSFgoSSk9CX1NUQVRVU19TTk9PWkVEEAUSGAoUSk9CX1NUQVRVU19TVUNDRUVERUQQBhITCg9KT0JfU1RBVFVTX0RFQUQQBxIYChRKT0JfU1RBVFVTX0NBTkNFTExFRBAIEhcKE0pPQl9TVEFUVVNfRklOSVNIRUQQCRIWChJKT0JfU1RBVFVTX1VOS05PV04QCiq3AQoJU3RlcFN0YXRlEhoKFlNURVBfU1RBVEVfVU5TUEVDSUZJRUQQABITCg9TVEVQX1NUQVRFX0RPTkUQARIXChNTVEVQX1NUQVRFX1NMRUVQSU5HEAISFAoQU1RFUF9TVEFURV9TTEVQVBADEhYKElNURVBfU1RBVEVfV0FJVElORxAEEhgKFFNURVBfU1RBVEVfU0lHTkFMTEVEEAUSGAoUU1RFUF9TVEFURV9USU1FRF9PVVQQBjLfAwoHUmVjb3JkcxJKCgVXcml0ZRIfLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc1dyaXRlUmVzcG9uc2USRwoETG9hZBIeLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXF1ZXN0Gh8uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlc3BvbnNlEkoKBUF3YWl0Eh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZRJPCghBd2FpdEFsbBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2UwARJTCghEZXNjcmliZRIiLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBojLmFsbWFuYWMudjEuUmVjb3Jkc0Rlc2NyaWJlUmVzcG9uc2USTQoGU2lnbmFsEiAuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVxdWVzdBohLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_request]);
+  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi7wEKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgdCCAoGX3ZhbHVlQg4KDF9kdXJhdGlvbl9tcyJaChJXb3JrZmxvd1N1c3BlbnNpb24SDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAEoDRISCgpjYW5jZWxsaW5nGAMgASgIEhAKCHVudGlsX21zGAQgASgDIlwKE1JlY29yZHNXcml0ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJwoGd3JpdGVzGAMgAygLMhcuYWxtYW5hYy52MS5SZWNvcmRXcml0ZSJCChRSZWNvcmRzV3JpdGVSZXNwb25zZRIqCgdyZXN1bHRzGAEgAygLMhkuYWxtYW5hYy52MS5SZWNvcmRXcml0dGVuIl0KDVJlY29yZFdyaXR0ZW4SKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZRIgCgVlcnJvchgCIAEoCzIRLmFsbWFuYWMudjEuRXJyb3IiWQoHVHhuU3RlcBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRITCgtkZWxpdmVyeV9pZBgDIAEoCRIMCgRuYW1lGAQgASgJEg0KBXZhbHVlGAUgASgMIsgCCglKb2JSZWNvcmQSDQoFaW5kZXgYASABKA0SJQoGc3RhdHVzGAIgASgOMhUuYWxtYW5hYy52MS5Kb2JTdGF0dXMSEwoGcmVzdWx0GAMgASgMSACIAQESEAoIcHJvZ3Jlc3MYBCABKAwSDQoFZXJyb3IYBSABKAkSEAoIZmFpbHVyZXMYBiABKA0SDwoHbmV4dF9tcxgHIAEoAxIQCghlbmRlZF9tcxgIIAEoAxIOCgZub3dfbXMYCSABKAMSCwoDa2V5GAogASgJEiIKBXN0ZXBzGAsgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEiQKB3NpZ25hbHMYDCADKAsyEy5hbG1hbmFjLnYxLkpvYlN0ZXASEgoKY2FuY2VsbGluZxgNIAEoCBIUCgxzaWduYWxfY291bnQYDiABKA1CCQoHX3Jlc3VsdCJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQiewoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBAUIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIpIBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQiQwoVUmVjb3Jkc1NpZ25hbFJlc3BvbnNlEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUq4QEKDFJlY29yZEFjdGlvbhIdChlSRUNPUkRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFgoSUkVDT1JEX0FDVElPTl9TVEVQEAESFwoTUkVDT1JEX0FDVElPTl9TTEVFUBACEhYKElJFQ09SRF9BQ1RJT05fV0FJVBADEhkKFVJFQ09SRF9BQ1RJT05fU1VTUEVORBAEEhoKFlJFQ09SRF9BQ1RJT05fUFJPR1JFU1MQBRIYChRSRUNPUkRfQUNUSU9OX0ZJTklTSBAGEhgKFFJFQ09SRF9BQ1RJT05fQ0FOQ0VMEAcq1QEKDVJlY29yZE91dGNvbWUSHgoaUkVDT1JEX09VVENPTUVfVU5TUEVDSUZJRUQQABIXChNSRUNPUkRfT1VUQ09NRV9ET05FEAESHAoYUkVDT1JEX09VVENPTUVfRFVQTElDQVRFEAISGgoWUkVDT1JEX09VVENPTUVfV0FJVElORxADEhoKFlJFQ09SRF9PVVRDT01FX0VMQVBTRUQQBBIcChhSRUNPUkRfT1VUQ09NRV9TSUdOQUxMRUQQBRIXChNSRUNPUkRfT1VUQ09NRV9MQVRFEAYqlwIKCUpvYlN0YXR1cxIaChZKT0JfU1RBVFVTX1VOU1BFQ0lGSUVEEAASFgoSSk9CX1NUQVRVU19QRU5ESU5HEAESFAoQSk9CX1NUQVRVU19SRUFEWRACEhYKEkpPQl9TVEFUVVNfUlVOTklORxADEhYKEkpPQl9TVEFUVVNfQkFDS09GRhAEEhYKEkpPQl9TVEFUVVNfU05PT1pFRBAFEhgKFEpPQl9TVEFUVVNfU1VDQ0VFREVEEAYSEwoPSk9CX1NUQVRVU19ERUFEEAcSGAoUSk9CX1NUQVRVU19DQU5DRUxMRUQQCBIXChNKT0JfU1RBVFVTX0ZJTklTSEVEEAkSFgoSSk9CX1NUQVRVU19VTktOT1dOEAoqtwEKCVN0ZXBTdGF0ZRIaChZTVEVQX1NUQVRFX1VOU1BFQ0lGSUVEEAASEwoPU1RFUF9TVEFURV9ET05FEAESFwoTU1RFUF9TVEFURV9TTEVFUElORxACEhQKEFNURVBfU1RBVEVfU0xFUFQQAxIWChJTVEVQX1NUQVRFX1dBSVRJTkcQBBIYChRTVEVQX1NUQVRFX1NJR05BTExFRBAFEhgKFFNURVBfU1RBVEVfVElNRURfT1VUEAYy3wMKB1JlY29yZHMSSgoFV3JpdGUSHy5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlc3BvbnNlEkcKBExvYWQSHi5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVxdWVzdBofLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXNwb25zZRJKCgVBd2FpdBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2USTwoIQXdhaXRBbGwSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlMAESUwoIRGVzY3JpYmUSIi5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlcXVlc3QaIy5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlc3BvbnNlEk0KBlNpZ25hbBIgLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlcXVlc3QaIS5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -66,6 +67,13 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
    * @generated from field: repeated string awaited = 6;
    */
   awaited: string[];
+
+  /**
+   * Suspends a workflow, instead of `awaited` and duration_ms.
+   *
+   * @generated from field: almanac.v1.WorkflowSuspension suspension = 7;
+   */
+  suspension?: WorkflowSuspension | undefined;
 };
 
 /**
@@ -74,6 +82,49 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
  */
 export const RecordWriteSchema: GenMessage<RecordWrite> = /*@__PURE__*/
   messageDesc(file_almanac_v1_records, 0);
+
+/**
+ * WorkflowSuspension states what a workflow's attempt has seen. The suspension ends as soon as the
+ * record has more steps or signals, or a cancel that the attempt has not seen.
+ *
+ * @generated from message almanac.v1.WorkflowSuspension
+ */
+export type WorkflowSuspension = Message<"almanac.v1.WorkflowSuspension"> & {
+  /**
+   * The number of steps in the record.
+   *
+   * @generated from field: uint32 steps = 1;
+   */
+  steps: number;
+
+  /**
+   * The number of signals.
+   *
+   * @generated from field: uint32 signals = 2;
+   */
+  signals: number;
+
+  /**
+   * Whether the record was cancelling.
+   *
+   * @generated from field: bool cancelling = 3;
+   */
+  cancelling: boolean;
+
+  /**
+   * When the suspension ends at the latest; 0 if there is no such time. It never exceeds 365 days.
+   *
+   * @generated from field: int64 until_ms = 4;
+   */
+  untilMs: bigint;
+};
+
+/**
+ * Describes the message almanac.v1.WorkflowSuspension.
+ * Use `create(WorkflowSuspensionSchema)` to create a new message.
+ */
+export const WorkflowSuspensionSchema: GenMessage<WorkflowSuspension> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_records, 1);
 
 /**
  * RecordsWriteRequest changes the records of one group's jobs.
@@ -108,7 +159,7 @@ export type RecordsWriteRequest = Message<"almanac.v1.RecordsWriteRequest"> & {
  * Use `create(RecordsWriteRequestSchema)` to create a new message.
  */
 export const RecordsWriteRequestSchema: GenMessage<RecordsWriteRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 1);
+  messageDesc(file_almanac_v1_records, 2);
 
 /**
  * RecordsWriteResponse is the response to RecordsWriteRequest.
@@ -129,7 +180,7 @@ export type RecordsWriteResponse = Message<"almanac.v1.RecordsWriteResponse"> & 
  * Use `create(RecordsWriteResponseSchema)` to create a new message.
  */
 export const RecordsWriteResponseSchema: GenMessage<RecordsWriteResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 2);
+  messageDesc(file_almanac_v1_records, 3);
 
 /**
  * RecordWritten is the result of one write.
@@ -157,7 +208,7 @@ export type RecordWritten = Message<"almanac.v1.RecordWritten"> & {
  * Use `create(RecordWrittenSchema)` to create a new message.
  */
 export const RecordWrittenSchema: GenMessage<RecordWritten> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 3);
+  messageDesc(file_almanac_v1_records, 4);
 
 /**
  * TxnStep stores a step in a transaction. If the name is taken or the job has ended, the whole
@@ -207,7 +258,7 @@ export type TxnStep = Message<"almanac.v1.TxnStep"> & {
  * Use `create(TxnStepSchema)` to create a new message.
  */
 export const TxnStepSchema: GenMessage<TxnStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 4);
+  messageDesc(file_almanac_v1_records, 5);
 
 /**
  * JobRecord is what the cluster knows about one job.
@@ -300,6 +351,20 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
    * @generated from field: repeated almanac.v1.JobStep signals = 12;
    */
   signals: JobStep[];
+
+  /**
+   * The job is a started workflow that was asked to cancel, and has not ended.
+   *
+   * @generated from field: bool cancelling = 13;
+   */
+  cancelling: boolean;
+
+  /**
+   * The number of the event's signals. Only a Load with `summary` sets it.
+   *
+   * @generated from field: uint32 signal_count = 14;
+   */
+  signalCount: number;
 };
 
 /**
@@ -307,7 +372,7 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
  * Use `create(JobRecordSchema)` to create a new message.
  */
 export const JobRecordSchema: GenMessage<JobRecord> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 5);
+  messageDesc(file_almanac_v1_records, 6);
 
 /**
  * JobStep is a step, sleep, wait or signal.
@@ -356,7 +421,7 @@ export type JobStep = Message<"almanac.v1.JobStep"> & {
  * Use `create(JobStepSchema)` to create a new message.
  */
 export const JobStepSchema: GenMessage<JobStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 6);
+  messageDesc(file_almanac_v1_records, 7);
 
 /**
  * RecordsLoadRequest asks for whole records.
@@ -384,6 +449,13 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
    * @generated from field: repeated almanac.v1.EventRef events = 3;
    */
   events: EventRef[];
+
+  /**
+   * Omit the steps and signals. A running workflow uses this to notice signals and cancels.
+   *
+   * @generated from field: bool summary = 4;
+   */
+  summary: boolean;
 };
 
 /**
@@ -391,7 +463,7 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
  * Use `create(RecordsLoadRequestSchema)` to create a new message.
  */
 export const RecordsLoadRequestSchema: GenMessage<RecordsLoadRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 7);
+  messageDesc(file_almanac_v1_records, 8);
 
 /**
  * RecordsLoadResponse is the response to RecordsLoadRequest.
@@ -413,7 +485,7 @@ export type RecordsLoadResponse = Message<"almanac.v1.RecordsLoadResponse"> & {
  * Use `create(RecordsLoadResponseSchema)` to create a new message.
  */
 export const RecordsLoadResponseSchema: GenMessage<RecordsLoadResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 8);
+  messageDesc(file_almanac_v1_records, 9);
 
 /**
  * RecordsAwaitRequest waits for the ends of jobs.
@@ -455,7 +527,7 @@ export type RecordsAwaitRequest = Message<"almanac.v1.RecordsAwaitRequest"> & {
  * Use `create(RecordsAwaitRequestSchema)` to create a new message.
  */
 export const RecordsAwaitRequestSchema: GenMessage<RecordsAwaitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 9);
+  messageDesc(file_almanac_v1_records, 10);
 
 /**
  * RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -483,7 +555,7 @@ export type RecordsAwaitResponse = Message<"almanac.v1.RecordsAwaitResponse"> & 
  * Use `create(RecordsAwaitResponseSchema)` to create a new message.
  */
 export const RecordsAwaitResponseSchema: GenMessage<RecordsAwaitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 10);
+  messageDesc(file_almanac_v1_records, 11);
 
 /**
  * RecordsDescribeRequest asks for one job.
@@ -518,6 +590,14 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
    * @generated from field: bool steps = 4;
    */
   steps: boolean;
+
+  /**
+   * Look for the message ID in all partitions, and describe the match that is due last. The event
+   * must then have only a message ID.
+   *
+   * @generated from field: bool any_ordering_key = 5;
+   */
+  anyOrderingKey: boolean;
 };
 
 /**
@@ -525,7 +605,7 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
  * Use `create(RecordsDescribeRequestSchema)` to create a new message.
  */
 export const RecordsDescribeRequestSchema: GenMessage<RecordsDescribeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 11);
+  messageDesc(file_almanac_v1_records, 12);
 
 /**
  * RecordsDescribeResponse is the response to RecordsDescribeRequest.
@@ -539,6 +619,13 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
    * @generated from field: almanac.v1.JobRecord record = 1;
    */
   record?: JobRecord | undefined;
+
+  /**
+   * With any_ordering_key: the partition and position of each match, the described one first.
+   *
+   * @generated from field: repeated almanac.v1.EventRef matches = 2;
+   */
+  matches: EventRef[];
 };
 
 /**
@@ -546,7 +633,7 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
  * Use `create(RecordsDescribeResponseSchema)` to create a new message.
  */
 export const RecordsDescribeResponseSchema: GenMessage<RecordsDescribeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 12);
+  messageDesc(file_almanac_v1_records, 13);
 
 /**
  * RecordsSignalRequest sends a signal.
@@ -595,7 +682,7 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
  * Use `create(RecordsSignalRequestSchema)` to create a new message.
  */
 export const RecordsSignalRequestSchema: GenMessage<RecordsSignalRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 13);
+  messageDesc(file_almanac_v1_records, 14);
 
 /**
  * RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -616,7 +703,7 @@ export type RecordsSignalResponse = Message<"almanac.v1.RecordsSignalResponse"> 
  * Use `create(RecordsSignalResponseSchema)` to create a new message.
  */
 export const RecordsSignalResponseSchema: GenMessage<RecordsSignalResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 14);
+  messageDesc(file_almanac_v1_records, 15);
 
 /**
  * RecordAction is the kind of a write.
@@ -674,6 +761,14 @@ export enum RecordAction {
    * @generated from enum value: RECORD_ACTION_FINISH = 6;
    */
   FINISH = 6,
+
+  /**
+   * End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED. It needs feature
+   * level 7.
+   *
+   * @generated from enum value: RECORD_ACTION_CANCEL = 7;
+   */
+  CANCEL = 7,
 }
 
 /**
@@ -967,7 +1062,8 @@ export const Records: GenService<{
   },
   /**
    * Signal stores a value once for all groups of an event, and ends their waits for its name. It
-   * fails with "not_found" if the event does not exist. It needs the permission to publish.
+   * fails with "not_found" if the event does not exist. It needs the permission to publish. Only a
+   * workflow can have several signals with one name.
    *
    * @generated from rpc almanac.v1.Records.Signal
    */
