@@ -11,13 +11,14 @@ import (
 
 // Clients in other languages are written from the manual.
 func TestManualListsTheRetryRules(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/developing/errors-and-retries.md")
+	page, err := os.ReadFile("../../../docs/internals/writing-a-client.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	scopes := map[string]scope{"always": always, "never": never, "if repeatable or not sent": ifRepeatable}
 	documented := make(map[rpcerr.Reason]rule)
 	_, section, _ := strings.Cut(string(page), "## How a client retries")
+	section, _, _ = strings.Cut(section, "\n## ")
 	for line := range strings.Lines(section) {
 		if cells := strings.Split(strings.Trim(line, "| \n"), " | "); strings.HasPrefix(line, "| `") {
 			for reason := range strings.SplitSeq(strings.ReplaceAll(cells[0], "`", ""), ", ") {

@@ -1,4 +1,4 @@
-"""The retry rules of docs/developing/errors-and-retries.md."""
+"""The retry rules of docs/internals/writing-a-client.md."""
 
 import asyncio
 import enum
