@@ -53,6 +53,20 @@ export function decodeStored<T>(bytes: Uint8Array | undefined): T {
   return value;
 }
 
+export function jsonBytes(value: object): number {
+  return Buffer.byteLength(JSON.stringify(value));
+}
+
+/** Returns how many of the first items fit into a JSON array of `maxBytes`. The first one always counts. */
+export function countFitting(items: readonly object[], maxBytes: number): number {
+  let bytes = 1;
+  for (const [i, item] of items.entries()) {
+    bytes += jsonBytes(item) + 1;
+    if (i > 0 && bytes > maxBytes) return i;
+  }
+  return items.length;
+}
+
 const stringOrNumber = /"[^"\\]*(?:\\.[^"\\]*)*"|\d[\d.eE+-]*/g;
 
 /** Other languages send 64-bit IDs as numbers, and a rounded ID would name another object. */

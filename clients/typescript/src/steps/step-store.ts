@@ -4,9 +4,8 @@ import { encodeStored } from "../core/stored.js";
 import { noBytes } from "../core/values.js";
 import { GiveUp } from "../core/verdicts.js";
 import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } from "../gen/almanac/v1/records_pb.js";
-import { type Transaction, type TransactionRun, transact } from "../transactions/transaction.js";
-import type { Connection } from "../transport/connection.js";
-import { isOutage } from "../transport/retry.js";
+import type { Transaction } from "../transactions/transaction.js";
+import { commitStep } from "./commit.js";
 import type { HeldJob, RecordChange } from "./held-job.js";
 import { markPermanent } from "./permanent.js";
 
@@ -65,8 +64,7 @@ export class StepStore {
   async step(name: string, run: (idempotencyKey: string) => unknown): Promise<Uint8Array> {
     const stored = this.stored(name);
     if (stored) return stored;
-    const key = `${this.#key}-${createHash("sha256").update(name).digest("hex").slice(0, 16)}`;
-    const value = encodeStep(name, await run(key));
+    const value = encodeStep(name, await run(idempotencyKey(this.#key, name)));
     const outcome = await this.#write({ action: RecordAction.STEP, name, value });
     if (outcome === RecordOutcome.DONE) return value;
     await this.#reload();
@@ -76,7 +74,11 @@ export class StepStore {
   async transaction(name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
     const stored = this.stored(name);
     if (stored) return stored;
-    const outcome = await this.#job.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    const outcome = await commitStep(this.#job, {
+      keyspace: this.#keyspace,
+      run: async (tx) => ({ name, value: encodeStep(name, await run(tx)) }),
+      findStored: () => this.#reload().then(() => this.stored(name)),
+    });
     if ("error" in outcome) throw outcome.error;
     this.#job.failures = 0;
     return outcome;
@@ -113,37 +115,6 @@ export class StepStore {
     return outcome;
   }
 
-  /** Throws an outage, so that it is retried, but returns an error that fails the step. */
-  async #commit(
-    connection: Connection,
-    name: string,
-    run: (tx: Transaction) => unknown,
-  ): Promise<Uint8Array | { error: unknown }> {
-    let latest: TransactionRun | undefined;
-    const body = async (tx: TransactionRun): Promise<Uint8Array> => {
-      latest = tx;
-      const value = encodeStep(name, await run(tx));
-      tx.step({ ...this.#job.receipt, name, value });
-      return value;
-    };
-    try {
-      return await transact(connection, this.#keyspace, body, { signal: this.#job.abort.signal });
-    } catch (error) {
-      this.#job.abort.signal.throwIfAborted();
-      const refused = error instanceof AlmanacError ? error.refused : undefined;
-      if (refused?.index === 0 && refused.answer === "late") throw this.#job.lose("its delivery has ended");
-      // If the step has committed before, the cluster refuses it, unless the function has already
-      // failed because it has read that commit's writes.
-      await this.#reload();
-      const stored = this.stored(name);
-      if (stored) return stored;
-      const cause = latest?.lastError;
-      if (isOutage(cause) && underlyingReason(cause) !== "quota_exceeded") throw cause;
-      if (underlyingReason(cause) === "too_large") markPermanent(cause);
-      return { error };
-    }
-  }
-
   #find(name: string, kind: Kind): JobStep | undefined {
     const step = this.#steps.get(name);
     if (step && kinds[step.state] !== kind) throw otherKind(name, kind);
@@ -159,6 +130,10 @@ export class StepStore {
     for (const step of steps) this.#steps.set(step.name, step);
     for (const { name, value } of signals) this.#signals.set(name, value);
   }
+}
+
+export function idempotencyKey(jobKey: string, name: string): string {
+  return `${jobKey}-${createHash("sha256").update(name).digest("hex").slice(0, 16)}`;
 }
 
 function otherKind(name: string, kind: Kind): AlmanacError {

@@ -1,6 +1,4 @@
-import { AsyncLocalStorage } from "node:async_hooks";
 import { onAbort } from "../core/abort.js";
-import { checkResult } from "../core/callbacks.js";
 import { nextTurn, settlesWithin } from "../core/clock.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
@@ -8,8 +6,10 @@ import { checkName, decodeStored } from "../core/stored.js";
 import { type Duration, delayMillis, millis, type Optional } from "../core/values.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
-import { type Children, runAll } from "./children.js";
+import type { Children } from "./batch.js";
+import { runAll } from "./children.js";
 import type { HeldJob, RecordChange } from "./held-job.js";
+import { checkNotNested, enclose } from "./nesting.js";
 import { checkLimit, isPermanent, markPermanent } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
 import { markHandled } from "./rejections.js";
@@ -37,8 +37,6 @@ const skips = {
       "in a concurrent branch, move the slow work that precedes it into a step",
   },
 };
-
-const enclosingStep = new AsyncLocalStorage<{ steps: Steps; name: string; running: boolean }>();
 
 /** Tracks the step-like calls of one attempt, which halts once. */
 export class Steps {
@@ -73,11 +71,11 @@ export class Steps {
   }
 
   step<T>(name: string, run: (idempotencyKey: string) => unknown): Promise<T> {
-    return this.#call(name, (record) => record.step(name, this.#enclose(name, run)), decodeStored<T>);
+    return this.#call(name, (record) => record.step(name, enclose(this, name, run)), decodeStored<T>);
   }
 
   transaction<T>(name: string, run: (tx: Transaction) => unknown): Promise<T> {
-    return this.#call(name, (record) => record.transaction(name, this.#enclose(name, run)), decodeStored<T>);
+    return this.#call(name, (record) => record.transaction(name, enclose(this, name, run)), decodeStored<T>);
   }
 
   sleep(name: string, duration: Duration): Promise<void> {
@@ -232,27 +230,11 @@ export class Steps {
   #claim(name: string): void {
     checkLimit(() => checkName(name));
     if (this.#job.signal.aborted) throw this.#job.signal.reason;
-    const outer = enclosingStep.getStore();
-    if (outer?.steps === this && outer.running) {
-      throw invalid(`"${name}" is inside the step "${outer.name}"`, "move it out of that step's function");
-    }
+    checkNotNested(this, name);
     if (this.#names.has(name)) {
       throw invalid(`the name "${name}" is used twice in one attempt`, "in a loop, add the index to the name");
     }
     this.#names.add(name);
-  }
-
-  /** Lets `#claim` detect a call inside a step, because a sleep there would wait for that step. */
-  #enclose<A>(name: string, run: (argument: A) => unknown): (argument: A) => Promise<unknown> {
-    if (typeof run !== "function") throw invalid(`the step "${name}" needs a function`);
-    return async (argument) => {
-      const step = { steps: this, name, running: true };
-      try {
-        return checkResult(await enclosingStep.run(step, run, argument));
-      } finally {
-        step.running = false;
-      }
-    };
   }
 }
 

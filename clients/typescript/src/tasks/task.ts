@@ -11,7 +11,7 @@ import {
   type Published,
   taskHeader,
 } from "../events/events.js";
-import type { Child } from "../steps/children.js";
+import type { Child } from "../steps/batch.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { Job } from "../worker/job.js";
 import { encodeArgs, group, newId } from "./format.js";

@@ -4,7 +4,7 @@ import { parseTraceparent, type SpanContext } from "../core/tracing.js";
 import type { Duration, Optional } from "../core/values.js";
 import { EventData, formatHandle, type Handle, taskHeader } from "../events/events.js";
 import type { Delivery } from "../gen/almanac/v1/events_pb.js";
-import type { Child, Children } from "../steps/children.js";
+import type { Child, Children } from "../steps/batch.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Steps } from "../steps/steps.js";
 import type { Transaction } from "../transactions/transaction.js";
