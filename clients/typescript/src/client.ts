@@ -12,6 +12,7 @@ import { AlmanacError, closedError, invalid, UnknownOutcomeError } from "./core/
 import { checkOptions, rejectUnknown } from "./core/options.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./core/values.js";
 import type {
+  CancelOptions,
   CancelOutcome,
   EventFilter,
   EventOptions,
@@ -267,9 +268,9 @@ export class Almanac implements AsyncDisposable {
     return results as Published[];
   }
 
-  async cancel(topic: string, event: EventRef, options?: CallOptions): Promise<CancelOutcome> {
+  async cancel(topic: string, event: EventRef, options?: CancelOptions & CallOptions): Promise<CancelOutcome> {
     checkOptions("cancel", options);
-    const request = { topic, events: [events.encodeRef(event)] };
+    const request = { topic, events: [events.encodeRef(event)], force: options?.force ?? false };
     const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
     return enumName(EventAnswer, results[0]?.answer ?? 0);
   }
@@ -363,8 +364,8 @@ export class Almanac implements AsyncDisposable {
   }
 
   /**
-   * Stores a value once for `job.waitFor` in all groups, whether or not they are waiting yet. It
-   * fails with "not_found" if the event does not exist.
+   * Stores a signal for a job, whether or not it is waiting yet. A workflow receives every signal, and
+   * other jobs only the first of each name. It fails with "not_found" if the event does not exist.
    */
   async sendSignal(
     topic: string,

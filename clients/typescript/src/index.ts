@@ -4,6 +4,7 @@ export type { Stored } from "./core/stored.js";
 export type { Duration, Key, Value } from "./core/values.js";
 export { GiveUp, Snooze } from "./core/verdicts.js";
 export type {
+  CancelOptions,
   CancelOutcome,
   EventFilter,
   EventHeaders,
@@ -29,9 +30,11 @@ export type { TaskHandle } from "./tasks/handle.js";
 export type { Queue } from "./tasks/queue.js";
 export type { Middleware, ServeOptions, TaskCall } from "./tasks/serve.js";
 export type { QueueOptions, TaskHandler, TaskOptions } from "./tasks/settings.js";
-export type { EnqueueOptions, Task } from "./tasks/task.js";
+export type { EnqueueOptions, Task, Workflow } from "./tasks/task.js";
 export type { PendingPublish, Transaction } from "./transactions/transaction.js";
 export type { CallOptions } from "./transport/call.js";
 export type { TlsOptions } from "./transport/http.js";
 export type { Job } from "./worker/job.js";
 export type { Worker, WorkerOptions } from "./worker/worker.js";
+export { Cancelled, StepError } from "./workflows/errors.js";
+export type { Flow, Signal, StepOptions } from "./workflows/flow.js";

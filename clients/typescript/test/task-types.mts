@@ -27,3 +27,28 @@ export async function checkTypes(queue: Queue, job: Job): Promise<string[]> {
   const { at } = await (await task.enqueue(1)).result();
   return [at, await job.step("date", async () => new Date())];
 }
+
+export async function checkWorkflowTypes(queue: Queue): Promise<string> {
+  const task = queue.task("a", (_job, id: number) => ({ id, at: new Date() }));
+  const child = queue.workflow<[name: string], boolean>("b").implement((flow, name) => flow.changed(name));
+  const parent = queue.workflow("c", async (flow, ids: number[]) => {
+    const [first] = await flow.runAll(
+      "tasks",
+      task,
+      ids.map((id) => [id]),
+    );
+    (await flow.runAll("workflows", child.using({ key: "k" }), [["x"]])) satisfies PromiseSettledResult<boolean>[];
+    (await flow.receive(["yes", "no"])).name satisfies "yes" | "no";
+    (await flow.receive<number>("count")).value satisfies number;
+    // @ts-expect-error: the child's argument has the wrong type
+    await flow.runAll("wrong", task, [["1"]]);
+    // @ts-expect-error: a timeout returns undefined
+    (await flow.receive("yes", { timeout: 1 })).name;
+    return first?.status === "fulfilled" ? first.value.at : flow.step("date", async () => new Date());
+  });
+  // @ts-expect-error: the argument has the wrong type
+  await parent.enqueue(1);
+  // @ts-expect-error: a rule passes no arguments
+  queue.workflow("d", (_flow, id: number) => id, { cron: "@daily" });
+  return (await parent.enqueue([1])).result();
+}

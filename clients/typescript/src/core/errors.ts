@@ -12,6 +12,7 @@ export type Reason =
   | "conflict"
   | "deadline_exceeded"
   | "disk_full"
+  | "history_mismatch"
   | "invalid_argument"
   | "item_refused"
   | "job_failed"

@@ -25,6 +25,8 @@ export type EventHeaders = Readonly<Record<string, string | Uint8Array>>;
 
 /** The header with the name of a job's task. */
 export const taskHeader = "task";
+/** Precedes the name of a workflow in that header. */
+export const workflowPrefix = "almanac.workflow/";
 
 export type EventOptions = Timing &
   InKeyspace &
@@ -62,7 +64,15 @@ export interface Published extends Handle {
   readonly due: Date;
 }
 
-/** After "handed_out", a worker may already be running the event. It is not delivered again. */
+export type CancelOptions = Optional<{
+  /** Ends a started workflow at once. It then neither cleans up nor cancels its children. */
+  force: boolean;
+}>;
+
+/**
+ * After "handed_out", a worker may already be running the event. It is not delivered again, unless
+ * it is a started workflow, which continues until it has cleaned up.
+ */
 export type CancelOutcome = "cancelled" | "withdrawn" | "handed_out" | "already_cancelled" | "not_found";
 export type RescheduleOutcome = "moved" | "already_due" | "already_cancelled" | "not_found";
 export type RescheduleOptions = Timing & Optional<{ payload: Value }>;
@@ -187,6 +197,11 @@ export function encodeRef(ref: EventRef): MessageInitShape<typeof api.EventRefSc
 
 export function formatHandle(position: api.Position | undefined): string {
   return `${position?.dueMs}-${position?.sequence}`;
+}
+
+/** Returns the text of a task's handle. */
+export function formatTaskHandle(queue: string, id: string, key: string | undefined): string {
+  return (key ? [queue, id, key] : [queue, id]).map(encodeURIComponent).join("/");
 }
 
 export function encodeReschedule(topic: string, ref: EventRef, to: RescheduleOptions): api.EventsRescheduleRequest {

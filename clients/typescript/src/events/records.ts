@@ -20,6 +20,8 @@ export type SignalOutcome = "sent" | "duplicate" | "late";
 
 export interface JobState<Result = unknown> {
   readonly status: JobStatus;
+  /** Whether the job is a started workflow that was asked to cancel, and has not ended. */
+  readonly cancelling: boolean;
   /** The last value that the handler has passed to `job.progress`. */
   readonly progress: unknown;
   readonly result: Result | undefined;
@@ -62,6 +64,7 @@ export function decodeState<Result>(record: api.JobRecord | undefined): JobState
   if (!record) throw new AlmanacError("internal", "the response lacks the job");
   return {
     status: enumName(api.JobStatus, record.status),
+    cancelling: record.cancelling,
     progress: decodeStored(record.progress),
     result: decodeStored(record.result),
     error: record.error,

@@ -2,6 +2,7 @@ import { AlmanacError, invalid } from "../core/errors.js";
 import { countFitting, decodeStored, jsonBytes, maxNameBytes, maxValueBytes } from "../core/stored.js";
 import { warnOnce } from "../core/warnings.js";
 import type { Transaction } from "../transactions/transaction.js";
+import { checkFeature, workflows } from "../transport/level.js";
 import {
   type Batch,
   type Child,
@@ -16,6 +17,7 @@ import {
   settle,
 } from "./batch.js";
 import type { HeldJob } from "./held-job.js";
+import { withLineage } from "./lineage.js";
 import { hashChild, pairChildren } from "./pairing.js";
 import { markPermanent } from "./permanent.js";
 import { type StepStore, Waiting } from "./step-store.js";
@@ -43,15 +45,22 @@ export async function runAll<T>(
   if (Buffer.byteLength(name) > nameLimit) {
     throw markPermanent(invalid(`the name of runAll must have at most ${nameLimit} bytes`));
   }
-  const events = [...children.events]; // The transaction may run again.
+  let events = [...children.events]; // The transaction may run again.
   if (events.some(({ payload }) => payload === undefined)) {
     throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
   }
   const listed = events.map(hashChild);
   const { topic, group } = children;
   if (children.prepare) await job.whileHeld(children.prepare);
+  if (!record.has(name) && (await supportsLineage(job))) {
+    events = withLineage(job, record.idempotencyKey(name), events, listed);
+  }
   const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, topic, events, listed)));
   return collect(job, record, name, { ...manifest, topic, group, listed });
+}
+
+function supportsLineage(job: HeldJob): Promise<boolean> {
+  return job.whileHeld(({ connection }) => checkFeature(connection, workflows, { signal: job.abort.signal }));
 }
 
 /** Copies the outcomes into steps, because the children may expire before the parent ends. */

@@ -9,6 +9,7 @@ export interface RecordChange {
   readonly value?: Uint8Array | undefined;
   readonly durationMs?: bigint | undefined;
   readonly awaited?: string[];
+  readonly suspension?: { steps: number; signals: number; cancelling: boolean; untilMs: bigint };
 }
 
 /** What steps need from the worker that holds their job. The worker's Lease implements it. */
@@ -19,8 +20,11 @@ export interface HeldJob {
   readonly signal: AbortSignal;
   /** Identifies the delivery in a transaction. */
   readonly receipt: { topic: string; group: string; deliveryId: string };
+  /** Identifies the job in the headers of its children. */
+  readonly address: string;
   failures: number;
-  load(): Promise<JobRecord>;
+  /** A summary has no steps or signals. */
+  load(options?: { summary: boolean }): Promise<JobRecord>;
   write(change: RecordChange): Promise<RecordOutcome>;
   /** Repeats a call through an outage, until the job's signal aborts. */
   whileHeld<T>(call: (route: { connection: Connection }) => Promise<T>): Promise<T>;

@@ -47,6 +47,10 @@ export class StepStore {
     this.#merge(record);
   }
 
+  idempotencyKey(name: string): string {
+    return idempotencyKey(this.#key, name);
+  }
+
   has(name: string): boolean {
     return this.#steps.has(name);
   }
@@ -64,7 +68,7 @@ export class StepStore {
   async step(name: string, run: (idempotencyKey: string) => unknown): Promise<Uint8Array> {
     const stored = this.stored(name);
     if (stored) return stored;
-    const value = encodeStep(name, await run(idempotencyKey(this.#key, name)));
+    const value = encodeStep(name, await run(this.idempotencyKey(name)));
     const outcome = await this.#write({ action: RecordAction.STEP, name, value });
     if (outcome === RecordOutcome.DONE) return value;
     await this.#reload();

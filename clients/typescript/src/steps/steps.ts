@@ -141,6 +141,10 @@ export class Steps {
     return [...withCauses(error), ...this.#errors.keys()].some(isPermanent);
   }
 
+  noteOrigin(error: unknown, name: string): void {
+    if (!this.#errors.has(error)) this.#errors.set(error, name);
+  }
+
   /** Returns the name of the call that has caused an error, if any has. */
   originOf(error: unknown): string | undefined {
     if (hasReason(error, "job_timeout")) return [...this.#inFlight.values()][0];
@@ -161,7 +165,7 @@ export class Steps {
       return decode(value instanceof Waiting ? await this.#block(name, value) : value);
     } catch (thrown) {
       const error = markHandled(thrown);
-      if (!this.#errors.has(error)) this.#errors.set(error, name);
+      this.noteOrigin(error, name);
       this.interrupted ||= this.#job.abort.signal.aborted;
       this.#haltFor({ kind: "failure", error });
       throw error;

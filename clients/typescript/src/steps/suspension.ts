@@ -2,7 +2,7 @@ import { shareAcrossCopies } from "../core/copies.js";
 
 /**
  * Unwinds a handler whose job goes to sleep. It is not a failure. The job sleeps even if the
- * handler catches it.
+ * handler catches it. In a workflow, only middleware sees it.
  */
 export class Suspension extends Error {
   override name = "Suspension";

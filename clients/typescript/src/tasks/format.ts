@@ -3,7 +3,7 @@ import { wallTime } from "../core/clock.js";
 import { invalid } from "../core/errors.js";
 import { decodeStored, encodeStored } from "../core/stored.js";
 
-// The format of tasks, which all clients share. docs/developing/tasks.md specifies it.
+// The format of tasks, which all clients share. docs/reference/jobs.md specifies it.
 
 export const group = "workers";
 /** Marks the schedules that tasks own. */

@@ -5,7 +5,7 @@ import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { millis } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
-import type { CancelOutcome } from "../events/events.js";
+import { type CancelOptions, type CancelOutcome, formatTaskHandle } from "../events/events.js";
 import { JobError, type JobState, type SignalOutcome } from "../events/records.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
@@ -17,7 +17,7 @@ import { cancelInDatabase, checkTransaction, type InTransaction, signalInDatabas
 
 const outboxHint = "to reach a job that may still be in the outbox, pass the option database";
 
-/** Refers to one job of a task. `almanac.taskHandle` rebuilds it from its string. */
+/** Refers to one job of a task or a workflow. `almanac.taskHandle` rebuilds it from its string. */
 export class TaskHandle<Result = unknown> {
   readonly queue: string;
   readonly id: string;
@@ -44,7 +44,15 @@ export class TaskHandle<Result = unknown> {
       return await this.#client.getJob(this.queue, group, this, options);
     } catch (error) {
       if (!hasReason(error, "not_found")) throw error;
-      return { status: "unknown", progress: undefined, result: undefined, error: "", failures: 0, next: undefined };
+      return {
+        status: "unknown",
+        cancelling: false,
+        progress: undefined,
+        result: undefined,
+        error: "",
+        failures: 0,
+        next: undefined,
+      };
     }
   }
 
@@ -68,12 +76,16 @@ export class TaskHandle<Result = unknown> {
     }
   }
 
-  /** In a transaction, it returns no outcome. Only `database` reaches a job that is in the outbox. */
-  async cancel(options: InTransaction | CallOptions = {}): Promise<CancelOutcome | undefined> {
-    const { tx, database, ...call } = options as InTransaction & CallOptions;
+  /**
+   * Cancels the job. A started workflow can clean up first, unless `force` is set. In a transaction,
+   * it returns no outcome. Only `database` reaches a job that is in the outbox.
+   */
+  async cancel(options: CancelOptions & (InTransaction | CallOptions) = {}): Promise<CancelOutcome | undefined> {
+    const { tx, database, ...call } = options as CancelOptions & InTransaction & CallOptions;
     rejectUnknown(tx || database ? "a cancel in a transaction" : "cancel", options);
     checkTransaction(options as InTransaction);
-    if (tx) tx.cancel(this.queue, this, { ifUnfinished: true });
+    if (database && call.force) throw invalid("the outbox does not support force", "cancel the job after the commit");
+    if (tx) tx.cancel(this.queue, this, { ifUnfinished: true, force: call.force });
     else if (database) await cancelInDatabase(database, this);
     else return this.#cancelNow(call);
     return undefined;
@@ -100,7 +112,7 @@ export class TaskHandle<Result = unknown> {
     return undefined;
   }
 
-  async #cancelNow(options: CallOptions): Promise<CancelOutcome> {
+  async #cancelNow(options: CancelOptions & CallOptions): Promise<CancelOutcome> {
     const outcome = await this.#client.cancel(this.queue, this, options).catch(mentionOutbox);
     const reachedCluster = this.duplicate !== undefined;
     if (outcome === "not_found" && !reachedCluster) {
@@ -110,8 +122,7 @@ export class TaskHandle<Result = unknown> {
   }
 
   toString(): string {
-    const parts = this.key ? [this.queue, this.id, this.key] : [this.queue, this.id];
-    return parts.map(encodeURIComponent).join("/");
+    return formatTaskHandle(this.queue, this.id, this.key);
   }
 
   toJSON(): string {

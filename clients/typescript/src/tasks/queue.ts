@@ -2,6 +2,8 @@ import { hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { checkName } from "../core/stored.js";
 import type { Optional } from "../core/values.js";
+import { workflowPrefix } from "../events/events.js";
+import type { Flow } from "../workflows/flow.js";
 import type { Backend } from "./backend.js";
 import {
   checkQueueOptions,
@@ -14,16 +16,16 @@ import {
 } from "./settings.js";
 import { createQueue, syncRules, syncSettings } from "./sync.js";
 // biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
-import { Task } from "./task.js";
+import { Task, type Workflow } from "./task.js";
 
-/** A topic with the group "workers", and the tasks that this program has declared for it. */
+/** A topic with the group "workers", and the tasks and workflows that this program has declared for it. */
 export class Queue {
   readonly name: string;
   /** @internal */
   readonly client: Backend;
   /** @internal */
   readonly options: QueueOptions;
-  /** @internal */
+  /** @internal The tasks and workflows, by their header. */
   readonly tasks = new Map<string, Definition>();
   /** @internal */
   served = false;
@@ -46,19 +48,56 @@ export class Queue {
   /** Declares a task without its handler, so that a producer need not import that. */
   task<Args extends unknown[] = [], Result = unknown>(name: string, options?: TaskOptions<Args>): Task<Args, Result>;
   task(name: string, second?: TaskHandler<unknown[], unknown> | TaskOptions, third?: TaskOptions): Task<unknown[]> {
+    return this.#declare("task", name, second, third);
+  }
+
+  /**
+   * Declares a workflow. Its function receives a Flow, and then the arguments of `enqueue`. The retry
+   * options apply to each step, and `timeout` to each stay on a worker. A task may have the same name.
+   */
+  workflow<Args extends unknown[], Result>(
+    name: string,
+    run: (flow: Flow, ...args: Args) => Result | PromiseLike<Result>,
+    options?: TaskOptions<Args>,
+  ): Workflow<Args, Result>;
+  /** Declares a workflow without its function, so that a producer need not import that. */
+  workflow<Args extends unknown[] = [], Result = unknown>(
+    name: string,
+    options?: TaskOptions<Args>,
+  ): Workflow<Args, Result>;
+  workflow(
+    name: string,
+    second?: TaskHandler<unknown[], unknown, Flow> | TaskOptions,
+    third?: TaskOptions,
+  ): Workflow<unknown[]> {
+    return this.#declare("workflow", name, second, third);
+  }
+
+  #declare<Context>(
+    kind: "task" | "workflow",
+    name: string,
+    second: TaskHandler<unknown[], unknown, Context> | TaskOptions | undefined,
+    third: TaskOptions | undefined,
+  ): Task<unknown[], unknown, Context> {
     const hasHandler = typeof second === "function";
-    if (!hasHandler && third !== undefined) throw invalid("a task takes a name, a handler, and then the options");
+    if (!hasHandler && third !== undefined) throw invalid(`a ${kind} takes a name, a handler, and then the options`);
     const options = (hasHandler ? third : second) ?? {};
     checkName(name);
     checkTaskOptions(options);
-    if (this.tasks.has(name)) throw invalid(`the queue "${this.name}" already has a task "${name}"`);
-    if (this.served && (isScheduled(options) || options.attempts !== undefined)) {
-      throw invalid(`the task "${name}" has settings that a worker applies at its start`, "declare it before serve");
+    if (name.startsWith(workflowPrefix)) throw invalid(`names that start with "${workflowPrefix}" are reserved`);
+    const header = kind === "task" ? name : workflowPrefix + name;
+    if (this.tasks.has(header)) throw invalid(`the queue "${this.name}" already has a ${kind} "${name}"`);
+    const namesake = this.tasks.get(name) ?? this.tasks.get(workflowPrefix + name);
+    if (namesake && isScheduled(namesake.options) && isScheduled(options)) {
+      throw invalid(`the task and the workflow "${name}" must not both have a rule`, "remove the rule of the task");
     }
-    const definition = { options: { ...options } };
-    const task = new Task<unknown[]>(this, name, definition);
+    if (this.served && (isScheduled(options) || options.attempts !== undefined)) {
+      throw invalid(`the ${kind} "${name}" has settings that a worker applies at its start`, "declare it before serve");
+    }
+    const definition = { name, header, options: { ...options } };
+    const task = new Task<unknown[], unknown, Context>(this, definition);
     if (hasHandler) task.implement(second);
-    this.tasks.set(name, definition);
+    this.tasks.set(header, definition);
     return task;
   }
 

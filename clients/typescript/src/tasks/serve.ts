@@ -2,15 +2,17 @@ import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import type { Optional } from "../core/values.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
-import { taskHeader } from "../events/events.js";
+import { GiveUp } from "../core/verdicts.js";
+import { taskHeader, workflowPrefix } from "../events/events.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { jobTimeout } from "../worker/attempt.js";
+import { snoozeUnsupported } from "../worker/failures.js";
 import { type Job, taskName } from "../worker/job.js";
-import { ackOnReturn } from "../worker/runners.js";
+import { runHandler } from "../worker/runners.js";
 import type { Source } from "../worker/source.js";
 import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
+import { runWorkflow } from "../workflows/runner.js";
 import type { Backend } from "./backend.js";
 import { decodeArgs, group } from "./format.js";
 import type { Queue } from "./queue.js";
@@ -19,12 +21,16 @@ import { syncRules, syncSettings } from "./sync.js";
 
 export interface TaskCall {
   readonly queue: string;
-  /** The task's name; empty if the job lacks one. */
+  /** The name of the task or workflow; empty if the job lacks one. */
   readonly task: string;
+  readonly workflow: boolean;
   readonly job: Job;
 }
 
-/** Wraps each attempt of a job. `next` also throws a Snooze or a Suspension, which is no failure. */
+/**
+ * Wraps each attempt of a job. `next` also throws Snooze, Suspension and Cancelled, which are no
+ * failures. A middleware cannot suppress the error of a workflow, but may throw Snooze or GiveUp instead.
+ */
 export type Middleware = <Result>(call: TaskCall, next: () => Promise<Result>) => Promise<Result>;
 
 export type ServeOptions = Omit<WorkerOptions, "results"> &
@@ -33,7 +39,8 @@ export type ServeOptions = Omit<WorkerOptions, "results"> &
     middleware: readonly Middleware[];
   }>;
 
-const maxUnknownDelay = 60_000;
+/** Runs a handler that has its arguments, and still needs its Job or Flow. */
+type Attempt = (body: (context: unknown) => unknown) => unknown;
 
 /** Returns what a worker needs to run the tasks of some queues. */
 export function taskSources(
@@ -57,15 +64,22 @@ export function taskSources(
 }
 
 function taskSource(queue: Queue, keyspace: string, middleware: readonly Middleware[]): Source<unknown> {
-  const run = async (call: TaskCall, depth: number): Promise<unknown> => {
-    const wrap = middleware[depth];
-    return wrap ? wrap(call, () => run(call, depth + 1)) : runTask(queue, call);
+  const wrap = async (call: TaskCall, attempt: () => Promise<unknown>, depth = 0): Promise<unknown> => {
+    const outer = middleware[depth];
+    return outer ? outer(call, () => wrap(call, attempt, depth + 1)) : attempt();
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
   return {
     topic: queue.name,
     group,
-    runner: ackOnReturn(keyspace, (job) => run({ queue: queue.name, task: taskName(job), job }, 0), true),
+    runner(job, run) {
+      const header = taskName(job);
+      const workflow = header.startsWith(workflowPrefix);
+      const call = { queue: queue.name, task: workflow ? header.slice(workflowPrefix.length) : header, workflow, job };
+      const around = (attempt: Attempt): Promise<unknown> => wrap(call, () => invoke(queue, header, job, attempt));
+      if (workflow) return runWorkflow({ job, keyspace, around, attempts: attemptsOf(queue, optionsOf(job)) }, run);
+      return runHandler(job, run, keyspace, () => around((body) => body(job)), true);
+    },
     results: true,
     prepare(stopping) {
       queue.served = true;
@@ -77,13 +91,14 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
   };
 }
 
-async function runTask(queue: Queue, { task, job }: TaskCall): Promise<unknown> {
+/** Finds a job's handler, binds it to the job's arguments, and passes it to `attempt`. */
+async function invoke(queue: Queue, task: string, job: Job, attempt: Attempt): Promise<unknown> {
   if (task === "") throw new GiveUp(`the job has no header "${taskHeader}" with the name of its task`);
   const { handler, options = {} } = queue.tasks.get(task) ?? {};
   if (!handler) {
     // During a deploy, a newer worker may know it.
     const cause = new AlmanacError("unknown_task", `this worker has no handler for "${task}" in queue "${queue.name}"`);
-    throw Object.assign(new Snooze(Math.min(1000 * 2 ** (job.attempt - 1), maxUnknownDelay)), { cause });
+    throw snoozeUnsupported(job, cause);
   }
   let args: unknown[];
   try {
@@ -93,12 +108,15 @@ async function runTask(queue: Queue, { task, job }: TaskCall): Promise<unknown> 
   } catch (error) {
     throw new GiveUp(`cannot decode the arguments of "${task}": ${error}`);
   }
-  return checkResult(handler(job, ...args));
+  return attempt((context) => checkResult(handler(context, ...args)));
+}
+
+function attemptsOf(queue: Queue, task: TaskOptions): number {
+  return task.attempts ?? queue.options.attempts ?? defaults.attempts;
 }
 
 function retry(queue: Queue, task: TaskOptions, failures: number): Update {
-  const attempts = task.attempts ?? queue.options.attempts ?? defaults.attempts;
-  if (failures >= attempts) return { action: DeliveryAction.GIVE_UP };
+  if (failures >= attemptsOf(queue, task)) return { action: DeliveryAction.GIVE_UP };
   if (task.backoff === undefined && task.maxBackoff === undefined) return { action: DeliveryAction.NACK };
   const { backoff, maxBackoff } = backoffRange(task, queue.options);
   const delay = Math.min(backoff * 2 ** (failures - 1), maxBackoff);

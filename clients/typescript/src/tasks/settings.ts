@@ -35,12 +35,18 @@ export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
   }> &
   ([] extends Args ? unknown : { cron?: undefined; every?: undefined });
 
-export type TaskHandler<Args extends unknown[], Result> = (job: Job, ...args: Args) => Result | PromiseLike<Result>;
+export type TaskHandler<Args extends unknown[], Result, Context = Job> = (
+  job: Context,
+  ...args: Args
+) => Result | PromiseLike<Result>;
 
-/** What a queue knows about one of its tasks. */
+/** What a queue knows about one of its tasks or workflows. */
 export interface Definition {
+  readonly name: string;
+  /** The value of the header "task" in its jobs. */
+  readonly header: string;
   readonly options: TaskOptions;
-  handler?: TaskHandler<unknown[], unknown>;
+  handler?: TaskHandler<unknown[], unknown, unknown>;
 }
 
 export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d", deadRetention: "30d" };

@@ -114,11 +114,11 @@ export async function syncRules(
     const schedule = await client.getSchedule(topic, name, { signal }).catch(ignoreMissing);
     if (schedule) existing.set(name, schedule.definition);
   }
-  for (const [task, { options }] of tasks) {
+  for (const { name: task, header, options } of tasks.values()) {
     if (!isScheduled(options)) continue;
     const name = schedulePrefix + task;
     const { cron, timeZone, every, catchUp, overlap } = options;
-    const rule = { cron, timeZone, every, catchUp, overlap, headers: { [taskHeader]: task, [cronHeader]: "1" } };
+    const rule = { cron, timeZone, every, catchUp, overlap, headers: { [taskHeader]: header, [cronHeader]: "1" } };
     if (!sameRule(rule, existing.get(name) ?? {})) await client.putSchedule(topic, name, { ...rule, signal });
     existing.delete(name);
   }

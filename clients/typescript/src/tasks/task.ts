@@ -14,6 +14,8 @@ import {
 import type { Child } from "../steps/batch.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { Job } from "../worker/job.js";
+import type { ChildList } from "../workflows/calls.js";
+import type { Flow } from "../workflows/flow.js";
 import { encodeArgs, group, newId } from "./format.js";
 import { TaskHandle } from "./handle.js";
 import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";
@@ -26,8 +28,11 @@ export type EnqueueOptions = Omit<EventOptions, "key"> & Optional<{ key: string 
 /** Rejects arguments that would reach the handler with another type, such as a Date. */
 type Sendable<Args extends unknown[]> = { [I in keyof Args]: Args[I] & Stored<Args[I]> };
 
+/** A task whose function can wait, and continues where it has left off. */
+export type Workflow<Args extends unknown[] = [], Result = unknown> = Task<Args, Result, Flow>;
+
 /** A kind of job, with the types of its arguments and of its result. */
-export class Task<Args extends unknown[] = [], Result = unknown> {
+export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> {
   readonly queue: Queue;
   readonly name: string;
   readonly #definition: Definition;
@@ -35,26 +40,26 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
   readonly #event: Omit<EnqueueOptions, keyof InTransaction>;
 
   /** @internal */
-  constructor(queue: Queue, name: string, definition: Definition, { tx, database, ...event }: EnqueueOptions = {}) {
+  constructor(queue: Queue, definition: Definition, { tx, database, ...event }: EnqueueOptions = {}) {
     this.queue = queue;
-    this.name = name;
+    this.name = definition.name;
     this.#definition = definition;
     // `using` warns about a property that is present but undefined.
     this.#transaction = tx || database ? { tx, database } : {};
     // V8 copies an object much faster if the copy gains no property, so `id` is always present.
-    this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: name } };
+    this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: definition.header } };
   }
 
   /** Sets the handler of a task that was declared without one. */
-  implement(handler: TaskHandler<Args, Result>): this {
+  implement(handler: TaskHandler<Args, Result, Context>): this {
     checkHandler(handler);
     if (this.#definition.handler) throw invalid(`the task "${this.name}" already has a handler`);
-    this.#definition.handler = handler as TaskHandler<unknown[], unknown>;
+    this.#definition.handler = handler as TaskHandler<unknown[], unknown, unknown>;
     return this;
   }
 
   /** Returns a copy of the task that enqueues with these options. */
-  using(options: EnqueueOptions): Task<Args, Result> {
+  using(options: EnqueueOptions): Task<Args, Result, Context> {
     rejectUnknown("using", options);
     const headers: EventHeaders = decodeHeaders(encodeHeaders(options.headers));
     if (taskHeader in headers) throw invalid(`the header "${taskHeader}" is reserved for the task's name`);
@@ -67,7 +72,7 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
       headers: { ...this.#event.headers, ...headers },
     };
     checkTransaction(merged);
-    return new Task(this.queue, this.name, this.#definition, merged);
+    return new Task(this.queue, this.#definition, merged);
   }
 
   async enqueue(...args: Sendable<Args>): Promise<TaskHandle<Stored<Result>>> {
@@ -100,18 +105,33 @@ export class Task<Args extends unknown[] = [], Result = unknown> {
     return events.map(({ id }, i) => this.#handle(id, published[i]));
   }
 
-  /** Runs one child of `parent` for each array of arguments, like `job.runAll`. */
+  /**
+   * Runs one child of `parent` for each array of arguments, like `job.runAll`.
+   *
+   * @deprecated Use `flow.runAll` in a workflow.
+   */
   async runAll(
     parent: Job,
     name: string,
     calls: Iterable<Sendable<Args>>,
   ): Promise<PromiseSettledResult<Stored<Result>>[]> {
+    const outcomes = parent.runChildren<Stored<Result>>(name, this.children(calls));
+    outcomes.catch(this.queue.noteFailure);
+    return outcomes;
+  }
+
+  /** @internal */
+  children(calls: Iterable<unknown>): ChildList {
     if (this.#transaction.tx || this.#transaction.database) throw invalid("runAll uses a transaction of its own");
     const { queue } = this;
-    const children = { topic: queue.name, group, events: this.#encode(calls), prepare: () => queue.create() };
-    const outcomes = parent.runChildren<Stored<Result>>(name, children);
-    outcomes.catch(queue.noteFailure);
-    return outcomes;
+    return {
+      topic: queue.name,
+      group,
+      events: this.#encode(calls),
+      ordered: queue.options.ordered ?? false,
+      prepare: () => queue.create(),
+      noteFailure: queue.noteFailure,
+    };
   }
 
   #encode(calls: Iterable<unknown>): Child[] {

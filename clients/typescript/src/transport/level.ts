@@ -10,17 +10,22 @@ interface Feature {
 
 export const jobRecords: Feature = { name: "the steps and results of jobs", level: 6 };
 export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
+export const workflows: Feature = { name: "workflows", level: 7 };
 
 /** Throws unless the cluster has a feature, whose fields an older node might silently ignore. */
 export async function requireFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<void> {
-  if (hasFeature(connection, feature)) return;
-  const atLeast = feature.level;
-  const { level } = await connection.call(Cluster.method.level, { atLeast }, policyOf("read", options));
-  connection.session.raiseLevel(level);
-  if (level >= atLeast) return;
-  const message = `${feature.name} need feature level ${atLeast}, but the cluster has ${level}`;
+  if (await checkFeature(connection, feature, options)) return;
+  const message = `${feature.name} need feature level ${feature.level}, but the cluster has ${connection.session.level}`;
   const remedy = 'upgrade all nodes, and then run "almanac cluster finalize"';
   throw new AlmanacError("unimplemented", message, { remedy });
+}
+
+/** Like hasFeature, but it asks the cluster before it returns false, because an upgrade may have ended. */
+export async function checkFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<boolean> {
+  if (hasFeature(connection, feature)) return true;
+  const { level } = await connection.call(Cluster.method.level, { atLeast: feature.level }, policyOf("read", options));
+  connection.session.raiseLevel(level);
+  return hasFeature(connection, feature);
 }
 
 export function hasFeature(connection: Connection, feature: Feature): boolean {

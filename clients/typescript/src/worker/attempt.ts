@@ -15,7 +15,7 @@ export const release: Update = { action: DeliveryAction.RELEASE };
 
 const maxJobTimeout = millis("24d"); // Node's timers cannot wait longer.
 /** How long a handler may take to end after its time limit. */
-const abandonDelay = 5000;
+export const abandonDelay = 5000;
 
 const currentHandler = new AsyncLocalStorage<Run>();
 
@@ -35,16 +35,13 @@ export class JobAttempt<T> implements Run {
     readonly source: Source<T>,
     readonly job: Job<T>,
     readonly lease: Lease,
+    readonly stopping: AbortSignal,
     readonly onError: (error: unknown) => void,
   ) {}
 
   /** Returns undefined if the handler's transaction has already answered. It never throws. */
-  async run(
-    workerTimeout: number | undefined,
-    stopping: AbortSignal,
-    mayStart?: Promise<unknown>,
-  ): Promise<Answer | undefined> {
-    const { source, job, lease } = this;
+  async run(workerTimeout: number | undefined, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
+    const { source, job, lease, stopping } = this;
     try {
       if (lease.stale && !(await lease.confirm())) return this.#releaseLost();
       lease.start();

@@ -1,9 +1,17 @@
 import { inspect } from "node:util";
 import { maxNameBytes } from "../core/stored.js";
+import { Snooze } from "../core/verdicts.js";
+import { workflowPrefix } from "../events/events.js";
 import { type Job, taskName } from "./job.js";
 
 /** The cluster keeps this much of an error. */
 const maxErrorBytes = 1024;
+const maxUnsupportedDelay = 60_000;
+
+/** Postpones a job that can run once a deploy or an upgrade has ended. The worker reports the cause. */
+export function snoozeUnsupported(job: Job, cause: Error): Snooze {
+  return Object.assign(new Snooze(Math.min(1000 * 2 ** (job.attempt - 1), maxUnsupportedDelay)), { cause });
+}
 
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */
 export function describeFailure(error: unknown, step: string | undefined): string {
@@ -22,6 +30,7 @@ export function logError(group: string, error: unknown, job?: Job): void {
 function describeJob(job: Job): string {
   const name = job.id ? `job ${JSON.stringify(job.id)}` : `job ${job.handle} of partition ${job.partition}`;
   const task = taskName(job);
+  if (task.startsWith(workflowPrefix)) return `workflow ${JSON.stringify(task.slice(workflowPrefix.length))}, ${name}`;
   return task ? `task ${JSON.stringify(task)}, ${name}` : name;
 }
 
@@ -30,7 +39,7 @@ function inStep(step: string | undefined): string {
   return step === undefined ? "" : ` (in step ${JSON.stringify(truncate(print(step), maxNameBytes))})`;
 }
 
-function print(value: unknown): string {
+export function print(value: unknown): string {
   try {
     return typeof value === "string" ? value : inspect(value);
   } catch {
@@ -38,7 +47,7 @@ function print(value: unknown): string {
   }
 }
 
-function truncate(text: string, maxBytes: number): string {
+export function truncate(text: string, maxBytes: number): string {
   const { read } = new TextEncoder().encodeInto(text, new Uint8Array(Math.max(maxBytes, 0)));
   return text.slice(0, read).toWellFormed();
 }

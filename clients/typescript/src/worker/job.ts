@@ -68,7 +68,11 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     return this.#requireSteps().transaction(name, run);
   }
 
-  /** Suspends the job for up to 365 days. Afterwards, the handler runs again from the top. */
+  /**
+   * Suspends the job for up to 365 days. Afterwards, the handler runs again from the top.
+   *
+   * @deprecated Use `flow.sleep` in a workflow.
+   */
   sleep(name: string, duration: Duration): Promise<void> {
     return this.#requireSteps().sleep(name, duration);
   }
@@ -76,8 +80,11 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /**
    * Suspends the job until it has the signal with this name. It returns the signal's value, null if
    * the signal has none, or undefined after the timeout.
+   *
+   * @deprecated Use `flow.receive` in a workflow.
    */
   waitFor<Value = unknown>(name: string): Promise<Value>;
+  /** @deprecated Use `flow.receive` in a workflow. */
   waitFor<Value = unknown>(name: string, options: Optional<{ timeout: Duration }>): Promise<Value | undefined>;
   waitFor(name: string, options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
     return this.#requireSteps().waitFor(name, options);
@@ -86,6 +93,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /**
    * Publishes up to 1,000 jobs exactly once, and suspends this job until the group has ended them
    * all. It returns the result or the JobError of each, like Promise.allSettled.
+   *
+   * @deprecated Use `flow.runAll` in a workflow.
    */
   runAll<Result = unknown>(
     name: string,

@@ -2,6 +2,7 @@ import { sleep } from "../core/abort.js";
 import { nextTurn, now, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError } from "../core/errors.js";
 import { enumName } from "../core/values.js";
+import { formatHandle, formatTaskHandle } from "../events/events.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
 import type { HeldJob, RecordChange } from "../steps/held-job.js";
@@ -60,6 +61,14 @@ export class Lease implements HeldJob {
     return { topic: this.#updater.topic, group: this.#updater.group, deliveryId: this.#delivery.id };
   }
 
+  /** The job's handle as text. For a job without an ID, it ends with the partition and the position. */
+  get address(): string {
+    const { topic } = this.#updater;
+    const { messageId, orderingKey, partition, position } = this.#delivery;
+    if (messageId) return formatTaskHandle(topic, messageId, Buffer.from(orderingKey).toString());
+    return `${encodeURIComponent(topic)}//${partition}/${formatHandle(position)}`;
+  }
+
   /**
    * Whether the job has waited for so long that it needs `confirm` before it starts. Directly after a
    * slow confirmation, another would be no faster.
@@ -100,10 +109,10 @@ export class Lease implements HeldJob {
   }
 
   /** Reads the job's record. Like `write`, it throws if the job is lost. */
-  async load(): Promise<JobRecord> {
+  async load({ summary } = { summary: false }): Promise<JobRecord> {
     await this.requireRecords();
     for (;;) {
-      const record = await this.whileHeld((updater) => updater.load(this.#delivery));
+      const record = await this.whileHeld((updater) => updater.load(this.#delivery, summary));
       if (this.abort.signal.aborted) throw this.abort.signal.reason;
       if (!record) continue;
       if (record.status < JobStatus.SUCCEEDED) return record;

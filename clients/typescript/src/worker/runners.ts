@@ -18,6 +18,8 @@ export interface Run {
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;
+  /** Aborts when the worker is asked to stop. */
+  readonly stopping: AbortSignal;
   running: boolean;
   /** Set once the job has exceeded its time limit. */
   timeoutError?: AlmanacError;
@@ -28,31 +30,39 @@ export type Runner<T> = (job: Job<T>, run: Run) => Promise<Answer | undefined>;
 
 export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unknown, results: boolean): Runner<T> {
   checkHandler(handler);
-  return async (job, { lease, onError }) => {
-    const steps = new Steps(lease, keyspace, onError);
-    job.enableSteps(steps);
-    let result: unknown;
-    let failure: { error: unknown } | undefined;
-    try {
-      result = checkResult(await handler(job));
-    } catch (error) {
-      failure = { error };
-    }
-    const suspend = await steps.end();
-    if (suspend) {
-      if (failure && !isSuspension(failure.error)) onError(failure.error);
-      return { record: suspend };
-    }
-    if (failure) throw failure.error;
-    steps.throwIfIncomplete();
-    if (!steps.interrupted) steps.reportFailure();
-    if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
-    // The handler may have caught the error of a step that the signal has prevented.
-    if (steps.interrupted) throw job.signal.reason;
-    await lease.requireRecords();
-    const value = results ? encodeResult(result) : undefined;
-    return { record: { action: RecordAction.FINISH, value } };
-  };
+  return (job, run) => runHandler(job, run, keyspace, handler, results);
+}
+
+export async function runHandler<T>(
+  job: Job<T>,
+  { lease, onError }: Run,
+  keyspace: string,
+  handler: (job: Job<T>) => unknown,
+  results: boolean,
+): Promise<Answer> {
+  const steps = new Steps(lease, keyspace, onError);
+  job.enableSteps(steps);
+  let result: unknown;
+  let failure: { error: unknown } | undefined;
+  try {
+    result = checkResult(await handler(job));
+  } catch (error) {
+    failure = { error };
+  }
+  const suspend = await steps.end();
+  if (suspend) {
+    if (failure && !isSuspension(failure.error)) onError(failure.error);
+    return { record: suspend };
+  }
+  if (failure) throw failure.error;
+  steps.throwIfIncomplete();
+  if (!steps.interrupted) steps.reportFailure();
+  if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
+  // The handler may have caught the error of a step that the signal has prevented.
+  if (steps.interrupted) throw job.signal.reason;
+  await lease.requireRecords();
+  const value = results ? encodeResult(result) : undefined;
+  return { record: { action: RecordAction.FINISH, value } };
 }
 
 /** Gives up on an error, because a retry would repeat finished work only to fail again. */

@@ -43,14 +43,8 @@ export class Updater {
     return (await this.connection.call(Records.method.write, request, this.#policy())).results;
   });
 
-  readonly #loads = new Batcher(async (deliveries: Delivery[]) => {
-    const events = deliveries.map(({ partition, position }) => ({ partition, handle: position }));
-    const request = { topic: this.topic, group: this.group, events };
-    const { records } = await this.connection.call(Records.method.load, request, { ...this.#policy(), kind: "read" });
-    const results: JobRecord[] = [];
-    for (const record of records) results[record.index] = record;
-    return results;
-  });
+  readonly #loads = new Batcher((deliveries: Delivery[]) => this.#loadAll(deliveries, false));
+  readonly #summaries = new Batcher((deliveries: Delivery[]) => this.#loadAll(deliveries, true));
 
   constructor(
     readonly connection: Connection,
@@ -97,9 +91,18 @@ export class Updater {
   }
 
   /** Returns undefined if the node has omitted the record. */
-  async load(delivery: Delivery): Promise<JobRecord | undefined> {
+  async load(delivery: Delivery, summary: boolean): Promise<JobRecord | undefined> {
     this.#ackDeadline = Number(delivery.deadlineMs);
-    return this.#loads.add(delivery, itemOverhead);
+    return (summary ? this.#summaries : this.#loads).add(delivery, itemOverhead);
+  }
+
+  async #loadAll(deliveries: Delivery[], summary: boolean): Promise<JobRecord[]> {
+    const events = deliveries.map(({ partition, position }) => ({ partition, handle: position }));
+    const request = { topic: this.topic, group: this.group, events, summary };
+    const { records } = await this.connection.call(Records.method.load, request, { ...this.#policy(), kind: "read" });
+    const results: JobRecord[] = [];
+    for (const record of records) results[record.index] = record;
+    return results;
   }
 
   #batcherFor(key: number | "answers"): UpdateBatcher {

@@ -194,7 +194,8 @@ export class PollingWorker<T> implements Worker {
   #arrival(feed: Feed<T>, delivery: Delivery, deliveredAt: number): Arrival {
     const lease = new Lease(feed.updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease);
-    const attempt = new JobAttempt(feed.source, job, lease, (error) => this.#reportError(feed, error, job));
+    const onError = (error: unknown): void => this.#reportError(feed, error, job);
+    const attempt = new JobAttempt(feed.source, job, lease, this.#stopping.signal, onError);
     return {
       delivery,
       run: (mayStart) => this.#hold(feed, attempt, () => this.#runInSlot(attempt, mayStart)),
@@ -214,7 +215,7 @@ export class PollingWorker<T> implements Worker {
 
   async #runInSlot(attempt: JobAttempt<T>, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
     this.#running.add(attempt.lease);
-    const answer = await attempt.run(this.#timeout, this.#stopping.signal, mayStart);
+    const answer = await attempt.run(this.#timeout, mayStart);
     this.#running.delete(attempt.lease);
     if (attempt.abandoned) void this.#abandon(attempt.abandoned);
     this.#wake();

@@ -1,0 +1,211 @@
+import { settlesWithin } from "../core/clock.js";
+import { AlmanacError } from "../core/errors.js";
+import { Snooze } from "../core/verdicts.js";
+import { RecordAction } from "../gen/almanac/v1/records_pb.js";
+import type { RecordChange } from "../steps/held-job.js";
+import { Suspension } from "../steps/suspension.js";
+import type { Open } from "./calls.js";
+import { ChildRunner } from "./children.js";
+import { fatal, isCancelled, StepError } from "./errors.js";
+import type { Execution } from "./execution.js";
+import { isInterrupted } from "./failures.js";
+import { storeLateCalls } from "./late.js";
+import { StepRunner } from "./steps.js";
+import { firstFinished, firstTimer } from "./waits.js";
+import type { HistoryWriter } from "./writer.js";
+
+/** How often a running workflow looks for signals and cancels. */
+const readInterval = 1000;
+/** Keeps a timer that is almost over from causing a series of reads. */
+const minReadInterval = 20;
+/** How often a cancelled workflow checks whether its children have cleaned up. */
+const cleanupCheckInterval = 5000;
+
+/** What an attempt needs from its worker. */
+export interface Host {
+  readonly stopping: AbortSignal;
+  readonly onError: (error: unknown) => void;
+  /** Makes the logs and the job's error name the step that has caused an error. */
+  noteOrigin(error: unknown, step: string): void;
+}
+
+/** How an attempt has ended. With `record`, the error is no failure, and that write ends the delivery. */
+export type Verdict = { value: unknown } | { error: unknown; record?: RecordChange };
+
+/** Advances a replayed workflow until its function has ended, or can only wait. */
+export class WorkflowAttempt {
+  readonly #host: Host;
+  readonly #writer: HistoryWriter;
+  readonly #execution: Execution;
+  readonly #steps: StepRunner;
+  readonly #children: ChildRunner;
+  /** An attempt starts each call at most once. */
+  readonly #started = new Set<Open>();
+
+  constructor(host: Host, writer: HistoryWriter) {
+    this.#host = host;
+    this.#writer = writer;
+    this.#execution = writer.execution;
+    this.#steps = new StepRunner(writer, (error, step) => this.#report(error, step));
+    this.#children = new ChildRunner(writer);
+  }
+
+  async run(): Promise<Verdict> {
+    try {
+      if (this.#active) await this.#children.check();
+      for (let action = this.#act(); action; action = this.#act()) {
+        await action;
+        if (this.#untilRead() <= 0) await this.#read();
+      }
+      const { end } = this.#execution;
+      if (!end) return this.#leave();
+      return "value" in end ? this.#succeed(end.value) : await this.#die(end.error);
+    } finally {
+      await this.#steps.join(); // They keep the worker's slot.
+    }
+  }
+
+  /** An attempt that is no longer active only stores the outcomes of its running steps. */
+  get #active(): boolean {
+    return !this.#execution.end && !this.#writer.job.signal.aborted;
+  }
+
+  get #cancelPending(): boolean {
+    const execution = this.#execution;
+    if (!this.#writer.view.cancelling || execution.cancelled || execution.open.size === 0) return false;
+    return execution.calls("step", "transaction").every(({ cancellable }) => cancellable);
+  }
+
+  /** Begins the first action that applies. Like each action, it returns undefined if there is nothing to do. */
+  #act(): Promise<void> | undefined {
+    this.#execution.throwIfFailed();
+    if (!this.#active) return this.#storeOutcomes() ?? this.#awaitChange() ?? this.#catchUp();
+    // The first entry marks the workflow as started, so that a cancel lets it clean up.
+    if (this.#writer.empty && this.#execution.open.size > 0) return this.#writer.append({});
+    const progress = this.#cancelPending
+      ? (this.#storeOutcomes() ?? this.#cancel())
+      : (this.#startCalls() ?? this.#storeOutcomes() ?? this.#endWait());
+    return progress ?? this.#awaitChange() ?? this.#catchUp();
+  }
+
+  /** Starts all open steps, and one of the calls that commit their own entries. */
+  #startCalls(): Promise<void> | undefined {
+    const calls = this.#unstarted();
+    if (calls.length === 0 || this.#host.stopping.aborted) return undefined;
+    this.#writer.checkNotFull();
+    const steps = calls.filter((call) => call.kind === "step");
+    for (const call of steps) {
+      this.#started.add(call);
+      this.#steps.start(call);
+    }
+    const exclusive = calls.find((call) => call.kind !== "step");
+    if (!exclusive) return this.#execution.settle(); // Quick steps end meanwhile, and so need no timer.
+    this.#started.add(exclusive);
+    return exclusive.kind === "children" ? this.#children.publish(exclusive) : this.#steps.transact(exclusive);
+  }
+
+  #unstarted(): Exclude<Open, { kind: "sleep" | "receive" }>[] {
+    const calls = this.#execution.calls("step", "transaction", "children");
+    return calls.filter((call) => !this.#started.has(call) && !("published" in call));
+  }
+
+  #storeOutcomes(): Promise<void> | undefined {
+    return this.#steps.hasOutcomes ? this.#steps.storeOutcomes() : undefined;
+  }
+
+  #cancel(): Promise<void> | undefined {
+    if (this.#steps.running > 0) return undefined;
+    const call = this.#children.nextToCancel();
+    if (call) return this.#children.cancel(call);
+    if (this.#children.waiting().length > 0) return undefined;
+    return this.#writer.append({ outcomes: [{ cancel: true, end: this.#writer.view.now() }] });
+  }
+
+  #endWait(): Promise<void> | undefined {
+    const wait = firstFinished(this.#execution, this.#writer.view, this.#children);
+    if (!wait) return undefined;
+    const { call, outcome } = wait;
+    return call.kind === "children"
+      ? this.#children.collect(call, outcome)
+      : this.#writer.append({ outcomes: [outcome] });
+  }
+
+  /** Waits for a running step, or for a function that awaits something other than a call. */
+  #awaitChange(): Promise<void> | undefined {
+    const execution = this.#execution;
+    const functionBusy = !execution.end && execution.open.size === 0;
+    if (this.#steps.running === 0 && !functionBusy) return undefined;
+    return settlesWithin(execution.nextChange(), this.#untilRead()).then(() => execution.settle());
+  }
+
+  #catchUp(): Promise<void> | undefined {
+    const needed = !this.#execution.end && this.#writer.behind;
+    return needed && !isInterrupted(this.#writer.job) ? this.#writer.append({}) : undefined;
+  }
+
+  /** A pending cancel overrides all timers. */
+  #firstTimer(): number {
+    return this.#cancelPending ? Infinity : firstTimer(this.#execution);
+  }
+
+  /** Returns the milliseconds until the next read of the record. */
+  #untilRead(): number {
+    if (!this.#active) return Infinity;
+    const { view } = this.#writer;
+    const interval = Math.min(Math.max(this.#firstTimer() - view.time, minReadInterval), readInterval);
+    return view.time + interval - view.now();
+  }
+
+  async #read(): Promise<void> {
+    await this.#writer.view.refresh();
+    await this.#children.check();
+  }
+
+  /** Ends the attempt of a function that has not ended. */
+  #leave(): Verdict {
+    const { job, view, failures, steps } = this.#writer;
+    if (job.signal.aborted) return { error: job.signal.reason };
+    const [first, ...others] = failures.postponed(this.#execution.open);
+    if (first && !this.#cancelPending) {
+      for (const { call, error } of others) this.#report(error, call.name);
+      this.#host.noteOrigin(first.error, first.call.name);
+      return { error: first.error };
+    }
+    if (this.#host.stopping.aborted) return { error: new Snooze(0) };
+
+    const nextCheck = this.#children.nextCheck(this.#cancelPending ? cleanupCheckInterval : Infinity);
+    const until = Math.min(this.#firstTimer(), nextCheck);
+    const untilMs = until === Infinity ? 0n : BigInt(until);
+    const suspension = { steps, signals: view.signals.length, cancelling: view.cancelling, untilMs };
+    void storeLateCalls(this.#writer, this.#host.onError);
+    return { error: new Suspension("the workflow is suspended"), record: { action: RecordAction.SUSPEND, suspension } };
+  }
+
+  #succeed(value: unknown): Verdict {
+    for (const { call, error } of this.#writer.failures.postponed(this.#execution.open)) this.#report(error, call.name);
+    const [skipped] = this.#unstarted();
+    if (skipped) {
+      const message = `"${skipped.id}" has not run, because the workflow had returned`;
+      this.#host.onError(new AlmanacError("step_skipped", message, { remedy: "await every step" }));
+    }
+    return { value };
+  }
+
+  async #die(error: unknown): Promise<Verdict> {
+    const { cancelled, forgettable } = this.#execution;
+    if (cancelled && isCancelled(error)) return { error, record: { action: RecordAction.CANCEL } };
+    await this.#writer.forget([...forgettable]);
+    if (!(error instanceof StepError)) return { error: fatal(error) };
+    this.#host.noteOrigin(error, error.step);
+    const forgotten = forgettable.has(`step ${error.step}`) || forgettable.has(`transaction ${error.step}`);
+    const note =
+      "the failure is permanent, because the workflow has continued after it, so a retry will not repeat the step";
+    return { error: fatal(error, forgotten ? "" : note) };
+  }
+
+  #report(error: unknown, step: string): void {
+    if (error instanceof Snooze) return;
+    this.#host.noteOrigin(error, step);
+    this.#host.onError(error);
+  }
+}

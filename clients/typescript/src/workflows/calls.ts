@@ -1,0 +1,66 @@
+import { decodeStored } from "../core/stored.js";
+import type { JobStep } from "../gen/almanac/v1/records_pb.js";
+import { type Child, type Children, settle } from "../steps/batch.js";
+import type { Transaction } from "../transactions/transaction.js";
+import { StepError } from "./errors.js";
+import type { ChildResult, Outcome, Published } from "./history.js";
+
+interface StepLike<Kind, Argument> {
+  readonly kind: Kind;
+  readonly name: string;
+  readonly run: (argument: Argument) => Promise<unknown>;
+  readonly attempts: number;
+  readonly cancellable: boolean;
+}
+
+export type StepCall = StepLike<"step", string>;
+export type TransactionCall = StepLike<"transaction", Transaction>;
+
+export interface WaitCall {
+  readonly kind: "sleep" | "receive";
+  readonly name: string;
+  /** The signals that end a receive. */
+  readonly names?: string[];
+  readonly until: number | undefined;
+}
+
+/** The children that a workflow has passed to `runAll`. */
+export interface ChildList extends Required<Children> {
+  readonly events: Child[];
+  /** Whether their queue runs one job of a key at a time. */
+  readonly ordered: boolean;
+  readonly noteFailure: (error: unknown) => void;
+}
+
+export interface ChildrenCall {
+  readonly kind: "children";
+  readonly name: string;
+  readonly list: ChildList;
+  readonly hashes: string[];
+  /** `order` has the published index of each listed child. */
+  published?: Published & { order: number[] };
+  /** The results that the history has so far, in the published order. */
+  readonly results: ChildResult[];
+}
+
+/** What a workflow's function asks for. */
+export type Call = StepCall | TransactionCall | WaitCall | ChildrenCall;
+
+/** A call whose outcome the function has not seen. */
+export type Open<C extends Call = Call> = C & {
+  /** The call's name in the history. */
+  readonly id: string;
+  readonly at: number;
+  resolve(value: unknown): void;
+  reject(error: unknown): void;
+};
+
+/** Returns or throws what the function sees of an outcome. */
+export function unwrap(call: Call, outcome: Outcome, signals: readonly JobStep[]): unknown {
+  const { error, signal, name, value } = outcome;
+  if (error) throw new StepError(call.name, error.type ?? "", error.message ?? "");
+  if (signal !== undefined) return { name, value: decodeStored(signals[signal]?.value) };
+  if (call.kind !== "children") return value;
+  const results = call.results.map(({ status, value, error = "" }) => settle({ status, result: value, error }));
+  return call.published?.order.map((index) => results[index]);
+}

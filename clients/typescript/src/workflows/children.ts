@@ -1,0 +1,117 @@
+import { countFitting, jsonBytes } from "../core/stored.js";
+import { Events } from "../gen/almanac/v1/events_pb.js";
+import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
+import { type Batch, checkDelay, childOutcome, childRef, publishBatch, readBatch } from "../steps/batch.js";
+import { withLineage } from "../steps/lineage.js";
+import { idempotencyKey } from "../steps/step-store.js";
+import type { ChildrenCall, Open } from "./calls.js";
+import type { ChildResult, Outcome } from "./history.js";
+import type { HistoryWriter } from "./writer.js";
+
+type OpenChildren = Open<ChildrenCall>;
+
+/** What an attempt has last seen of a call's children. */
+interface Status {
+  readonly batch: Batch;
+  readonly ended: JobRecord[];
+  readonly unfinished: number[];
+}
+
+/** Publishes, checks, cancels and collects the children of one attempt's calls. */
+export class ChildRunner {
+  readonly #writer: HistoryWriter;
+  readonly #statuses = new Map<OpenChildren, Status>();
+  readonly #cancelled = new Set<OpenChildren>();
+
+  constructor(writer: HistoryWriter) {
+    this.#writer = writer;
+  }
+
+  async publish(call: OpenChildren): Promise<void> {
+    const { job, view, failures } = this.#writer;
+    const { id, hashes, list } = call;
+    const events = withLineage(job, idempotencyKey(view.key, id), list.events, hashes);
+    const failure = await this.#writer.commit(async (tx) => {
+      await job.whileHeld(list.prepare);
+      const { idPrefix, keys } = publishBatch(tx, list.topic, events);
+      return {
+        published: { call: id, queue: list.topic, idPrefix, hashes, keys: keys.some(Boolean) ? keys : undefined },
+      };
+    });
+    if (failure) {
+      list.noteFailure(failure.error);
+      failures.postpone(call, failure.error);
+    }
+    const batch = batchOf(call);
+    if (batch) this.#statuses.set(call, { batch, ended: [], unfinished: [...hashes.keys()] });
+  }
+
+  /** Reads the children of all open calls. */
+  async check(): Promise<void> {
+    await Promise.all(this.#writer.execution.calls("children").map((call) => this.#check(call)));
+  }
+
+  /** Returns the open calls that have unfinished children. */
+  waiting(): OpenChildren[] {
+    return this.#writer.execution.calls("children").filter((call) => this.#statuses.get(call)?.unfinished.length);
+  }
+
+  /** Returns when a suspended job must check its children, or Infinity if it has none. */
+  nextCheck(maxDelay: number): number {
+    const now = this.#writer.view.now();
+    return Math.min(...this.waiting().map(({ at }) => now + Math.min(checkDelay(now - at), maxDelay)));
+  }
+
+  /** Returns when the last child of a call has ended, or undefined if it has not. */
+  endOf(call: OpenChildren): number | undefined {
+    const status = this.#statuses.get(call);
+    if (!status || status.unfinished.length > 0) return undefined;
+    return Math.max(call.at, ...status.ended.map(({ endedMs }) => Number(endedMs) || this.#writer.view.time));
+  }
+
+  /** Returns a call whose unfinished children this attempt has not cancelled. */
+  nextToCancel(): OpenChildren | undefined {
+    return this.waiting().find((call) => !this.#cancelled.has(call));
+  }
+
+  async cancel(call: OpenChildren): Promise<void> {
+    const { job } = this.#writer;
+    const { batch, unfinished } = this.#statuses.get(call) as Status;
+    const events = unfinished.map((index) => childRef(batch, index));
+    const policy = { kind: "write", signal: job.abort.signal } as const;
+    await job.whileHeld(({ connection }) =>
+      connection.call(Events.method.cancel, { topic: batch.topic, events }, policy),
+    );
+    this.#cancelled.add(call);
+    await this.#check(call);
+  }
+
+  /** Copies the results into the history, because the children may expire before their parent ends. */
+  async collect(call: OpenChildren, outcome: Outcome): Promise<void> {
+    const { ended } = this.#statuses.get(call) as Status;
+    const rest = ended.slice(call.results.length).map(toResult);
+    do {
+      const room = this.#writer.room({ collected: { call: call.id }, outcomes: [outcome] });
+      if (jsonBytes(rest.slice(0, 1)) > room) rest[0] = { status: "too_large" };
+      const collected = { call: call.id, results: rest.splice(0, countFitting(rest, room)) };
+      await this.#writer.append({ collected, outcomes: rest.length === 0 ? [outcome] : [] });
+    } while (rest.length > 0);
+  }
+
+  async #check(call: OpenChildren): Promise<void> {
+    const batch = batchOf(call);
+    if (batch) this.#statuses.set(call, { batch, ...(await readBatch(this.#writer.job, batch)) });
+  }
+}
+
+function batchOf({ published, hashes, list }: ChildrenCall): Batch | undefined {
+  if (!published) return undefined;
+  const { queue, idPrefix, keys = hashes.map(() => "") } = published;
+  return { topic: list.topic, group: list.group, originalTopic: queue, idPrefix, keys };
+}
+
+function toResult(record: JobRecord): ChildResult {
+  const outcome = childOutcome(record);
+  if (outcome.status === "succeeded") return { status: outcome.status, value: outcome.result };
+  return { status: outcome.status, error: record.error || undefined };
+}

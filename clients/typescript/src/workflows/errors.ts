@@ -1,0 +1,60 @@
+import { shareAcrossCopies } from "../core/copies.js";
+import { AlmanacError } from "../core/errors.js";
+import { GiveUp } from "../core/verdicts.js";
+import { print } from "../worker/failures.js";
+
+/**
+ * The final failure of a workflow's step. It has only the type and the message of the original
+ * error, because it must be the same in every replay.
+ */
+export class StepError extends Error {
+  override name = "StepError";
+
+  constructor(
+    /** The step's name. */
+    readonly step: string,
+    /** The name of the original error, such as "TypeError". */
+    readonly type: string,
+    message: string,
+  ) {
+    super(message);
+  }
+}
+shareAcrossCopies(StepError, "StepError");
+
+/** The open calls of a cancelled workflow throw this once. If it escapes, the job ends as "cancelled". */
+export class Cancelled extends Error {
+  override name = "Cancelled";
+
+  constructor() {
+    super("the workflow was cancelled");
+  }
+}
+shareAcrossCopies(Cancelled, "Cancelled");
+
+/** Reports whether an error is a cancel, or directly wraps one. */
+export function isCancelled(error: unknown): boolean {
+  if (error instanceof AggregateError) return error.errors.some((inner) => inner instanceof Cancelled);
+  return error instanceof Cancelled || (error instanceof Error && error.cause instanceof Cancelled);
+}
+
+export function mismatch(
+  how: string,
+  remedy = "guard the change with flow.changed, or deploy the earlier code",
+): AlmanacError {
+  return new AlmanacError("history_mismatch", `the workflow differs from its history: ${how}`, { remedy });
+}
+
+/** Returns the verdict that makes a job dead because of an error. */
+export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cause.remedy : ""): GiveUp {
+  const { message } = summarize(cause);
+  return new GiveUp(note ? `${message}; ${note}` : message, { cause });
+}
+
+export function summarize(thrown: unknown): { type: string; message: string } {
+  const error = Object(thrown);
+  if (typeof error.message !== "string") return { type: "Error", message: print(thrown) };
+  // Many subclasses of Error do not set their name.
+  const type = error.name === "Error" ? error.constructor?.name : error.name;
+  return { type: print(type || "Error"), message: error.message };
+}

@@ -1,0 +1,167 @@
+import { nextTurn } from "../core/clock.js";
+import { invalid } from "../core/errors.js";
+import type { JobStep } from "../gen/almanac/v1/records_pb.js";
+import { pairChildren } from "../steps/pairing.js";
+import { markHandled } from "../steps/rejections.js";
+import { type Call, type Open, unwrap } from "./calls.js";
+import { Cancelled, mismatch } from "./errors.js";
+import { type Began, type Entry, type Outcome, requiredCalls } from "./history.js";
+
+/**
+ * One run of a workflow's function. It collects the function's calls, and ends them with the outcomes
+ * of stored entries, one at a time. It does no I/O, and treats old and new entries alike.
+ */
+export class Execution {
+  /** The open calls by their IDs, the oldest first. */
+  readonly open = new Map<string, Open>();
+  /** The calls that no entry has yet. */
+  readonly unstored: Began[] = [];
+  /** The indexes of the signals that the function has received. */
+  readonly received = new Set<number>();
+  /** The stored failures on which the function has not acted, and which a retry may therefore forget. */
+  readonly forgettable = new Set<string>();
+  /** Whether an earlier run has made calls beyond this point. */
+  inPast: boolean;
+  /** Whether the function has seen a cancel. */
+  cancelled = false;
+  end: { value: unknown } | { error: unknown } | undefined;
+  /** Called after each call of the function, at its end, and when a step ends. It has one listener. */
+  notify = (): void => {};
+  readonly #stored: Map<string, Began>;
+  readonly #made = new Set<string>();
+  readonly #counts = new Map<string, number>();
+  #fault: Error | undefined;
+
+  constructor(history: readonly Entry[]) {
+    this.#stored = new Map(history.flatMap(({ began = [] }) => began).map((began) => [began.call, began]));
+    this.inPast = history.some((entry) => requiredCalls(entry).length > 0);
+  }
+
+  async run(body: () => unknown): Promise<void> {
+    try {
+      this.end = { value: await body() };
+    } catch (error) {
+      this.end = { error };
+    }
+    this.notify();
+  }
+
+  /** Opens a call. It throws for misuse. */
+  begin(call: Call, at: number): Promise<unknown> {
+    if (this.end || this.#fault) return new Promise(() => {});
+    const prefix = `${call.kind} ${call.name}`;
+    const id = call.kind === "receive" ? this.#number(prefix) : prefix;
+    if (this.#made.has(id)) throw invalid(`"${id}" is used twice`, "in a loop, add the index to the name");
+    this.#made.add(id);
+    this.forgettable.clear();
+
+    let began = this.#stored.get(id);
+    if (!began) {
+      if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`));
+      began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
+      this.unstored.push(began);
+    }
+    const times = { at: began.at, until: began.until };
+    const promise = new Promise((resolve, reject) => this.open.set(id, { ...call, ...times, id, resolve, reject }));
+    promise.catch(() => {}); // The function may await it later, or never.
+    this.notify();
+    return promise;
+  }
+
+  changed(name: string, at: number): boolean {
+    const id = this.#number(`changed ${name}`);
+    if (this.#stored.has(id)) return true;
+    if (this.inPast) return false;
+    this.unstored.push({ call: id, at });
+    return true;
+  }
+
+  hasMade(id: string): boolean {
+    return this.#made.has(id);
+  }
+
+  /** Returns the open calls of some kinds, the oldest first. */
+  calls<Kind extends Call["kind"]>(...kinds: Kind[]): (Open & { kind: Kind })[] {
+    return [...this.open.values()].filter((call): call is Open & { kind: Kind } => kinds.includes(call.kind as Kind));
+  }
+
+  /** Ends the attempt with an error that the function cannot catch, and returns that error. */
+  fail(error: Error): Error {
+    this.#fault ??= error;
+    this.notify();
+    return error;
+  }
+
+  get failed(): boolean {
+    return this.#fault !== undefined;
+  }
+
+  throwIfFailed(): void {
+    if (this.#fault) throw this.#fault;
+  }
+
+  /** Lets the function run until it only waits. */
+  async settle(): Promise<void> {
+    await nextTurn();
+    this.throwIfFailed();
+  }
+
+  /** Resolves at the next `notify`. */
+  nextChange(): Promise<void> {
+    return new Promise((resolve) => {
+      this.notify = resolve;
+    });
+  }
+
+  /** Shows a stored entry to the function, and lets it run after each outcome. */
+  async apply(entry: Entry, signals: readonly JobStep[]): Promise<void> {
+    this.#noteChildren(entry);
+    for (const outcome of entry.outcomes ?? []) {
+      this.throwIfFailed();
+      if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
+      if (this.end) continue;
+      if (outcome.cancel) this.#cancel();
+      else this.#deliver(outcome, signals);
+      await this.settle();
+    }
+    // None of these calls has started. If they were stored, they would put the rest of this entry
+    // into the past, where a retry of the dead job could make no new call.
+    if (this.end) this.unstored.length = 0;
+  }
+
+  #noteChildren({ published, collected }: Entry): void {
+    const call = this.open.get((published ?? collected)?.call ?? "");
+    if (call?.kind !== "children") return;
+    call.results.push(...(collected?.results ?? []));
+    if (!published) return;
+    const order = pairChildren(call.hashes, published.hashes?.join("") ?? "");
+    if (!order) throw mismatch(`"${call.id}" lists other children than it has published`, "build the list in a step");
+    call.published = { ...published, order };
+  }
+
+  #deliver(outcome: Outcome, signals: readonly JobStep[]): void {
+    const call = this.open.get(outcome.call ?? "");
+    if (!call) return;
+    this.open.delete(call.id);
+    if (outcome.signal !== undefined) this.received.add(outcome.signal);
+    try {
+      call.resolve(unwrap(call, outcome, signals));
+    } catch (error) {
+      call.reject(markHandled(error));
+    }
+  }
+
+  #cancel(): void {
+    this.cancelled = true;
+    this.forgettable.clear();
+    const error = markHandled(new Cancelled());
+    for (const call of this.open.values()) call.reject(error);
+    this.open.clear();
+  }
+
+  #number(prefix: string): string {
+    const earlier = this.#counts.get(prefix) ?? 0;
+    this.#counts.set(prefix, earlier + 1);
+    return `${prefix} ${earlier}`;
+  }
+}

@@ -1,0 +1,52 @@
+import { hasReason } from "../core/errors.js";
+import { Snooze } from "../core/verdicts.js";
+import type { HeldJob } from "../steps/held-job.js";
+import type { Open } from "./calls.js";
+import type { Entry } from "./history.js";
+
+/** Reports whether the job was lost, or its worker must stop. Unlike a time limit, that fails no step. */
+export function isInterrupted({ signal }: HeldJob): boolean {
+  return signal.aborted && !hasReason(signal.reason, "job_timeout");
+}
+
+/**
+ * Counts the failures of open steps. The node counts only the job's failures, and each new entry
+ * resets that count, so every entry carries the sums forward.
+ */
+export class FailureCounts {
+  /** The failures of each step before this attempt. The attempt's own nack adds one to all. */
+  readonly #counts = new Map<string, number>();
+  /** What each call has thrown that must wait for another attempt. */
+  readonly #errors = new Map<Open, unknown>();
+
+  constructor(last: Entry | undefined, jobFailures: number) {
+    for (const [id, count] of Object.entries(last?.retrying ?? {})) this.#counts.set(id, count + jobFailures);
+  }
+
+  /** Returns the number of a step's current attempt, starting at 1. */
+  attempt(id: string): number {
+    return (this.#counts.get(id) ?? 0) + 1;
+  }
+
+  /** Leaves a call to the next attempt. A Snooze is no failure, and only steps have counts. */
+  postpone(call: Open, error: unknown): void {
+    this.#errors.set(call, error);
+    if (error instanceof Snooze || call.kind === "children") return;
+    if (!this.#counts.has(call.id)) this.#counts.set(call.id, 0);
+  }
+
+  /** Returns the postponed calls that are still open: failures first, and then the longest snooze. */
+  postponed(open: ReadonlyMap<string, Open>): { call: Open; error: unknown }[] {
+    const delay = (error: unknown): number => (error instanceof Snooze ? error.delay : Number.MAX_SAFE_INTEGER);
+    return Array.from(this.#errors, ([call, error]) => ({ call, error }))
+      .filter(({ call }) => open.has(call.id))
+      .sort((a, b) => delay(b.error) - delay(a.error));
+  }
+
+  /** Returns the counts of the steps that stay open after an entry. */
+  retrying(open: ReadonlyMap<string, Open>, { outcomes = [], forget }: Entry): Record<string, number> {
+    if (this.#counts.size === 0 || forget || outcomes.some(({ cancel }) => cancel)) return {};
+    const ending = new Set(outcomes.map(({ call }) => call));
+    return Object.fromEntries([...this.#counts].filter(([id]) => open.has(id) && !ending.has(id)));
+  }
+}

@@ -1,0 +1,234 @@
+import { invalid } from "../core/errors.js";
+import { rejectUnknown } from "../core/options.js";
+import { checkName, type Stored } from "../core/stored.js";
+import { type Duration, delayMillis, encodeKey, type Optional, timeField } from "../core/values.js";
+import { checkBatch } from "../steps/batch.js";
+import { checkNotNested, currentStep, enclose } from "../steps/nesting.js";
+import { hashChild } from "../steps/pairing.js";
+import { markHandled } from "../steps/rejections.js";
+import type { Transaction } from "../transactions/transaction.js";
+import type { Job } from "../worker/job.js";
+import type { Call, ChildList } from "./calls.js";
+import { fatal } from "./errors.js";
+import type { Execution } from "./execution.js";
+import type { HistoryWriter } from "./writer.js";
+
+export type StepOptions = Optional<{
+  /** The number of failures after which the step throws a StepError. The default and the maximum are the workflow's. */
+  attempts: number;
+  /** If false, a cancel waits until the step has ended. Every step that cleans up needs that. */
+  cancellable: boolean;
+}>;
+
+/** A signal that a workflow has received. The type of its value is not checked. */
+export interface Signal<Value = unknown, Name extends string = string> {
+  readonly name: Name;
+  /** Undefined if the signal has none. */
+  readonly value: Value;
+}
+
+/** A task or a workflow. */
+interface ChildTask {
+  enqueueMany(calls: never): Promise<{ result(): Promise<unknown> }[]>;
+  /** @internal */
+  children(calls: Iterable<unknown>): ChildList;
+}
+
+type ResultOf<T extends ChildTask> = Awaited<ReturnType<Awaited<ReturnType<T["enqueueMany"]>>[number]["result"]>>;
+
+/**
+ * The calls of a workflow. Its function behaves as if it ran once, provided that all effects, clocks
+ * and random values are inside steps. Each step, transaction, sleep and `runAll` needs a name of its
+ * own. An invalid call makes the job dead, and the function cannot catch that.
+ */
+export class Flow {
+  readonly #job: Job;
+  readonly #writer: HistoryWriter;
+  readonly #execution: Execution;
+  readonly #attempts: number;
+
+  /** @internal */
+  constructor(job: Job, writer: HistoryWriter, attempts: number) {
+    this.#job = job;
+    this.#writer = writer;
+    this.#execution = writer.execution;
+    this.#attempts = attempts;
+  }
+
+  /** The job's ID. It is empty if a cron rule has started the job. */
+  get id(): string {
+    return this.#job.id;
+  }
+
+  /** The job's ordering key. */
+  get key(): string {
+    return this.#job.key;
+  }
+
+  /** When the job was due to start. */
+  get due(): Date {
+    return this.#job.due;
+  }
+
+  /**
+   * Aborts when running steps should stop, like `job.signal`. Use it only inside steps. A cancel
+   * without `force` does not abort it.
+   */
+  get signal(): AbortSignal {
+    return this.#job.signal;
+  }
+
+  header(name: string): string | undefined {
+    return this.#job.header(name);
+  }
+
+  /**
+   * Runs a function at least once, and stores its value as JSON. If it throws, it is retried with the
+   * job's backoff and the same idempotency key. Its last failure, or a GiveUp, becomes a StepError.
+   */
+  step<Value>(
+    name: string,
+    run: (idempotencyKey: string) => Value,
+    options: StepOptions = {},
+  ): Promise<Stored<Awaited<Value>>> {
+    return this.#begin(() => ({
+      kind: "step",
+      name: checkName(name),
+      run: enclose(this, name, run),
+      ...this.#settings(name, options),
+    }));
+  }
+
+  /** A step whose changes through `tx` commit with its value, so they happen exactly once. */
+  transaction<Value>(
+    name: string,
+    run: (tx: Transaction) => Value,
+    options: StepOptions = {},
+  ): Promise<Stored<Awaited<Value>>> {
+    return this.#begin(() => ({
+      kind: "transaction",
+      name: checkName(name),
+      run: enclose(this, name, run),
+      ...this.#settings(name, options),
+    }));
+  }
+
+  /** Waits for any length of time. A workflow that only waits occupies no worker. */
+  sleep(name: string, duration: Duration): Promise<void> {
+    return this.#begin((now) => ({ kind: "sleep", name: checkName(name), until: after(now, duration) }));
+  }
+
+  sleepUntil(name: string, time: Date): Promise<void> {
+    return this.#begin((now) => {
+      if (time === undefined) throw invalid("sleepUntil needs a name and a Date");
+      return { kind: "sleep", name: checkName(name), until: Math.max(Number(timeField(time)), now) };
+    });
+  }
+
+  /**
+   * Returns the oldest unread signal that has one of the names, even if it was sent before this call.
+   * It returns undefined after the timeout. Only one call at a time may wait for a name.
+   */
+  receive<Value = unknown, Name extends string = string>(names: Name | readonly Name[]): Promise<Signal<Value, Name>>;
+  receive<Value = unknown, Name extends string = string>(
+    names: Name | readonly Name[],
+    options: Optional<{ timeout: Duration }>,
+  ): Promise<Signal<Value, Name> | undefined>;
+  receive(wanted: string | readonly string[], options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
+    return this.#begin((now) => {
+      rejectUnknown("receive", options);
+      const names = [...new Set([wanted].flat())]
+        .map(checkName)
+        .sort((a, b) => Buffer.compare(encodeKey(a), encodeKey(b)));
+      if (names.length === 0) throw invalid("receive needs the name of a signal");
+      const rival = this.#execution.calls("receive").find((call) => call.names?.some((name) => names.includes(name)));
+      if (rival) {
+        const remedy = "instead of a race, use one receive with all names and a timeout";
+        throw invalid(`"${rival.id}" is still open, so no other call can receive its signals`, remedy);
+      }
+      const until = options.timeout === undefined ? undefined : after(now, options.timeout);
+      return { kind: "receive", name: names.join(), names, until };
+    });
+  }
+
+  /**
+   * Enqueues up to 1,000 jobs of a task or a workflow exactly once, one for each array of arguments.
+   * It waits for all, and returns the result or the JobError of each, like Promise.allSettled.
+   */
+  runAll<T extends ChildTask>(
+    name: string,
+    task: T,
+    calls: Parameters<T["enqueueMany"]>[0],
+  ): Promise<PromiseSettledResult<ResultOf<T>>[]> {
+    return this.#begin(() => {
+      if (typeof task?.children !== "function") throw invalid("runAll takes a name, a task, and then the arguments");
+      const list = task.children(calls);
+      checkBatch(list.events);
+      if (this.#blocks(list)) {
+        throw invalid(
+          `the children "${name}" would wait forever for their parent's ordering key`,
+          "give them another key or queue",
+        );
+      }
+      return { kind: "children", name: checkName(name), list, hashes: list.events.map(hashChild), results: [] };
+    });
+  }
+
+  /**
+   * Guards a change to the workflow's calls. It returns false where a job has already passed this
+   * place with older code, and otherwise true. In a loop, each iteration gets its own answer.
+   */
+  changed(name: string): boolean {
+    const isChanged = this.#guard(() => {
+      checkNotNested(this, checkName(name));
+      return this.#execution.changed(name, this.#writer.view.now());
+    });
+    return isChanged ?? false;
+  }
+
+  /** Sets a value of up to 4 KiB for the handle's `state`. It may also be called inside a step. */
+  progress(value: unknown): void {
+    if (this.#execution.inPast) return; // A replay must not move the progress back.
+    this.#guard(() => this.#job.progress(value));
+  }
+
+  #begin<T>(describe: (now: number) => Call): Promise<T> {
+    const result = this.#guard(() => {
+      const now = this.#writer.view.now();
+      const call = describe(now);
+      checkNotNested(this, call.name);
+      return this.#execution.begin(call, now) as Promise<T>;
+    });
+    return result ?? new Promise(() => {});
+  }
+
+  /** Turns misuse into the death of the job. It throws only inside a step, for which the attempt waits. */
+  #guard<T>(action: () => T): T | undefined {
+    try {
+      return action();
+    } catch (error) {
+      if (!this.#execution.end) this.#execution.fail(fatal(error));
+      if (currentStep(this)) throw markHandled(error);
+      return undefined;
+    }
+  }
+
+  #settings(name: string, options: StepOptions): { attempts: number; cancellable: boolean } {
+    rejectUnknown("step", options);
+    const { attempts = this.#attempts, cancellable = true } = options;
+    if (Number.isInteger(attempts) && attempts >= 1 && attempts <= this.#attempts) return { attempts, cancellable };
+    throw invalid(
+      `the attempts of "${name}" must be an integer from 1 to ${this.#attempts}, which is its workflow's limit`,
+    );
+  }
+
+  /** Reports whether this job holds an ordering key that one of its children needs. */
+  #blocks({ topic, ordered, events }: ChildList): boolean {
+    if (!ordered || topic !== this.#writer.job.receipt.topic) return false;
+    return events.some(({ key }) => key && Buffer.compare(encodeKey(key), this.#job.keyBytes) === 0);
+  }
+}
+
+function after(now: number, duration: Duration): number {
+  return Math.min(now + delayMillis(duration), Number.MAX_SAFE_INTEGER);
+}

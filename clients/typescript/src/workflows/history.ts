@@ -1,0 +1,88 @@
+import { AlmanacError } from "../core/errors.js";
+import { decodeStored } from "../core/stored.js";
+import type { FailedStatus } from "../events/records.js";
+import type { JobStep } from "../gen/almanac/v1/records_pb.js";
+
+// The format of histories, which all clients share. docs/internals/workflow-history.md specifies it,
+// and the algorithm that this folder implements. Times are the cluster's, in milliseconds.
+
+const version = 1;
+/** A record has room for one more entry, which is reserved for `forget`. */
+export const maxEntries = 999;
+
+/** JSON omits a field that is undefined. */
+type Fields<T> = { [Name in keyof T]?: T[Name] | undefined };
+
+export type Entry = Fields<{
+  version: number;
+  /** The calls that the function has made since the previous entry. */
+  began: Began[];
+  /** What the function sees next, in order. */
+  outcomes: Outcome[];
+  /** For each open step that has failed, the failures that the job's own count lacks. */
+  retrying: Record<string, number>;
+  published: Published;
+  collected: { call: string; results?: ChildResult[] };
+  /** The calls whose failures in earlier entries a replay skips. */
+  forget: string[];
+  /** The function has ended after its job was suspended. */
+  ended: true;
+}>;
+
+export type Began = { call: string; at: number } & Fields<{ until: number; names: string[] }>;
+
+export type Outcome = { end: number } & Fields<{
+  /** Only a cancel has none. */
+  call: string;
+  start: number;
+  attempts: number;
+  value: unknown;
+  error: { type?: string; message?: string };
+  /** The index of a signal in the record. */
+  signal: number;
+  name: string;
+  cancel: true;
+}>;
+
+export type Published = { call: string; queue: string; idPrefix: string } & Fields<{
+  hashes: string[];
+  keys: string[];
+}>;
+
+export type ChildResult = { status: "succeeded" | "too_large" | FailedStatus } & Fields<{
+  value: unknown;
+  error: string;
+}>;
+
+export function entryName(index: number): string {
+  return `#${index}`;
+}
+
+/** Returns the calls of an entry that a replay must make. A deploy may remove a `changed` guard. */
+export function requiredCalls({ began = [] }: Entry): string[] {
+  return began.map(({ call }) => call).filter((call) => !call.startsWith("changed "));
+}
+
+export function encodeEntry(entry: Entry): Uint8Array {
+  const stated = Object.entries(entry).filter(([, field]) => !isEmpty(field));
+  return Buffer.from(JSON.stringify({ version, ...Object.fromEntries(stated) }));
+}
+
+function isEmpty(field: unknown): boolean {
+  return field instanceof Object && Object.keys(field).length === 0;
+}
+
+/** Ignores other steps, such as those of a middleware. It fails with "unimplemented" for another version. */
+export function decodeHistory(steps: readonly JobStep[]): Entry[] {
+  const entries: Entry[] = [];
+  for (const { name, value } of steps) {
+    if (name !== entryName(entries.length)) continue;
+    const entry = decodeStored<Entry | undefined>(value);
+    if (entry?.version !== version) {
+      const message = `the workflow's history has version ${entry?.version}, but this client supports only ${version}`;
+      throw new AlmanacError("unimplemented", message, { remedy: "upgrade the package @almanacdb/client" });
+    }
+    entries.push(entry);
+  }
+  return entries;
+}

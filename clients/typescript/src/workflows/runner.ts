@@ -1,0 +1,65 @@
+import { hasReason } from "../core/errors.js";
+import { GiveUp, Snooze } from "../core/verdicts.js";
+import { requireFeature, workflows } from "../transport/level.js";
+import { snoozeUnsupported } from "../worker/failures.js";
+import type { Job } from "../worker/job.js";
+import { type Run, runHandler } from "../worker/runners.js";
+import type { Answer } from "../worker/updater.js";
+import { type Verdict, WorkflowAttempt } from "./attempt.js";
+import { Execution } from "./execution.js";
+import { Flow } from "./flow.js";
+import { decodeHistory } from "./history.js";
+import { replay } from "./replay.js";
+import { HistoryWriter } from "./writer.js";
+
+/** A workflow's function, bound to the job's arguments. */
+type Body = (flow: Flow) => unknown;
+
+/** A delivery of a workflow, and what its queue knows about it. */
+export interface WorkflowJob {
+  readonly job: Job;
+  readonly keyspace: string;
+  readonly attempts: number;
+  /** Runs the attempt inside the worker's middleware, and passes it the function. */
+  around(attempt: (body: Body) => Promise<unknown>): Promise<unknown>;
+}
+
+/** Runs one attempt as the handler of a task, which stores the progress and the result. */
+export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answer> {
+  let unfinished: Extract<Verdict, { error: unknown }> | undefined;
+  const next = async (body: Body): Promise<unknown> => {
+    const verdict = await attempt(workflow, run, body).catch((error) => ({
+      error: hasReason(error, "unimplemented") ? snoozeUnsupported(workflow.job, error) : error,
+    }));
+    unfinished = "error" in verdict ? verdict : undefined;
+    if ("error" in verdict) throw verdict.error;
+    return verdict.value;
+  };
+
+  // A middleware that swallows or wraps an error must not end a workflow halfway, or revive a dead one.
+  try {
+    const answer = await runHandler(workflow.job, run, workflow.keyspace, () => workflow.around(next), true);
+    if (!unfinished) return answer;
+  } catch (error) {
+    if (!unfinished) throw error;
+    const deliberate = error instanceof Snooze || error instanceof GiveUp;
+    if (deliberate && !unfinished.record) throw error;
+    if (![error, Object(error).cause].includes(unfinished.error)) run.onError(error);
+  }
+  if (unfinished.record) return { record: unfinished.record };
+  throw unfinished.error;
+}
+
+async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, body: Body): Promise<Verdict> {
+  const { lease, stopping, onError } = run;
+  await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
+  const record = await lease.load();
+  const history = decodeHistory(record.steps);
+  const execution = new Execution(history);
+  const writer = new HistoryWriter(lease, execution, keyspace, record, history);
+
+  void execution.run(() => body(new Flow(job, writer, attempts)));
+  await replay(execution, history, record.signals);
+  const noteOrigin = (error: unknown, step: string): void => job.steps?.noteOrigin(error, step);
+  return new WorkflowAttempt({ stopping, onError, noteOrigin }, writer).run();
+}

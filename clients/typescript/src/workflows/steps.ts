@@ -1,0 +1,125 @@
+import { onAbort } from "../core/abort.js";
+import { settlesWithin } from "../core/clock.js";
+import { hasReason } from "../core/errors.js";
+import { countFitting, decodeStored, encodeStored, maxNameBytes } from "../core/stored.js";
+import { GiveUp, Snooze } from "../core/verdicts.js";
+import { idempotencyKey } from "../steps/step-store.js";
+import type { Transaction } from "../transactions/transaction.js";
+import { abandonDelay } from "../worker/attempt.js";
+import { truncate } from "../worker/failures.js";
+import type { Open, StepCall, TransactionCall } from "./calls.js";
+import { fatal, summarize } from "./errors.js";
+import { isInterrupted } from "./failures.js";
+import type { Entry, Outcome } from "./history.js";
+import type { HistoryWriter } from "./writer.js";
+
+const maxMessageBytes = 4096;
+/** Leaves time to store a failure before the worker abandons the attempt. */
+const timeoutGrace = abandonDelay / 2;
+
+type OpenStep = Open<StepCall | TransactionCall>;
+
+/** Runs the steps and transactions of one attempt, and turns their ends into outcomes. */
+export class StepRunner {
+  /** The number of steps that have started, and have neither succeeded nor failed. */
+  running = 0;
+  readonly #functions: Promise<unknown>[] = [];
+  /** The outcomes that are not stored yet, in the order in which their steps have ended. */
+  #finished: Outcome[] = [];
+  readonly #writer: HistoryWriter;
+  readonly #report: (error: unknown, step: string) => void;
+
+  constructor(writer: HistoryWriter, report: (error: unknown, step: string) => void) {
+    this.#writer = writer;
+    this.#report = report;
+  }
+
+  get hasOutcomes(): boolean {
+    return this.#finished.length > 0;
+  }
+
+  start(call: Open<StepCall>): void {
+    this.running++;
+    void this.#run(call).finally(() => {
+      this.running--;
+      this.#writer.execution.notify();
+    });
+  }
+
+  async transact(call: Open<TransactionCall>): Promise<void> {
+    const start = this.#writer.view.now();
+    const run = async (tx: Transaction): Promise<Entry> => {
+      const value = await this.#limit(call.run(tx));
+      return { outcomes: [this.#success(call, start, value)] };
+    };
+    const failure = await this.#writer.commit(run).catch((error) => {
+      if (hasReason(error, "job_timeout")) return { error };
+      throw error;
+    });
+    if (failure) this.#noteFailure(call, start, failure.error);
+  }
+
+  /** Waits for the functions of all steps, including those that have ignored the time limit. */
+  async join(): Promise<void> {
+    await Promise.allSettled(this.#functions);
+  }
+
+  /** Stores as many outcomes as fit into one entry. */
+  async storeOutcomes(): Promise<void> {
+    // A function that has ended cannot act on a failure, so a retry of its job runs that step again.
+    if (this.#writer.execution.end) this.#finished = this.#finished.filter(({ error }) => !error);
+    const outcomes = this.#finished.splice(0, countFitting(this.#finished, this.#writer.room()));
+    if (outcomes.length > 0) await this.#writer.append({ outcomes });
+  }
+
+  async #run(call: Open<StepCall>): Promise<void> {
+    const { view } = this.#writer;
+    const start = view.now();
+    try {
+      const value = await this.#limit(call.run(idempotencyKey(view.key, call.id)));
+      this.#finished.push(this.#success(call, start, value));
+    } catch (error) {
+      this.#noteFailure(call, start, error);
+    }
+  }
+
+  /** Fails a step that ignores the time limit. Otherwise, a step that hangs could never be compensated. */
+  async #limit(result: Promise<unknown>): Promise<unknown> {
+    const { signal } = this.#writer.job.abort;
+    this.#functions.push(result);
+    await new Promise<unknown>((resolve) => {
+      onAbort(signal, () => resolve(undefined));
+      result.then(resolve, resolve);
+    });
+    if (hasReason(signal.reason, "job_timeout") && !(await settlesWithin(result, timeoutGrace))) throw signal.reason;
+    return result;
+  }
+
+  /** Copies the value through JSON, so that the function sees what a replay will see. */
+  #success(call: OpenStep, start: number, value: unknown): Outcome {
+    try {
+      return { ...this.#outcome(call, start), value: decodeStored(encodeStored(`the value of "${call.id}"`, value)) };
+    } catch (error) {
+      throw this.#writer.execution.fail(fatal(error));
+    }
+  }
+
+  #noteFailure(call: OpenStep, start: number, error: unknown): void {
+    const { job, execution, failures } = this.#writer;
+    if (isInterrupted(job) || execution.failed) return; // The step is not at fault.
+    const final = error instanceof GiveUp || failures.attempt(call.id) >= call.attempts;
+    if (error instanceof Snooze || !final) {
+      failures.postpone(call, error);
+      return;
+    }
+    this.#report(error, call.name); // The history will not have its stack.
+    const { type, message } = summarize(error);
+    const summary = { type: truncate(type, maxNameBytes), message: truncate(message, maxMessageBytes) };
+    this.#finished.push({ ...this.#outcome(call, start), error: summary });
+  }
+
+  #outcome({ id }: OpenStep, start: number): Outcome {
+    const attempts = this.#writer.failures.attempt(id);
+    return { call: id, start, end: this.#writer.view.now(), attempts: attempts > 1 ? attempts : undefined };
+  }
+}

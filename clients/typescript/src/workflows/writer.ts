@@ -1,0 +1,162 @@
+import { AlmanacError, underlyingReason } from "../core/errors.js";
+import { countFitting, maxValueBytes } from "../core/stored.js";
+import { Snooze } from "../core/verdicts.js";
+import { type JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
+import { commitStep } from "../steps/commit.js";
+import type { HeldJob } from "../steps/held-job.js";
+import { isPermanent } from "../steps/permanent.js";
+import type { Transaction } from "../transactions/transaction.js";
+import { fatal } from "./errors.js";
+import type { Execution } from "./execution.js";
+import { FailureCounts } from "./failures.js";
+import { type Began, type Entry, encodeEntry, entryName, maxEntries } from "./history.js";
+import { RecordView } from "./record.js";
+
+/** Covers the name of the field that a caller of `room` adds. */
+const fieldOverhead = 16;
+
+interface Draft {
+  readonly entry: Entry;
+  readonly name: string;
+  readonly value: Uint8Array;
+}
+
+/**
+ * Appends entries to a history, and then applies them to the execution. It adds `began` and
+ * `retrying` to each. Its callers make one write at a time.
+ */
+export class HistoryWriter {
+  readonly view: RecordView;
+  readonly failures: FailureCounts;
+  readonly #keyspace: string;
+  readonly #otherSteps: number;
+  #length: number;
+  #last: Entry | undefined;
+
+  constructor(
+    readonly job: HeldJob,
+    readonly execution: Execution,
+    keyspace: string,
+    record: JobRecord,
+    history: readonly Entry[],
+  ) {
+    this.#keyspace = keyspace;
+    this.#length = history.length;
+    this.#last = history.at(-1);
+    this.#otherSteps = record.steps.length - history.length;
+    this.view = new RecordView(job, record);
+    this.failures = new FailureCounts(this.#last, job.failures);
+  }
+
+  get empty(): boolean {
+    return this.#length === 0;
+  }
+
+  /** The number of steps in the record. */
+  get steps(): number {
+    return this.#length + this.#otherSteps;
+  }
+
+  /** Whether the history lacks a call of the function, or the first failure of a step. */
+  get behind(): boolean {
+    const { open, unstored } = this.execution;
+    const counted = this.#last?.retrying ?? {};
+    return unstored.length > 0 || Object.keys(this.failures.retrying(open, {})).some((id) => !(id in counted));
+  }
+
+  /** Returns the bytes that an entry with these fields leaves for one more array. */
+  room(fields: Entry = {}): number {
+    return maxValueBytes - fieldOverhead - this.#draft(fields, []).value.length;
+  }
+
+  checkNotFull(): void {
+    if (this.#length < maxEntries) return;
+    const remedy = "let a long loop enqueue a successor with a new ID";
+    throw this.#giveUp(new AlmanacError("too_large", `the history is full, with ${maxEntries} entries`, { remedy }));
+  }
+
+  async append(fields: Entry): Promise<void> {
+    const draft = await this.#prepare(fields);
+    await this.#write(draft);
+    await this.execution.apply(draft.entry, this.view.signals);
+  }
+
+  /** Lets a retry of the dead job run these steps again, and resets the counts of all failures. */
+  async forget(calls: string[]): Promise<void> {
+    const { retrying = {}, ended } = this.#last ?? {};
+    const affectsRetry = Object.keys(retrying).length > 0 || ended;
+    if (calls.length > 0 || affectsRetry) await this.#write(this.#draft({ forget: calls }, []));
+  }
+
+  /** Appends the entry that a transaction's function returns, atomically. It returns a failure. */
+  async commit(run: (tx: Transaction) => Promise<Entry>): Promise<{ error: unknown } | undefined> {
+    const drafts: Draft[] = []; // After an outage, an earlier run may turn out to have committed.
+    const stored = await commitStep(this.job, {
+      keyspace: this.#keyspace,
+      run: async (tx) => {
+        const draft = await this.#prepare(await run(tx));
+        drafts.push(draft);
+        return draft;
+      },
+      findStored: () => this.#loadNext(),
+    });
+    if ("error" in stored) {
+      if (isPermanent(stored.error)) throw this.#giveUp(stored.error);
+      return stored;
+    }
+    await this.execution.apply(this.#accept(drafts, stored), this.view.signals);
+    return undefined;
+  }
+
+  /** Encodes the next entry. If the unstored calls leave no room, it first stores them separately. */
+  async #prepare(fields: Entry): Promise<Draft> {
+    const { unstored } = this.execution;
+    for (;;) {
+      this.execution.throwIfFailed();
+      this.checkNotFull();
+      const draft = this.#draft(fields, [...unstored]);
+      if (draft.value.length <= maxValueBytes) return draft;
+      if (unstored.length === 0) throw this.#giveUp(tooLarge(draft));
+      await this.#write(this.#draft({}, unstored.slice(0, countFitting(unstored, this.room()))));
+    }
+  }
+
+  #draft(fields: Entry, began: Began[]): Draft {
+    const entry = { began, ...fields, retrying: this.failures.retrying(this.execution.open, fields) };
+    return { entry, name: entryName(this.#length), value: encodeEntry(entry) };
+  }
+
+  async #write(draft: Draft): Promise<void> {
+    const { name, value } = draft;
+    const outcome = await this.job.write({ action: RecordAction.STEP, name, value }).catch((error) => {
+      throw underlyingReason(error) === "too_large" ? this.#giveUp(error) : error;
+    });
+    this.#accept([draft], outcome === RecordOutcome.DONE ? value : await this.#loadNext());
+  }
+
+  async #loadNext(): Promise<Uint8Array | undefined> {
+    const { steps } = await this.job.load();
+    return steps.find(({ name }) => name === entryName(this.#length))?.value;
+  }
+
+  /** Continues after the stored entry if it is one of ours. Otherwise, the job must be replayed. */
+  #accept(drafts: Draft[], stored: Uint8Array | undefined): Entry {
+    const own = drafts.find(({ value }) => stored && Buffer.compare(value, stored) === 0);
+    if (!own) throw this.execution.fail(new Snooze(0));
+    this.#length++;
+    this.#last = own.entry;
+    this.job.failures = 0;
+    this.execution.unstored.splice(0, own.entry.began?.length ?? 0);
+    return own.entry;
+  }
+
+  #giveUp(cause: unknown): Error {
+    return this.execution.fail(fatal(cause));
+  }
+}
+
+function tooLarge({ entry, name, value }: Draft): AlmanacError {
+  const call = entry.outcomes?.[0]?.call ?? entry.published?.call ?? name;
+  const message = `"${call}" needs ${value.length} bytes in the history, but the limit is ${maxValueBytes}`;
+  return new AlmanacError("too_large", message, { remedy: "store the data elsewhere, and use a reference to it" });
+}
