@@ -52,6 +52,21 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 	return nil
 }
 
+// Woken tells the Dispatcher that a command may have ended the delays of some events in any group.
+// Their running deliveries continue.
+func (d *Dispatcher) Woken(r storage.Reader, p base.PartitionID, positions []base.Position) error {
+	if len(positions) == 0 {
+		return nil
+	}
+	for _, l := range slices.Clone(d.partitions[p]) {
+		change := command.GroupChange{Partition: p, Group: l.group.Group, Retrying: positions}
+		if err := d.Changed(r, &change); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // withoutStaleAnswers returns the events that a change has settled. A cancelled event that a member
 // still holds is settled only by the ack or failure of that very delivery.
 func (l *partitionDispatcher) withoutStaleAnswers(c *command.GroupChange) []base.Position {

@@ -222,7 +222,9 @@ func (x *awaitedJobs) applied(now clock.Mono, fx *command.Effects) {
 	}
 	for _, c := range fx.Cancelled {
 		for _, change := range c.Changes {
-			watches = append(watches, x.end(c.Partition, 0, change.Position)...)
+			if change.Result != timeline.ResultCancelling {
+				watches = append(watches, x.end(c.Partition, 0, change.Position)...)
+			}
 		}
 	}
 	for _, w := range watches {

@@ -60,7 +60,7 @@ func TestAwaitedJobsRespondOnceToEachWaiter(t *testing.T) {
 	s.settle(2, 0)
 	s.want("group 2: [0 1], open: false")
 	s.applied(1, &command.Effects{
-		Cancelled: []command.Cancelled{{Changes: []timeline.Changed{{Position: base.Position{Seq: 3}}}}},
+		Cancelled: []timeline.CancelResults{{Changes: []timeline.Changed{{Position: base.Position{Seq: 3}}}}},
 	})
 	s.want("group 3: [2], open: false")
 	s.expire()

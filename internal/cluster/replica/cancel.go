@@ -27,10 +27,10 @@ func (l *leaderState) refineCancelResults() {
 }
 
 // forwardCancels passes the due events that were just cancelled to the dispatcher, so that the
-// dispatcher does not deliver them.
+// dispatcher does not deliver them. It also passes the workflows that a cancel may have woken.
 func (l *leaderState) forwardCancels() {
 	for _, c := range l.effects.Cancelled {
-		var due []base.Position
+		var due, woken []base.Position
 		for _, e := range c.Changes {
 			// ResultCancelled usually means that the event was not due yet. A due event can have
 			// this result too, if it was still waiting for its delivery condition (guard) to be
@@ -39,8 +39,15 @@ func (l *leaderState) forwardCancels() {
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)
 			}
+			if e.Result == timeline.ResultCancelling {
+				woken = append(woken, e.Position)
+			}
 		}
-		if err := l.events.Cancelled(l.r.opts.Engine, c.Partition, due); err != nil {
+		err := l.events.Cancelled(l.r.opts.Engine, c.Partition, due)
+		if err == nil {
+			err = l.events.Woken(l.r.opts.Engine, c.Partition, woken)
+		}
+		if err != nil {
 			l.r.fatal(fmt.Errorf("range %d cannot read the groups of partition %v: %w", l.r.id, c.Partition, err))
 			return
 		}

@@ -36,10 +36,13 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 		to.Unanswered = from.Unanswered
 		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
 		if n := len(from.Event.Headers); n > 0 {
-			to.Headers = make([]*almanacv1.Header, n)
+			to.Headers = make([]*almanacv1.Header, 0, n)
 			for j := range from.Event.Headers {
 				h := &from.Event.Headers[j]
-				to.Headers[j] = &almanacv1.Header{Name: h.Name, Value: h.Value}
+				if h.Name == timeline.HeaderSeed {
+					continue // A handler that forwards its headers would give another job its idempotency keys.
+				}
+				to.Headers = append(to.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
 			}
 		}
 		list[i] = to

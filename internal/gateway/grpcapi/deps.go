@@ -178,6 +178,7 @@ type Timeline interface {
 		found func([]timeline.Listed, events.Mark) error,
 	) (events.Mark, error)
 	Count(ctx context.Context, topic string, c *timeline.Count) ([]timeline.Step, error)
+	ForceCancel(ctx context.Context, id base.RequestID, topic string, refs []events.Ref) ([]events.Changed, error)
 	Cancel(ctx context.Context, id base.RequestID, topic string, refs []events.Ref) ([]events.Changed, error)
 	CancelWhere(
 		ctx context.Context, topic string, from events.Mark, f timeline.Filter, dry bool,

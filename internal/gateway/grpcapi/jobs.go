@@ -35,6 +35,7 @@ type Jobs interface {
 	CountJobs(ctx context.Context, q *events.JobQuery, byError bool) (events.JobCounts, error)
 	ChangeJobs(ctx context.Context, c *events.JobChange) (events.JobsChanged, error)
 	Retry(ctx context.Context, topic, name string, ref *events.Ref) error
+	Cancelling(ctx context.Context, topic, group string, refs []events.Ref) (indexes []int, err error)
 }
 
 // jobsServer is the Jobs service.
@@ -67,6 +68,8 @@ func (s *jobsServer) list(ctx context.Context, r *almanacv1.JobsListRequest) (*a
 	limit := int(min(cmp.Or(r.Limit, defaultJobsLimit), timeline.MaxPageEvents))
 	q.Expected, q.NewestFirst = limit, r.NewestFirst
 	resp, size := &almanacv1.JobsListResponse{}, 0
+	var workflows []*almanacv1.Job
+	var workflowRefs []events.Ref
 	next, err := s.jobs.Jobs(ctx, q, func(j *events.Job) bool {
 		m := jobMessage(j, r)
 		size += proto.Size(m)
@@ -74,9 +77,21 @@ func (s *jobsServer) list(ctx context.Context, r *almanacv1.JobsListRequest) (*a
 			return false
 		}
 		resp.Jobs = append(resp.Jobs, m)
+		if timeline.IsWorkflow(j.Event.Headers) {
+			workflows = append(workflows, m)
+			workflowRefs = append(workflowRefs,
+				events.Ref{Partition: j.Partition, Ref: timeline.Ref{Position: j.Event.Position}})
+		}
 		return true
 	})
 	resp.Token = jobToken(next)
+	if err != nil || len(workflows) == 0 {
+		return resp, err
+	}
+	cancelling, err := s.jobs.Cancelling(ctx, q.Topic, q.Group, workflowRefs)
+	for _, i := range cancelling {
+		workflows[i].Cancelling = true
+	}
 	return resp, err
 }
 
@@ -217,10 +232,12 @@ func (s *jobsServer) Change(
 	if err := admitted.Hold(jobScanBytes); err != nil {
 		return nil, s.status(err)
 	}
-	result, err := s.jobs.ChangeJobs(ctx,
-		&events.JobChange{JobQuery: *q, Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate)})
+	result, err := s.jobs.ChangeJobs(ctx, &events.JobChange{
+		JobQuery: *q, Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate), Force: r.Force,
+	})
 	resp := &almanacv1.JobsChangeResponse{
-		Changed: result.Changed, Token: jobToken(result.Next), StartToken: jobToken(result.Start),
+		Changed: result.Changed, Cancelling: result.Cancelling,
+		Token: jobToken(result.Next), StartToken: jobToken(result.Start),
 	}
 	for _, reason := range slices.Sorted(maps.Keys(result.Left)) {
 		resp.Left = append(resp.Left, &almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason]})
@@ -232,6 +249,9 @@ func checkJobChange(r *almanacv1.JobsChangeRequest) error {
 	if r.Action < almanacv1.JobAction_JOB_ACTION_RETRY || r.Action > almanacv1.JobAction_JOB_ACTION_PURGE {
 		return fault.New(fault.Invalid,
 			"the action must be JOB_ACTION_RETRY, JOB_ACTION_CANCEL or JOB_ACTION_PURGE, not %v", r.Action)
+	}
+	if r.Force && r.Action != almanacv1.JobAction_JOB_ACTION_CANCEL {
+		return fault.New(fault.Invalid, "force applies only to JOB_ACTION_CANCEL, not to %v", r.Action)
 	}
 	if slices.Contains(r.Selector.GetStates(), almanacv1.JobState_JOB_STATE_RETRYING) {
 		return errRetrying("a bulk change, because it includes snoozed jobs")

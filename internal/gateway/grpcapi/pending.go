@@ -230,7 +230,11 @@ func (s *eventsServer) cancel(
 	if err != nil {
 		return nil, err
 	}
-	changed, err := s.timeline.Cancel(ctx, by.Request, r.Topic, refs)
+	cancel := s.timeline.Cancel
+	if r.Force {
+		cancel = s.timeline.ForceCancel
+	}
+	changed, err := cancel(ctx, by.Request, r.Topic, refs)
 	if err != nil {
 		return nil, err
 	}
@@ -308,6 +312,9 @@ func (s *eventsServer) cancelWhere(
 // directly, because the API uses the same numeric values.
 func eventChange(c *events.Changed) *almanacv1.EventChange {
 	to := &almanacv1.EventChange{Answer: almanacv1.EventAnswer(c.Result), Partition: uint32(c.Partition)}
+	if c.Result == timeline.ResultCancelling {
+		to.Answer = almanacv1.EventAnswer_EVENT_ANSWER_HANDED_OUT
+	}
 	if c.Position != (base.Position{}) {
 		to.Position = &almanacv1.Position{DueMs: c.Position.DueMS, Sequence: c.Position.Seq}
 	}

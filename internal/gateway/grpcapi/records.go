@@ -53,7 +53,10 @@ func checkJobCount(n int) error {
 func (s *recordsServer) Load(
 	ctx context.Context, r *almanacv1.RecordsLoadRequest,
 ) (*almanacv1.RecordsLoadResponse, error) {
-	records, _, err := s.read(ctx, &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: true}, r.Events...)
+	q := &events.RecordQuery{
+		Topic: r.Topic, Group: r.Group, Entries: !r.Summary, CountSignals: r.Summary, ExactTime: true,
+	}
+	records, _, err := s.read(ctx, q, r.Events...)
 	return &almanacv1.RecordsLoadResponse{Records: records}, s.status(err)
 }
 
@@ -188,6 +191,7 @@ func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almana
 		Index: uint32(r.Index), Status: almanacv1.JobStatus(r.Status), Progress: r.Progress,
 		Error: r.Error, Failures: r.Failures, NextMs: r.NextMS, EndedMs: r.EndedMS, NowMs: nowMS,
 		Steps: stepMessages(r.Steps), Signals: stepMessages(r.Signals),
+		Cancelling: r.Cancelling, SignalCount: r.SignalCount,
 	}
 	if r.HasResult {
 		m.Result = append([]byte{}, r.Result...)
@@ -200,10 +204,17 @@ func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almana
 
 // jobKey derives the start of a job's idempotency keys. Outside services store them, so this must
 // never change. It uses no IDs, which a restore replaces. The event's revision tells clusters
-// apart.
+// apart. A seed identifies the job instead, so that a republished child keeps its keys.
 func jobKey(r *events.Record, q *events.RecordQuery) string {
-	b := codec.AppendNumbers(nil, uint64(r.Revision), uint64(r.Partition))
-	b = codec.AppendBytes(codec.AppendPosition(b, r.Position), q.Topic)
+	var b []byte
+	if r.Seed == "" {
+		b = codec.AppendNumbers(b, uint64(r.Revision), uint64(r.Partition))
+		b = codec.AppendPosition(b, r.Position)
+	} else {
+		const noRevision = 0
+		b = codec.AppendBytes(append(b, noRevision), r.Seed)
+	}
+	b = codec.AppendBytes(b, q.Topic)
 	sum := sha256.Sum256(append(b, q.Group...))
 	return hex.EncodeToString(sum[:12])
 }

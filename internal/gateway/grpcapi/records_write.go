@@ -99,6 +99,8 @@ func outcomeError(o timeline.Outcome) error {
 	switch o {
 	case timeline.OverLimit:
 		return timeline.ErrOverLimit()
+	case timeline.NotCancelling:
+		return fault.New(fault.Invalid, "cannot end the job as cancelled, because it was not asked to cancel")
 	case timeline.Full:
 		return fault.New(fault.Busy, "the group's window of out-of-order acks is full").WithRemedy("retry shortly")
 	}
@@ -116,6 +118,7 @@ var recordFields = map[almanacv1.RecordAction]struct {
 	almanacv1.RecordAction_RECORD_ACTION_SUSPEND:  {awaited: true, duration: true},
 	almanacv1.RecordAction_RECORD_ACTION_PROGRESS: {valueBytes: timeline.MaxProgressBytes},
 	almanacv1.RecordAction_RECORD_ACTION_FINISH:   {valueBytes: timeline.MaxValueBytes},
+	almanacv1.RecordAction_RECORD_ACTION_CANCEL:   {},
 }
 
 func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
@@ -124,14 +127,30 @@ func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
 		return timeline.RecordWrite{}, err
 	}
 	w := timeline.RecordWrite{
-		Partition: id.Partition, Action: timeline.RecordAction(m.Action), Event: timeline.Ref{Position: id.Position},
+		Partition: id.Partition, Action: recordActionOf(m), Event: timeline.Ref{Position: id.Position},
 		Group: id.Group, Generation: id.Generation, Attempt: id.Attempt, Member: id.Member.ID,
 		Name: m.Name, HasValue: m.Value != nil, Value: m.Value, DurationMS: timeline.Forever, Awaited: m.Awaited,
 	}
 	if m.DurationMs != nil {
 		w.DurationMS = *m.DurationMs
 	}
+	if s := m.Suspension; s != nil {
+		w.Suspension = timeline.Suspension{
+			Steps: s.Steps, Signals: s.Signals, Cancelling: s.Cancelling, UntilMS: s.UntilMs,
+		}
+	}
 	return w, checkRecordWrite(m)
+}
+
+// recordActionOf converts the action of a valid write. Those of workflows change their numbers.
+func recordActionOf(m *almanacv1.RecordWrite) timeline.RecordAction {
+	switch {
+	case m.Action == almanacv1.RecordAction_RECORD_ACTION_CANCEL:
+		return timeline.ActionCancel
+	case m.Suspension != nil:
+		return timeline.ActionSuspendWorkflow
+	}
+	return timeline.RecordAction(m.Action)
 }
 
 func checkRecordWrite(m *almanacv1.RecordWrite) error {
@@ -139,15 +158,20 @@ func checkRecordWrite(m *almanacv1.RecordWrite) error {
 	switch {
 	case !known:
 		return fault.New(fault.Invalid, "the write has no valid action").
-			WithRemedy("use step, sleep, wait, suspend, progress or finish")
+			WithRemedy("use step, sleep, wait, suspend, progress, finish or cancel")
 	case m.Name != "" && !uses.name, m.Value != nil && uses.valueBytes == 0,
-		m.DurationMs != nil && !uses.duration, len(m.Awaited) > 0 && !uses.awaited:
+		m.DurationMs != nil && !uses.duration, len(m.Awaited) > 0 && !uses.awaited,
+		m.Suspension != nil && !uses.awaited:
 		return fault.New(fault.Invalid, "the write sets a field that %v does not use", m.Action)
 	case m.GetDurationMs() < 0 || m.GetDurationMs() > timeline.MaxWaitMS:
 		return fault.New(fault.Invalid, "the duration is %d ms, but must be between 0 and 365 days", *m.DurationMs)
 	case m.DurationMs == nil && m.Action == almanacv1.RecordAction_RECORD_ACTION_SLEEP:
 		return fault.New(fault.Invalid, "a sleep needs a duration")
-	case m.DurationMs == nil && uses.awaited && len(m.Awaited) == 0:
+	case m.Suspension != nil && (m.DurationMs != nil || len(m.Awaited) > 0):
+		return fault.New(fault.Invalid, "the suspension of a workflow cannot have a duration or awaited names")
+	case m.Suspension.GetUntilMs() < 0:
+		return fault.New(fault.Invalid, "until_ms is %d, but must not be negative", m.Suspension.UntilMs)
+	case m.DurationMs == nil && uses.awaited && len(m.Awaited) == 0 && m.Suspension == nil:
 		return fault.New(fault.Invalid, "a suspension needs a duration, or the names that it awaits")
 	case len(m.Awaited) > timeline.MaxEntries:
 		return timeline.ErrOverLimit()

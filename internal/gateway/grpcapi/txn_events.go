@@ -43,6 +43,10 @@ func (s *transactionsServer) eventItemOf(
 		a.Op = events.Op{Topic: r.GetTopic(), Publish: b.Events, Partition: r.Partition}
 		a.resultName = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
+		if o.Cancel.GetForce() {
+			return a, fault.New(fault.Invalid, "a transaction cannot force a cancel").
+				WithRemedy("omit force, or cancel the workflow outside the transaction")
+		}
 		a.Topic, a.resultName, a.IfPending = o.Cancel.GetTopic(), changeResultName, item.GetIfPending()
 		a.IfUnfinished = item.GetIfUnfinished()
 		a.Cancel, err = s.validator.cancelRefs(o.Cancel)

@@ -32,7 +32,19 @@ func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, r
 	if err != nil {
 		return nil, err
 	}
-	return g.cancelAll(ctx, id, topic, refs)
+	return g.cancelAll(ctx, id, topic, refs, false)
+}
+
+// ForceCancel is like Cancel, but ends started workflows without their cleanup.
+func (g *Gateway) ForceCancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
+	if err := g.requireWorkflows(ctx); err != nil {
+		return nil, err
+	}
+	id, err := g.changeID(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	return g.cancelAll(ctx, id, topic, refs, true)
 }
 
 // changeID returns the request ID to use for a command that cancels or reschedules events. If the
@@ -54,7 +66,9 @@ func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.Request
 }
 
 // cancelAll cancels the given events by sending commands to the partitions that hold them.
-func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
+func (g *Gateway) cancelAll(
+	ctx context.Context, id base.RequestID, topic string, refs []Ref, force bool,
+) ([]Changed, error) {
 	results := make([]Changed, len(refs))
 	var partial atomic.Bool // set if a command has or may have taken effect
 	err := g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
@@ -78,7 +92,8 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 			}
 			some := indexes[from:to]
 			cancels.Go(func() error {
-				err := g.cancel(ctx, id, base.PartitionID{Topic: t.ID, Partition: p}, refs, some, results)
+				body := &timeline.Cancel{Partition: base.PartitionID{Topic: t.ID, Partition: p}, Force: force}
+				err := g.cancel(ctx, id, body, refs, some, results)
 				if err == nil || fault.KindOf(err) == fault.UnknownOutcome {
 					partial.Store(true)
 				}
@@ -128,7 +143,7 @@ func (g *Gateway) CancelWhere(
 			}
 			// No request ID is needed. The events are identified by position, so a retry cancels
 			// the same events.
-			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs)
+			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs, false)
 			if err != nil {
 				return err
 			}
@@ -139,7 +154,7 @@ func (g *Gateway) CancelWhere(
 					n.Cancelled++
 				case timeline.ResultWithdrawn:
 					n.Withdrawn++
-				case timeline.ResultDelivered:
+				case timeline.ResultDelivered, timeline.ResultCancelling:
 					n.HandedOut++
 				}
 			}
@@ -147,19 +162,19 @@ func (g *Gateway) CancelWhere(
 		})
 }
 
-// cancel cancels the event refs[i] for each i in `indexes`. All of those events must be in
-// partition p.
+// cancel completes a command with the event refs[i] for each i in `indexes`, and proposes it. All
+// of those events must be in the command's partition.
 func (g *Gateway) cancel(
-	ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed,
+	ctx context.Context, id base.RequestID, body *timeline.Cancel, refs []Ref, indexes []int, results []Changed,
 ) error {
-	body := &timeline.Cancel{Partition: p, Events: make([]timeline.Ref, len(indexes))}
+	body.Events = make([]timeline.Ref, len(indexes))
 	if id != (base.RequestID{}) {
 		body.First = uint32(indexes[0])
 	}
 	for n, i := range indexes {
 		body.Events[n] = refs[i].Ref
 	}
-	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(p)),
+	res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(body.Partition)),
 		command.Header{Kind: command.KindCancel, RequestAttempt: base.RequestAttempt{Request: id}}, body)
 	if err != nil {
 		return err

@@ -30,15 +30,17 @@ type JobChange struct {
 	JobQuery
 	Action JobAction
 	DryRun bool
-	Rate   int // the maximum number of changed jobs per second; 0 means no limit
+	Force  bool // a cancel ends started workflows without their cleanup
+	Rate   int  // the maximum number of changed jobs per second; 0 means no limit
 }
 
 // JobsChanged is the result of one batch.
 type JobsChanged struct {
-	Changed uint64
-	Left    map[string]uint64 // the matching jobs that were left alone, by reason
-	Next    *JobMark          // nil after the last batch
-	Start   *JobMark          // for a dry run: where the change of the counted jobs begins
+	Changed    uint64
+	Cancelling uint64            // the started workflows that were asked to cancel; a dry run counts them as changed
+	Left       map[string]uint64 // the matching jobs that were left alone, by reason
+	Next       *JobMark          // nil after the last batch
+	Start      *JobMark          // for a dry run: where the change of the counted jobs begins
 }
 
 // Besides its state, these are the reasons to leave a job alone. They are part of the API.
@@ -54,6 +56,11 @@ const maxParallelChanges = 64
 
 // ChangeJobs retries, cancels or purges one batch of the selected jobs.
 func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, error) {
+	if c.Force {
+		if err := g.requireWorkflows(ctx); err != nil {
+			return JobsChanged{}, err
+		}
+	}
 	b := jobBatch{change: c, result: JobsChanged{Left: map[string]uint64{}}}
 	query := c.JobQuery
 	if c.Action == ActionCancel && !c.only(JobDead) {
@@ -84,7 +91,7 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 		end := b.began.Add(time.Duration(b.size()) * time.Second / time.Duration(c.Rate))
 		err = sleep(ctx, end.Sub(g.store.Clock().Mono()))
 	}
-	if b.result.Changed > 0 && !c.DryRun {
+	if b.result.Changed+b.result.Cancelling > 0 && !c.DryRun {
 		err = fault.Partial(err, "some of the jobs were changed", "repeat the request")
 	}
 	return b.result, err
@@ -269,8 +276,9 @@ func (b *jobBatch) apply(ctx context.Context) error {
 }
 
 func (b *jobBatch) proposeCancels(ctx context.Context) error {
+	body := &timeline.Cancel{Partition: b.partition, Events: b.cancels, Force: b.change.Force}
 	res, err := b.router.Propose(ctx, base.PointSpan(keys.Partition(b.partition)),
-		command.Header{Kind: command.KindCancel}, &timeline.Cancel{Partition: b.partition, Events: b.cancels})
+		command.Header{Kind: command.KindCancel}, body)
 	if err != nil {
 		return err
 	}
@@ -278,6 +286,10 @@ func (b *jobBatch) proposeCancels(ctx context.Context) error {
 		switch c.Result {
 		case timeline.ResultAlreadyCancelled:
 			b.count(leftCancelled)
+		case timeline.ResultCancelling:
+			if b.source != sourceFollowers { // The second pass sees the job again.
+				b.result.Cancelling++
+			}
 		case timeline.ResultNotFound:
 			b.count(leftGone)
 		default:

@@ -29,6 +29,10 @@ type RecordQuery struct {
 	Events       []Ref
 	Entries      bool // also return steps and signals
 	Running      bool // ask the leaders which of the ready jobs are running
+	CountSignals bool
+	// ExactTime makes Records.NowMS a time between the call and the read, instead of an estimate.
+	// A workflow then neither ends a sleep early, nor times out despite an acknowledged signal.
+	ExactTime bool
 	// OnlyEnded omits unfinished jobs. The read then waits up to Wait for the first to end.
 	OnlyEnded bool
 	Wait      time.Duration
@@ -51,12 +55,24 @@ type Records struct {
 // ReadRecords reads jobs from all their ranges at once. An unavailable range fails the call only if
 // no other has a job to return. The admission.Call of ctx holds the memory of the result.
 func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Records, err error) {
+	if q.CountSignals {
+		if err := g.requireWorkflows(ctx); err != nil {
+			return found, err
+		}
+	}
+	var now base.Timestamp
+	if q.ExactTime {
+		now, err = g.router.FreshTimestamp(ctx)
+		if err != nil {
+			return found, err
+		}
+	}
 	x := newRecordsRead(g, q)
 	err = x.onGroup(ctx, func(waiting context.Context) (err error) {
 		found, err = x.run(ctx, waiting)
 		return err
 	})
-	found.NowMS = g.store.Timestamps().OracleTime()
+	found.NowMS = cmp.Or(now.Millis(), g.store.Timestamps().OracleTime())
 	return found, err
 }
 
@@ -269,6 +285,7 @@ func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead
 	q := &timeline.RecordQuery{
 		Group: x.group, Entries: x.query.Entries, OnlyEnded: x.query.OnlyEnded, Bytes: bytes,
 		Jobs: make([]timeline.JobRef, len(jobs)), NowMS: x.gateway.store.Timestamps().OracleTime(),
+		CountSignals: x.query.CountSignals,
 	}
 	for i, j := range jobs {
 		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].Ref}

@@ -2,6 +2,7 @@ package events
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -29,6 +30,11 @@ func (g *Gateway) requireRecords(ctx context.Context) error {
 func (g *Gateway) WriteRecords(ctx context.Context, writes []*RecordWrite) error {
 	if err := g.requireRecords(ctx); err != nil {
 		return err
+	}
+	if slices.ContainsFunc(writes, func(w *RecordWrite) bool { return w.Action.OnlyForWorkflows() }) {
+		if err := g.requireWorkflows(ctx); err != nil {
+			return err
+		}
 	}
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()

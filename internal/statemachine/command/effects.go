@@ -12,7 +12,7 @@ import (
 type Effects struct {
 	Published []NewEvents
 	Groups    []GroupChange
-	Cancelled []Cancelled
+	Cancelled []timeline.CancelResults
 	Swept     []timeline.Swept
 	// Released lists the partitions in which blocked deliveries may now be unblocked. There are two
 	// causes:
@@ -61,14 +61,6 @@ type Answer struct {
 	Position base.Position
 	Attempt  uint32 // 0 if the member has not named one
 	Round    uint16 // see timeline.Retry
-}
-
-// Cancelled holds the results of cancelling events in one partition. The state machine does not
-// know whether a due event has been delivered yet. Only the leader knows that, so the leader
-// corrects these results in place.
-type Cancelled struct {
-	Partition base.PartitionID
-	Changes   []timeline.Changed
 }
 
 // NewEvents reports that events were added to a partition.
@@ -122,7 +114,7 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 		fx.recordsWritten(&e.Records)
 		fx.Recorded = append(fx.Recorded, e.Partition)
 		if len(e.Cancelled) > 0 {
-			fx.Cancelled = append(fx.Cancelled, Cancelled{e.Partition, e.Cancelled})
+			fx.Cancelled = append(fx.Cancelled, timeline.CancelResults{Partition: e.Partition, Changes: e.Cancelled})
 		}
 		if len(e.Placed) > 0 {
 			events := NewEvents{Partition: e.Partition, Guarded: e.Guarded}
@@ -141,6 +133,8 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 func (fx *Effects) recordsWritten(e *timeline.RecordEffects) {
 	fx.settled(&e.Settle, e.Outcomes)
 	fx.retrying(e.Retries)
+	fx.Cancelled = append(fx.Cancelled, e.Cancelled...)
+	fx.Acked -= len(e.Cancelled) // A cancelled workflow is not a success.
 }
 
 func (fx *Effects) retrying(jobs []timeline.JobAt) {

@@ -10,10 +10,13 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	// Encode c.First only if it is nonzero. Nodes below feature level ChangeOnceLevel cannot decode
-	// a command that contains this field.
-	if c.First != 0 {
+	// Trailing zero fields are omitted. Nodes cannot decode First below ChangeOnceLevel, or Force
+	// below timeline.WorkflowLevel.
+	if c.First != 0 || c.Force {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))
+	}
+	if c.Force {
+		p.body = codec.AppendBool(p.body, true)
 	}
 	return p
 }
@@ -24,8 +27,15 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 		timeline.ReadRef(&d.Reader, &c.Events[i])
 	}
 	if d.Len() > 0 {
-		if c.First = d.Uint32(); c.First == 0 {
-			d.Fail("the optional index of the first event must not be 0 when present")
+		c.First = d.Uint32()
+		if c.First == 0 && d.Len() == 0 {
+			d.Fail("the optional index of the first event must not be 0 when it is the last field")
+		}
+	}
+	if d.Len() > 0 {
+		c.Force = d.Bool()
+		if !c.Force {
+			d.Fail("the optional flag of a forced cancel must be set when present")
 		}
 	}
 	return c, d.finish()
@@ -33,12 +43,14 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 
 func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
 	c.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
+	c.Workflows = a.state.FeatureLevel >= timeline.WorkflowLevel
 	c.Marked = a.state.Locks > 0
 	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
 		changes, err := timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
 		if err == nil && a.Effects != nil {
-			a.Effects.Cancelled = append(a.Effects.Cancelled, Cancelled{c.Partition, changes})
+			a.Effects.Cancelled = append(a.Effects.Cancelled,
+				timeline.CancelResults{Partition: c.Partition, Changes: changes})
 			a.Effects.Recorded = append(a.Effects.Recorded, c.Partition)
 		}
 		return changes, err

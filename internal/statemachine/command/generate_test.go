@@ -263,12 +263,16 @@ func drawBody(t *rapid.T, k Kind) any {
 		}
 	case KindRecords:
 		return &timeline.WriteRecords{Writes: several(t, 3, "writes", func(t *rapid.T) timeline.RecordWrite {
-			return timeline.RecordWrite{
-				Partition: drawPartition(t), Action: timeline.RecordAction(rapid.IntRange(1, 7).Draw(t, "action")),
+			w := timeline.RecordWrite{
+				Partition: drawPartition(t), Action: timeline.RecordAction(rapid.IntRange(1, 9).Draw(t, "action")),
 				Event: timeline.Ref{Position: drawPosition(t)}, Group: 1, Attempt: rapid.Uint32().Draw(t, "attempt"),
 				Name: rapid.String().Draw(t, "name"), DurationMS: rapid.Int64().Draw(t, "duration"),
 				Awaited: several(t, 2, "awaited", func(t *rapid.T) string { return rapid.StringN(1, 3, -1).Draw(t, "n") }),
 			}
+			if w.Action == timeline.ActionSuspendWorkflow {
+				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")
+			}
+			return w
 		})}
 	case KindTombstones:
 		return &Tombstones{Span: drawSpan(t)}
@@ -320,7 +324,7 @@ func drawBody(t *rapid.T, k Kind) any {
 	case KindCancel:
 		return &timeline.Cancel{
 			Partition: drawPartition(t), Events: several(t, 3, "events", drawRef),
-			First: rapid.Uint32().Draw(t, "first"),
+			First: rapid.Uint32().Draw(t, "first"), Force: rapid.Bool().Draw(t, "force"),
 		}
 	case KindSweep:
 		return &timeline.Sweep{Partitions: several(t, 3, "partitions", drawPartition)}

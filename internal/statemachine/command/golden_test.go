@@ -41,7 +41,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs", "Item.Record",
-				"Assignment.Terms", "Assignment.Custody")...)
+				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -91,6 +91,12 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	encodings["put of a schedule"] = mustEncode(t, Header{Kind: KindChangeSchedule, SpanEpoch: 1, Timestamp: 2}, put)
 	encodings["schedule without overlap"] = timeline.AppendSchedule(nil, &timeline.Schedule{
 		Definition: timeline.Definition{NoOverlap: true}, LastRun: base.Position{DueMS: 300, Seq: 4},
+	})
+	encodings["forced cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1},
+		&timeline.Cancel{Partition: part.Partition, Events: part.Events, Force: true})
+	encodings["suspension of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{
+		Action:     timeline.ActionSuspendWorkflow,
+		Suspension: timeline.Suspension{Steps: 2, Signals: 3, Cancelling: true, UntilMS: 300},
 	})
 	fuzztest.Golden(t, "testdata/commands.txt",
 		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",

@@ -92,7 +92,7 @@ var kinds = [...]kind{
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel},
+		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel},
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
@@ -108,6 +108,7 @@ var kinds = [...]kind{
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
+		changedAt: levels{timeline.WorkflowLevel},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
@@ -137,8 +138,9 @@ var kinds = [...]kind{
 	KindSweep: withBody(kind{
 		name: "sweep", raisesClock: true, internal: true,
 	}, encodeSweep, decodeSweep, applySweep),
-	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: levels{timeline.Level, timeline.WaitingLevel}},
-		encodeCancel, decodeCancel, applyCancel),
+	KindCancel: withBody(kind{
+		name: "cancel", gated: true, changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel},
+	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
 		changedAt: levels{GrowthLevel},
@@ -148,7 +150,7 @@ var kinds = [...]kind{
 	// the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
-		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, GrowthLevel},
+		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, GrowthLevel, timeline.WorkflowLevel},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),

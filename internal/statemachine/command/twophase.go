@@ -301,6 +301,7 @@ func (a application) transactions() *twophase.Range {
 		Clock:         st.Clock,
 		ReportDead:    st.FeatureLevel >= JobsLevel,
 		KeepJobs:      st.FeatureLevel >= timeline.WaitingLevel,
+		Workflows:     st.FeatureLevel >= timeline.WorkflowLevel,
 		CheckQuota:    st.FeatureLevel >= GrowthLevel,
 		LastTimestamp: &st.LastTimestamp,
 		Locks:         &st.Locks,

@@ -10,17 +10,28 @@ type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
 	First     uint32 // index of Events[0] in the client's request; 0 if the request has no request ID
+	Force     bool   // cancel started workflows like other jobs; requires WorkflowLevel
 	// Marked is true if the range might contain transaction locks. The command then has to check
 	// whether its events are locked. This field is not part of the encoded command.
 	Marked bool
 	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
 	KeepJobs bool
+	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
+	Workflows bool
 }
 
 // Changed is the result of cancelling or moving one event, or of changing a schedule.
 type Changed struct {
 	Result   ChangeResult
 	Position base.Position // the event's position; zero if there is no such event
+}
+
+// CancelResults has the results of cancelling events in one partition. The state machine does not
+// know whether a due event has been delivered yet. Only the leader knows that, so the leader
+// corrects these results in place.
+type CancelResults struct {
+	Partition base.PartitionID
+	Changes   []Changed
 }
 
 // ChangeResult is the outcome of a cancel or a move. The values are sent between nodes; never
@@ -47,6 +58,10 @@ const (
 	ResultCreated   ChangeResult = 8
 	ResultUpdated   ChangeResult = 9  // the schedule was changed or deleted
 	ResultUnchanged ChangeResult = 10 // the schedule was already in the requested state
+
+	// ResultCancelling means that a started workflow was asked to cancel. Its event is unchanged, and
+	// its retry entries may have become ready.
+	ResultCancelling ChangeResult = 11
 )
 
 // ApplyCancel cancels events and returns one result for each, in order. The argument `clock` is the
@@ -54,7 +69,8 @@ const (
 //
 // An event that is not yet due is deleted, but its message ID is kept for deduplication. An event
 // that is already due stays in the partition and gets FlagCancelled. If a consumer group's cursor
-// was waiting for that event, the cursor moves past it.
+// was waiting for that event, the cursor moves past it. A started workflow is only asked to
+// cancel.
 //
 // If a transaction has locked one of the events, ApplyCancel rejects the whole command with
 // fault.Locked. Every other error is fatal.
@@ -69,15 +85,21 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 		}
 	}
 	e := editor{v: v, policy: policy, clockMS: clock.Millis(), keepJobs: c.KeepJobs}
-	if err := e.open(c.Partition); err != nil {
-		return nil, fatal(err)
+	e.workflows = c.Workflows && !c.Force
+	changes, err := e.cancelAll(c.Partition, c.Events)
+	return changes, fatal(err)
+}
+
+func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) {
+	if err := e.open(p); err != nil {
+		return nil, err
 	}
-	changes := make([]Changed, len(c.Events))
+	changes := make([]Changed, len(events))
 	var due []base.Position
-	for i := range c.Events {
+	for i := range events {
 		var err error
-		if changes[i], err = e.cancel(&c.Events[i]); err != nil {
-			return nil, fatal(err)
+		if changes[i], err = e.cancel(&events[i]); err != nil {
+			return nil, err
 		}
 		if changes[i].Position.DueMS <= e.clockMS &&
 			(changes[i].Result == ResultDelivered || changes[i].Result == ResultCancelled) {
@@ -86,10 +108,10 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 	}
 	if len(due) > 0 {
 		if err := e.releaseGroups(due); err != nil {
-			return nil, fatal(err)
+			return nil, err
 		}
 	}
-	return changes, fatal(e.close())
+	return changes, e.close()
 }
 
 func (e *editor) cancel(ref *Ref) (c Changed, err error) {
@@ -102,6 +124,11 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	}
 	if size == 0 {
 		return c, nil
+	}
+	if e.workflows && IsWorkflow(ev.Headers) {
+		if asked, err := e.askToCancel(ev.Position); asked || err != nil {
+			return Changed{ResultCancelling, ev.Position}, err
+		}
 	}
 	if ev.Position.Compare(e.meta.Floor) <= 0 {
 		return e.cancelDeleted(ev.Position)

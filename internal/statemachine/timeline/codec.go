@@ -41,6 +41,8 @@ const (
 
 	jobRecordFormat = 1
 	entryFormat     = 1
+
+	jobRecordFormatWorkflow = 2 // adds the flags of a workflow
 )
 
 // appendEvent appends the stored value of an event. The fields are: format version, flags, original

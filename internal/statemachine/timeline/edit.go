@@ -19,7 +19,8 @@ type editor struct {
 	before  Stats  // a copy of the stored meta record, used to detect changes
 	value   []byte // scratch buffer for encoding values
 
-	keepJobs bool // the range has reached WaitingLevel
+	keepJobs  bool // the range has reached WaitingLevel
+	workflows bool // the rules of workflows apply, which needs WorkflowLevel
 }
 
 // open selects the partition to edit and reads its meta record.

@@ -87,6 +87,10 @@ type jobRecord struct {
 	progress   []byte
 	wakeMS     int64 // the retry time of the last suspension; a signal ends no other delay
 
+	// Only workflows have these flags.
+	wakesOnChange bool // every new step or signal ends the last suspension
+	cancelling    bool // the job was asked to cancel
+
 	outcome   JobStatus // succeeded, cancelled or finished; 0 before that
 	hasResult bool
 	result    []byte
@@ -157,6 +161,14 @@ func (p *partition) readEntry(r storage.Reader, owner base.GroupID, pos base.Pos
 		return nil, err
 	}
 	return decodeEntry(name, value)
+}
+
+func (p *partition) countSignals(r storage.Reader, handle base.Position) (uint32, error) {
+	signals, err := p.readRecord(r, noGroup, handle)
+	if signals == nil {
+		return 0, err
+	}
+	return signals.entries, nil
 }
 
 // readEntries returns the entries of a record, the oldest first.

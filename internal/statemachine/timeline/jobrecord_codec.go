@@ -8,8 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
+// appendRecord uses the oldest format that can store the record.
 func appendRecord(b []byte, r *jobRecord) []byte {
-	b = AppendHandle(append(b, jobRecordFormat), r.handle, r.position)
+	if r.wakesOnChange || r.cancelling {
+		b = append(b, jobRecordFormatWorkflow)
+		b = codec.AppendBool(codec.AppendBool(b, r.wakesOnChange), r.cancelling)
+	} else {
+		b = append(b, jobRecordFormat)
+	}
+	b = AppendHandle(b, r.handle, r.position)
 	b = codec.AppendBytes(b, r.messageID)
 	b = codec.AppendNumbers(b, uint64(r.entries), r.nameBytes, r.valueBytes)
 	b = codec.AppendNumbers(b, uint64(r.wakeMS), uint64(r.checkMS), uint64(r.endedMS))
@@ -21,8 +28,18 @@ func appendRecord(b []byte, r *jobRecord) []byte {
 func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 	const what = "a job's record"
 	d := codec.NewReader(value)
-	d.Format(jobRecordFormat, what)
+	var wakesOnChange, cancelling bool
+	if len(value) > 0 && value[0] == jobRecordFormatWorkflow {
+		d.Byte()
+		wakesOnChange, cancelling = d.Bool(), d.Bool()
+		if !wakesOnChange && !cancelling {
+			d.Fail("the record of a workflow must have a flag")
+		}
+	} else {
+		d.Format(jobRecordFormat, what)
+	}
 	r := &jobRecord{
+		wakesOnChange: wakesOnChange, cancelling: cancelling,
 		position: pos, handle: ReadHandle(&d, pos), messageID: d.Text(),
 		entries: d.Uint32(), nameBytes: d.Uvarint(), valueBytes: d.Uvarint(),
 		wakeMS: readTime(&d), checkMS: readTime(&d), endedMS: readTime(&d),
@@ -128,7 +145,13 @@ func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
 	b = codec.AppendBytes(codec.AppendBool(b, w.HasValue), w.Value)
 	b = binary.AppendVarint(b, w.DurationMS)
 	b = codec.AppendList(b, w.Awaited, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
-	return appendSender(b, w.Sender)
+	b = appendSender(b, w.Sender)
+	if w.Action != ActionSuspendWorkflow {
+		return b
+	}
+	s := &w.Suspension
+	b = codec.AppendNumbers(b, uint64(s.Steps), uint64(s.Signals), uint64(s.UntilMS))
+	return codec.AppendBool(b, s.Cancelling)
 }
 
 // ReadRecordWrite is the inverse of AppendRecordWrite.
@@ -140,10 +163,26 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 		Awaited: codec.List(d, 2, func(d *codec.Reader, name *string) { *name = d.Text() }),
 		Sender:  readSender(d),
 	}
-	if w.Action < ActionStep || w.Action > ActionSignal {
+	if w.Action == ActionSuspendWorkflow {
+		w.Suspension = Suspension{Steps: d.Uint32(), Signals: d.Uint32(), UntilMS: readTime(d), Cancelling: d.Bool()}
+	}
+	if w.Action < ActionStep || w.Action > ActionCancel {
 		d.Fail("a write to a job's record has the unknown action %d", w.Action)
 	}
 	return w
+}
+
+// These are the flags of an encoded JobView. All but the first require WorkflowLevel.
+const (
+	viewHasResult = 1 << iota
+	viewCancelling
+	viewHasSignalCount
+	viewHasSeed
+)
+
+func (j *JobView) flags() byte {
+	return codec.Flag(viewHasResult, j.HasResult) | codec.Flag(viewCancelling, j.Cancelling) |
+		codec.Flag(viewHasSignalCount, j.SignalCount > 0) | codec.Flag(viewHasSeed, j.Seed != "")
 }
 
 // AppendJobView appends the encoding of a job for another node.
@@ -151,7 +190,14 @@ func AppendJobView(b []byte, j *JobView) []byte {
 	b = codec.AppendPosition(append(b, byte(j.Status)), j.Position)
 	b = codec.AppendNumbers(b, uint64(j.Revision), uint64(j.Failures), uint64(j.NextMS), uint64(j.EndedMS))
 	b = codec.AppendBytes(codec.AppendBytes(b, j.Error), j.Progress)
-	b = codec.AppendBytes(codec.AppendBool(b, j.HasResult), j.Result)
+	b = append(b, j.flags())
+	if j.SignalCount > 0 {
+		b = codec.AppendNumbers(b, uint64(j.SignalCount))
+	}
+	if j.Seed != "" {
+		b = codec.AppendBytes(b, j.Seed)
+	}
+	b = codec.AppendBytes(b, j.Result)
 	entry := func(b []byte, e *Entry) []byte { return appendEntryFields(codec.AppendBytes(b, e.Name), e) }
 	return codec.AppendList(codec.AppendList(b, j.Steps, entry), j.Signals, entry)
 }
@@ -162,7 +208,20 @@ func ReadJobView(d *codec.Reader, j *JobView) {
 	*j = JobView{
 		Status: JobStatus(d.Byte()), Position: d.Position(),
 		Revision: base.Timestamp(d.Uvarint()), Failures: d.Uint32(), NextMS: readTime(d), EndedMS: readTime(d),
-		Error: d.Text(), Progress: d.Bytes(), HasResult: d.Bool(), Result: d.Bytes(),
-		Steps: codec.List(d, 8, entry), Signals: codec.List(d, 8, entry),
+		Error: d.Text(), Progress: d.Bytes(),
 	}
+	flags := d.Byte()
+	j.HasResult, j.Cancelling = flags&viewHasResult != 0, flags&viewCancelling != 0
+	if flags&viewHasSignalCount != 0 {
+		j.SignalCount = d.Uint32()
+	}
+	if flags&viewHasSeed != 0 {
+		j.Seed = d.Text()
+	}
+	if flags != j.flags() {
+		d.Fail("the flags %x do not match the fields of their job", flags)
+	}
+	j.Result = d.Bytes()
+	j.Steps = codec.List(d, 8, entry)
+	j.Signals = codec.List(d, 8, entry)
 }

@@ -15,6 +15,7 @@ type RecordQuery struct {
 	// Entries asks for steps and signals. OnlyEnded reduces an unfinished job to its status and
 	// position, which count nothing against Bytes.
 	Entries, OnlyEnded bool
+	CountSignals       bool // requires WorkflowLevel
 }
 
 // JobRef identifies a job within a topic and a group.
@@ -42,11 +43,14 @@ type JobView struct {
 	HasResult       bool
 	Result          []byte
 	Steps, Signals  []Entry
+	Cancelling      bool
+	SignalCount     uint32
+	Seed            string // the event's HeaderSeed
 }
 
 // Weight estimates the view's size in memory, in bytes.
 func (j *JobView) Weight() int {
-	contents := len(j.Error) + len(j.Progress) + len(j.Result)
+	contents := len(j.Error) + len(j.Progress) + len(j.Result) + len(j.Seed)
 	for _, list := range [...][]Entry{j.Steps, j.Signals} {
 		for i := range list {
 			contents += len(list[i].Name) + len(list[i].Value)
@@ -173,6 +177,9 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 		record = nil // A replay or a reset has restarted the job.
 	}
 	j.addRecord(record)
+	if x.CountSignals && err == nil {
+		j.SignalCount, err = x.p.countSignals(x.r, handle)
+	}
 	switch {
 	case err != nil:
 	case !x.Selects(&j):
@@ -188,6 +195,7 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 // viewOfEvent returns what is known about a job apart from its record.
 func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 	j := JobView{Status: StatusReady, Position: e.Position, Revision: e.Revision}
+	j.Seed = string(headerValue(e.Headers, HeaderSeed))
 	nowMS := max(x.clockMS, x.NowMS)
 	state, err := x.p.deliveryState(x.r, &x.g, e.Position)
 	switch {
@@ -234,6 +242,7 @@ func (j *JobView) addRecord(r *jobRecord) {
 	}
 	j.Progress = r.progress
 	if r.outcome == 0 {
+		j.Cancelling = r.cancelling && !j.Status.Ended()
 		return
 	}
 	j.Status, j.EndedMS = r.outcome, r.endedMS
@@ -262,6 +271,9 @@ func (x *recordReader) addEntries(j *JobView, record *jobRecord, handle base.Pos
 	j.Signals, err = x.p.readEntries(x.r, noGroup, signals)
 	if err != nil {
 		return err
+	}
+	for i := range j.Signals {
+		j.Signals[i].Name = plainName(j.Signals[i].Name)
 	}
 	j.Steps, err = x.p.readEntries(x.r, x.Group, record)
 	return err

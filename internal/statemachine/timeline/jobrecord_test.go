@@ -29,7 +29,8 @@ func (w *waitingWorld) delivered(p base.Position, write RecordWrite) RecordWrite
 }
 
 func (w *waitingWorld) apply(write RecordWrite) Outcome {
-	out, _, err := ApplyWriteRecords(w.v, at(w.nowMS), &WriteRecords{Writes: []RecordWrite{write}, Marked: true})
+	out, _, err := ApplyWriteRecords(w.v, at(w.nowMS),
+		&WriteRecords{Writes: []RecordWrite{write}, Marked: true, Workflows: w.workflows})
 	w.check(err)
 	return out[0]
 }
@@ -43,7 +44,7 @@ func (w *waitingWorld) want(o Outcome, p base.Position, write RecordWrite) {
 
 func (w *waitingWorld) job(ref Ref) JobView {
 	page, err := ReadRecords(w.v, testPartition.Topic, w.nowMS,
-		&RecordQuery{Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true},
+		&RecordQuery{Group: 1, Jobs: []JobRef{{testPartition.Partition, ref}}, Entries: true, CountSignals: true},
 		&budget{limit: math.MaxInt})
 	w.check(err)
 	return page.Jobs[0]
@@ -59,19 +60,26 @@ func (w *waitingWorld) deadLetterOp(op DeadLetterOp) Outcome {
 }
 
 // prewrite locks a step or a signal, and returns the function that commits it.
-func (w *waitingWorld) prewrite(p base.Position, write RecordWrite) (commit func(), err error) {
-	items := []Item{{Partition: testPartition, Record: new(w.delivered(p, write))}}
-	txn, err := Prepare(w.v, at(w.nowMS), &w.policy, true, items)
+func (w *waitingWorld) prewrite(p base.Position, write RecordWrite) (commit func() Ended, err error) {
+	return w.prewriteItem(Item{Record: new(w.delivered(p, write))})
+}
+
+func (w *waitingWorld) prewriteItem(it Item) (commit func() Ended, err error) {
+	it.Partition = testPartition
+	txn, err := Prepare(w.v, at(w.nowMS), &w.policy, true, []Item{it})
 	w.check(err)
+	txn.Workflows = w.workflows
 	if err := firstOf(txn.Locked(base.RequestID{}), txn.Rejected(base.RequestID{})); err != nil {
 		return nil, err
 	}
 	by := base.Holder{Attempt: base.Attempt{Random: 1}, At: at(w.nowMS)}
 	_, err = txn.Mark(by)
-	return func() {
+	return func() Ended {
 		end := Ending{View: w.v, Clock: at(w.nowMS), Policy: &w.policy, Attempt: by.Attempt, Committed: by.At}
-		_, _, err := end.In(base.PointSpan(keys.Partition(testPartition)))
+		end.KeepJobs, end.Workflows = true, w.workflows
+		ended, _, err := end.In(base.PointSpan(keys.Partition(testPartition)))
 		w.check(err)
+		return ended[0]
 	}, err
 }
 
@@ -87,7 +95,7 @@ func (w *waitingWorld) wantNoRecords() {
 	}
 }
 
-// modelRecord is a job with steps, and with one wait for the signal "go".
+// modelRecord is a job with steps. Unless it is a workflow, it has one wait for the signal "go".
 type modelRecord struct {
 	id                         string
 	handle, now                base.Position
@@ -98,6 +106,7 @@ type modelRecord struct {
 	decision                   Outcome
 	suspended                  bool
 	backoffMS                  int64
+	modelWorkflow
 }
 
 func (j *modelRecord) waitOutcome(nowMS int64) Outcome {
@@ -125,7 +134,7 @@ func (j *modelRecord) status(nowMS int64) JobStatus {
 		return j.ended
 	case j.backoffMS > nowMS:
 		return StatusBackoff
-	case j.suspended && j.waitOutcome(nowMS) == Waiting:
+	case j.suspended && j.waitOutcome(nowMS) == Waiting, j.wakeMS > nowMS:
 		return StatusSnoozed
 	}
 	return StatusReady
@@ -142,6 +151,7 @@ func (j *modelRecord) compare(w *waitingWorld) {
 			}
 		}
 		same := got.Status == j.status(w.nowMS) && string(got.Result) == j.result && maps.Equal(steps, j.steps)
+		same = same && (!j.workflow || j.matchesWorkflow(&got))
 		if !same && !(expired && got.Status.Ended()) {
 			w.t.Fatalf("at %d, %+v finds %+v, want %+v", w.nowMS, ref, got, j)
 		}
@@ -152,25 +162,39 @@ func TestRecordsMatchModel(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		w := newWaitingWorld(t, newView(outer), Policy{MaxAttempts: 1000, MaxDeliveries: 1000})
 		begin := func(j *modelRecord) {
-			*j = modelRecord{id: j.id, handle: j.handle, now: j.now, signalMS: j.signalMS, steps: map[string]string{}}
+			*j = modelRecord{
+				id: j.id, handle: j.handle, now: j.now, signalMS: j.signalMS, steps: map[string]string{},
+				modelWorkflow: modelWorkflow{workflow: j.workflow, signals: j.signals},
+			}
 			w.want(Done, j.now, RecordWrite{Action: ActionProgress})
 		}
 		var jobs []*modelRecord
 		for i := range 3 {
 			j := &modelRecord{id: fmt.Sprint("job", i)}
-			published := w.publish(NewEvent{MessageID: j.id, DelayMS: 5})[0]
+			event := NewEvent{MessageID: j.id, DelayMS: 5}
+			if rapid.Bool().Draw(t, "workflow") {
+				j.workflow, event.Headers = true, workflowHeaders
+			}
+			published := w.publish(event)[0]
 			if i > 0 {
-				if i == 2 { // A signal follows its event through a move.
-					w.want(Done, published.Handle, RecordWrite{Action: ActionSignal, Name: "go"})
+				if i == 2 { // A signal follows its event through a move, and through the upgrade below.
+					j.signals = []RecordWrite{{Action: ActionSignal, Name: "go", Sender: base.RequestID{Client: 2}}}
+					w.want(Done, published.Handle, j.signals[0])
 					j.signalMS = w.nowMS
 				}
-				published = w.publish(NewEvent{MessageID: j.id, DelayMS: 7, Replace: true})[0]
+				event.DelayMS, event.Replace = 7, true
+				published = w.publish(event)[0]
 			}
 			j.handle, j.now = published.Handle, published.Position
 			w.pass(10)
 			begin(j)
+			if j.workflow && i > 0 {
+				j.steps["#0"] = "started"
+				w.want(Done, j.now, RecordWrite{Action: ActionStep, Name: "#0", Value: []byte("started")})
+			}
 			jobs = append(jobs, j)
 		}
+		w.workflows = true
 		on := func(ended JobStatus, act func(*rapid.T, *modelRecord)) func(*rapid.T) {
 			return func(t *rapid.T) {
 				j := rapid.SampledFrom(jobs).Draw(t, "job")
@@ -180,12 +204,20 @@ func TestRecordsMatchModel(outer *testing.T) {
 				act(t, j)
 				if j.ended != ended && j.ended != 0 && j.ended != StatusDead {
 					j.endedMS = w.nowMS
-					w.want(Already, j.now, RecordWrite{Action: ActionStep, Name: "late"})
+					refusal := Already
+					if ended == StatusDead && j.ended == StatusCancelled {
+						refusal = Dead // The dead letter remains.
+					}
+					w.want(refusal, j.now, RecordWrite{Action: ActionStep, Name: "late"})
 					w.want(Already, j.now, RecordWrite{Action: ActionSignal, Name: "go too late"})
 				}
 			}
 		}
-		signal := func(_ *rapid.T, j *modelRecord) {
+		signal := func(t *rapid.T, j *modelRecord) {
+			if j.workflow {
+				j.signalWorkflow(t, w)
+				return
+			}
 			want := Duplicate
 			if j.signalMS == 0 {
 				want, j.signalMS = Done, w.nowMS
@@ -204,10 +236,15 @@ func TestRecordsMatchModel(outer *testing.T) {
 				want := Duplicate
 				if j.steps[name] == "" {
 					want, j.steps[name] = Done, value
+					j.wakeMS = 0
 				}
 				w.want(want, j.now, RecordWrite{Action: ActionStep, Name: name, Value: []byte(value)})
 			}),
 			"wait": on(0, func(t *rapid.T, j *modelRecord) {
+				if j.workflow {
+					j.suspendWorkflow(t, w)
+					return
+				}
 				if j.untilMS == 0 {
 					j.untilMS = w.nowMS + 4*oneDayMS
 				}
@@ -220,9 +257,15 @@ func TestRecordsMatchModel(outer *testing.T) {
 			}),
 			"signal":            on(0, signal),
 			"signal a dead job": on(StatusDead, signal),
+			"cancel":            on(0, func(t *rapid.T, j *modelRecord) { j.cancel(t, w) }),
+			"cancel a dead job": on(StatusDead, func(t *rapid.T, j *modelRecord) { j.cancel(t, w) }),
+			"end a cleanup":     on(0, func(_ *rapid.T, j *modelRecord) { j.endCleanup(w) }),
+			"reuse an ID":       on(0, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
+			"reuse a dead ID":   on(StatusDead, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
 			"fail": on(0, func(_ *rapid.T, j *modelRecord) {
 				w.answer(j.now, FailureNack)
 				j.suspended, j.backoffMS = false, w.nowMS+100*oneDayMS
+				j.wakeMS = 0
 			}),
 			"end": on(0, func(t *rapid.T, j *modelRecord) {
 				switch rapid.IntRange(0, 3).Draw(t, "how") {
@@ -238,15 +281,13 @@ func TestRecordsMatchModel(outer *testing.T) {
 					w.want(Dead, j.now, RecordWrite{Action: ActionStep, Name: "late"})
 				case 3:
 					j.ended = StatusCancelled
-					_, err := ApplyCancel(w.v, at(w.nowMS), &w.policy,
-						&Cancel{Partition: testPartition, Events: []Ref{{MessageID: j.id}}, KeepJobs: true})
-					w.check(err)
+					w.cancel(Ref{MessageID: j.id}, true)
 				}
 			}),
 			"redrive": on(StatusDead, func(t *rapid.T, j *modelRecord) {
 				stale := w.delivered(j.now, RecordWrite{Action: ActionStep, Name: "stale"})
 				w.deadLetterOp(DeadLetterOp{Retry: &j.now})
-				j.ended = 0
+				j.ended, j.wakeMS = 0, 0
 				j.suspended, j.backoffMS = false, 0
 				if o := w.apply(stale); o != Expired {
 					t.Fatalf("a step of the earlier round has the outcome %d", o)
@@ -268,7 +309,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 				}
 				// Another job can keep the event beyond the retention of its signals.
 				if len(got.Signals) == 0 && w.nowMS >= j.endedMS+w.policy.RetentionMS {
-					j.signalMS = 0
+					j.signalMS, j.signals = 0, nil
 				}
 				begin(j)
 			}),
@@ -385,6 +426,7 @@ func sampleRecordEncodings() map[string][]byte {
 		"entry": appendEntry(nil, &Entry{
 			Number: 2, State: EntryWaiting, AtMS: 3, UntilMS: 5, Value: []byte("v"), Sender: base.RequestID{Client: 6},
 		}),
+		"workflow":        appendRecord(nil, &jobRecord{checkMS: 1, cancelling: true}),
 		"key of a record": newPartition(testPartition).recordKey(2, r.position),
 		"key of an entry": newPartition(testPartition).entryKey(2, r.position, "name"),
 		"key by time":     newPartition(testPartition).timeKey(2, r),

@@ -42,7 +42,7 @@ func ErrOverLimit() *fault.Error {
 // validateRecordWrite makes a dry run of a step or a signal. A step that exists rejects the
 // transaction, which therefore commits at most once.
 func (t *Preparation) validateRecordWrite(it *Item) (*fault.Error, error) {
-	w := recordWriter{v: readOnly{t.view}, clockMS: t.clock.Millis()}
+	w := recordWriter{v: readOnly{t.view}, clockMS: t.clock.Millis(), workflows: t.Workflows}
 	outcomes, err := w.apply([]RecordWrite{*it.Record})
 	if err != nil {
 		return nil, err
@@ -73,6 +73,7 @@ func (e *Ending) commitRecordWrites(items []intentItem) (RecordEffects, error) {
 		return RecordEffects{}, nil
 	}
 	w := recordWriter{v: e.View, clockMS: e.Clock.Millis(), committed: e.Committed, mayHaveLocks: true}
+	w.workflows = e.Workflows
 	_, err := w.apply(writes)
 	return w.effects, err
 }

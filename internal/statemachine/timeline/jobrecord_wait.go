@@ -52,6 +52,9 @@ func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
 	if w.record == nil {
 		return 0, nil
 	}
+	if w.Action == ActionSuspendWorkflow {
+		return s.workflowSuspensionMS(w.record, &w.Suspension)
+	}
 	delay := int64(MaxWaitMS)
 	if w.DurationMS >= 0 {
 		delay = min(delay, w.DurationMS)
@@ -103,11 +106,17 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if r == nil {
 		r = &jobRecord{position: event.Handle, handle: event.Handle, checkMS: w.clockMS + checkIntervalMS}
 	}
-	first, err := ed.signals().entry(r, write.Name)
+	signal := write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS))
+	// An earlier attempt of the request may have used the plain name, below WorkflowLevel.
+	first, err := ed.signals().entry(r, signal.Name)
+	if err == nil && !write.resends(first) && w.workflows && IsWorkflow(event.Headers) {
+		signal.Name = write.repeatableName(r.entries)
+		first, err = ed.signals().entry(r, signal.Name)
+	}
 	switch {
 	case err != nil:
 		return 0, err
-	case first != nil && first.Sender == write.Sender && write.Sender != base.RequestID{}:
+	case write.resends(first):
 		return Done, nil
 	case first != nil:
 		return Duplicate, nil
@@ -115,11 +124,16 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if mayRun, err := ed.p.mayRun(w.v, groups, event); !mayRun {
 		return Already, err
 	}
-	outcome, err := ed.signals().add(r, write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS)))
+	outcome, err := ed.signals().add(r, signal)
 	if err := cmp.Or(err, ed.close()); outcome != Done || err != nil {
 		return outcome, err
 	}
 	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
+}
+
+// resends reports whether the write's request has stored a signal, which may be nil.
+func (w *RecordWrite) resends(signal *Entry) bool {
+	return signal != nil && signal.Sender == w.Sender && w.Sender != base.RequestID{}
 }
 
 func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, name string) error {
@@ -142,6 +156,9 @@ func (s *groupWriter) wake(pos base.Position, name string) error {
 	if r == nil || r.outcome != 0 {
 		return err
 	}
+	if r.wakesOnChange {
+		return s.endSuspension(r)
+	}
 	wait, err := s.records().entry(r, name)
 	if wait == nil || wait.State != EntryWaiting {
 		return err
@@ -149,7 +166,12 @@ func (s *groupWriter) wake(pos base.Position, name string) error {
 	if _, err := s.checkWait(r, wait); err != nil {
 		return err
 	}
-	entry, _, err := s.p.readRetry(s.v, s.g.Group, pos)
+	return s.endSuspension(r)
+}
+
+// endSuspension makes a job ready if its last suspension still delays it.
+func (s *groupWriter) endSuspension(r *jobRecord) error {
+	entry, _, err := s.p.readRetry(s.v, s.g.Group, r.position)
 	suspended := entry.Snoozed && entry.NotBeforeMS == r.wakeMS && r.wakeMS > s.clockMS
 	if !suspended {
 		return err

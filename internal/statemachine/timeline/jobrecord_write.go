@@ -14,12 +14,14 @@ type WriteRecords struct {
 	Writes []RecordWrite
 	// Marked is set if the range may have locks. It is not part of the encoded command.
 	Marked bool
+	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
+	Workflows bool
 }
 
 // RecordAction is the kind of a RecordWrite. The values are stored on disk.
 type RecordAction uint8
 
-// These are the actions. All but the last equal those of the API, which describes them.
+// These are the actions. The API describes them.
 const (
 	ActionStep RecordAction = iota + 1
 	ActionSleep
@@ -28,7 +30,16 @@ const (
 	ActionProgress
 	ActionFinish
 	ActionSignal
+	ActionSuspendWorkflow
+	ActionCancel
 )
+
+// OnlyForWorkflows reports whether the action requires WorkflowLevel.
+func (a RecordAction) OnlyForWorkflows() bool { return a == ActionSuspendWorkflow || a == ActionCancel }
+
+func (a RecordAction) acks() bool { return a == ActionFinish || a == ActionCancel }
+
+func (a RecordAction) suspends() bool { return a == ActionSuspend || a == ActionSuspendWorkflow }
 
 // Forever is the RecordWrite.DurationMS of a wait or a suspension without a time limit.
 const Forever = -1
@@ -51,6 +62,7 @@ type RecordWrite struct {
 	Value      []byte
 	DurationMS int64
 	Awaited    []string
+	Suspension Suspension // for ActionSuspendWorkflow
 }
 
 // Weight estimates the write's size in memory, in bytes.
@@ -69,6 +81,8 @@ type RecordEffects struct {
 	Outcomes []Outcome
 	// Retries lists the other entries of retry lists that have changed.
 	Retries []JobAt
+	// Cancelled has an element for each of the acks that has ended a cancelling workflow.
+	Cancelled []CancelResults
 }
 
 // JobAt identifies a job by its position.
@@ -81,7 +95,7 @@ type JobAt struct {
 // ApplySettle, and so does any write of a delivery that has ended. The command must have advanced
 // the clock to the oracle's time. Every error is fatal.
 func ApplyWriteRecords(v storage.View, clock base.Timestamp, c *WriteRecords) ([]Outcome, RecordEffects, error) {
-	w := recordWriter{v: v, clockMS: clock.Millis(), mayHaveLocks: c.Marked}
+	w := recordWriter{v: v, clockMS: clock.Millis(), mayHaveLocks: c.Marked, workflows: c.Workflows}
 	outcomes, err := w.apply(c.Writes)
 	return outcomes, w.effects, fatal(err)
 }
@@ -91,6 +105,7 @@ type recordWriter struct {
 	v            storage.View
 	clockMS      int64
 	mayHaveLocks bool
+	workflows    bool           // the range has reached WorkflowLevel
 	committed    base.Timestamp // set if a transaction has validated and committed the writes
 	effects      RecordEffects
 }
@@ -131,6 +146,14 @@ func (w *recordWriter) apply(writes []RecordWrite) (outcomes []Outcome, err erro
 		}
 		pending = pending[n:]
 	}
+	for i := range writes {
+		if writes[i].Action != ActionCancel || outcomes[i] != Done {
+			continue
+		}
+		if err := w.completeCancel(&writes[i]); err != nil {
+			return nil, err
+		}
+	}
 	return outcomes, nil
 }
 
@@ -162,7 +185,7 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 	s.generation = first.Generation
 	var answers []pendingWrite
 	for _, write := range batch {
-		if write.Action == ActionFinish || write.Action == ActionSuspend {
+		if write.Action.acks() || write.Action.suspends() {
 			answers = append(answers, write)
 			continue
 		}
@@ -258,6 +281,11 @@ func (s *groupWriter) write(w *RecordWrite) (Outcome, error) {
 		if outcome, err := s.records().add(r, e); outcome != Done || err != nil {
 			return outcome, err
 		}
+		if r.wakesOnChange {
+			if err := s.endSuspension(r); err != nil {
+				return 0, err
+			}
+		}
 		if err := s.resetCounts(w); err != nil || w.Action == ActionStep {
 			return Done, err
 		}
@@ -281,6 +309,14 @@ func (w *RecordWrite) newEntry(clockMS int64) *Entry {
 		e.UntilMS = clockMS + min(w.DurationMS, MaxWaitMS)
 	}
 	return e
+}
+
+// endStatus returns the status of a job that the write has acked.
+func (w *RecordWrite) endStatus() JobStatus {
+	if w.Action == ActionCancel {
+		return StatusCancelled
+	}
+	return StatusSucceeded
 }
 
 // resetCounts makes the deliveries before a new step count against no limit. The attempt numbers
@@ -350,7 +386,9 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		case err != nil:
 			return err
 		case w.record == nil && *w.outcome != Already:
-		case w.Action == ActionFinish:
+		case w.Action == ActionCancel && w.record != nil && !w.record.cancelling:
+			*w.outcome = NotCancelling
+		case w.Action.acks():
 			finishes = append(finishes, w)
 			b.Acks, b.Attempts = append(b.Acks, pos), append(b.Attempts, w.Attempt)
 		default:
@@ -375,10 +413,11 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		switch outcomes[i] {
 		case Done:
 			w.record.hasResult, w.record.result = w.HasValue, w.Value
-			w.record.end(StatusSucceeded, s.clockMS)
+			w.record.end(w.endStatus(), s.clockMS)
 			err = cmp.Or(s.records().put(w.record), s.purgeDeadLetters(w.Event.Position))
 		case Retrying:
 			w.record.wakeMS = s.clockMS + b.Failures[i-len(b.Acks)].DelayMS
+			w.record.wakesOnChange = w.Action == ActionSuspendWorkflow
 			err = s.records().put(w.record)
 		}
 		if err != nil {

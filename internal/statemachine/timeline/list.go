@@ -69,11 +69,7 @@ func (f *Filter) SelectsDue(e *Event) bool {
 func (f *Filter) selects(e *Event) bool {
 	return (f.States&Cancelled != 0 || !e.Flags.Withdrawn()) && strings.HasPrefix(e.MessageID, f.IDPrefix) &&
 		(len(f.OrderingKey) == 0 || bytes.Equal(e.OrderingKey, f.OrderingKey)) &&
-		!slices.ContainsFunc(f.Headers, func(want Header) bool {
-			return !slices.ContainsFunc(e.Headers, func(h Header) bool {
-				return h.Name == want.Name && bytes.Equal(h.Value, want.Value)
-			})
-		})
+		!slices.ContainsFunc(f.Headers, func(want Header) bool { return !slices.ContainsFunc(e.Headers, want.matches) })
 }
 
 // Place is the sort key of an event in a listing across the partitions of a topic. Listings are

@@ -15,6 +15,7 @@ import (
 type Preparation struct {
 	ReportDead bool // see Settle.ReportDead
 	CheckQuota bool // a move with a larger payload needs quota; depends on the feature level
+	Workflows  bool // the range has reached WorkflowLevel
 
 	view    storage.View
 	clock   base.Timestamp
@@ -225,7 +226,7 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 // but discards the writes.
 func (t *Preparation) validatePartition(p *partition, items []Item, targets []target) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
-	a.keepJobs = t.keepJobs
+	a.keepJobs, a.workflows = t.keepJobs, t.Workflows
 	if err := a.open(p.id); err != nil {
 		return nil, err
 	}
@@ -241,9 +242,7 @@ func (t *Preparation) validatePartition(p *partition, items []Item, targets []ta
 		var err error
 		switch {
 		case it.Publish != nil:
-			f, err = a.validatePublish(it)
-			_, taken := a.taken[it.Publish.MessageID]
-			targets[i].duplicate = taken && !it.Publish.Replace
+			f, err = a.validatePublish(it, &targets[i])
 		case it.Record != nil:
 			f, err = t.validateRecordWrite(it)
 		case it.Decide != nil:
@@ -267,7 +266,7 @@ func published(items []Item) (events []NewEvent) {
 	return events
 }
 
-func (a *publisher) validatePublish(it *Item) (*fault.Error, error) {
+func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) {
 	j, err := a.evaluate(it.Publish, true)
 	switch {
 	case err != nil:
@@ -279,6 +278,7 @@ func (a *publisher) validatePublish(it *Item) (*fault.Error, error) {
 	case j.result.Outcome == 0:
 		a.reserve(it.Publish, &j)
 	}
+	to.duplicate = j.result.Outcome == OutcomeDuplicate
 	return nil, nil
 }
 
@@ -394,7 +394,7 @@ func (t *Preparation) FixOutcomes() []PublishOutcome {
 		case it.Publish == nil:
 		case t.targets[i].duplicate:
 			outcomes[i] = OutcomeDuplicate
-			it.Publish, it.Cancel, it.IfPending = nil, &Ref{MessageID: it.Publish.MessageID}, true
+			it.dropPublish()
 		case t.targets[i].mutable:
 			outcomes[i] = OutcomeReplaced
 		default:
@@ -402,6 +402,12 @@ func (t *Preparation) FixOutcomes() []PublishOutcome {
 		}
 	}
 	return outcomes
+}
+
+// dropPublish turns a publish into an item that does nothing.
+func (it *Item) dropPublish() {
+	it.Cancel, it.IfPending = &Ref{MessageID: it.Publish.MessageID}, true
+	it.Publish = nil
 }
 
 // Mark writes the transaction's intents and locks, and returns the number of records written. Every
@@ -415,6 +421,9 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		for i := range items {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
+			if e := items[i].Publish; e != nil && targets[i].duplicate && t.Workflows && IsWorkflow(e.Headers) {
+				in.items[i].dropPublish() // The commit does not search for expired IDs.
+			}
 			if handle := targets[i].signalled; handle != (base.Position{}) { // The event may move meanwhile.
 				in.items[i].Record = new(*items[i].Record)
 				in.items[i].Record.Event = Ref{Position: handle}

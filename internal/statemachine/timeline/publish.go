@@ -26,6 +26,7 @@ func ApplyPublish(
 		revision:     revision,
 		results:      make([]Published, 0, n),
 	}
+	a.workflows = p.Workflows
 	for i := range p.Batches {
 		if err := a.batch(&p.Batches[i]); err != nil {
 			return nil, fatal(err)
@@ -199,6 +200,12 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 			j.result = Published{Outcome: OutcomeDuplicate, Position: j.taken.now, Handle: j.taken.handle}
 			return j, nil
 		}
+		if a.startsWorkflow(e) {
+			j.result, err = a.checkWorkflowID(e, expects)
+			if j.result.Outcome != 0 || err != nil {
+				return j, err
+			}
+		}
 	}
 	if !expects { // for an atomic request, the checks below have already run
 		return j, nil
@@ -259,6 +266,9 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return nil
 	}
 	free := max(j.dueMS, a.clockMS+a.policy.Window())
+	if free <= a.clockMS && a.startsWorkflow(e) {
+		free = a.clockMS + 1 // The rest of this command would not find an expired ID.
+	}
 	a.take(e.MessageID, free, located{ev.Position, ev.Handle})
 	return nil
 }

@@ -20,6 +20,7 @@ type Ending struct {
 	Attempt   base.Attempt
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
 	KeepJobs  bool           // the range has reached WaitingLevel
+	Workflows bool           // the range has reached WorkflowLevel
 }
 
 // Ended describes the effects of committing or aborting one write intent. The range's leader uses
@@ -83,7 +84,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		return err
 	}
 	a := publisher{editor: editor{v: e.View, policy: e.Policy, clockMS: e.Clock.Millis()}, revision: e.Committed}
-	a.keepJobs = e.KeepJobs
+	a.keepJobs, a.workflows = e.KeepJobs, e.Workflows
 	if err := a.open(p.id); err != nil {
 		return err
 	}
@@ -172,7 +173,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				return err
 			}
 			done.Cancelled = append(done.Cancelled, c)
-			due = append(due, it.at)
+			if c.Result != ResultCancelling {
+				due = append(due, it.at)
+			}
 			continue
 		}
 		ok := false

@@ -132,11 +132,12 @@ const (
 	Extended Outcome = 9
 
 	// Only a RecordWrite has the following outcomes.
-	Duplicate Outcome = 10 // the name is taken
-	Waiting   Outcome = 11 // the sleep or wait is not over
-	Elapsed   Outcome = 12 // the sleep is over, or the wait has timed out
-	Signalled Outcome = 13 // the wait has received its signal
-	OverLimit Outcome = 14 // the record has no room for the entry
+	Duplicate     Outcome = 10 // the name is taken
+	Waiting       Outcome = 11 // the sleep or wait is not over
+	Elapsed       Outcome = 12 // the sleep is over, or the wait has timed out
+	Signalled     Outcome = 13 // the wait has received its signal
+	OverLimit     Outcome = 14 // the record has no room for the entry
+	NotCancelling Outcome = 15 // ActionCancel names a job that was not asked to cancel
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

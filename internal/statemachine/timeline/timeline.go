@@ -85,6 +85,8 @@ type Publish struct {
 	Marked bool
 	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
 	KeepJobs bool
+	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
+	Workflows bool
 }
 
 // Published is the result of publishing one NewEvent. A Publish command returns its results in the

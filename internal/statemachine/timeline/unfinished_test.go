@@ -22,10 +22,12 @@ type waitingWorld struct {
 	v      storage.View
 	nowMS  int64
 	policy base.TopicPolicy
+
+	workflows bool // the range has reached WorkflowLevel
 }
 
 func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
-	w := &waitingWorld{t, v, 1000, base.TopicPolicy{DedupWindowMS: 1000, RetentionMS: oneDayMS}}
+	w := &waitingWorld{t: t, v: v, nowMS: 1000, policy: base.TopicPolicy{DedupWindowMS: 1000, RetentionMS: oneDayMS}}
 	w.check(ApplyCreateGroup(v, at(w.nowMS), &CreateGroup{
 		Group: 1, Start: Start{Rule: StartEarliest}, Policy: policy, Partitions: []base.PartitionID{testPartition},
 	}))
@@ -47,7 +49,7 @@ func (w *waitingWorld) group() Group {
 
 func (w *waitingWorld) publish(events ...NewEvent) []Published {
 	out, err := ApplyPublish(w.v, at(w.nowMS), at(w.nowMS), &w.policy,
-		&Publish{KeepJobs: true, Batches: []Batch{{Partition: testPartition, Events: events}}})
+		&Publish{KeepJobs: true, Workflows: w.workflows, Batches: []Batch{{Partition: testPartition, Events: events}}})
 	w.check(err)
 	return out
 }

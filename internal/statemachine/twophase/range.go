@@ -27,6 +27,7 @@ type Range struct {
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
 	ReportDead    bool              // see timeline.Settle.ReportDead
 	KeepJobs      bool              // the range has reached timeline.WaitingLevel
+	Workflows     bool              // the range has reached timeline.WorkflowLevel
 	CheckQuota    bool              // see timeline.Preparation.CheckQuota
 	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
@@ -54,6 +55,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		}
 		t.ReportDead = r.ReportDead
 		t.CheckQuota = r.CheckQuota
+		t.Workflows = r.Workflows
 		events := partitioned{Preparation: t}
 		if p.ReportOutcomes {
 			events.outcomes = &outcomes
@@ -303,7 +305,7 @@ func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
 	}
 	e := timeline.Ending{View: r.View, Clock: r.Clock, Policy: r.Policy, Attempt: o.Attempt, Committed: o.Committed}
-	e.KeepJobs = r.KeepJobs
+	e.KeepJobs, e.Workflows = r.KeepJobs, r.Workflows
 	ended, n, err := e.In(span)
 	r.Ended = append(r.Ended, ended...)
 	return n, err

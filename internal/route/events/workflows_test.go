@@ -1,0 +1,33 @@
+package events
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// A replica of 0.2.0 could not decode these requests.
+func TestGatewayRejectsWorkflowRequestsBeforeTheirLevel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, _, _ := newGateway(t)
+		g.store.Learn(store.Cluster{Level: timeline.WorkflowLevel - 1})
+		write := func(a timeline.RecordAction) error {
+			return g.WriteRecords(t.Context(), []*RecordWrite{{RecordWrite: timeline.RecordWrite{Action: a}}})
+		}
+		errs := map[string]error{
+			"suspension": write(timeline.ActionSuspendWorkflow), "end of a cleanup": write(timeline.ActionCancel),
+		}
+		_, errs["forced cancel"] = g.ForceCancel(t.Context(), base.RequestID{}, "t", nil)
+		_, errs["forced bulk cancel"] = Groups{g}.ChangeJobs(t.Context(), &JobChange{Force: true})
+		_, errs["summary"] = g.ReadRecords(t.Context(), &RecordQuery{CountSignals: true})
+		for request, err := range errs {
+			if fault.KindOf(err) != fault.Unimplemented {
+				t.Errorf("%s: %v", request, err)
+			}
+		}
+	})
+}

@@ -1,0 +1,206 @@
+package timeline
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/order")}}
+
+// modelWorkflow is the part of a modelRecord that only workflows use.
+type modelWorkflow struct {
+	workflow   bool
+	signals    []RecordWrite
+	cancelling bool
+	wakeMS     int64 // the end of the current suspension
+}
+
+func (w *waitingWorld) cancel(ref Ref, force bool) ChangeResult {
+	changes, err := ApplyCancel(w.v, at(w.nowMS), &w.policy, &Cancel{
+		Partition: testPartition, Events: []Ref{ref}, Force: force, KeepJobs: true, Workflows: w.workflows,
+	})
+	w.check(err)
+	return changes[0].Result
+}
+
+// transact commits a transaction with one item, or returns its rejection.
+func (w *waitingWorld) transact(it Item) (Ended, error) {
+	commit, err := w.prewriteItem(it)
+	if err != nil {
+		return Ended{}, err
+	}
+	return commit(), nil
+}
+
+func (j *modelRecord) matchesWorkflow(got *JobView) bool {
+	same := func(e Entry, sent RecordWrite) bool { return e.Name == sent.Name && slices.Equal(e.Value, sent.Value) }
+	return slices.EqualFunc(got.Signals, j.signals, same) && int(got.SignalCount) == len(j.signals) &&
+		got.Cancelling == (j.cancelling && j.ended == 0)
+}
+
+// signalWorkflow sends a new signal, with or without a transaction, or resends an earlier one.
+func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
+	n := len(j.signals)
+	i := rapid.IntRange(0, 2*n).Draw(t, "resent")
+	if i < n && j.signals[i].Sender != (base.RequestID{}) {
+		w.want(Done, j.now, j.signals[i])
+		return
+	}
+	name := rapid.SampledFrom([]string{"go", "stop"}).Draw(t, "name")
+	signal := RecordWrite{Action: ActionSignal, Name: name, Value: fmt.Append(nil, n)}
+	if rapid.Bool().Draw(t, "transaction") {
+		_, err := w.transact(Item{Record: new(w.delivered(j.now, signal))})
+		w.check(err)
+	} else {
+		signal.Sender = base.RequestID{Client: 1, Number: uint64(n)}
+		w.want(Done, j.now, signal)
+	}
+	j.signals = append(j.signals, signal)
+	j.wakeMS = 0
+}
+
+// suspendWorkflow may miss the newest step, the newest signal or the cancel.
+func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
+	all := Suspension{Steps: uint32(len(j.steps)), Signals: uint32(len(j.signals)), Cancelling: j.cancelling}
+	all.UntilMS = rapid.SampledFrom([]int64{0, 1, w.nowMS + 1, w.nowMS + oneDayMS, MaxDueMS}).Draw(t, "until")
+	seen := all
+	switch rapid.SampledFrom([]string{"", "", "step", "signal", "cancel"}).Draw(t, "missed") {
+	case "step":
+		seen.Steps -= min(seen.Steps, 1)
+	case "signal":
+		seen.Signals -= min(seen.Signals, 1)
+	case "cancel":
+		seen.Cancelling = false
+	}
+	w.want(Retrying, j.now, RecordWrite{Action: ActionSuspendWorkflow, Suspension: seen})
+	j.wakeMS, j.backoffMS = 0, 0
+	if seen == all {
+		j.wakeMS = min(cmp.Or(all.UntilMS, MaxDueMS), w.nowMS+MaxWaitMS)
+	}
+}
+
+// cancel cancels an unfinished or dead job without force.
+func (j *modelRecord) cancel(t *rapid.T, w *waitingWorld) {
+	want := ResultCancelling
+	switch started := j.workflow && j.ended == 0 && len(j.steps) > 0; {
+	case !started:
+		want, j.ended = ResultDelivered, StatusCancelled
+	case !j.cancelling:
+		j.cancelling = true
+		j.wakeMS, j.backoffMS = 0, 0
+	}
+	var got ChangeResult
+	ref := Ref{MessageID: j.id}
+	if rapid.Bool().Draw(t, "transaction") {
+		ended, err := w.transact(Item{Cancel: &ref, IfPending: true, IfUnfinished: true})
+		w.check(err)
+		got = ended.Cancelled[0].Result
+	} else {
+		got = w.cancel(ref, false)
+	}
+	if got != want {
+		t.Fatalf("the cancel has the result %d, want %d", got, want)
+	}
+}
+
+func (j *modelRecord) endCleanup(w *waitingWorld) {
+	if !j.cancelling {
+		w.want(NotCancelling, j.now, RecordWrite{Action: ActionCancel})
+		return
+	}
+	w.want(Done, j.now, RecordWrite{Action: ActionCancel})
+	w.want(Already, j.now, RecordWrite{Action: ActionCancel})
+	j.ended = StatusCancelled
+}
+
+// reuseID publishes a workflow with the ID of an unfinished or dead job, which must have no effect.
+func (j *modelRecord) reuseID(t *rapid.T, w *waitingWorld) {
+	e := NewEvent{MessageID: j.id, Headers: workflowHeaders, Replace: rapid.Bool().Draw(t, "replace")}
+	got := w.publish(e)[0]
+	ended, err := w.transact(Item{Publish: &e})
+	ok := got == Published{Outcome: OutcomeDuplicate, Position: j.now, Handle: j.handle} && err == nil
+	if e.Replace {
+		ok = got.Outcome == OutcomeRejected && err != nil && fault.As(err).Item.Reason == fault.Invalid
+	}
+	if !ok || ended.New > 0 {
+		t.Fatalf("a publish has the result %+v, and a transaction %+v and %v", got, ended, err)
+	}
+}
+
+// startWorkflow publishes the workflow "a", and stores its first step.
+func (w *waitingWorld) startWorkflow() base.Position {
+	p := w.publish(NewEvent{MessageID: "a", Headers: workflowHeaders})[0].Position
+	w.want(Done, p, RecordWrite{Action: ActionStep, Name: "#0"})
+	return p
+}
+
+// A replica of 0.2.0 applies the same commands.
+func TestWorkflowIsAPlainJobBelowItsLevel(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	p := w.startWorkflow()
+	w.want(Done, p, RecordWrite{Action: ActionSignal, Name: "go"})
+	w.want(Duplicate, p, RecordWrite{Action: ActionSignal, Name: "go"})
+	w.pass(oneDayMS)
+	if w.startWorkflow() == p || w.cancel(Ref{Position: p}, false) != ResultDelivered {
+		t.Error("the workflow has kept its expired ID, or survived its cancel")
+	}
+}
+
+func TestWorkflowHoldsItsIDUntilItEnds(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	w.workflows = true
+	w.policy.DedupWindowMS = base.WhilePending
+	due := NewEvent{MessageID: "a", Headers: workflowHeaders}
+	pending, replacement := due, due
+	pending.DelayMS, replacement.Replace = 10, true
+	for range 2 {
+		got := w.publish(pending, replacement, due, replacement)
+		for i, want := range []PublishOutcome{OutcomePublished, OutcomeReplaced, OutcomeDuplicate, OutcomeRejected} {
+			if got[i].Outcome != want {
+				t.Fatalf("event %d has the result %+v", i, got[i])
+			}
+		}
+		w.want(Done, got[1].Position, RecordWrite{Action: ActionFinish})
+		w.pass(1)
+	}
+}
+
+func TestWorkflowSuspensionsCountAgainstNoLimit(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{MaxAttempts: 2, MaxDeliveries: 2})
+	w.workflows = true
+	p := w.startWorkflow()
+	for range 10 {
+		w.want(Retrying, p, RecordWrite{Action: ActionSuspendWorkflow})
+	}
+	w.answer(p, FailureNack)
+	if got := w.job(Ref{Position: p}); got.Status != StatusBackoff || got.Failures != 1 {
+		t.Errorf("the job is %+v", got)
+	}
+}
+
+func TestWorkflowIsCancelledOnceAllGroupsHaveCleanedUp(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	w.workflows = true
+	w.check(ApplyCreateGroup(w.v, at(w.nowMS),
+		&CreateGroup{Group: 2, Start: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{testPartition}}))
+	p := w.startWorkflow()
+	second := w.delivered(p, RecordWrite{Action: ActionStep, Name: "#0"})
+	second.Group = 2
+	w.apply(second)
+	w.cancel(Ref{Position: p}, false)
+	w.want(Done, p, RecordWrite{Action: ActionCancel})
+	second.Action = ActionCancel
+	if got := w.apply(second); got != Done {
+		t.Errorf("the second group's end has the outcome %d", got)
+	}
+	if got := w.cancel(Ref{Position: p}, false); got != ResultAlreadyCancelled {
+		t.Errorf("another cancel has the result %d", got)
+	}
+}
