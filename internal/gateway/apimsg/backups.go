@@ -98,7 +98,7 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(&topic),
 	}
 	switch {
-	case o.NoOverlap:
+	case o.NeedsLevel7:
 		m.Record = append([]byte{catalogue.Extended, catalogue.Extended, catalogue.Extended}, m.Record...)
 	case o.IndexedJobs:
 		m.Record = append([]byte{catalogue.Extended, catalogue.Extended}, m.Record...)

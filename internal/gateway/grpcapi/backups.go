@@ -69,7 +69,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 		return o, err
 	}
 	record, o.IndexedJobs = bytes.CutPrefix(record, []byte{catalogue.Extended})
-	record, o.NoOverlap = bytes.CutPrefix(record, []byte{catalogue.Extended})
+	record, o.NeedsLevel7 = bytes.CutPrefix(record, []byte{catalogue.Extended})
 	t, err := catalogue.TopicTable.Decode(record)
 	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {

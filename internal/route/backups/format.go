@@ -20,7 +20,7 @@ const maxParallelProbes = 8
 
 // MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot,
 // and for the keyspaces that have key leases. It also sets Owner.Retrying, Owner.IndexedJobs and
-// Owner.NoOverlap.
+// Owner.NeedsLevel7.
 //
 // If a range cannot be read, the snapshot is probably lost, and the client will find out and start
 // again. MarkExtended then marks all owners, because a needless mark is harmless.
@@ -30,6 +30,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	retrying, level5 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.FlowLevel
 	indexed, level6 := make(map[base.TopicID]bool), b.opts.Store.Level() >= timeline.WaitingLevel
 	noOverlap, level7 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.NoOverlapLevel
+	recorded := make(map[base.TopicID]bool)
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
@@ -66,7 +67,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 			})
 			fallthrough
 		case level6:
-			probe(keys.FamilyJob, func() { indexed[r.Topic] = true })
+			probe(keys.FamilyJob, func() { recorded[r.Topic] = true })
 			probe(keys.FamilyDead, func() { indexed[r.Topic] = true })
 			fallthrough
 		case level5:
@@ -80,8 +81,9 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	for i := range owners {
 		o := &owners[i]
 		o.Retrying = level5 && o.Topic != nil && (failed || retrying[o.Topic.ID])
-		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || indexed[o.Topic.ID])
-		o.NoOverlap = level7 && o.Topic != nil && (failed || noOverlap[o.Topic.ID])
+		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || indexed[o.Topic.ID] || recorded[o.Topic.ID])
+		// Only a scan of all records could show that none belongs to a workflow.
+		o.NeedsLevel7 = level7 && o.Topic != nil && (failed || noOverlap[o.Topic.ID] || recorded[o.Topic.ID])
 		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
 			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}

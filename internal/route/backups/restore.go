@@ -43,9 +43,9 @@ type Owner struct {
 	// IndexedJobs is set if the topic had retry entries, dead letters or records of jobs at
 	// timeline.WaitingLevel. The backup then has format 4.
 	IndexedJobs bool
-	// NoOverlap is set if the topic may have a schedule with that option. The backup then has
-	// format 5.
-	NoOverlap bool
+	// NeedsLevel7 is set if the topic may have a schedule with NoOverlap, or records of workflows.
+	// The backup then has format 5.
+	NeedsLevel7 bool
 	// Automatic holds the logical keys of the keyspace's boundaries that automatic splits created.
 	Automatic map[string]bool
 }
@@ -311,8 +311,8 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.Unimplemented,
 			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
 			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
-	case t.Owner.NoOverlap && b.opts.Store.Level() < command.NoOverlapLevel:
-		return command.NotEnabled(command.NoOverlapLevel, "the schedules in this backup")
+	case t.Owner.NeedsLevel7 && b.opts.Store.Level() < command.NoOverlapLevel:
+		return command.NotEnabled(command.NoOverlapLevel, "the schedules or job records in this backup")
 	case t.Owner.IndexedJobs && b.opts.Store.Level() < timeline.WaitingLevel:
 		return command.NotEnabled(timeline.WaitingLevel, "the jobs in this backup")
 	case t.Owner.hasLevel5Group() && b.opts.Store.Level() < command.FlowLevel:

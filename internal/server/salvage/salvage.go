@@ -92,7 +92,7 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 		o.IndexedJobs = o.Topic != nil && slices.ContainsFunc(own, func(p *piece) bool {
 			return p.candidate != nil && p.state.FeatureLevel >= timeline.WaitingLevel
 		})
-		o.NoOverlap = o.Topic != nil && system.state.FeatureLevel >= command.NoOverlapLevel
+		o.NeedsLevel7 = o.Topic != nil && system.state.FeatureLevel >= command.NoOverlapLevel
 		if slices.ContainsFunc(own, func(p *piece) bool { return p.candidate != nil && p.state.Restoring() }) {
 			omitted = append(omitted, o.Span())
 			s.Report.Missing = append(s.Report.Missing, describeSpan(o, o.Span())+", whose restore had not finished")
