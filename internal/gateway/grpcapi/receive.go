@@ -99,16 +99,28 @@ func (s *eventsServer) receiveAny(ctx context.Context, r *almanacv1.ReceiveAnyRe
 	return groups, err
 }
 
+// waitOf validates the optional wait time of a long poll.
+func waitOf(ms *int64) (time.Duration, error) {
+	if ms == nil {
+		return defaultReceiveWait, nil
+	}
+	if *ms < 0 || *ms > maxReceiveWait.Milliseconds() {
+		return 0, fault.New(fault.Invalid, "the wait time is %d ms, but must be between 0 and %v", *ms, maxReceiveWait).
+			WithRemedy("to wait longer, repeat the request")
+	}
+	return time.Duration(*ms) * time.Millisecond, nil
+}
+
 // pollLimits validates the fields that both kinds of poll have.
 func pollLimits(ctx context.Context, maxEvents uint32, waitMS *int64, member string) (p events.Poll, err error) {
-	p = events.Poll{Events: int(max(maxEvents, 1)), Bytes: apimsg.MaxDeliveryBytes, Wait: defaultReceiveWait}
-	if waitMS != nil {
-		p.Wait = time.Duration(*waitMS) * time.Millisecond
+	p = events.Poll{Events: int(max(maxEvents, 1)), Bytes: apimsg.MaxDeliveryBytes}
+	if p.Events > apimsg.MaxDeliveries {
+		return p, fault.New(fault.Invalid, "the number of events (%d) is out of range", p.Events).
+			WithRemedy("request at most %d events", apimsg.MaxDeliveries)
 	}
-	if p.Events > apimsg.MaxDeliveries || p.Wait < 0 || p.Wait > maxReceiveWait {
-		return p, fault.New(fault.Invalid, "the wait time (%v) or the number of events (%d) is out of range",
-			p.Wait, p.Events).
-			WithRemedy("request at most %d events, and wait between 0 and %v", apimsg.MaxDeliveries, maxReceiveWait)
+	p.Wait, err = waitOf(waitMS)
+	if err != nil {
+		return p, err
 	}
 	p.Name, err = apimsg.MemberName(ctx, member)
 	return p, err

@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -138,14 +137,8 @@ func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almana
 }
 
 func awaitQuery(r *almanacv1.RecordsAwaitRequest) (*events.RecordQuery, error) {
-	if ms := r.GetWaitMs(); ms < 0 || ms > maxReceiveWait.Milliseconds() {
-		return nil, fault.New(fault.Invalid, "the wait time is %d ms, but must be between 0 and %v", ms, maxReceiveWait)
-	}
-	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: defaultReceiveWait}
-	if r.WaitMs != nil {
-		q.Wait = time.Duration(*r.WaitMs) * time.Millisecond
-	}
-	return q, nil
+	wait, err := waitOf(r.WaitMs)
+	return &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: wait}, err
 }
 
 // completeQuery validates a query, and adds its jobs.
