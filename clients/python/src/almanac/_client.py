@@ -29,6 +29,7 @@ from almanac._core.values import (
     time_ms,
 )
 from almanac._events import publisher, records, schedules, topics
+from almanac._events.address import Address
 from almanac._events.events import (
     CHANGE_OUTCOMES,
     CancelOutcome,
@@ -51,7 +52,6 @@ from almanac._keys.keys import Change, Entry
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
-from almanac._tasks.format import Address
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import QueueOptions, QueueSpec

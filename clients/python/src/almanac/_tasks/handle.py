@@ -8,6 +8,7 @@ from almanac._core.errors import AlmanacError
 from almanac._core.values import Duration
 from almanac._core.warnings import warn_once
 from almanac._events import records
+from almanac._events.address import Address
 from almanac._events.events import CancelOutcome
 from almanac._events.records import JobError, JobInfo, SignalOutcome
 from almanac._events.results import within
@@ -15,7 +16,7 @@ from almanac._tasks import outbox
 from almanac._tasks.backend import Backend
 from almanac._tasks.conversion import PLAIN, Converter
 from almanac._tasks.database import DatabaseOption, database_of, execute_async
-from almanac._tasks.format import GROUP, Address
+from almanac._tasks.format import GROUP
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._transport.retry import backoff
 

@@ -8,9 +8,9 @@ from almanac import api
 from almanac._core.errors import AlmanacError
 from almanac._core.values import decode_time
 from almanac._events import records
+from almanac._events.address import Address
 from almanac._events.events import NewEvent, encode_event
 from almanac._tasks.database import Statement, is_missing_function
-from almanac._tasks.format import Address
 
 MISSING_JOB_REMEDY = "a job that is still in the outbox can only be reached through the outbox, with `database=`"
 

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac._core.options import check_options
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
+from almanac._events.address import Address
 from almanac._events.events import NewEvent
 from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
 from almanac._tasks.database import Connection, DatabaseOption, check_destination, database_of, execute_async
-from almanac._tasks.format import Address, encode_arguments, new_id
+from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
 from almanac._tasks.signatures import check_arguments

@@ -14,7 +14,8 @@ from django.utils.json import normalize_json
 
 from almanac import Almanac, AlmanacError, Handle, JobError
 from almanac import Task as AlmanacTask
-from almanac._tasks.format import GROUP, Address
+from almanac._events.address import Address
+from almanac._tasks.format import GROUP
 from almanac.django import _results
 from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task

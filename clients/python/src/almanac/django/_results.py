@@ -18,7 +18,8 @@ from django.utils import timezone
 from almanac import EventRef, Job, JobInfo
 from almanac._core.values import decode_time, encode_json
 from almanac._events import records
-from almanac._tasks.format import Address, decode_arguments, encode_arguments
+from almanac._events.address import Address
+from almanac._tasks.format import decode_arguments, encode_arguments
 from almanac._worker.failures import public_path, with_traceback
 from almanac.django._discovery import find_task
 
