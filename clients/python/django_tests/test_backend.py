@@ -1,4 +1,5 @@
 import asyncio
+import importlib
 import re
 import subprocess
 import sys
@@ -294,6 +295,34 @@ def test_wrong_settings_get_clear_errors(tasks):
         tasks.add.using(priority=1)
     with pytest.raises(CommandError, match="--queues"):
         call_command("almanac_worker", "--queues=missing")
+
+
+@pytest.fixture
+def workflows(tasks):
+    return importlib.import_module("shop.workflows")
+
+
+def test_workflow_is_enqueued_and_signalled_through_the_outbox(workflows):
+    with transaction.atomic():
+        result = workflows.order.using(backend="outbox").enqueue(17)
+        default_task_backend.handle(result.id).send_signal("reply", "keep", database=connection)
+        result.refresh()
+    assert finished(result).return_value == ["ValueError", "keep", 18]
+    assert workflows.order.get_result(result.id).args == [17]
+
+
+def test_workflow_has_a_cron_rule_and_refuses_misuse(node, workflows):
+    [error] = finished(workflows.audit.enqueue()).errors
+    assert "put atomic() inside the step" in error.traceback
+    call_command("almanac_sync")
+    assert node.client.get_schedule("default", "task.shop.workflows.audit")
+    with pytest.raises(TypeError, match="only in a worker"):
+        workflows.audit.call()
+
+
+def test_parallel_steps_close_their_connections(workflows):
+    handle = default_task_backend.reference(workflows.connect_in_parallel).using(id="parallel").enqueue()
+    assert handle.result(TIMEOUT) == {"own": False, "parallel": [True, True]}
 
 
 def test_settings_of_the_manual_are_valid():

@@ -2,7 +2,7 @@
 
 from typing_extensions import assert_type
 
-from almanac import Almanac, AsyncAlmanac, JobError, JobInfo, Task
+from almanac import Almanac, AsyncAlmanac, AsyncFlow, Flow, JobError, JobInfo, Signal, Task
 
 
 def blocking(almanac: Almanac) -> None:
@@ -20,6 +20,18 @@ def blocking(almanac: Almanac) -> None:
     remote: Task[[int], str] = mail.reference("welcome")
     remote.enqueue()  # type: ignore[call-arg]
 
+    @mail.workflow()
+    def onboard(flow: Flow, user: int) -> str:
+        assert_type(flow.run_all("all", [welcome.prepare(user)]), list[str | JobError])
+        assert_type(flow.all({"a": lambda: 1}), list[int])
+        assert_type(flow.receive("confirmed"), Signal | None)
+        assert_type(flow.step("by keyword", welcome, user=user), str)
+        flow.step("wrong", welcome, "17", attempts=2)  # type: ignore[arg-type, call-arg]
+        return flow.step("format", hex, user, attempts=2)
+
+    assert_type(onboard.enqueue(17).result(), str)
+    onboard.enqueue("17")  # type: ignore[arg-type]
+
 
 async def asynchronous(almanac: AsyncAlmanac) -> None:
     @almanac.queue("mail").task()
@@ -28,3 +40,9 @@ async def asynchronous(almanac: AsyncAlmanac) -> None:
 
     assert_type(await (await welcome.enqueue(17)).result(), str)
     await welcome.enqueue("17")  # type: ignore[arg-type]
+
+    @almanac.queue("mail").workflow()
+    async def onboard(flow: AsyncFlow, user: int) -> str:
+        return await flow.step("greet", welcome, user, cancellable=False)
+
+    assert_type(await (await onboard.enqueue(17)).result(), str)

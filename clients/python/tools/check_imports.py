@@ -18,6 +18,7 @@ LAYERS = [
     "_transactions",
     "_steps",
     "_worker",
+    "_workflows",
     "_tasks",
     "_client",
     "_blocking",

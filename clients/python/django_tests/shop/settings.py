@@ -23,6 +23,8 @@ TASKS = {
             "TASKS": {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
+                "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
+                "shop.workflows.audit": {"cron": "0 0 0 1 1 * 2090"},
             },
         },
     },

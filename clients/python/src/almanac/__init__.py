@@ -1,6 +1,7 @@
 """The client for Almanac, a distributed key-value store with an event scheduler."""
 
 from almanac._blocking.client import Almanac, Worker
+from almanac._blocking.flow import Flow
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._blocking.tasks import Handle, Queue, Task
 from almanac._client import AsyncAlmanac
@@ -18,11 +19,14 @@ from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.task import AsyncTask, Call
 from almanac._transactions.transaction import AsyncTransaction, PendingPublish
 from almanac._worker.worker import AsyncWorker
+from almanac._workflows.async_flow import AsyncFlow
+from almanac._workflows.calls import Cancelled, Signal, StepError
 
 __all__ = [
     "Almanac",
     "AlmanacError",
     "AsyncAlmanac",
+    "AsyncFlow",
     "AsyncHandle",
     "AsyncJob",
     "AsyncQueue",
@@ -31,10 +35,12 @@ __all__ = [
     "AsyncWorker",
     "BlockingJob",
     "Call",
+    "Cancelled",
     "Change",
     "Entry",
     "Event",
     "EventRef",
+    "Flow",
     "GiveUp",
     "Handle",
     "Job",
@@ -47,7 +53,9 @@ __all__ = [
     "Queue",
     "Refusal",
     "Schedule",
+    "Signal",
     "Snooze",
+    "StepError",
     "Suspended",
     "Task",
     "Transaction",

@@ -388,10 +388,19 @@ class AsyncAlmanac:
         return [result for result in results if isinstance(result, Published)]
 
     async def cancel(
-        self, topic: str, ref: EventRef | None = None, *, id: MessageId | None = None, key: Key | None = None
+        self,
+        topic: str,
+        ref: EventRef | None = None,
+        *,
+        id: MessageId | None = None,
+        key: Key | None = None,
+        force: bool = False,
     ) -> CancelOutcome:
-        """Cancel an event, given its `ref`, or its `id` and any ordering `key`."""
-        request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)])
+        """Cancel an event, given its `ref`, or its `id` and any ordering `key`.
+
+        A started workflow can clean up first, unless `force` is set.
+        """
+        request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)], force=force)
         response = await self._write(api.Events.Cancel, request)
         outcome: CancelOutcome = CHANGE_OUTCOMES[response.results[0].answer]
         return outcome

@@ -12,10 +12,25 @@ from contextlib import ExitStack
 from datetime import datetime
 from typing import Any, overload
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, AsyncQueue, AsyncWorker, EventRef, JobInfo, Queue, Worker, api
+from almanac import (
+    Almanac,
+    AlmanacError,
+    AsyncAlmanac,
+    AsyncHandle,
+    AsyncQueue,
+    AsyncWorker,
+    EventRef,
+    Handle,
+    JobInfo,
+    Queue,
+    Worker,
+    api,
+)
 from almanac._blocking import bridge
 from almanac._blocking.client import start_serving
 from almanac._core.values import Duration, Key, MessageId, decode_time, duration_ms, time_ms
+from almanac._events.address import Address
+from almanac._tasks.format import GROUP
 from almanac._tasks.serve import check_queues
 
 __all__ = ["DevNode"]
@@ -117,8 +132,8 @@ class DevNode:
 
     def advance_job(
         self,
-        topic: str,
-        group: str,
+        topic: str | Handle[Any] | AsyncHandle[Any],
+        group: str = GROUP,
         ref: EventRef | None = None,
         *,
         id: MessageId | None = None,
@@ -127,8 +142,12 @@ class DevNode:
     ) -> JobInfo:
         """Wait until a job rests, move the time to its wake-up, and wait until it rests again.
 
-        A job rests if it is pending, snoozed or in backoff, or has ended.
+        A job rests if it is pending, snoozed or in backoff, or has ended. Identify it by its
+        handle, or by its topic, its group and its `id` or `ref`.
         """
+        if not isinstance(topic, str):
+            address = Address.parse(str(topic))
+            return self.advance_job(address.queue, id=address.id, key=address.key, timeout=timeout)
         deadline = time.monotonic() + duration_ms(timeout) / 1000
 
         def wait_for_rest(after: datetime | None) -> JobInfo:

@@ -66,6 +66,8 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
         """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
 
         Return the result of each child in `group`, or a `JobError` in its place.
+
+        Deprecated: use a workflow's `flow.run_all`.
         """
         self._before_step(name)
         return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.

@@ -4,9 +4,11 @@ SQL and the conversion of values run on the calling thread.
 """
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from functools import partial
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._blocking.bridge import Wrapper, blocking, run
+from almanac._blocking.flow import Flow, run_workflow
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._core.callbacks import check_handler
 from almanac._core.values import Duration
@@ -15,9 +17,10 @@ from almanac._events.records import JobError, SignalOutcome
 from almanac._events.results import within
 from almanac._tasks import outbox, serve
 from almanac._tasks.database import DatabaseOption, database_of, execute
-from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
+from almanac._tasks.signatures import without_flow
 from almanac._tasks.task import BaseTask, Call, assign_id, load_outcomes, publish
 
 if TYPE_CHECKING:
@@ -48,13 +51,17 @@ class Handle(Wrapper[AsyncHandle[R]]):
         return result
 
     def cancel(
-        self, *, transaction: Transaction | None = None, **options: "Unpack[DatabaseOption]"
+        self, *, force: bool = False, transaction: Transaction | None = None, **options: "Unpack[DatabaseOption]"
     ) -> CancelOutcome | None:
-        """Cancel the job. In a transaction or through a database, the outcome is not known."""
+        """Cancel the job. In a transaction or through a database, the outcome is not known.
+
+        A started workflow gets `Cancelled`, and can clean up. `force` ends it at once instead.
+        """
+        check_force(force, transaction or options.get("database"))
         if database := database_of(transaction, options):
             execute(database, outbox.cancel(self._async._job))
             return None
-        return run(self._async.cancel(transaction=transaction._async if transaction else None))
+        return run(self._async.cancel(force=force, transaction=transaction._async if transaction else None))
 
     @overload
     def send_signal(self, name: str, value: object = None) -> SignalOutcome: ...
@@ -87,7 +94,7 @@ class Handle(Wrapper[AsyncHandle[R]]):
 
 
 class Task(BaseTask[P, R, Transaction]):
-    """A kind of job. Calling it runs its function directly."""
+    """A kind of job. Calling it runs its function directly, unless it is a workflow."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         result: R = self._local_function()(*args, **kwargs)
@@ -124,20 +131,39 @@ class Queue(Wrapper[AsyncQueue]):
         def declare(function: Callable[P, R]) -> Task[P, R]:
             check_handler(function, blocking=True)
             task: Task[P, R] = Task(self._spec, function.__name__ if name is None else name, function)
-            return task._register(options)
+            return task._register(function, options)
 
         return declare
 
-    def reference(self, name: str) -> Task[..., Any]:
+    def workflow(
+        self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Callable[[Callable[Concatenate[Flow, P], R]], Task[P, R]]:
+        """Return a decorator that declares a workflow, whose function takes a flow first.
+
+        `attempts` applies to each step, and `timeout` to each run between two suspensions.
+        """
+
+        def declare(function: Callable[Concatenate[Flow, P], R]) -> Task[P, R]:
+            check_handler(function, blocking=True)
+            own_name = function.__name__ if name is None else name
+            task: Task[P, R] = Task(self._spec, own_name, without_flow(function), workflow=True)
+            return task._register(partial(run_workflow, function), options)
+
+        return declare
+
+    def reference(self, name: str, *, workflow: bool = False) -> Task[..., Any]:
         """Return a task whose code is in another program. Annotate the variable with its types."""
-        return Task(self._spec, name, None)
+        return Task(self._spec, name, None, workflow=workflow)
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
         return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
 
     def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
-        """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does."""
+        """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does.
+
+        Deprecated: use a workflow's `flow.run_all`.
+        """
         job = serve.current_job(BlockingJob)
         job._before_step(name)
         calls = list(calls)

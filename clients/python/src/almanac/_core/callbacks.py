@@ -12,10 +12,10 @@ _NEEDS_ASYNC_CLIENT = "an `async def` function needs AsyncAlmanac, not Almanac"
 _IS_GENERATOR = "the function must not use `yield` or return a generator, because its code would not run"
 
 
-def check_handler(handler: object, *, blocking: bool, results: bool = False) -> None:
+def check_handler(handler: object, *, blocking: bool, results: bool = False, what: str = "the handler") -> None:
     """Reject an unusable handler before it has failed any job."""
     if not callable(handler):
-        raise TypeError(f"the handler must be a function, but is {handler!r}")
+        raise TypeError(f"{what} must be a function, but is {handler!r}")
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise TypeError(_IS_GENERATOR)
     if blocking and inspect.iscoroutinefunction(handler):

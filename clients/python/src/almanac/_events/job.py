@@ -14,6 +14,8 @@ from almanac._core.verdicts import JobLost
 from almanac._events.events import HasPayload
 from almanac._events.limits import NO_LIMITS
 
+WORKFLOW_PREFIX = "almanac.workflow/"  # of the header `task`
+
 # The delivery's ID and the idempotency key of the step whose function is running.
 _current_step: ContextVar[tuple[str, str]] = ContextVar("almanac_step", default=("", ""))
 
@@ -43,10 +45,19 @@ class Job(HasPayload):
         self._acked = False
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit
+        self._error_note = ""  # follows the first line of its stored error
 
     @property
     def task(self) -> str:
-        """The name of the job's task, or an empty string if it has none."""
+        """The name of the job's task or workflow, or an empty string if it has none."""
+        return self._task_header.removeprefix(WORKFLOW_PREFIX)
+
+    @property
+    def is_workflow(self) -> bool:
+        return self._task_header.startswith(WORKFLOW_PREFIX)
+
+    @property
+    def _task_header(self) -> str:
         return self.headers.get("task", b"").decode(errors="replace")
 
     @property

@@ -24,6 +24,7 @@ SignalOutcome = Literal["sent", "duplicate", "late"]
 
 MAX_VALUE_BYTES = 256 * 1024
 _MAX_NAME_BYTES = 256
+_MAX_PROGRESS_BYTES = 4096
 _OVER_LIMIT = "_almanac_over_limit"
 
 STATUSES: dict[int, JobStatus] = enum_names("JOB_STATUS_")
@@ -73,6 +74,8 @@ class JobInfo:
     next_run: datetime | None
     """When a job that is pending, in backoff or snoozed becomes ready."""
     ended: datetime | None
+    cancelling: bool = False
+    """Whether the job is a workflow that was asked to cancel, and has not ended yet."""
 
 
 def over_limit(error: E) -> E:
@@ -120,6 +123,10 @@ def encode_step(job: Job, name: str, value: object) -> bytes:
     return encoded
 
 
+def encode_progress(value: object) -> bytes:
+    return encode("the progress", value, _MAX_PROGRESS_BYTES)
+
+
 def decode(value: bytes) -> Any:
     return json.loads(value) if value else None
 
@@ -150,4 +157,5 @@ def decode_info(record: api.JobRecord) -> JobInfo:
         failures=record.failures,
         next_run=decode_time(record.next_ms) if record.next_ms else None,
         ended=decode_time(record.ended_ms) if record.ended_ms else None,
+        cancelling=record.cancelling,
     )

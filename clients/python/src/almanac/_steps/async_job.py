@@ -9,7 +9,7 @@ from almanac import api
 from almanac._core.callbacks import call_async
 from almanac._core.errors import AlmanacError
 from almanac._core.values import Duration, delay_ms
-from almanac._core.verdicts import JobLost
+from almanac._core.verdicts import GiveUp, JobLost
 from almanac._events import records
 from almanac._events.events import NewEvent
 from almanac._events.job import Job
@@ -24,8 +24,6 @@ from almanac._transport.session import Session
 T = TypeVar("T")
 P = ParamSpec("P")
 
-_MAX_PROGRESS_BYTES = 4096
-
 _TransactionBody = Callable[[AsyncTransaction], Awaitable[bytes]]
 
 
@@ -35,12 +33,20 @@ class AsyncJob(Job):
     Each step, sleep and wait needs a name that is unique in the job. All values are JSON.
     """
 
-    def __init__(self, session: Session, keyspace: str, lease: HeldJob, lose: Callable[["AsyncJob"], object]) -> None:
+    def __init__(
+        self,
+        session: Session,
+        keyspace: str,
+        lease: HeldJob,
+        lose: Callable[["AsyncJob"], object],
+        is_stopping: Callable[[], bool],
+    ) -> None:
         super().__init__(lease.topic, lease.group, lease.delivery)
         self._session = session
         self._keyspace = keyspace
         self._lease = lease
         self._lose = lose
+        self._is_stopping = is_stopping
         self._attempt: Attempt | None = None
         self._suspend_delay = 0.0
         self._closed = False
@@ -60,7 +66,10 @@ class AsyncJob(Job):
         return value
 
     async def sleep(self, name: str, duration: Duration) -> None:
-        """Suspend the job until `duration` after its first call with this name."""
+        """Suspend the job until `duration` after its first call with this name.
+
+        Deprecated: use a workflow's `flow.sleep`.
+        """
         attempt = self._open_for(name)
 
         async def check() -> object:
@@ -75,7 +84,10 @@ class AsyncJob(Job):
             await attempt.block(name, check)
 
     async def wait_for(self, name: str, *, timeout: Duration | None = None, default: object = None) -> Any:
-        """Suspend the job until it has a signal. Return its value, or `default` after `timeout`."""
+        """Suspend the job until it has a signal. Return its value, or `default` after `timeout`.
+
+        Deprecated: use a workflow's `flow.receive`.
+        """
         attempt = self._open_for(name)
 
         async def check() -> object:
@@ -101,12 +113,14 @@ class AsyncJob(Job):
         """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
 
         Return the result of each child in `group`, or a `JobError` in its place.
+
+        Deprecated: use a workflow's `flow.run_all`.
         """
         return await self._run_all(name, topic, group, list(children), None)
 
     async def progress(self, value: object) -> None:
         """Report progress of up to 4 KiB. The latest value is written in the background."""
-        self._open().set_progress(records.encode("the progress", value, _MAX_PROGRESS_BYTES))
+        self._open().set_progress(records.encode_progress(value))
         await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
@@ -127,6 +141,8 @@ class AsyncJob(Job):
             children.check(name, events)
             if create and not stored:
                 await attempt.persist(create)
+            if not stored and await attempt.persist(self._session.supports_workflows):
+                events = children.with_lineage(self, attempt.idempotency_key(name), events)
             publish = partial(children.publish, topic, events)
             with records.marking_limits():
                 published = stored.value if stored else await self._commit(attempt, name, publish)
@@ -187,6 +203,8 @@ class AsyncJob(Job):
         return self._attempt.idempotency_key(name)
 
     def _open_for(self, name: str) -> Attempt:
+        if self.is_workflow:
+            raise records.over_limit(GiveUp(f"a workflow must make the call {name!r} through its flow, not its job"))
         if self._closed:
             report_skip(self, name, self._attempt)
         return self._open()

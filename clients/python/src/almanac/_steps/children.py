@@ -5,8 +5,8 @@ import dataclasses
 import hashlib
 import json
 import secrets
-from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypedDict
@@ -15,6 +15,7 @@ from almanac import api
 from almanac._core.values import encode_json, encode_key, encode_value
 from almanac._core.warnings import warn_once
 from almanac._events import records
+from almanac._events.address import Address
 from almanac._events.events import NewEvent
 from almanac._events.job import Job
 from almanac._events.records import JobError
@@ -42,6 +43,10 @@ class Children(_Identities):
 
 def check(name: str, events: Sequence[NewEvent]) -> None:
     records.check_name(_chunk_name(name, _MAX_CHILDREN))
+    check_events(events)
+
+
+def check_events(events: Sequence[NewEvent]) -> None:
     for event in events:
         if not isinstance(event, NewEvent):
             raise TypeError(f"a child must be a NewEvent, but is {event!r}")
@@ -49,15 +54,34 @@ def check(name: str, events: Sequence[NewEvent]) -> None:
             raise ValueError("a child must not have `id` or `replace`, because run_all chooses its ID")
 
 
-async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
+def with_lineage(parent: Job, key: str, events: Sequence[NewEvent]) -> list[NewEvent]:
+    """Name the parent, and seed the children's idempotency keys, so that they survive a restore."""
+    address = _address_of(parent)
+    counts: Counter[str] = Counter()
+    marked = []
+    for event in events:
+        child = hash_of(event)
+        lineage = {"almanac-parent": address, "almanac-seed": f"{key}/{child}/{counts[child]}"}
+        counts[child] += 1
+        marked.append(dataclasses.replace(event, headers={**(event.headers or {}), **lineage}))
+    return marked
+
+
+def publish_events(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> str:
+    """Add children to a transaction, and return the prefix of their IDs."""
     if len(events) > _MAX_CHILDREN:
         raise records.over_limit(ValueError(f"run_all takes at most {_MAX_CHILDREN} children, but got {len(events)}"))
     prefix = secrets.token_hex(16)
     for index, event in enumerate(events):
         tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
+    return prefix
+
+
+async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
+    prefix = publish_events(topic, events, tx)
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
     children = Children(original_topic=topic, prefix=prefix, keys=keys)
-    with_hashes = encode_json("the children", {**children, "hashes": [_hash(event) for event in events]})
+    with_hashes = encode_json("the children", {**children, "hashes": [hash_of(event) for event in events]})
     if len(with_hashes) <= records.MAX_VALUE_BYTES:
         return with_hashes
     return records.encode("the list of the children's ordering keys, which run_all stores,", children)
@@ -78,7 +102,7 @@ async def collect(session: Session, attempt: Attempt, name: str, topic: str, gro
             chunk = stored.value
         else:
             remaining = range(len(outcomes), count)
-            ended = ended or await attempt.persist(partial(_read_ended, session, topic, group, children, remaining))
+            ended = ended or await attempt.persist(partial(_read_outcomes, session, topic, group, children, remaining))
             if len(ended) < len(remaining):
                 return WAITING
             chunk = await attempt.store(chunk_name, _first_chunk([ended[index] for index in remaining]))
@@ -88,8 +112,8 @@ async def collect(session: Session, attempt: Attempt, name: str, topic: str, gro
 
 
 def in_order(job: Job, name: str, events: Sequence[NewEvent], children: Children, outcomes: list[Any]) -> list[Any]:
-    """Arrange the outcomes like this attempt's events. Equal children pair in order."""
-    current = [_hash(event) for event in events]
+    """Arrange the outcomes like this attempt's events."""
+    current = [hash_of(event) for event in events]
     stored = children.get("hashes", current)
     if len(events) != len(outcomes) or sorted(current) != sorted(stored):
         warn_once(
@@ -98,6 +122,11 @@ def in_order(job: Job, name: str, events: Sequence[NewEvent], children: Children
             cause=("children", job.topic, job.group, job.task),
         )
         return outcomes
+    return pair(stored, outcomes, current)
+
+
+def pair(stored: Sequence[str], outcomes: list[Any], current: Sequence[str]) -> list[Any]:
+    """Arrange the outcomes of stored hashes like the current ones. Equal children pair in order."""
     by_hash: defaultdict[str, deque[Any]] = defaultdict(deque)
     for child, outcome in zip(stored, outcomes, strict=True):
         by_hash[child].append(outcome)
@@ -109,11 +138,11 @@ def pause_ms(elapsed_ms: int) -> int:
     return min(max(elapsed_ms // 2, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
 
 
-def _hash(event: NewEvent) -> str:
+def hash_of(event: NewEvent) -> str:
     """Identify a child. Its due time and its other headers may differ between attempts."""
     payload = encode_value(event.payload)
     with suppress(ValueError, RecursionError):  # A payload need not be JSON.
-        payload = json.dumps(json.loads(payload), sort_keys=True).encode()
+        payload = json.dumps(json.loads(payload), sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode()
     task = (event.headers or {}).get("task", "")
     digest = hashlib.sha256()
     for part in encode_key(task), encode_key(event.key or b""), payload:
@@ -121,29 +150,48 @@ def _hash(event: NewEvent) -> str:
     return base64.b64encode(digest.digest()[:_HASH_BYTES]).decode()
 
 
+def ref_of(prefix: str, index: int, key: bytes) -> api.EventRef:
+    return api.EventRef(message_id=f"{prefix}-{index}", ordering_key=key)
+
+
+async def read_ended(
+    session: Session, topic: str, group: str, refs: dict[int, api.EventRef]
+) -> dict[int, api.JobRecord]:
+    """Return the records of the children that have ended, by their indexes."""
+    ended: dict[int, api.JobRecord] = {}
+    while indexes := [index for index in refs if index not in ended]:
+        events = [refs[index] for index in indexes]
+        request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0)
+        response = await session.call(api.Records.Await, request, patient=True)
+        ended.update((indexes[record.index], record) for record in response.records)
+        if not (response.incomplete and response.records):  # A slow range can wait for the next check.
+            break
+    return ended
+
+
+def check_topic(original: str, topic: str, ended: Iterable[api.JobRecord]) -> None:
+    """A restore can move children to another topic, but a mere change of the code does not."""
+    if topic != original and any(record.status == api.JOB_STATUS_UNKNOWN for record in ended):
+        raise ValueError(f"the children were published to topic {original!r}, and one is unknown in {topic!r}")
+
+
+def _address_of(job: Job) -> str:
+    if job.id:
+        return str(Address(job.topic, job.id, job.key))
+    return f"{Address(job.topic, '')}//{job.ref.partition}/{job.ref.due_ms}-{job.ref.sequence}"
+
+
 def _chunk_name(name: str, number: int) -> str:
     return f"{name}/outcomes/{number}"
 
 
-async def _read_ended(
+async def _read_outcomes(
     session: Session, topic: str, group: str, children: Children, indexes: Sequence[int]
 ) -> dict[int, bytes]:
-    ended: dict[int, bytes] = {}
-    original = children["original_topic"]
-    while indexes:
-        events = [
-            api.EventRef(message_id=f"{children['prefix']}-{i}", ordering_key=children["keys"][i].encode("latin-1"))
-            for i in indexes
-        ]
-        request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0)
-        response = await session.call(api.Records.Await, request, patient=True)
-        if topic != original and any(record.status == api.JOB_STATUS_UNKNOWN for record in response.records):
-            raise ValueError(f"the children were published to topic {original!r}, and one is unknown in {topic!r}")
-        ended.update((indexes[record.index], _encode_outcome(record)) for record in response.records)
-        if not (response.incomplete and response.records):  # A slow range can wait for the next check.
-            break
-        indexes = [index for index in indexes if index not in ended]
-    return ended
+    refs = {index: ref_of(children["prefix"], index, children["keys"][index].encode("latin-1")) for index in indexes}
+    ended = await read_ended(session, topic, group, refs)
+    check_topic(children["original_topic"], topic, ended.values())
+    return {index: _encode_outcome(record) for index, record in ended.items()}
 
 
 def _encode_outcome(record: api.JobRecord) -> bytes:

@@ -114,7 +114,7 @@ class Attempt:
     def idempotency_key(self, name: str) -> str:
         return f"{self._key}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
-    async def load(self) -> None:
+    async def load(self) -> api.JobRecord:
         record = await self.persist(self._lease.load)
         if record.status >= api.JOB_STATUS_SUCCEEDED:
             self.lose()
@@ -122,6 +122,7 @@ class Attempt:
         self.loaded_ms = record.now_ms
         self.steps.update((step.name, step) for step in record.steps)
         self.signals.update((signal.name, signal.value) for signal in record.signals)
+        return record
 
     async def write(self, action: int, **fields: Any) -> int:
         write = api.RecordWrite(delivery_id=self._job._delivery.id, action=action, **fields)

@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
+def check_force(force: bool, destination: object) -> None:
+    if force and destination:
+        raise ValueError("a cancel with `force` cannot have a transaction or a database")
+
+
 class AsyncHandle(Generic[R]):
     """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
 
@@ -59,9 +64,13 @@ class AsyncHandle(Generic[R]):
             return records.decode_info(api.JobRecord(status=api.JOB_STATUS_UNKNOWN))
 
     async def cancel(
-        self, *, transaction: AsyncTransaction | None = None, **options: "Unpack[DatabaseOption]"
+        self, *, force: bool = False, transaction: AsyncTransaction | None = None, **options: "Unpack[DatabaseOption]"
     ) -> CancelOutcome | None:
-        """Cancel the job. In a transaction or through a database, the outcome is not known."""
+        """Cancel the job. In a transaction or through a database, the outcome is not known.
+
+        A started workflow gets `Cancelled`, and can clean up. `force` ends it at once instead.
+        """
+        check_force(force, transaction or options.get("database"))
         if database := database_of(transaction, options):
             await execute_async(database, outbox.cancel(self._job))
             return None
@@ -69,7 +78,7 @@ class AsyncHandle(Generic[R]):
             transaction.cancel(self._job.queue, id=self.id, key=self._job.key, if_unfinished=True)
             return None
         with outbox.explaining_missing_job():
-            outcome = await self._client.cancel(self._job.queue, id=self.id, key=self._job.key)
+            outcome = await self._client.cancel(self._job.queue, id=self.id, key=self._job.key, force=force)
         if outcome == "not_found":
             warn_once(f"A cancel has found no job in the queue {self._job.queue!r}; {outbox.MISSING_JOB_REMEDY}")
         return outcome

@@ -42,7 +42,8 @@ class _ByAnnotation(Converter):
     def check(self) -> None:
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
         for name in ["return"] if self._decorated else self._annotations:
-            self._adapter(name)
+            if name == "return" or name in self._signature.parameters:  # A workflow's flow is neither.
+                self._adapter(name)
         for name, parameter in self._signature.parameters.items():
             if isinstance(parameter.default, FieldInfo) and not self._decorated:
                 raise TypeError(f"the parameter {name!r} of {self._task} must have its Field in Annotated[...]")

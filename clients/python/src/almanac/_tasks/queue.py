@@ -2,7 +2,8 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
@@ -10,7 +11,9 @@ from almanac._tasks import serve
 from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.signatures import without_flow
 from almanac._tasks.task import AsyncTask, Call, assign_id, events_of, load_outcomes
+from almanac._workflows.async_flow import AsyncFlow, run_workflow
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -33,16 +36,31 @@ class AsyncQueue:
         """Return a decorator that declares a task. By default, it has the function's name."""
 
         def declare(function: Callable[P, Awaitable[R]]) -> AsyncTask[P, R]:
-            if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
-                raise TypeError("a task of AsyncAlmanac must be an `async def` function")
+            _check_async("task", function)
             task: AsyncTask[P, R] = AsyncTask(self._spec, function.__name__ if name is None else name, function)
-            return task._register(options)
+            return task._register(function, options)
 
         return declare
 
-    def reference(self, name: str) -> AsyncTask[..., Any]:
+    def workflow(
+        self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Callable[[Callable[Concatenate[AsyncFlow, P], Awaitable[R]]], AsyncTask[P, R]]:
+        """Return a decorator that declares a workflow, whose function takes a flow first.
+
+        `attempts` applies to each step, and `timeout` to each run between two suspensions.
+        """
+
+        def declare(function: Callable[Concatenate[AsyncFlow, P], Awaitable[R]]) -> AsyncTask[P, R]:
+            _check_async("workflow", function)
+            own_name = function.__name__ if name is None else name
+            task: AsyncTask[P, R] = AsyncTask(self._spec, own_name, without_flow(function), workflow=True)
+            return task._register(partial(_run_workflow, function), options)
+
+        return declare
+
+    def reference(self, name: str, *, workflow: bool = False) -> AsyncTask[..., Any]:
         """Return a task whose code is in another program. Annotate the variable with its types."""
-        return AsyncTask(self._spec, name, None)
+        return AsyncTask(self._spec, name, None, workflow=workflow)
 
     async def enqueue_many(self, calls: Iterable[Call[R]]) -> list[AsyncHandle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
@@ -60,7 +78,10 @@ class AsyncQueue:
         ]
 
     async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
-        """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does."""
+        """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does.
+
+        Deprecated: use a workflow's `flow.run_all`.
+        """
         calls = list(calls)
         return load_outcomes(calls, await self._run_all(serve.current_job(AsyncJob), name, calls))
 
@@ -71,3 +92,12 @@ class AsyncQueue:
     async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[Any]:
         with self._spec.noting_failure():
             return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
+
+
+def _check_async(kind: str, function: Callable[..., object]) -> None:
+    if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
+        raise TypeError(f"a {kind} of AsyncAlmanac must be an `async def` function")
+
+
+async def _run_workflow(function: Callable[..., Awaitable[object]], /, *args: object, **kwargs: object) -> object:
+    return await run_workflow(serve.current_job(AsyncJob), lambda flow: function(flow, *args, **kwargs))

@@ -98,14 +98,15 @@ def _call_blocking_task(queue: QueueSpec, job: Job) -> object:
 def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Converter]:
     if not job.task:
         raise GiveUp("the job has no header `task`")
-    task = queue.find(job.task)
+    task = queue.find(job._task_header)
     if not task:
         delay = min(2 ** min(job.attempt - 1, 10), _MAX_UNKNOWN_DELAY)
-        logger.warning("%r is snoozed for %d s, because this worker has no task %r", job, delay, job.task)
+        kind = "workflow" if job.is_workflow else "task"
+        logger.warning("%r is snoozed for %d s, because this worker has no %s %r", job, delay, kind, job.task)
         raise Snooze(delay)
     try:
         args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload))
         check_arguments(task.function, args, kwargs)
     except (TypeError, ValueError, RecursionError) as error:
         raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
-    return lambda _: task.function(*args, **kwargs), task.converter
+    return lambda _: task.run(*args, **kwargs), task.converter

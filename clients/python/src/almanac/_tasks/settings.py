@@ -15,7 +15,7 @@ from almanac._core.options import check_options
 from almanac._core.values import Duration, duration_ms, encode_headers, time_limit
 from almanac._core.warnings import warn_once
 from almanac._events import schedules
-from almanac._events.job import Job
+from almanac._events.job import WORKFLOW_PREFIX, Job
 from almanac._events.limits import MAX_DELAY_MS, Limits
 from almanac._tasks.backend import Backend
 from almanac._tasks.conversion import PLAIN, Converter
@@ -67,6 +67,8 @@ class QueueOptions(_RetryOptions, total=False):
 @dataclass(frozen=True)
 class _Task:
     function: Callable[..., Any]
+    """It has the parameters that a job's arguments must fit."""
+    run: Callable[..., Any]
     converter: Converter
     limits: Limits
     schedule: api.ScheduleDefinition | None
@@ -86,6 +88,7 @@ class QueueSpec:
         self.synced_earlier = False
         """Whether this process replaces one, and so must not undo what has changed since then."""
         self.tasks: dict[str, _Task] = {}
+        """The tasks and workflows, by their header `task`."""
         self.discover: Callable[[str], Callable[..., Any] | None] | None = None
         """Finds the tasks of a framework that has no list of them."""
         self._policy = _stated_policy(options)
@@ -96,6 +99,11 @@ class QueueSpec:
         self._default_limits = self._limits({})
         self._created = False
 
+    @property
+    def has_exclusive_keys(self) -> bool:
+        """Whether a sleeping job blocks the later ones with its ordering key."""
+        return bool(self.options.get("ordered"))
+
     def new_converter(self, task: str, function: Callable[..., Any] | None) -> Converter:
         if not self.options.get("pydantic"):
             return PLAIN
@@ -103,22 +111,33 @@ class QueueSpec:
 
         return converter(task, function)
 
-    def add(self, name: str, function: Callable[..., Any], converter: Converter, options: TaskOptions) -> None:
+    def add(
+        self,
+        header: str,
+        function: Callable[..., Any],
+        run: Callable[..., Any],
+        converter: Converter,
+        options: TaskOptions,
+    ) -> None:
         check_options(options, TaskOptions)
-        if name in self.tasks:
-            raise ValueError(f"the queue {self.name!r} already has a task {name!r}; give one of them another name=")
+        name = header.removeprefix(WORKFLOW_PREFIX)
+        if header in self.tasks:
+            kind = "task" if name == header else "workflow"
+            raise ValueError(f"the queue {self.name!r} already has a {kind} {name!r}; give one of them another name=")
+        if "cron" in options and _rule_name(header) in self._rules():
+            raise ValueError(f"the task and the workflow {name!r} share one cron rule, so only one may have `cron`")
         if self.served and "cron" in options:
             raise ValueError(f"a worker applies cron rules at its start, so declare the task {name!r} before serving")
-        self.tasks[name] = _Task(function, converter, self._limits(options), _schedule(name, options))
+        self.tasks[header] = _Task(function, run, converter, self._limits(options), _schedule(header, options))
 
-    def find(self, name: str) -> _Task | None:
-        if name in self.tasks:
-            return self.tasks[name]
-        function = self.discover(name) if self.discover else None
-        return _Task(function, PLAIN, self._default_limits, None) if function else None
+    def find(self, header: str) -> _Task | None:
+        if header in self.tasks:
+            return self.tasks[header]
+        function = self.discover(header) if self.discover else None
+        return _Task(function, function, PLAIN, self._default_limits, None) if function else None
 
     def limits_of(self, job: Job) -> Limits:
-        task = self.tasks.get(job.task)
+        task = self.tasks.get(job._task_header)
         return task.limits if task else self._default_limits
 
     async def create(self) -> None:
@@ -239,7 +258,7 @@ class QueueSpec:
             await self.client._write(api.Groups.Alter, request)
 
     async def sync_rules(self, *, prune: bool = False) -> None:
-        stated = {f"task.{name}": task.schedule for name, task in self.tasks.items() if task.schedule}
+        stated = self._rules()
         for name, definition in stated.items():
             if _normalize(await self._stored_schedule(name)) != _normalize(definition):
                 await schedules.put(self.client._session, self.name, name, definition)
@@ -255,6 +274,9 @@ class QueueSpec:
             else:
                 message = "The queue %r has the cron rule %r, which this code lacks; prune it if it is obsolete"
                 logger.warning(message, self.name, schedule.name)
+
+    def _rules(self) -> dict[str, api.ScheduleDefinition]:
+        return {_rule_name(header): task.schedule for header, task in self.tasks.items() if task.schedule}
 
     async def _stored_schedule(self, name: str) -> api.ScheduleDefinition:
         request = api.SchedulesGetRequest(topic=self.name, name=name)
@@ -304,6 +326,11 @@ def _stated_backoff(options: _RetryOptions) -> dict[str, int]:
     if not all(0 < delay <= MAX_DELAY_MS for delay in policy.values()):
         raise ValueError("backoff and max_backoff must be positive, and at most 365 days")
     return policy
+
+
+def _rule_name(header: str) -> str:
+    """A task that becomes a workflow keeps its rule, so that no run is doubled."""
+    return f"task.{header.removeprefix(WORKFLOW_PREFIX)}"
 
 
 def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:

@@ -4,6 +4,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
+from types import MethodType
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -17,6 +18,15 @@ else:
 def check_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> None:
     """Raise TypeError if the number or the names of the arguments do not fit."""
     _check_shape(function, len(args), tuple(kwargs))
+
+
+def without_flow(workflow: Callable[..., object]) -> Callable[..., object]:
+    """Return a view of a workflow's function with only the parameters that its jobs supply."""
+    try:
+        _signature(workflow, follow_wrapped=False).bind_partial("flow")
+    except TypeError:
+        raise TypeError("a workflow's function must take the flow as its first parameter") from None
+    return MethodType(workflow, "flow")  # Unlike `partial`, it keeps the annotations.
 
 
 @lru_cache(maxsize=4096)

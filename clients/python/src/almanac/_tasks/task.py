@@ -11,6 +11,7 @@ from almanac._core.options import check_options
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events.address import Address
 from almanac._events.events import NewEvent
+from almanac._events.job import WORKFLOW_PREFIX
 from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
@@ -48,16 +49,24 @@ class _UsingOptions(JobOptions, DatabaseOption):
 class Call(Generic[R]):
     """A task with its arguments and options, for `enqueue_many` and `run_all`."""
 
-    _queue: str
+    _queue: QueueSpec
     _event: NewEvent
     _converter: Converter = PLAIN
 
+    def _load(self, outcome: object) -> R | JobError:
+        return outcome if isinstance(outcome, JobError) else self._converter.load_result(outcome)
+
 
 class BaseTask(Generic[P, R, Tx]):
-    def __init__(self, queue: QueueSpec, name: str, function: Callable[P, Any] | None) -> None:
+    def __init__(
+        self, queue: QueueSpec, name: str, function: Callable[P, Any] | None, *, workflow: bool = False
+    ) -> None:
         if not isinstance(name, str) or not name:
             raise ValueError(f"a task's name must be text, but is {name!r}")
+        if name.startswith(WORKFLOW_PREFIX):
+            raise ValueError(f"the prefix of the name {name!r} is reserved; declare a workflow, or pass workflow=True")
         self.name = name
+        self._header = WORKFLOW_PREFIX + name if workflow else name
         self._queue = queue
         self._function = function
         self._converter = queue.new_converter(name, function)
@@ -89,15 +98,18 @@ class BaseTask(Generic[P, R, Tx]):
         """Return a call for the queue's `enqueue_many` or `run_all`."""
         if self._transaction or self._database:
             raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
-        return Call(self._queue.name, self._event(args, kwargs), self._converter)
+        return Call(self._queue, self._event(args, kwargs), self._converter)
 
-    def _register(self, options: TaskOptions) -> "Self":
+    def _register(self, run: Callable[..., object], options: TaskOptions) -> "Self":
+        assert self._function
         if "cron" in options:
-            check_arguments(self._local_function(), (), {})  # A cron rule passes no arguments.
-        self._queue.add(self.name, self._local_function(), self._converter, options)
+            check_arguments(self._function, (), {})  # A cron rule passes no arguments.
+        self._queue.add(self._header, self._function, run, self._converter, options)
         return self
 
     def _local_function(self) -> Callable[P, Any]:
+        if self._header != self.name:
+            raise TypeError(f"the workflow {self.name} runs only in a worker; use `enqueue`")
         if not self._function:
             raise TypeError(f"the task {self.name} is only a reference; use `enqueue`")
         return self._function
@@ -108,7 +120,7 @@ class BaseTask(Generic[P, R, Tx]):
         event = NewEvent(encode_arguments(self.name, *self._converter.dump_arguments(args, kwargs)), **self._options)
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
-        event.headers = {**(event.headers or {}), "task": self.name}
+        event.headers = {**(event.headers or {}), "task": self._header}
         return event
 
     def __repr__(self) -> str:
@@ -123,7 +135,7 @@ def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
 def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
     events = []
     for call in calls:
-        if not isinstance(call, Call) or call._queue != queue.name:
+        if not isinstance(call, Call) or call._queue.name != queue.name:
             raise ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}")
         events.append(copy.copy(call._event))
     return events
@@ -131,15 +143,13 @@ def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
 
 def load_outcomes(calls: Sequence[Call[R]], outcomes: list[Any]) -> list[R | JobError]:
     """Convert the results of children. If the list of calls has shrunk, its last one fills in."""
-    converters = chain((call._converter for call in calls), repeat(calls[-1]._converter if calls else PLAIN))
-    return [
-        outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
-        for outcome, converter in zip(outcomes, converters, strict=False)
-    ]
+    if not calls:
+        return outcomes
+    return [call._load(outcome) for outcome, call in zip(outcomes, chain(calls, repeat(calls[-1])), strict=False)]
 
 
 class AsyncTask(BaseTask[P, R, AsyncTransaction]):
-    """A kind of job. Calling it runs its function directly."""
+    """A kind of job. Calling it runs its function directly, unless it is a workflow."""
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         result: R = await self._local_function()(*args, **kwargs)

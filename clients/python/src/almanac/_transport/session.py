@@ -30,6 +30,7 @@ _FEATURE_LEVEL = 5
 _BATCH_LEVEL = 6
 _RECORDS_LEVEL = 6
 _NO_OVERLAP_LEVEL = 7
+_WORKFLOWS_LEVEL = 7
 _FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
@@ -268,14 +269,18 @@ class Session:
         """Raise an error if a node could ignore `no_overlap`."""
         await self._require_level(_NO_OVERLAP_LEVEL, "schedules with overlap=False")
 
+    async def supports_workflows(self) -> bool:
+        return await self._has_level(_WORKFLOWS_LEVEL)
+
     async def _require_level(self, needed: int, features: str) -> None:
-        if self._level >= needed:
-            return
-        level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))).level
-        if level < needed:
-            message = f"{features} need feature level {needed}, but the cluster has {level}"
+        if not await self._has_level(needed):
+            message = f"{features} need feature level {needed}, but the cluster has {self._level}"
             raise AlmanacError("unimplemented", message, _FINALIZE)
-        self._level = level
+
+    async def _has_level(self, needed: int) -> bool:
+        if self._level < needed:
+            self._level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))).level
+        return self._level >= needed
 
     async def _check_level(self, timeout: float) -> None:
         response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=_FEATURE_LEVEL), timeout)

@@ -26,7 +26,7 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     attempt = job._attempt
     if attempt and attempt.suspension:
-        for discarded in _leaves(error):
+        for discarded in leaves(error):
             if not isinstance(discarded, Suspended | asyncio.CancelledError | HandlerFailure):
                 logger.error("%r failed after its suspension, and still sleeps", job, exc_info=discarded)
         return attempt.suspension
@@ -80,15 +80,15 @@ def storing_result() -> Iterator[None]:
 
 def unwrap(error: BaseException, step_failure: Exception | None = None) -> BaseException:
     """Take a step's failure, or the only error, out of the exception of a `TaskGroup`."""
-    leaves = _leaves(error)
-    if step_failure is not None and step_failure in leaves:
+    errors = leaves(error)
+    if step_failure is not None and step_failure in errors:
         return step_failure
-    return leaves[0] if len(leaves) == 1 else error
+    return errors[0] if len(errors) == 1 else error
 
 
-def _leaves(error: BaseException | None) -> list[BaseException]:
+def leaves(error: BaseException | None) -> list[BaseException]:
     if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
-        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+        return [leaf for inner in error.exceptions for leaf in leaves(inner)]
     return [] if error is None else [error]
 
 
@@ -105,7 +105,7 @@ class HandlerFailure(Exception):
     """Logs and describes a handler's error. That runs application code on the calling thread."""
 
     def __init__(self, job: Job, error: BaseException) -> None:
-        self.place = place_of(job, error)
+        self.place = place_of(job, error) + job._error_note
         logger.error("%r failed%s", job, self.place, exc_info=error)
         self.action = api.DELIVERY_ACTION_GIVE_UP if gives_up(job, error) else api.DELIVERY_ACTION_NACK
         self.summary = describe(error, self.place)

@@ -66,7 +66,7 @@ class Consumer:
         snoozes = []
         for delivery in deliveries:
             lease = Lease(self._updater, delivery, since)
-            job = AsyncJob(self._session, self._keyspace, lease, self._lose)
+            job = AsyncJob(self._session, self._keyspace, lease, self._lose, self._stopping.done)
             if not suspects.is_suspect(job):
                 self._start(job, lease, self._source.handler)
             elif self._suspects.admit():

@@ -1,5 +1,6 @@
 """Classifies the error of a handler, and describes it for the cluster."""
 
+import inspect
 import linecache
 import sysconfig
 import traceback
@@ -18,7 +19,16 @@ _MAX_SOURCE_CHARACTERS = 120
 # The frames of these packages only carry an error from a step to its handler, and to the worker.
 _CARRIERS = "almanac.", "asyncio.", "concurrent.futures.", "asgiref.", "django.tasks."
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-_PUBLIC_ERRORS = {"GiveUp", "JobError", "JobLost", "Snooze", "Suspended", "UnknownOutcomeError"}
+_PUBLIC_ERRORS = {
+    "Cancelled",
+    "GiveUp",
+    "JobError",
+    "JobLost",
+    "Snooze",
+    "StepError",
+    "Suspended",
+    "UnknownOutcomeError",
+}
 
 
 def gives_up(job: Job, error: BaseException) -> bool:
@@ -40,7 +50,7 @@ def place_of(job: Job, error: BaseException) -> str:
 
 
 def in_step(name: str) -> str:
-    return f' (in step "{_cut(str(name), _MAX_STEP_BYTES)}")'  # An invalid name can be the failure.
+    return f' (in step "{cut(str(name), _MAX_STEP_BYTES)}")'  # An invalid name can be the failure.
 
 
 def describe(error: BaseException, place: str) -> str:
@@ -56,6 +66,17 @@ def with_traceback(message: str, error: BaseException, place: str) -> str:
     room = _MAX_ERROR_BYTES - _size(message + place + cause)
     details = _innermost_frames(error, max(room, _MIN_FRAME_BYTES)) + cause
     return _with_place(message, place, _MAX_ERROR_BYTES - _size(details)) + details
+
+
+def calling_frame() -> str:
+    """Describe the application's innermost frame on the current stack, if it has one."""
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module == "asyncio.events":  # The outer frames only run the event loop.
+            break
+        if not module.startswith(_CARRIERS) and not _is_library(frame.f_code.co_filename):
+            return _format_frame(frame.f_code, line)
+    return ""
 
 
 def public_path(path: str) -> str:
@@ -77,12 +98,12 @@ def _root_cause(error: BaseException) -> str:
             break
     if root is error:
         return ""
-    return f"\nCaused by {_cut(_message(root), _MAX_CAUSE_BYTES)}{_innermost_frames(root, _MAX_CAUSE_BYTES)}"
+    return f"\nCaused by {cut(_message(root), _MAX_CAUSE_BYTES)}{_innermost_frames(root, _MAX_CAUSE_BYTES)}"
 
 
 def _with_place(message: str, place: str, max_bytes: int) -> str:
     """Append the place to the first line, and shorten the message to make room for it."""
-    first, newline, rest = _cut(message, max_bytes - _size(place)).partition("\n")
+    first, newline, rest = cut(message, max_bytes - _size(place)).partition("\n")
     return first + place + newline + rest
 
 
@@ -102,7 +123,7 @@ def _innermost_frames(error: BaseException, max_bytes: int) -> str:
         if _size("".join(more.values())) > max_bytes:
             break
         kept = more
-    return _cut("".join(kept[index] for index in sorted(kept)), max_bytes)
+    return cut("".join(kept[index] for index in sorted(kept)), max_bytes)
 
 
 def _is_library(file: str) -> bool:
@@ -120,6 +141,6 @@ def _size(text: str) -> int:
     return len(text.encode(errors="replace"))
 
 
-def _cut(text: str, max_bytes: int) -> str:
+def cut(text: str, max_bytes: int) -> str:
     """It also replaces lone surrogates, which protobuf rejects."""
     return text.encode(errors="replace")[:max_bytes].decode(errors="ignore")

@@ -30,6 +30,15 @@ class Frameworks(threading.local):
         with self._django_context(), _flask_context():
             return call_blocking(handler, job)
 
+    def call_on_temporary_thread(self, handler: Callable[[J], object], argument: J) -> object:
+        """Also close the thread's database connections, which no later job would reuse or close."""
+        try:
+            return self.call_blocking(handler, argument)
+        finally:
+            connections = _if_imported("django.db", "connections")
+            if connections is not None and _if_imported("django.conf", "settings").configured:
+                connections.close_all()
+
     async def call_async(self, handler: Callable[[J], Awaitable[object]], job: J) -> object:
         with self._django_context(), _flask_context():
             return await call_async(handler, job)

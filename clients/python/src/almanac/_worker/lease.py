@@ -102,9 +102,10 @@ class Lease:
                     return
             await asyncio.sleep(backoff(failures))
 
-    async def load(self) -> api.JobRecord:
+    async def load(self, *, summary: bool = False) -> api.JobRecord:
         event = api.EventRef(partition=self.delivery.partition, handle=self.delivery.position)
-        return await self._await_call(self.updater.loader.submit(event))
+        loader = self.updater.summary_loader if summary else self.updater.loader
+        return await self._await_call(loader.submit(event))
 
     async def send(self, update: Update) -> int:
         if isinstance(update, api.DeliveryUpdate):

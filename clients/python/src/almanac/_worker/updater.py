@@ -4,6 +4,7 @@ import asyncio
 import copy
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from almanac import api
@@ -42,6 +43,7 @@ class Updater:
         self.resend_limit: ResendLimit = parent.resend_limit if parent else ResendLimit()
         self._batchers: dict[tuple[type[Update], int | None], Batcher[Update, int]] = {}
         self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
+        self.summary_loader = Batcher(partial(self._load, summary=True), 2 * _UPDATE_TIMEOUT)
 
     def fallback(self, partition: int) -> "Updater":
         """Return the updater for the jobs of a partition after one of their calls has failed.
@@ -84,8 +86,10 @@ class Updater:
         request = api.UpdateDeliveriesRequest(topic=self.topic, group=self.group, updates=updates)
         return api.Events.UpdateDeliveries, request
 
-    async def _load(self, events: Sequence[api.EventRef], timeout: float) -> list[api.JobRecord | AlmanacError]:
-        request = api.RecordsLoadRequest(topic=self.topic, group=self.group, events=events)
+    async def _load(
+        self, events: Sequence[api.EventRef], timeout: float, summary: bool = False
+    ) -> list[api.JobRecord | AlmanacError]:
+        request = api.RecordsLoadRequest(topic=self.topic, group=self.group, events=events, summary=summary)
         response = await self.session.call(
             api.Records.Load, request, timeout=timeout, patient=True, nodes=self._load_nodes
         )

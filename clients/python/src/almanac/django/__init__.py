@@ -2,5 +2,6 @@
 
 from almanac.django._backend import AlmanacBackend
 from almanac.django._runner import get_queues
+from almanac.django._workflows import workflow
 
-__all__ = ["AlmanacBackend", "get_queues"]
+__all__ = ["AlmanacBackend", "get_queues", "workflow"]

@@ -12,13 +12,15 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import Almanac, AlmanacError, Handle, JobError
+from almanac import Almanac, AlmanacError, Handle
 from almanac import Task as AlmanacTask
 from almanac._events.address import Address
+from almanac._tasks.conversion import Arguments, Converter
 from almanac._tasks.format import GROUP
 from almanac.django import _results
 from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task
+from almanac.django._workflows import workflow_of
 
 T = TypeVar("T")
 
@@ -51,10 +53,10 @@ class AlmanacBackend(BaseTaskBackend):
             )
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        reference = self._reference(task)
+        reference = self.reference(task)
         if self.outbox:
             reference = reference.using(database=connections[self.outbox])
-        handle = reference.enqueue(*normalize_json(args), **normalize_json(kwargs))
+        handle = reference.enqueue(*args, **kwargs)
         result = _results.new(task, handle.id, args, kwargs)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -78,23 +80,30 @@ class AlmanacBackend(BaseTaskBackend):
         """Run a child of the current job for each list of arguments.
 
         Return each child's value or `JobError`.
+
+        Deprecated: use a workflow's `flow.run_all`.
         """
-        reference = self._reference(task)
+        reference = self.reference(task)
         children = []
         for args in calls:
             if not isinstance(args, list | tuple):
                 raise TypeError("each child needs a list of arguments; pass [[1], [2]], not [1, 2]")
-            children.append(reference.prepare(*normalize_json(args)))
-        outcomes = self.client.queue(task.queue_name).run_all(name, children)
-        return [outcome if isinstance(outcome, JobError) else _results.return_value(outcome) for outcome in outcomes]
+            children.append(reference.prepare(*args))
+        return self.client.queue(task.queue_name).run_all(name, children)
 
-    def _reference(self, task: Task) -> AlmanacTask[..., Any]:
+    def reference(self, task: Task) -> AlmanacTask[..., Any]:
+        """Return Almanac's form of a task or workflow, to prepare a child or to choose a job's ID.
+
+        It sends no `task_enqueued`, and uses the outbox only with `using(database=...)`.
+        """
         self.validate_task(task)
         check_findable(task)  # Django also validates a task while its module is still being imported.
         at = task.run_after
         if at and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())
-        return self.client.queue(task.queue_name).reference(task.module_path).using(at=at)
+        reference = self.client.queue(task.queue_name).reference(task.module_path, workflow=bool(workflow_of(task)))
+        reference._converter = _DjangoValues()
+        return reference.using(at=at)
 
     def _new_client(self) -> Almanac:
         try:
@@ -154,6 +163,14 @@ class AlmanacBackend(BaseTaskBackend):
             return None
         _results.set_state(result, info)
         return result
+
+
+class _DjangoValues(Converter):
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        return normalize_json(args), normalize_json(kwargs)
+
+    def load_result(self, value: object) -> Any:
+        return _results.return_value(value)
 
 
 def _if_found(read: Callable[[], T]) -> T | None:

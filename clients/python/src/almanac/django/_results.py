@@ -19,6 +19,7 @@ from almanac import EventRef, Job, JobInfo
 from almanac._core.values import decode_time, encode_json
 from almanac._events import records
 from almanac._events.address import Address
+from almanac._events.job import WORKFLOW_PREFIX
 from almanac._tasks.format import decode_arguments, encode_arguments
 from almanac._worker.failures import public_path, with_traceback
 from almanac.django._discovery import find_task
@@ -72,7 +73,7 @@ def new(task: Task, id: str, args: Sequence[object], kwargs: Mapping[str, object
 
 
 def rebuild(backend: str, job: Address, name: str, payload: bytes) -> TaskResult:
-    task = find_task(name)
+    task = find_task(name.removeprefix(WORKFLOW_PREFIX))
     if not task:
         raise TaskResultDoesNotExist(f"this project has no task {name!r}")
     try:

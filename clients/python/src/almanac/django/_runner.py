@@ -12,15 +12,19 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from almanac import BlockingJob, GiveUp, Job, Queue
+from almanac._blocking.flow import run_workflow
 from almanac._core.verdicts import is_interruption
+from almanac._events.job import WORKFLOW_PREFIX
+from almanac._tasks.conversion import PLAIN
 from almanac._tasks.settings import CRON_OPTIONS
-from almanac._tasks.signatures import check_arguments
+from almanac._tasks.signatures import check_arguments, without_flow
 from almanac._worker.answer import HandlerFailure, storing_result, unwrap
 from almanac._worker.failures import gives_up
 from almanac._worker.worker import default_name
 from almanac.django import _results
 from almanac.django._backend import AlmanacBackend
 from almanac.django._discovery import find_task
+from almanac.django._workflows import header_of, workflow_of
 
 # Threads that import modules with circular imports at the same time can see incomplete ones.
 _discovery_lock = threading.Lock()
@@ -55,12 +59,13 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
     def runner(task: Task) -> Callable[..., object]:
         return partial(_run, backend, task.using(queue_name=queue.name, backend=backend.alias))
 
-    def discover(path: str) -> Callable[..., object] | None:
-        if path not in found:
+    def discover(header: str) -> Callable[..., object] | None:
+        if header not in found:
             with _discovery_lock:
-                if task := find_task(path):
-                    found[path] = runner(task)
-        return found.get(path)
+                task = find_task(header.removeprefix(WORKFLOW_PREFIX))
+                if task and bool(workflow_of(task)) == header.startswith(WORKFLOW_PREFIX):
+                    found[header] = runner(task)
+        return found.get(header)
 
     for path, options in backend.options.get("TASKS", {}).items():
         try:
@@ -70,8 +75,9 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
             if task.queue_name != queue.name:  # It may be enqueued here, but its cron rule is in its own queue.
                 options = {name: value for name, value in options.items() if name not in CRON_OPTIONS}
             if "cron" in options:
-                check_arguments(task.func, [None] * task.takes_context, {})
-            queue.task(name=path, **options)(runner(task))
+                check_arguments(_parameters_of(task), [None] * task.takes_context, {})
+            run = runner(task)
+            queue._spec.add(header_of(task), run, run, PLAIN, options)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"TASKS[{backend.alias!r}]['OPTIONS']['TASKS'][{path!r}]: {error}") from error
     queue._spec.discover = discover
@@ -143,14 +149,21 @@ def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object])
     if task.takes_context:
         args = TaskContext(task_result=_results.snapshot(result)), *args
     try:
-        check_arguments(task.func, args, kwargs)
+        check_arguments(_parameters_of(task), args, kwargs)
     except TypeError as error:
         raise GiveUp(f"the arguments of {task.module_path} are invalid: {error}") from None
+    if workflow := workflow_of(task):
+        return run_workflow(workflow, *args, **kwargs)
     try:
         return task.call(*args, **kwargs)
     except Exception as error:
         cause = unwrap(error)
     raise cause
+
+
+def _parameters_of(task: Task) -> Callable[..., object]:
+    workflow = workflow_of(task)
+    return without_flow(workflow) if workflow else task.func
 
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:

@@ -1,0 +1,211 @@
+"""The flow of the asyncio client. The function runs on a private loop, but its steps do not."""
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+
+from almanac._core.callbacks import call_async, check_handler
+from almanac._core.values import Duration
+from almanac._events import records
+from almanac._events.records import JobError
+from almanac._steps.async_job import AsyncJob
+from almanac._transactions.transaction import AsyncTransaction
+from almanac._workflows.attempt import Attempt
+from almanac._workflows.calls import Call, Child, Signal, StepCall
+from almanac._workflows.flow import BaseFlow
+from almanac._workflows.loop import PrivateLoop
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
+    Ts = TypeVarTuple("Ts")
+
+C = TypeVar("C", bound=Call)
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class AsyncFlow(BaseFlow):
+    """The first argument of a workflow. Each step, sleep and `run_all` needs a name of its own.
+
+    Combine calls with `gather`, `wait`, `TaskGroup` and `Semaphore`. Awaiting anything else outside
+    a step makes the job dead. A cancelled task withdraws its call, but a running step finishes.
+    """
+
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt)
+        self._loop = PrivateLoop(self._note_misuse)  # type: ignore[abstract]
+        self._contexts: dict[Call, contextvars.Context] = {}
+        self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
+
+    @overload
+    async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def step(
+        self,
+        name: str,
+        function: "Callable[[Unpack[Ts]], Awaitable[T]]",
+        /,
+        *args: "Unpack[Ts]",
+        attempts: int | None = None,
+        cancellable: bool = True,
+    ) -> T: ...
+    @overload
+    async def step(
+        self,
+        name: str,
+        function: "Callable[[Unpack[Ts]], T]",
+        /,
+        *args: "Unpack[Ts]",
+        attempts: int | None = None,
+        cancellable: bool = True,
+    ) -> T: ...
+    async def step(  # type: ignore[misc]
+        self,
+        name: str,
+        function: Callable[..., Any],
+        /,
+        *args: Any,
+        attempts: Any = None,
+        cancellable: Any = True,
+        **kwargs: Any,
+    ) -> Any:
+        """Call `function(*args, **kwargs)` at least once, and return its value, stored as JSON.
+
+        After `attempts` failures, by default the workflow's, it raises `StepError`. With
+        `cancellable=False`, a cancel of the workflow or of the calling task waits for the step.
+        """
+
+        def new_call() -> Call:
+            check_handler(function, blocking=False, what=f"the step {name!r}")
+            return self._new_step("step", name, lambda _: function(*args, **kwargs), attempts, cancellable)
+
+        return (await self._wait(new_call)).result()
+
+    async def transaction(
+        self,
+        name: str,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        attempts: int | None = None,
+        cancellable: bool = True,
+    ) -> T:
+        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        call = await self._wait(partial(self._new_step, "transaction", name, function, attempts, cancellable))
+        value: T = call.result()
+        return value
+
+    async def sleep(self, name: str, duration: Duration) -> None:
+        """Wait for a duration, without occupying a worker."""
+        call = await self._wait(partial(self._new_sleep, name, duration))
+        call.check_cancel()
+
+    async def sleep_until(self, name: str, time: datetime) -> None:
+        """Wait until a time, which must have a time zone."""
+        call = await self._wait(partial(self._new_sleep_until, name, time))
+        call.check_cancel()
+
+    async def receive(self, names: str | Iterable[str], *, timeout: Duration | None = None) -> Signal | None:
+        """Return the oldest unread signal with one of the names, or None after `timeout`."""
+        return self._signal_of(await self._wait(partial(self._new_receive, names, timeout)))
+
+    async def run_all(self, name: str, calls: Iterable[Child[T]]) -> list[T | JobError]:
+        """Run up to 1,000 prepared calls of one queue, and return each result or `JobError`."""
+        calls = list(calls)
+        return self._results_of(await self._wait(partial(self._new_children, name, calls)), calls)
+
+    async def progress(self, value: object) -> None:
+        """Report progress of up to 4 KiB. A step's function may call this too."""
+        self._set_progress(value)
+        if not self._loop.is_running():
+            await asyncio.sleep(0)  # A step that awaits nothing else would keep it from being written.
+
+    @property
+    def _ended(self) -> bool:
+        return super()._ended or self._end is not None
+
+    def _check_caller(self) -> None:
+        super()._check_caller()
+        if not self._loop.is_running():
+            raise RuntimeError("only the workflow's function and its own tasks may make calls of the flow")
+
+    async def _wait(self, new_call: Callable[[], C]) -> C:
+        if self._ended:  # If this raised at once, a loop with a bare `except` would block the worker.
+            await self._loop.create_future()
+        with self._calling():
+            call = new_call()
+            self._replay.begin(call)
+        self._contexts[call] = contextvars.copy_context()
+        waiter = _Waiter(partial(self._withdraw, call), self._loop)
+        call.on_outcome = partial(waiter.set_result, None)
+        await waiter
+        return call
+
+    def _withdraw(self, call: Call) -> bool:
+        if not call.cancellable and not self._ended:
+            return False
+        self._replay.withdraw(call)
+        return True
+
+    def _run_step(self, call: StepCall, argument: object) -> Awaitable[bytes]:
+        async def run() -> bytes:
+            with self._inside(call):
+                return records.encode_step(self._job, call.name, await call_async(call.function, argument))
+
+        return self._contexts[call].run(asyncio.create_task, run())
+
+    async def _run_function(self, function: Callable[["AsyncFlow"], Awaitable[object]]) -> None:
+        try:
+            self._end = await call_async(function, self), None
+        except BaseException as error:
+            self._end = None, error
+
+    async def _drive(self, function: Callable[["AsyncFlow"], Awaitable[object]]) -> object:
+        await self._loop.settle(lambda: self._loop.create_task(self._run_function(function)))
+        while not self._ended:
+            if self._replay.has_more:
+                await self._loop.settle(self._replay.deliver_next)
+            else:
+                await self._attempt.advance(self._run_step)
+        if self._job.lost:  # A transaction's function may have absorbed the handler's cancellation.
+            self._attempt.steps.interrupt()
+        value, error = self._end or (None, None)
+        await self._attempt.finish(error)
+        return value
+
+
+class _Waiter(asyncio.Future[None]):
+    """Withdraws its call during `Task.cancel`, so that the next line can wait for the same signal.
+
+    If it refuses the cancel, asyncio raises that in the task once the call has its outcome.
+    """
+
+    def __init__(self, withdraw: Callable[[], bool], loop: PrivateLoop) -> None:
+        super().__init__(loop=loop)
+        self._withdraw = withdraw
+
+    def cancel(self, msg: object = None) -> bool:
+        return self._withdraw() and super().cancel(msg)
+
+
+async def run_workflow(job: AsyncJob, function: Callable[[AsyncFlow], Awaitable[object]]) -> object:
+    """Run one attempt, and return the workflow's result, or raise what ends the attempt."""
+    attempt = await Attempt.load(job)
+    attempt.raise_verdict()
+    flow = AsyncFlow(attempt)
+    try:
+        value = await flow._drive(function)
+    except asyncio.CancelledError as cancellation:
+        attempt.replay.decide(cancellation)
+        attempt.steps.interrupt()
+        await attempt.finish(None)
+        raise
+    finally:
+        await flow._loop.shut_down()
+    attempt.raise_verdict()
+    return value

@@ -1,0 +1,211 @@
+"""Advances a workflow whose replay has no more outcomes, and ends its attempt."""
+
+import asyncio
+import dataclasses
+import logging
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NoReturn
+
+from almanac import api
+from almanac._core.verdicts import GiveUp, Snooze, Suspended
+from almanac._steps.async_job import AsyncJob
+from almanac._worker.answer import leaves, unwrap
+from almanac._workflows import waits
+from almanac._workflows.calls import Cancelled, ChildrenCall, Runner
+from almanac._workflows.children import Children
+from almanac._workflows.history import Outcome
+from almanac._workflows.record import Record
+from almanac._workflows.replay import Replay
+from almanac._workflows.steps import Steps, as_failure
+from almanac._workflows.waits import Finished
+
+logger = logging.getLogger("almanac")
+
+_READ_INTERVAL_MS = 1000
+_MIN_READ_INTERVAL_MS = 10
+_MAX_CANCEL_CHECK_MS = 5000
+_PERMANENT = " (a retry does not repeat a failed step after which the workflow has made another call)"
+
+
+class Attempt:
+    """Its coroutines run on the worker's event loop, and only while the function waits.
+
+    They do not raise what ends the attempt, but make it the replay's verdict.
+    """
+
+    def __init__(self, job: AsyncJob) -> None:
+        self.job = job
+        self.loop = asyncio.get_running_loop()
+        self.replay = Replay()
+        self.record = Record(job, self.replay)
+        self.steps = Steps(self.record, self.replay)
+        self._children = Children(self.record, self.replay)
+
+    @classmethod
+    async def load(cls, job: AsyncJob) -> "Attempt":
+        attempt = cls(job)
+        with attempt._deciding():
+            await attempt.record.load()
+        return attempt
+
+    async def advance(self, run: Runner, concurrency: float = math.inf) -> None:
+        """Take one action, which may give the replay new outcomes."""
+        with self._deciding():
+            if self.record.now_ms >= self._next_read_ms():
+                await self.record.refresh()
+            await self._act(run, concurrency)
+
+    async def finish(self, error: BaseException | None) -> None:
+        """Store the function's end. Without a verdict, the job then succeeds."""
+        with self._deciding():
+            await self.steps.wait_for_all()
+            if self.job._timeout_error and self.steps.have_run:
+                await self._store_interrupted_steps()
+            if self.replay.verdict is not None:
+                return
+            self.job.raise_if_lost()
+            forget = self.replay.end()
+            self.steps.finished = [outcome for outcome in self.steps.finished if "error" not in outcome]
+            while self.steps.finished:
+                await self.steps.store_finished()
+            if error is not None:
+                await self._fail(error, forget)
+
+    def raise_verdict(self) -> None:
+        verdict = self.replay.verdict
+        # A middleware that catches the verdict must not finish the job.
+        self.record.io.refusal = verdict if isinstance(verdict, Exception) else None
+        if verdict is not None:
+            raise verdict
+
+    @contextmanager
+    def _deciding(self) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, Suspended) as error:
+            self.replay.decide(error)
+
+    async def _act(self, run: Runner, concurrency: float) -> None:
+        self.job.raise_if_lost()
+        if not self.replay.open:
+            raise GiveUp("the workflow awaits something that is not a call of its flow; move that into a step")
+        if not self.record.length:  # From this entry on, a cancel lets the workflow clean up.
+            await self.record.store_calls()
+            return
+        may_start = not self._cancel_is_pending() and not self.job._is_stopping()
+        if may_start:
+            self._start_steps(run, concurrency)
+        if self.steps.finished:
+            await self.steps.store_finished()
+            return
+        if may_start and await self._commit_next(run):
+            return
+        if self._cancel_is_pending():
+            await self._cancel()
+        elif not await self._store_first_wait():
+            await self._wait_or_leave()
+
+    def _cancel_is_pending(self) -> bool:
+        if not self.record.cancelling or self.replay.cancelled:
+            return False
+        return all(call.cancellable for call in self.replay.open.values())
+
+    def _start_steps(self, run: Runner, concurrency: float) -> None:
+        for call in self.steps.unstarted():
+            if not call.is_transaction and len(self.steps.running) < concurrency:
+                self.steps.start(call, run)
+
+    async def _commit_next(self, run: Runner) -> bool:
+        """Run one of the calls that commit their own entries, and report whether there was one."""
+        if transactions := [call for call in self.steps.unstarted() if call.is_transaction]:
+            await self.steps.commit(transactions[0], run)
+            return True
+        if unpublished := self._children.open_calls(published=False):
+            await self._children.publish(unpublished[0])
+            return True
+        return False
+
+    async def _cancel(self) -> None:
+        if self.steps.running:
+            await asyncio.wait(self.steps.running, return_when=asyncio.FIRST_COMPLETED)
+            return
+        calls = self._children.open_calls(published=True)
+        for call in calls:
+            await self._children.cancel(call)
+        if checks := [call.check_at for call in calls if not self._children.finished(call)]:
+            await self.record.store_calls()
+            self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS))
+        await self.record.store_outcomes([Outcome(cancel=True, end=self.record.now_ms)])
+
+    async def _store_first_wait(self) -> bool:
+        for call in self._children.open_calls(published=True):
+            # Children may have ended before the wait that would otherwise win.
+            if call.check_at <= self.record.now_ms or self._first_wait():
+                await self._children.check(call)
+        first = self._first_wait()
+        if not first:
+            return False
+        if first.outcome["call"] in self.replay.published:
+            await self._children.collect(first.outcome)
+        else:
+            await self.record.store_outcomes([first.outcome])
+        return True
+
+    def _first_wait(self) -> Finished | None:
+        finished = []
+        for call in self.replay.open.values():
+            if not isinstance(call, ChildrenCall):
+                finished.append(waits.check(call, self.record, self.replay.read_signals))
+            elif call.id in self.replay.published:
+                finished.append(self._children.finished(call))
+        return min(filter(None, finished), default=None)
+
+    async def _wait_or_leave(self) -> None:
+        if self.steps.finished or self.replay.verdict is not None:  # A step has ended meanwhile.
+            return
+        if not self.steps.running:
+            await self._leave()
+        timeout_ms = min([self._next_read_ms(), *self._wake_times()]) - self.record.now_ms
+        timeout = max(timeout_ms, _MIN_READ_INTERVAL_MS) / 1000
+        await asyncio.wait(self.steps.running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _leave(self) -> NoReturn:
+        await self.record.store_calls()
+        reason = self.steps.reason_to_retry()
+        if reason is not None:
+            self.replay.halt(reason)
+        if self.job._is_stopping():
+            self.replay.halt(Snooze(0))
+        self.record.suspend(min(self._wake_times(), default=0))
+
+    def _wake_times(self) -> list[int]:
+        timers = [call.until for call in self.replay.open.values() if call.until]
+        return timers + [call.check_at for call in self._children.open_calls(published=True)]
+
+    def _next_read_ms(self) -> int:
+        """Only a read can end a timer, so one is also due at the end of each."""
+        last = self.record.read_ms
+        timers = [call.until for call in self.replay.open.values() if call.until > last]
+        return max(min([last + _READ_INTERVAL_MS, *timers]), last + _MIN_READ_INTERVAL_MS)
+
+    async def _store_interrupted_steps(self) -> None:
+        while self.steps.finished:
+            await self.steps.store_finished()
+            # The function must see these outcomes, even if the workflow has only one attempt.
+            self.job._limits = dataclasses.replace(self.job._limits, attempts=None)
+        await self.record.store_calls()
+
+    async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:
+        cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
+        if self.replay.cancelled and any(cancels):
+            if not all(cancels):
+                logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
+            self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+        await self.record.forget(forget)
+        # A replay would only fail again. Unlike GiveUp, this keeps the error intact for middleware.
+        self.job._limits = dataclasses.replace(self.job._limits, attempts=1)
+        if self.replay.has_permanent_failure:
+            self.job._error_note = _PERMANENT
+        self.replay.halt(as_failure(unwrap(error)))

@@ -1,0 +1,110 @@
+"""The calls that a workflow's function makes, and what they return or raise."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeVar
+
+from almanac._events.events import NewEvent
+from almanac._events.records import JobError
+from almanac._workflows.history import Outcome
+
+R_co = TypeVar("R_co", covariant=True)
+
+
+class StepError(Exception):
+    """A workflow's step has used all its attempts, or has raised `GiveUp`.
+
+    A replay cannot rebuild the original exception, so only its class's name and its text remain.
+    """
+
+    def __init__(self, step: str, type: str, message: str) -> None:
+        super().__init__(step, type, message)
+        self.step = step
+        self.type = type
+        self.message = message
+
+    def __str__(self) -> str:
+        return f'the step "{self.step}" has failed: {self.type}: {self.message}'
+
+
+class Cancelled(Exception):
+    """The workflow was asked to cancel. Clean up with further steps, and then raise it again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Signal:
+    """A signal that a workflow has received."""
+
+    name: str
+    value: Any
+
+
+class ChildQueue(Protocol):
+    """What `run_all` needs of a queue."""
+
+    name: str
+
+    @property
+    def has_exclusive_keys(self) -> bool: ...
+    async def create(self) -> None: ...
+    def noting_failure(self) -> AbstractContextManager[None]: ...
+
+
+class Child(Protocol[R_co]):
+    """What a task's `prepare` returns."""
+
+    @property
+    def _queue(self) -> ChildQueue: ...
+    @property
+    def _event(self) -> NewEvent: ...
+    def _load(self, outcome: object) -> R_co | JobError: ...
+
+
+@dataclass(eq=False)
+class Call:
+    """A call is open from its beginning until it has an outcome, or is withdrawn."""
+
+    id: str
+    at: int
+    until: int = 0
+    names: list[str] = field(default_factory=list)
+    cancellable: bool = True
+    outcome: Outcome | None = None
+    on_outcome: Callable[[], object] | None = None
+
+    @property
+    def name(self) -> str:
+        return self.id.partition(" ")[2]
+
+    def check_cancel(self) -> None:
+        if self.outcome and self.outcome.get("cancel"):
+            raise Cancelled("the workflow was cancelled")
+
+    def result(self) -> Any:
+        assert self.outcome
+        self.check_cancel()
+        if "error" in self.outcome:
+            error = self.outcome["error"]
+            raise StepError(self.name, error.get("type", ""), error.get("message", ""))
+        return self.outcome.get("value")
+
+
+@dataclass(eq=False, kw_only=True)
+class StepCall(Call):
+    attempts: int
+    is_transaction: bool
+    function: Callable[[Any], Any]
+    """Its argument is the transaction, or None."""
+
+
+@dataclass(eq=False, kw_only=True)
+class ChildrenCall(Call):
+    queue: ChildQueue | None  # None without children
+    events: list[NewEvent]
+    hashes: list[str]
+    check_at: int = 0
+
+
+Runner = Callable[[StepCall, Any], Awaitable[bytes]]
+"""Calls a step's function where the client's kind requires it, and returns its encoded value."""

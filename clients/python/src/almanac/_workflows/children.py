@@ -1,0 +1,142 @@
+"""Publishes, checks and cancels a workflow's children, and copies their results to its history."""
+
+import base64
+from collections import defaultdict
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, cast
+
+from almanac import api
+from almanac._core.values import encode_key
+from almanac._events import records
+from almanac._events.records import JobError, JobStatus
+from almanac._steps import children
+from almanac._transactions.transaction import AsyncTransaction
+from almanac._transport.retry import Effect
+from almanac._workflows import history
+from almanac._workflows.calls import ChildrenCall
+from almanac._workflows.history import ChildResult, Collected, Entry, Outcome, Published
+from almanac._workflows.record import Record
+from almanac._workflows.replay import Replay
+from almanac._workflows.waits import Finished
+
+
+class Children:
+    """The children of one attempt's calls."""
+
+    def __init__(self, record: Record, replay: Replay) -> None:
+        self._record = record
+        self._replay = replay
+        self._job = record.job
+        self._ended: defaultdict[str, dict[int, api.JobRecord]] = defaultdict(dict)
+
+    def open_calls(self, *, published: bool) -> list[ChildrenCall]:
+        calls = [call for call in self._replay.open.values() if isinstance(call, ChildrenCall)]
+        return [call for call in calls if (call.id in self._replay.published) == published]
+
+    async def publish(self, call: ChildrenCall) -> None:
+        queue = self._topic_of(call)
+        key = self._record.io.idempotency_key(call.id)
+        events = children.with_lineage(self._job, key, call.events)
+        keys = [base64.b64encode(encode_key(event.key or b"")).decode() for event in events]
+
+        async def body(tx: AsyncTransaction) -> Entry:
+            published = Published(call=call.id, queue=queue, idPrefix=children.publish_events(queue, events, tx))
+            if events:
+                published["hashes"] = call.hashes
+            if any(keys):
+                published["keys"] = keys
+            return Entry(published=published)
+
+        if call.queue:
+            await self._record.io.persist(call.queue.create)
+        with records.marking_limits(), call.queue.noting_failure() if call.queue else nullcontext():
+            await self._record.commit(body)
+        self._plan_check(call)
+
+    async def check(self, call: ChildrenCall) -> None:
+        """Read which children have ended."""
+        topic = self._topic_of(call)
+        read = partial(children.read_ended, self._job._session, topic, self._job.group, self._unfinished(call))
+        ended = await self._record.io.persist(read)
+        children.check_topic(self._replay.published[call.id]["queue"], topic, ended.values())
+        self._ended[call.id] |= ended
+        self._plan_check(call)
+
+    def finished(self, call: ChildrenCall) -> Finished | None:
+        ended = self._ended[call.id].values()
+        if len(self._replay.collected[call.id]) + len(ended) < len(call.events):
+            return None
+        end = max((child.ended_ms for child in ended), default=call.at) or self._record.now_ms
+        return Finished(end, outcome=Outcome(call=call.id, end=max(end, call.at)))
+
+    async def cancel(self, call: ChildrenCall) -> None:
+        """Cancel the unfinished children. Those that are workflows may clean up before they end."""
+        await self.check(call)  # A dead child stays dead.
+        if self.finished(call):
+            return
+
+        async def send() -> None:
+            request = api.EventsCancelRequest(topic=self._topic_of(call), events=self._unfinished(call).values())
+            await self._job._session.call(api.Events.Cancel, request, Effect.IDEMPOTENT_WRITE)
+
+        await self._record.io.persist(send)
+        await self.check(call)
+
+    async def collect(self, outcome: Outcome) -> None:
+        """Store the results of a finished call, and its outcome with the last of them."""
+        call = outcome["call"]
+        ended = self._ended.pop(call)
+        results = [_encode_result(ended[index]) for index in sorted(ended)]
+        if not results:
+            await self._record.store_outcomes([outcome])
+        while results:
+            entry = self._record.new_entry() | Entry(collected=Collected(call=call), outcomes=[outcome])
+            chunk = history.fitting(entry, results)
+            if not chunk and entry["began"]:
+                await self._record.store_calls()
+                continue
+            chunk = chunk or [ChildResult(status="too_large")]
+            entry["collected"]["results"] = chunk
+            del results[: len(chunk)]
+            if results:
+                del entry["outcomes"]
+            await self._record.append(entry)
+
+    def _topic_of(self, call: ChildrenCall) -> str:
+        return call.queue.name if call.queue else self._job.topic
+
+    def _unfinished(self, call: ChildrenCall) -> dict[int, api.EventRef]:
+        published = self._replay.published[call.id]
+        keys = published.get("keys") or [""] * len(call.events)
+        return {
+            index: children.ref_of(published["idPrefix"], index, base64.b64decode(keys[index]))
+            for index in range(len(self._replay.collected[call.id]), len(call.events))
+            if index not in self._ended[call.id]
+        }
+
+    def _plan_check(self, call: ChildrenCall) -> None:
+        now = self._record.now_ms
+        call.check_at = now + children.pause_ms(now - call.at)
+
+
+def outcomes_of(call: ChildrenCall, replay: Replay) -> list[Any]:
+    """Return each child's value or `JobError`, in the order of this attempt's list."""
+    outcomes = [_decode_result(result) for result in replay.collected[call.id]]
+    return children.pair(replay.published[call.id].get("hashes", []), outcomes, call.hashes)
+
+
+def _encode_result(record: api.JobRecord) -> ChildResult:
+    try:
+        value = records.decode_result(record)
+    except JobError as error:
+        return ChildResult(status=error.status, error=error.error) if error.error else ChildResult(status=error.status)
+    return ChildResult(status="succeeded") if value is None else ChildResult(status="succeeded", value=value)
+
+
+def _decode_result(result: ChildResult) -> Any:
+    if result["status"] == "succeeded":
+        return result.get("value")
+    if result["status"] == "too_large":
+        return JobError("succeeded")
+    return JobError(cast(JobStatus, result["status"]), result.get("error", ""))

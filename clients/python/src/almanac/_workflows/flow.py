@@ -1,0 +1,141 @@
+"""What the flows of both clients share: they check arguments, make calls, and read outcomes."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Any, TypeVar
+
+from almanac._core.values import Duration, delay_ms, encode_key, time_ms
+from almanac._core.verdicts import GiveUp, Suspended
+from almanac._events import records
+from almanac._events.records import JobError
+from almanac._steps import children
+from almanac._worker.failures import calling_frame
+from almanac._workflows.attempt import Attempt
+from almanac._workflows.calls import Call, Child, ChildrenCall, Signal, StepCall
+from almanac._workflows.children import outcomes_of
+from almanac._workflows.steps import StepFailure
+
+R = TypeVar("R")
+
+
+class BaseFlow:
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._job = attempt.job
+        self._record = attempt.record
+        self._replay = attempt.replay
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the step whose function is running. All attempts get the same."""
+        return self._job.step_key
+
+    def changed(self, name: str) -> bool:
+        """Guard new code. The result is false wherever older code has already passed this place."""
+        with self._calling():
+            records.check_name(name)
+            return self._replay.changed(Call(self._replay.numbered(f"changed {name}"), self._record.now_ms))
+
+    @property
+    def _ended(self) -> bool:
+        return self._replay.verdict is not None
+
+    def _check_caller(self) -> None:
+        """Raise an error unless the workflow's own function is making the call."""
+        if self._job._current_step_key():
+            raise RuntimeError("a step's function must not make calls of the flow, because a replay skips it")
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        """Treat an invalid call as misuse, so that the function does not compensate for a typo."""
+        if self._ended:
+            raise Suspended
+        try:
+            self._check_caller()
+            yield
+        except Exception as error:
+            self._note_misuse(str(error))
+            raise Suspended from None
+
+    def _note_misuse(self, message: str) -> None:
+        self._replay.decide(GiveUp(message + calling_frame()))
+
+    def _new_step(
+        self, kind: str, name: str, function: Callable[[Any], Any], attempts: int | None, cancellable: bool
+    ) -> StepCall:
+        records.check_name(name)
+        limit = self._job._limits.attempts
+        assert limit
+        if attempts is not None and not (isinstance(attempts, int) and 1 <= attempts <= limit):
+            raise ValueError(f"the step {name!r} has attempts={attempts!r}, but its workflow allows 1 to {limit}")
+        return StepCall(
+            f"{kind} {name}",
+            self._record.now_ms,
+            cancellable=cancellable,
+            attempts=attempts or limit,
+            is_transaction=kind == "transaction",
+            function=function,
+        )
+
+    @contextmanager
+    def _inside(self, call: StepCall) -> Iterator[None]:
+        """Surround the function of a step."""
+        try:
+            with self._job._inside_step(self._record.io.idempotency_key(call.id)):
+                yield
+        except BaseException as error:
+            raise StepFailure(error) from None
+
+    def _new_sleep(self, name: str, duration: Duration) -> Call:
+        records.check_name(name)
+        now = self._record.now_ms
+        return Call(f"sleep {name}", now, until=now + delay_ms(duration))
+
+    def _new_sleep_until(self, name: str, time: datetime) -> Call:
+        if time is None:
+            raise TypeError(f"the sleep {name!r} needs a datetime, but got None")
+        records.check_name(name)
+        now = self._record.now_ms
+        return Call(f"sleep {name}", now, until=max(time_ms(time), now))
+
+    def _new_receive(self, names: str | Iterable[str], timeout: Duration | None) -> Call:
+        names = [names] if isinstance(names, str) else sorted(set(names))
+        if not names:
+            raise ValueError("receive needs the name of at least one signal")
+        for name in names:
+            records.check_name(name)
+        now = self._record.now_ms
+        until = 0 if timeout is None else now + delay_ms(timeout)
+        return Call(self._replay.numbered(f"receive {','.join(names)}"), now, until=until, names=names)
+
+    def _signal_of(self, call: Call) -> Signal | None:
+        call.check_cancel()
+        assert call.outcome
+        if "signal" not in call.outcome:
+            return None
+        signal = self._record.signals[call.outcome["signal"]]
+        return Signal(signal.name, records.decode(signal.value))
+
+    def _new_children(self, name: str, calls: Sequence[Child[object]]) -> ChildrenCall:
+        records.check_name(name)
+        if not all(hasattr(child, "_load") and child._queue.name == calls[0]._queue.name for child in calls):
+            raise ValueError("each child must come from `prepare` of a task or workflow, and all from one queue")
+        queue = calls[0]._queue if calls else None
+        events = [child._event for child in calls]
+        children.check_events(events)
+        blocks_key = queue and queue.name == self._job.topic and queue.has_exclusive_keys
+        if blocks_key and any(event.key and encode_key(event.key) == self._job.key for event in events):
+            raise ValueError("a child with its parent's queue and ordering key could never start; use another key")
+        hashes = [children.hash_of(event) for event in events]
+        return ChildrenCall(f"children {name}", self._record.now_ms, queue=queue, events=events, hashes=hashes)
+
+    def _results_of(self, call: ChildrenCall, calls: Sequence[Child[R]]) -> list[R | JobError]:
+        call.check_cancel()
+        return [child._load(outcome) for child, outcome in zip(calls, outcomes_of(call, self._replay), strict=True)]
+
+    def _set_progress(self, value: object) -> None:
+        encoded = records.encode_progress(value)
+        is_current = self._replay.caught_up or self._job._current_step_key()  # A replay must not set it back.
+        if is_current and not self._ended:
+            self._attempt.loop.call_soon_threadsafe(self._record.io.set_progress, encoded)

@@ -1,0 +1,89 @@
+"""The format of a history's entries, which all clients share."""
+
+from collections.abc import Iterable
+from typing import Any, TypedDict, TypeVar
+
+from almanac._core.values import encode_json
+from almanac._events.records import MAX_VALUE_BYTES
+
+T = TypeVar("T")
+
+VERSION = 1
+MAX_ENTRIES = 1000
+MAX_MESSAGE_BYTES = 4096
+
+_FIELD_BYTES = len(',"outcomes":[]')  # for the array that `fitting` fills
+
+
+class Began(TypedDict, total=False):
+    call: str
+    at: int
+    until: int
+    names: list[str]
+
+
+class Error(TypedDict, total=False):
+    type: str
+    message: str
+
+
+class Outcome(TypedDict, total=False):
+    call: str
+    start: int
+    end: int
+    attempts: int
+    value: Any
+    error: Error
+    signal: int
+    name: str
+    cancel: bool
+
+
+class Published(TypedDict, total=False):
+    call: str
+    queue: str
+    idPrefix: str
+    hashes: list[str]
+    keys: list[str]
+
+
+class ChildResult(TypedDict, total=False):
+    status: str
+    value: Any
+    error: str
+
+
+class Collected(TypedDict, total=False):
+    call: str
+    results: list[ChildResult]
+
+
+class Entry(TypedDict, total=False):
+    version: int
+    began: list[Began]
+    outcomes: list[Outcome]
+    retrying: dict[str, int]
+    published: Published
+    collected: Collected
+    forget: list[str]
+
+
+def name_of(number: int) -> str:
+    return f"#{number}"
+
+
+def encode(entry: Entry) -> bytes:
+    fields = {name: value for name, value in entry.items() if value}
+    return encode_json("an entry of the history", {"version": VERSION, **fields})
+
+
+def fitting(entry: Entry, items: Iterable[T]) -> list[T]:
+    """Return as many of the first items as the entry can take in addition, which may be none."""
+    room = MAX_VALUE_BYTES - len(encode(entry)) - _FIELD_BYTES
+    taken = []
+    for item in items:
+        room -= len(encode_json("an entry of the history", item)) + len(",")
+        if room < 0:
+            break
+        taken.append(item)
+    return taken

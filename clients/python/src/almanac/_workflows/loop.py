@@ -1,0 +1,162 @@
+"""The private event loop of an asyncio workflow's function.
+
+It has no timers and no I/O, so it knows when all tasks are waiting, and runs them in the same order
+in every replay. It uses private parts of asyncio, so test it with each new release of Python.
+"""
+
+import asyncio
+import itertools
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, NoReturn
+
+from almanac._core.verdicts import Suspended
+
+logger = logging.getLogger("almanac")
+
+_MAX_YIELDS = 100_000  # between two outcomes
+_MAX_CANCELS = 100  # Each `finally` block with a call takes one.
+
+
+class _WithoutIO(asyncio.AbstractEventLoop):
+    """Refuses every method of an event loop that a subclass does not define."""
+
+    def __init__(self, on_misuse: Callable[[str], None]) -> None:
+        self._on_misuse = on_misuse
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        self._on_misuse("the workflow uses a timer, a thread or I/O outside a step; use flow.sleep or flow.step")
+        raise Suspended
+
+
+for _method in vars(asyncio.AbstractEventLoop):
+    if not _method.startswith("_"):
+        setattr(_WithoutIO, _method, _WithoutIO._refuse)
+
+
+class PrivateLoop(_WithoutIO):
+    def __init__(self, on_misuse: Callable[[str], None]) -> None:
+        super().__init__(on_misuse)
+        self._ready: deque[asyncio.Handle] = deque()
+        self._tasks: list[_Task] = []
+        self._numbers = itertools.count()
+        self._yields = 0
+        self._closed = False
+
+    async def settle(self, action: Callable[[], object]) -> None:
+        """Call `action` on this loop, and run its tasks until all of them are waiting."""
+        self._ready.append(asyncio.Handle(action, (), self))
+        # A callback runs them, because asyncio does not allow one task to run inside another.
+        asyncio.get_running_loop().call_soon(self._run_ready)
+        await asyncio.sleep(0)
+
+    async def shut_down(self) -> None:
+        """Cancel all tasks. One that keeps ignoring that is abandoned."""
+        self._closed = True
+        for _ in range(_MAX_CANCELS):
+            if all(task.done() for task in self._tasks):
+                break
+            await self.settle(self._cancel_tasks)
+        self._tasks.clear()
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        if not self.is_running() and not self._closed:
+            self._on_misuse("a step or other code has woken the workflow, which a replay cannot repeat; return a value")
+        handle = asyncio.Handle(callback, args, self, context)
+        self._ready.append(handle)
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def create_task(self, coro: Any, **options: Any) -> "asyncio.Task[Any]":
+        if not asyncio.iscoroutine(coro):
+            raise TypeError(f"a task needs a coroutine, but got {coro!r}")
+        task = _Task(next(self._numbers), _Watched(coro, self._check_wait), loop=self, **options)
+        self._tasks.append(task)
+        return task
+
+    def create_future(self) -> "asyncio.Future[Any]":
+        return asyncio.Future(loop=self)
+
+    def is_running(self) -> bool:
+        return asyncio._get_running_loop() is self
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def get_debug(self) -> bool:
+        return False
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        if not self._closed and not isinstance(error, Suspended):
+            logger.error("A callback of a workflow has failed: %s", context["message"], exc_info=error)
+
+    def _run_ready(self) -> None:
+        outer = asyncio.get_running_loop()
+        self._yields = 0
+        asyncio._set_running_loop(self)
+        try:
+            while self._ready:
+                handle = self._ready.popleft()
+                if not handle.cancelled():
+                    with suppress(SystemExit):  # Its task also has it as its exception.
+                        handle._run()
+        finally:
+            asyncio._set_running_loop(outer)
+
+    def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def _check_wait(self, awaited: object) -> object:
+        """Replace a foreign wait with an endless one. The function could catch asyncio's error."""
+        if awaited is None:  # `asyncio.sleep(0)` is harmless, unless it polls for an outcome.
+            self._yields += 1
+            allowed = self._yields < _MAX_YIELDS
+        else:
+            allowed = asyncio.isfuture(awaited) and awaited.get_loop() is self
+        if allowed:
+            return awaited
+        self._on_misuse("the workflow awaits something that is not a call of its flow; move that into a step")
+        return next(self.create_future().__await__())
+
+
+class _Task(asyncio.Task[Any]):
+    """`TaskGroup` and `wait` keep tasks in sets, whose order must not depend on addresses."""
+
+    def __init__(self, number: int, coroutine: Coroutine[Any, Any, Any], **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+        asyncio._unregister_task(self)  # In the set of all tasks, the workflows' hashes would collide.
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class _Watched(Coroutine[Any, Any, Any]):
+    """Passes everything that a task's coroutine awaits through a function."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], check: Callable[[object], object]) -> None:
+        self._coroutine = coroutine
+        self._check = check
+
+    def send(self, value: object) -> object:
+        return self._check(self._coroutine.send(value))
+
+    def throw(self, *error: Any) -> object:
+        return self._check(self._coroutine.throw(*error))
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()

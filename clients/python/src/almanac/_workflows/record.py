@@ -1,0 +1,192 @@
+"""Reads a workflow's record, and appends entries to its history."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NoReturn
+
+from almanac import api
+from almanac._core.errors import AlmanacError
+from almanac._core.verdicts import GiveUp, Snooze, Suspended
+from almanac._events import records
+from almanac._events.limits import MAX_DELAY_MS
+from almanac._steps.async_job import AsyncJob
+from almanac._transactions.transaction import AsyncTransaction
+from almanac._workflows import history
+from almanac._workflows.history import Entry, Outcome
+from almanac._workflows.replay import Replay
+
+logger = logging.getLogger("almanac")
+
+_UNSUPPORTED_DELAY = 60
+_MAX_CALLS_IN_COMMIT = 16
+
+
+class Record:
+    """One attempt's view of the record. Its callers make one write at a time."""
+
+    def __init__(self, job: AsyncJob, replay: Replay) -> None:
+        self.job = job
+        self.io = job._open()
+        self.length = 0
+        self.signals: Sequence[api.JobStep] = ()
+        self.cancelling = False
+        self.read_ms = 0
+        """The cluster's time at the last read."""
+        self.failures: dict[str, int] = {}
+        """How often each step that must be retried has failed before this attempt."""
+        self._replay = replay
+        self._read_at = 0.0
+        self._last_entry = Entry()
+
+    @property
+    def now_ms(self) -> int:
+        return self.read_ms + int((time.monotonic() - self._read_at) * 1000)
+
+    async def load(self) -> None:
+        if not await self.io.persist(self.job._session.supports_workflows):
+            self._postpone("workflows need feature level 7; finalize the cluster's upgrade")
+        await self._read_all()
+        while step := self.io.steps.get(history.name_of(self.length)):
+            entry = records.decode(step.value)
+            if entry.get("version") != history.VERSION:
+                self._postpone(f"its history has the version {entry.get('version')}; upgrade this worker's package")
+            self._add(entry)
+        for call, count in self._last_entry.get("retrying", {}).items():
+            self.failures[call] = count + self.job.failures
+
+    async def refresh(self) -> None:
+        """Notice new signals, a cancel, and the cluster's time."""
+        summary = await self.io.persist(partial(self.job._lease.load, summary=True))
+        if summary.status >= api.JOB_STATUS_SUCCEEDED:
+            self.io.lose()
+        if summary.signal_count > len(self.signals):
+            await self._read_all()
+        else:
+            self._note_read(summary)
+
+    def check_room(self) -> None:
+        if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
+            raise GiveUp(f"the history has reached {history.MAX_ENTRIES:,} entries; continue in a new workflow")
+
+    def new_entry(self) -> Entry:
+        """Return what the next entry must have."""
+        retrying = {call: count for call, count in self.failures.items() if call in self._replay.open}
+        return Entry(began=self._replay.began, retrying=retrying)
+
+    async def store_calls(self) -> None:
+        """Store the calls and the failed steps that the history lacks, if there are any."""
+        while self._replay.began or self._has_unlisted_failures():
+            entry = self.new_entry()
+            calls = entry.pop("began")
+            entry["began"] = history.fitting(entry, calls) or calls
+            await self.append(entry)
+
+    async def store_outcomes(self, outcomes: list[Outcome]) -> int:
+        """Store the first outcomes, and return their number."""
+        fitting = history.fitting(self.new_entry(), outcomes)
+        if not fitting:
+            await self.store_calls()
+            fitting = outcomes[:1]
+        await self.append(self.new_entry() | Entry(outcomes=fitting))
+        return len(fitting)
+
+    async def forget(self, calls: list[str]) -> None:
+        """Let a retry of the dead job run these steps again, and give all steps new attempts."""
+        if not (calls or self._last_entry.get("retrying")):
+            return
+        try:
+            await self.append(Entry(forget=calls))
+        except AlmanacError as error:
+            if not records.is_over_limit(error):  # A full record must not hide the job's own error.
+                raise
+
+    async def append(self, entry: Entry) -> None:
+        if "forget" not in entry:
+            self.check_room()
+        encoded = _encode(entry)
+        store = self._store_after_timeout if self.job._timeout_error else self.io.store
+        self._accept(await store(history.name_of(self.length), encoded), [encoded])
+
+    async def commit(self, body: Callable[[AsyncTransaction], Awaitable[Entry]]) -> None:
+        """Run a transaction, and commit the entry that its body returns with it."""
+        if len(self._replay.began) > _MAX_CALLS_IN_COMMIT:  # The body's share is not known yet.
+            await self.store_calls()
+        self.check_room()
+        written = []  # After a lost response, the stored entry may be that of an earlier run.
+
+        async def run(tx: AsyncTransaction) -> bytes:
+            written.append(_encode(self.new_entry() | await body(tx)))
+            return written[-1]
+
+        self._accept(await self.job._commit(self.io, history.name_of(self.length), run), written)
+
+    def suspend(self, until_ms: int) -> NoReturn:
+        seen = api.WorkflowSuspension(
+            steps=self.length,
+            signals=len(self.signals),
+            cancelling=self.cancelling,
+            until_ms=min(until_ms, self.read_ms + MAX_DELAY_MS),
+        )
+        self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
+
+    def answer(self, write: api.RecordWrite) -> NoReturn:
+        """End the attempt, and let the worker send this write."""
+        write.delivery_id = self.job._delivery.id
+        self.io.suspension = write
+        self._replay.halt(Suspended())
+
+    async def _store_after_timeout(self, name: str, value: bytes) -> bytes:
+        """The job counts as lost, but the worker holds it until it abandons the handler."""
+        write = api.RecordWrite(
+            delivery_id=self.job._delivery.id, action=api.RECORD_ACTION_STEP, name=name, value=value
+        )
+        if await self.job._lease.send(write) != api.RECORD_OUTCOME_DONE:
+            self.io.lose()
+        return value
+
+    def _has_unlisted_failures(self) -> bool:
+        return not self.new_entry()["retrying"].keys() <= self._last_entry.get("retrying", {}).keys()
+
+    async def _read_all(self) -> None:
+        record = await self.io.load()
+        self.signals = record.signals
+        self._note_read(record)
+
+    def _note_read(self, record: api.JobRecord) -> None:
+        self.cancelling = record.cancelling
+        self.read_ms = record.now_ms
+        self._read_at = time.monotonic()
+
+    def _accept(self, stored: bytes, own: list[bytes]) -> None:
+        if stored not in own:
+            logger.warning("%r is replayed, because another worker has continued its history", self.job)
+            raise Snooze(0)
+        self.job.failures = 0
+        self._add(records.decode(stored))
+
+    def _add(self, entry: Entry) -> None:
+        self.length += 1
+        self._last_entry = entry
+        self._replay.add(entry)
+        for outcome in entry.get("outcomes", ()):
+            self.failures.pop(outcome.get("call", ""), None)
+
+    def _postpone(self, reason: str) -> NoReturn:
+        logger.warning("%r is snoozed for %d s, because %s", self.job, _UNSUPPORTED_DELAY, reason)
+        raise Snooze(_UNSUPPORTED_DELAY)
+
+
+def _encode(entry: Entry) -> bytes:
+    outcomes = entry.get("outcomes", [])
+    for outcome in outcomes:  # A step that ends in this entry is no longer retrying.
+        if outcome.get("cancel"):
+            entry["retrying"].clear()
+        else:
+            entry["retrying"].pop(outcome["call"], None)
+    encoded = history.encode(entry)
+    if len(encoded) > records.MAX_VALUE_BYTES:
+        what = f'the outcome of "{outcomes[0].get("call")}"' if outcomes else "an entry of the history"
+        raise GiveUp(f"{what} has {len(encoded)} bytes, but the limit is {records.MAX_VALUE_BYTES}")
+    return encoded

@@ -1,0 +1,180 @@
+"""Shows a function the outcomes of its history, one at a time. It does no I/O."""
+
+from collections import Counter, defaultdict, deque
+from typing import NoReturn
+
+from almanac._core.verdicts import GiveUp, Suspended
+from almanac._workflows.calls import Call, ChildrenCall
+from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
+
+_DEPLOY_REMEDY = "guard new code with flow.changed, and keep clocks, random values and I/O in steps"
+
+
+def _is_guard(began: Began) -> bool:
+    return began["call"].startswith("changed ")
+
+
+class Replay:
+    """The state of one attempt's function. New entries take the same path as loaded ones."""
+
+    def __init__(self) -> None:
+        self.open: dict[str, Call] = {}
+        self.began: list[Began] = []
+        """The calls that no entry has yet."""
+        self.read_signals: set[int] = set()
+        self.published: dict[str, Published] = {}
+        self.collected: defaultdict[str, list[ChildResult]] = defaultdict(list)
+        self.cancelled = False
+        self.has_permanent_failure = False
+        self.verdict: BaseException | None = None
+        """Once it is set, the attempt ends with it, whatever the function does."""
+        self._entries: list[Entry] = []
+        self._entered = 0  # the number of entries whose calls have been checked
+        self._past = 0  # the number of entries up to the last one with a call
+        self._ready: deque[Outcome] = deque()
+        self._stored: dict[str, Began] = {}
+        self._forgotten_before: dict[str, int] = {}
+        self._made: set[str] = set()
+        self._counts: Counter[str] = Counter()
+        self._unhandled: list[str] = []  # the failures since the last call or cancel
+        self._undelivered: list[str] = []  # the failures of withdrawn calls
+
+    @property
+    def caught_up(self) -> bool:
+        return self._entered == len(self._entries)
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self._ready) or not self.caught_up
+
+    def add(self, entry: Entry) -> None:
+        """Take the next stored entry."""
+        for call in entry.get("forget", ()):
+            self._forgotten_before[call] = len(self._entries)
+        self._entries.append(entry)
+        for began in entry.get("began", ()):
+            self._stored[began["call"]] = began
+            if not _is_guard(began):
+                self._past = len(self._entries)
+        if published := entry.get("published"):
+            self.published[published["call"]] = published
+        if collected := entry.get("collected"):
+            self.collected[collected["call"]] += collected.get("results", ())
+        self.began = [began for began in self.began if began["call"] not in self._stored]
+
+    def decide(self, verdict: BaseException) -> None:
+        if self.verdict is None:
+            self.verdict = verdict
+
+    def halt(self, verdict: BaseException) -> NoReturn:
+        """End the attempt, and unwind the function past its `except Exception` blocks."""
+        self.decide(verdict)
+        raise Suspended
+
+    def numbered(self, prefix: str) -> str:
+        number = self._counts[prefix]
+        self._counts[prefix] += 1
+        return f"{prefix} {number}"
+
+    def begin(self, call: Call) -> None:
+        if call.id in self._made:
+            self.halt(GiveUp(f'the workflow calls "{call.id}" twice; in a loop, add the index to the name'))
+        for name in call.names:
+            if any(name in other.names for other in self.open.values()):
+                self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
+        if self._is_new_in_past(call):
+            self._mismatch(f'calls "{call.id}", which its history lacks')
+        if isinstance(call, ChildrenCall):
+            self._check_children(call)
+        self._record(call)
+        self._keep_failures()
+        self.open[call.id] = call
+
+    def changed(self, call: Call) -> bool:
+        if self._is_new_in_past(call):
+            return False
+        self._record(call)
+        return True
+
+    def withdraw(self, call: Call) -> None:
+        self.open.pop(call.id, None)
+
+    def deliver_next(self) -> None:
+        """Deliver the next outcome, if there is one. The function must be waiting."""
+        while not self._ready and not self.caught_up:
+            self._enter_next()
+        if self._ready:
+            self._deliver(self._ready.popleft())
+
+    def end(self) -> list[str]:
+        """Close all calls at the function's end. Return the failures that a retry may forget."""
+        self.open.clear()
+        self.began.clear()  # They never started, and would put the calls of a retry into the past.
+        while not self.caught_up:
+            self._enter_next()
+        unseen = [outcome["call"] for outcome in self._ready if "error" in outcome]
+        return self._unhandled + self._undelivered + unseen
+
+    def _is_new_in_past(self, call: Call) -> bool:
+        return call.id not in self._stored and self._entered < self._past
+
+    def _check_children(self, call: ChildrenCall) -> None:
+        published = self.published.get(call.id)
+        if published and sorted(published.get("hashes", ())) != sorted(call.hashes):
+            self._mismatch(f'calls "{call.id}" with other children than it has published')
+
+    def _record(self, call: Call) -> None:
+        self._made.add(call.id)
+        if stored := self._stored.get(call.id):
+            call.at = stored["at"]
+            call.until = stored.get("until", 0)
+            return
+        began = Began(call=call.id, at=call.at)
+        if call.until:
+            began["until"] = call.until
+        if call.names:
+            began["names"] = call.names
+        self.began.append(began)
+
+    def _keep_failures(self) -> None:
+        """The function may have acted on the failures so far, so a retry must see them too."""
+        if self._unhandled:
+            self.has_permanent_failure = True
+            self._unhandled = []
+
+    def _enter_next(self) -> None:
+        entry = self._entries[self._entered]
+        for began in entry.get("began", ()):
+            call = began["call"]
+            if call not in self._made and not _is_guard(began):
+                self._mismatch(f'does not call "{call}", which its history has')
+        for outcome in entry.get("outcomes", ()):
+            forgotten = "error" in outcome and self._entered < self._forgotten_before.get(outcome["call"], 0)
+            if not forgotten:
+                self._ready.append(outcome)
+        self._entered += 1
+
+    def _deliver(self, outcome: Outcome) -> None:
+        if outcome.get("cancel"):
+            self.cancelled = True
+            self._keep_failures()
+            for cancelled in list(self.open.values()):
+                self._close(cancelled, outcome)
+            return
+        call = self.open.get(outcome["call"])
+        if "error" in outcome:
+            failures = self._unhandled if call else self._undelivered
+            failures.append(outcome["call"])
+        if "signal" in outcome:
+            self.read_signals.add(outcome["signal"])
+        if call:
+            self._close(call, outcome)
+
+    def _close(self, call: Call, outcome: Outcome) -> None:
+        del self.open[call.id]
+        call.outcome = outcome
+        if call.on_outcome:
+            call.on_outcome()
+
+    def _mismatch(self, difference: str) -> NoReturn:
+        self.halt(RuntimeError(f"the workflow {difference}; {_DEPLOY_REMEDY}"))

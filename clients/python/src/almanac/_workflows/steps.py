@@ -1,0 +1,152 @@
+"""Runs a workflow's steps, and decides whether a failure is an outcome or is retried."""
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from almanac._core.errors import AlmanacError
+from almanac._core.verdicts import is_give_up, is_interruption, is_snooze
+from almanac._events import records
+from almanac._transactions.transaction import AsyncTransaction
+from almanac._worker.answer import unwrap
+from almanac._worker.failures import cut, in_step
+from almanac._workflows.calls import Runner, StepCall
+from almanac._workflows.history import MAX_MESSAGE_BYTES, Entry, Error, Outcome
+from almanac._workflows.record import Record
+from almanac._workflows.replay import Replay
+
+logger = logging.getLogger("almanac")
+
+
+class StepFailure(Exception):
+    """Carries and describes a step's error. That runs application code on the calling thread."""
+
+    def __init__(self, error: BaseException) -> None:
+        error = unwrap(error)
+        self.description = Error(type=type(error).__name__, message=cut(str(error), MAX_MESSAGE_BYTES))
+        self.error = error if is_snooze(error) else as_failure(error)
+
+
+def as_failure(error: BaseException) -> Exception:
+    """Wrap an exception that the worker or the event loop would not take for a failure."""
+    if isinstance(error, Exception) and not is_interruption(error):
+        return error
+    failure = RuntimeError(f"the function has raised {type(error).__name__}")
+    failure.__cause__ = error
+    return failure
+
+
+class Steps:
+    """The steps of one attempt, each of which starts at most once."""
+
+    def __init__(self, record: Record, replay: Replay) -> None:
+        self.running: set[asyncio.Task[None]] = set()
+        self.finished: list[Outcome] = []
+        """The outcomes that are not stored yet."""
+        self._record = record
+        self._replay = replay
+        self._job = record.job
+        self._started: set[str] = set()
+        self._errors: dict[str, Exception] = {}  # of the steps that a later attempt runs again
+
+    @property
+    def have_run(self) -> bool:
+        return bool(self._started)
+
+    def unstarted(self) -> Iterable[StepCall]:
+        calls = self._replay.open.values()
+        return [call for call in calls if isinstance(call, StepCall) and call.id not in self._started]
+
+    def start(self, call: StepCall, run: Runner) -> None:
+        self._record.check_room()
+        self._started.add(call.id)
+        task = asyncio.create_task(self._run(call, run))
+        self.running.add(task)
+        task.add_done_callback(self._on_end)
+
+    async def commit(self, call: StepCall, run: Runner) -> None:
+        """Run a transaction, which stores its own success."""
+        self._started.add(call.id)
+
+        async def body(tx: AsyncTransaction) -> Entry:
+            return Entry(outcomes=[self._success(call, start, await run(call, tx))])
+
+        with self._in_flight(call) as start:
+            try:
+                await self._record.commit(body)
+            except AlmanacError as error:  # For example, the cluster has refused one of its items.
+                raise StepFailure(error) from None
+
+    async def store_finished(self) -> None:
+        count = await self._record.store_outcomes(self.finished)
+        del self.finished[:count]
+
+    def interrupt(self) -> None:
+        for task in self.running:
+            task.cancel()
+
+    async def wait_for_all(self) -> None:
+        if self.running:
+            await asyncio.wait(self.running)
+
+    def reason_to_retry(self) -> Exception | None:
+        """Return the first failure of an open step, or else the longest snooze."""
+        errors = [error for call, error in self._errors.items() if call in self._replay.open]
+        return max(errors, key=lambda error: error.delay_ms if is_snooze(error) else math.inf, default=None)
+
+    async def _run(self, call: StepCall, run: Runner) -> None:
+        with self._in_flight(call) as start:
+            value = await run(call, None)
+            self.finished.append(self._success(call, start, value))
+
+    def _on_end(self, task: asyncio.Task[None]) -> None:
+        self.running.remove(task)
+        if not task.cancelled() and (error := task.exception()):  # For example, no thread could start.
+            self._replay.decide(error)
+
+    @contextmanager
+    def _in_flight(self, call: StepCall) -> Iterator[int]:
+        """Yield the time of the step's start, and handle its failure."""
+        start = self._record.now_ms
+        self._record.io.in_flight.append(call.name)
+        try:
+            yield start
+        except StepFailure as failure:
+            self._fail(call, start, failure)
+        finally:
+            self._record.io.in_flight.remove(call.name)
+
+    def _fail(self, call: StepCall, start: int, failure: StepFailure) -> None:
+        if self._job._timeout_error:  # It counts, or a step that hangs could never be compensated.
+            failure = StepFailure(TimeoutError(self._job._timeout_error))
+        elif self._job.lost or self._replay.verdict is not None:
+            return
+        error = failure.error
+        self._job._failed_steps.append((call.name, error))
+        if records.is_over_limit(error):
+            self._replay.decide(error)
+        elif is_snooze(error):
+            self._errors[call.id] = error
+        elif is_give_up(error) or self._attempt_number(call) >= call.attempts:
+            logger.error("%r failed%s, which is not retried", self._job, in_step(call.name), exc_info=error)
+            self.finished.append(self._outcome(call, start) | Outcome(error=failure.description))
+        else:
+            self._record.failures.setdefault(call.id, 0)
+            self._errors[call.id] = error
+
+    def _attempt_number(self, call: StepCall) -> int:
+        return self._record.failures.get(call.id, 0) + 1
+
+    def _success(self, call: StepCall, start: int, value: bytes) -> Outcome:
+        outcome = self._outcome(call, start)
+        if value != b"null":
+            outcome["value"] = records.decode(value)
+        return outcome
+
+    def _outcome(self, call: StepCall, start: int) -> Outcome:
+        outcome = Outcome(call=call.id, start=start, end=max(start, self._record.now_ms))
+        if self._attempt_number(call) > 1:
+            outcome["attempts"] = self._attempt_number(call)
+        return outcome

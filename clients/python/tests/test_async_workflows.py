@@ -1,0 +1,224 @@
+"""Workflows for asyncio. Their private event loop depends on the version of Python."""
+
+import asyncio
+import sys
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+
+import pytest
+from workflows import TIMEOUT, error_of, fail, history_of, retry
+
+from almanac import AsyncAlmanac, StepError
+from almanac._blocking import bridge
+
+needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
+
+
+@pytest.fixture(scope="module")
+def queue(node):
+    """Its worker runs on the blocking client's event loop, so that the tests can block."""
+    client = AsyncAlmanac(node.endpoint)
+    queue = client.queue("async-workflows", backoff=0.001, max_backoff=0.001, partitions=1)
+
+    @queue.task()
+    async def double(number):
+        return 2 * number
+
+    async def serve():
+        client.start_serving([queue])
+
+    bridge.run(serve())
+    yield queue
+    bridge.run(client.close())
+
+
+@pytest.fixture
+def start(node, queue, name):
+    """Declares a workflow, and replaces it with the blocking handle of one job."""
+
+    def start(function, **options):
+        workflow = queue.workflow(name=name, **options)(function)
+        return node.client.handle(str(bridge.run(workflow.enqueue())))
+
+    return start
+
+
+def test_steps_run_on_the_application_loop_with_their_callers_context(node, queue, start, name):
+    tenant = ContextVar("tenant")
+
+    @start
+    async def order(flow):
+        async def read():
+            await asyncio.sleep(0.001)
+            await flow.progress("read")
+            return tenant.get(), asyncio.get_running_loop() is bridge._loop()
+
+        async def write(tx):
+            tx.put(name, tenant.get())
+
+        tenant.set("acme")
+        children = flow.run_all("c", [queue.reference("double").prepare(2)])
+        return await asyncio.gather(flow.step("a", read), flow.transaction("b", write), children)
+
+    assert order.result(TIMEOUT) == [["acme", True], None, [4]]
+    assert (order.info().progress, node.client.get(name).text()) == ("read", "acme")
+
+
+def test_replays_keep_the_order_of_outcomes_and_of_sets_of_tasks(node, start, until):
+    traces = []
+
+    @start
+    async def parallel(flow):
+        trace = []
+        slots = asyncio.Semaphore(20)
+
+        async def branch(index):
+            async with slots:
+                trace.append(await flow.step(str(index), asyncio.sleep, -index % 3 / 1000, index))
+            return index
+
+        done, _ = await asyncio.wait([asyncio.create_task(branch(index)) for index in range(60)])
+        traces.append(trace + [task.result() for task in done])
+        await flow.receive("end")
+
+    until(lambda: parallel.info().status == "snoozed")
+    parallel.send_signal("end")
+    parallel.result(TIMEOUT)
+    assert traces == [traces[0]] * 2
+    assert len(history_of(node.client, parallel)) < 60
+
+
+def test_cancelled_loser_of_a_race_consumes_no_signal(start, until):
+    @start
+    async def approval(flow):
+        tasks = [asyncio.create_task(flow.receive(name)) for name in ("yes", "no")]
+        [winner], [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        return winner.result().name, (await flow.receive("yes")).value
+
+    approval.send_signal("no")
+    approval.send_signal("yes", 1)
+    assert approval.result(TIMEOUT) == ["no", 1]
+
+
+def test_sleep_and_signal_arrive_while_a_step_runs(start, until):
+    released = asyncio.Event()
+    slept = []
+
+    @start
+    async def race(flow):
+        slow = asyncio.create_task(flow.step("slow", released.wait))
+        await flow.sleep("short", 0.01)
+        await flow.step("note", slept.append, 1)
+        await flow.receive("go")
+        await flow.step("release", released.set)
+        return await slow
+
+    until(lambda: slept)
+    race.send_signal("go")
+    assert race.result(TIMEOUT)
+
+
+@needs_task_group
+def test_cancel_in_a_task_group_runs_every_cleanup(start, until, logged):
+    cleaned = []
+
+    @start
+    async def trip(flow):
+        async def book(item):
+            try:
+                await flow.receive(item)
+            finally:
+                await flow.step(f"release {item}", cleaned.append, item, cancellable=False)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(flow.receive("without cleanup"))
+            group.create_task(book("car"))
+            group.create_task(book("hotel"))
+
+    until(lambda: trip.info().status == "snoozed")
+    assert not cleaned
+    trip.cancel()
+    error_of(trip, "cancelled")
+    assert (cleaned, logged()) == (["car", "hotel"], "")
+
+
+def test_retry_continues_the_branches_around_a_failure(node, start):
+    stock = []
+    effects = []
+
+    @start
+    async def order(flow):
+        async def branch(name):
+            await flow.step(name, effects.append, name)
+            await flow.step(name.upper(), effects.append, name.upper())
+
+        await asyncio.gather(branch("a"), flow.step("ship", stock.pop, attempts=1), branch("c"))
+
+    assert "IndexError" in error_of(order)
+    stock.append("pen")
+    retry(node.client, order)
+    order.result(TIMEOUT)
+    assert effects == ["a", "c", "A", "C"]
+
+
+async def poll(flow, _):
+    step = asyncio.create_task(flow.step("a", int))
+    while not step.done():  # noqa: ASYNC110
+        await asyncio.sleep(0)
+
+
+async def wake_from_a_step(flow, _):
+    event = asyncio.Event()
+    await asyncio.gather(flow.step("a", event.set), event.wait())
+
+
+MISUSES = {
+    "sleep": (lambda flow, _: asyncio.sleep(1), "outside a step"),
+    "wait_for": (lambda flow, _: asyncio.wait_for(asyncio.create_task(flow.receive("a")), 1), "outside a step"),
+    "thread": (lambda flow, _: asyncio.to_thread(int), "outside a step"),
+    "client": (lambda flow, queue: queue.reference("double").enqueue(1), "outside a step"),
+    "event": (lambda flow, _: asyncio.Event().wait(), "not a call of its flow"),
+    "foreign future": (lambda flow, _: bridge._loop().create_future(), "not a call of its flow"),
+    "poll": (poll, "not a call of its flow"),
+    "wake": (wake_from_a_step, "has woken"),
+    "nested": (lambda flow, _: flow.step("a", flow.sleep, "b", 1), "must not make calls"),
+    "receives": (lambda flow, _: asyncio.gather(flow.receive("a"), flow.receive(["a", "b"])), "two calls"),
+}
+
+
+@pytest.mark.parametrize("case", MISUSES)
+def test_misuse_neither_hangs_nor_can_be_caught(queue, start, case):
+    misuse, message = MISUSES[case]
+
+    @start
+    async def careless(flow):
+        with suppress(BaseException):
+            await misuse(flow, queue)
+
+    error = error_of(careless)
+    assert message in error
+    assert case != "sleep" or "await misuse(flow, queue)" in error
+
+
+@pytest.mark.parametrize("error", [SystemExit, asyncio.CancelledError])
+def test_base_exceptions_fail_only_their_step_or_job(start, error):
+    @start
+    async def rude(flow):
+        with pytest.raises(StepError, match=error.__name__):
+            await flow.step("a", fail, error(), attempts=2)
+        raise error
+
+    assert error_of(rude).startswith(f"RuntimeError: the function has raised {error.__name__}")
+
+
+def test_step_that_the_time_limit_interrupts_can_be_compensated(start):
+    @partial(start, timeout=0.3)
+    async def order(flow):
+        try:
+            await flow.step("ship", asyncio.Event().wait, attempts=2)
+        except StepError as error:
+            return error.type, error.message
+
+    assert order.result(TIMEOUT) == ["TimeoutError", 'the job exceeded its time limit of 0.3 s (in step "ship")']

@@ -1,0 +1,386 @@
+"""Blocking workflows, and what both clients share. internal/test/clients runs random programs."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from datetime import timedelta
+from decimal import Decimal
+from functools import partial
+
+import pytest
+from workflows import TIMEOUT, error_of, fail, history_of, retry
+
+from almanac import Almanac, Cancelled, Flow, GiveUp, Snooze, StepError, api
+from almanac._blocking import bridge
+
+
+@pytest.fixture(scope="module")
+def client(node):
+    with Almanac(node.endpoint) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def queue(client):
+    queue = client.queue("workflows", backoff=0.001, max_backoff=0.001, partitions=1, ordered=True, pydantic=True)
+    queue.task(name="idle")(lambda: None)
+    client.start_serving([queue])
+    return queue
+
+
+@pytest.fixture
+def start(queue, name):
+    """Declares a workflow, and replaces it with the handle of one job."""
+    return lambda function, **options: queue.workflow(name=name, **options)(function).enqueue()
+
+
+@pytest.fixture
+def asleep(until):
+    return lambda handle: until(lambda: handle.info().status == "snoozed")
+
+
+def test_failed_step_is_retried_in_one_entry_and_then_compensated(client, start):
+    keys = []
+
+    @start
+    def order(flow):
+        def ship():
+            keys.append(flow.step_key)
+            fail(Snooze(0) if len(keys) == 2 else None)
+
+        try:
+            flow.step("ship", ship, attempts=4)
+        except StepError as error:
+            return flow.step("refund", dict, why=(error.step, error.type, error.message), cancellable=False)
+
+    assert order.result(TIMEOUT) == {"why": ["ship", "LookupError", "no stock"]}
+    assert keys == [keys[0]] * 5
+    _, retrying, failed, _ = history_of(client, order)
+    assert retrying == {"version": 1, "retrying": {"step ship": 0}}
+    assert (failed["outcomes"][0]["attempts"], failed.get("retrying")) == (4, None)
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_step_in_finally_runs_at_a_cancel_but_not_at_a_suspension(start, asleep, until, force):
+    effects = []
+
+    @start
+    def subscription(flow):
+        try:
+            flow.sleep("long", timedelta(days=900))
+        finally:
+            flow.step("clean up", effects.append, "cleaned", cancellable=False)
+            flow.receive("done")
+
+    asleep(subscription)
+    assert not effects
+    subscription.cancel(force=force)
+    if not force:
+        until(lambda: effects)
+        assert subscription.info().cancelling
+        subscription.send_signal("done")
+    error_of(subscription, "cancelled")
+    assert effects == ([] if force else ["cleaned"])
+
+
+def test_only_all_uses_other_threads_which_get_the_context(start):
+    tenant = ContextVar("tenant")
+    barrier = threading.Barrier(2, timeout=TIMEOUT)
+
+    def meet():
+        barrier.wait()
+        return tenant.get()
+
+    @start
+    def parallel(flow):
+        tenant.set("acme")
+        assert flow.step("step", threading.get_ident) == threading.get_ident()
+        assert flow.transaction("transaction", lambda tx: threading.get_ident()) == threading.get_ident()
+        assert flow.all({"a": meet, "b": meet}) == ["acme", "acme"]
+        assert len(set(flow.all(dict.fromkeys("cde", threading.get_ident), concurrency=1))) == 1
+        flow.all({"first": fail, "second": fail}, attempts=1)
+
+    assert error_of(parallel).startswith('almanac.StepError: the step "first" has failed: LookupError: no stock')
+
+
+def call_from_another_thread(flow):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(flow.step, "a", int)
+
+
+MISUSES = {
+    "twice": lambda flow: [flow.step("a", int) for _ in range(2)],
+    "must not make calls": lambda flow: flow.step("a", flow.sleep, "b", 1),
+    "own thread": call_from_another_thread,
+    "allows 1 to 36": lambda flow: flow.step("a", int, attempts=37),
+    "must be a function": lambda flow: flow.step("a", 17),
+    "cannot be stored as JSON": lambda flow: flow.step("a", object),
+    "the limit is 262144": lambda flow: flow.transaction("a", lambda tx: "x" * 262_140),
+    "a duration must be": lambda flow: flow.sleep("a", "7d"),
+    "come from `prepare`": lambda flow: flow.run_all("a", [17]),
+    "through its flow": lambda flow: flow.step("a", Almanac().current_job().sleep, "b", 1),
+}
+
+
+@pytest.mark.parametrize("message", MISUSES)
+def test_misuse_cannot_be_caught(start, message):
+    attempts = []
+
+    @start
+    def careless(flow):
+        attempts.append(1)
+        with suppress(BaseException):
+            MISUSES[message](flow)
+
+    assert message in error_of(careless)
+    assert len(attempts) == 1
+
+
+def test_deploy_fails_without_a_guard_and_changes_only_the_future_with_one(client, start, asleep):
+    release = "old"
+    receipts = []
+
+    @partial(start, attempts=1)
+    def subscription(flow):
+        for month in range(2):
+            if release == "unguarded" or (release == "guarded" and flow.changed("receipts")):
+                flow.step(f"receipt {month}", receipts.append, month)
+            if release != "shortened":
+                flow.receive("paid")
+
+    asleep(subscription)
+    release = "unguarded"
+    subscription.send_signal("paid")
+    assert 'calls "step receipt 0", which its history lacks' in error_of(subscription)
+    release = "shortened"
+    retry(client, subscription)
+    assert 'does not call "receive paid 0"' in error_of(subscription)
+    release = "guarded"
+    retry(client, subscription)
+    subscription.send_signal("paid")
+    subscription.result(TIMEOUT)
+    assert receipts == [1]
+
+
+@pytest.mark.parametrize("refunds", [False, True])
+def test_retry_of_a_dead_job_repeats_only_an_uncompensated_step(client, start, refunds):
+    stock = []
+
+    @start
+    def order(flow):
+        try:
+            return flow.step("ship", stock.pop, attempts=1)
+        except StepError:
+            if refunds:
+                flow.step("refund", int)
+            raise
+
+    assert ("a retry does not repeat" in error_of(order)) == refunds
+    stock.append("pen")
+    retry(client, order)
+    if refunds:
+        assert "IndexError" in error_of(order)
+    else:
+        assert order.result(TIMEOUT) == "pen"
+
+
+def test_step_that_the_time_limit_interrupts_can_be_compensated(client, start, until):
+    @partial(start, timeout=0.3)
+    def order(flow):
+        try:
+            flow.step("ship", until, client.current_job().raise_if_lost, attempts=1)
+        except StepError as error:
+            return error.type
+
+    assert order.result(TIMEOUT) == "TimeoutError"
+
+
+def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch):
+    handoffs = []
+    ran = []
+    original = bridge._Call.__init__
+
+    def count(*args):
+        handoffs.append(threading.get_ident())
+        original(*args)
+
+    monkeypatch.setattr(bridge._Call, "__init__", count)
+    counts = []
+
+    @start
+    def endless(flow):
+        handoffs.clear()
+        for index in range(2000):
+            if index == 900:
+                counts.append(handoffs.count(threading.get_ident()))
+                flow.receive("continue")
+            flow.step(str(index), ran.append, index)
+
+    asleep(endless)
+    endless.send_signal("continue")
+    assert "1,000 entries" in error_of(endless)
+    assert (counts, ran) == ([900, 0], list(range(996)))
+
+
+def test_children_are_typed_paired_and_name_their_parent(client, queue, start):
+    order = [Decimal(1), Decimal(2)]
+
+    @queue.workflow()
+    def double(flow: Flow, price: Decimal) -> Decimal:
+        return 2 * price
+
+    @queue.task()
+    def parent_of():
+        return client.current_job().headers["almanac-parent"].decode()
+
+    @start
+    def parent(flow):
+        order.reverse()
+        assert flow.run_all("none", []) == []
+        assert flow.run_all("prices", map(double.prepare, order)) == [2 * price for price in order]
+        return flow.run_all("tasks", [parent_of.prepare()])
+
+    task = queue.task(name="task")(lambda: queue.run_all("tasks", [parent_of.prepare()])).enqueue()
+    assert (parent.result(TIMEOUT), task.result(TIMEOUT)) == ([str(parent)], [str(task)])
+
+    blocked = queue.workflow(name="blocked")(lambda flow: flow.run_all("a", [parent_of.using(key="k").prepare()]))
+    assert "could never start" in error_of(blocked.using(key="k").enqueue())
+
+
+def test_large_outcomes_take_several_entries(queue, start):
+    @queue.task()
+    def text(size):
+        return "x" * size or fail(GiveUp("empty"))
+
+    @start
+    def large(flow):
+        values = flow.all(dict.fromkeys("abc", lambda: "x" * 200_000))
+        values += flow.run_all("texts", map(text.prepare, [200_000, 262_140, 0, 200_000]))
+        return [len(value) if isinstance(value, str) else value.status for value in values]
+
+    assert large.result(TIMEOUT) == [200_000] * 4 + ["succeeded", "dead", 200_000]
+
+
+def test_cancel_waits_for_the_cleanup_of_children(queue, start, until):
+    effects = []
+
+    @queue.workflow()
+    def child(flow):
+        try:
+            flow.step("start", effects.append, "started")
+            flow.receive("never")
+        finally:
+            flow.step("clean up", effects.append, "child", cancellable=False)
+
+    @start
+    def parent(flow):
+        with suppress(Cancelled):
+            flow.run_all("children", [child.prepare()])
+        return effects
+
+    until(lambda: effects)
+    parent.cancel()
+    assert parent.result(TIMEOUT) == ["started", "child"]
+
+
+def test_stopping_worker_stores_its_step_although_middleware_drops_the_error(almanac, name):
+    queue = almanac.queue(name, partitions=1)
+    effects = []
+
+    @almanac.middleware
+    def swallow(job, call_next):
+        effects.append((job.task, job.is_workflow, job.failures))
+        with suppress(BaseException):
+            return call_next()
+
+    @queue.workflow()
+    def order(flow):
+        flow.step("stop", worker.stop)
+        flow.step("next", effects.append, "next")
+
+    worker = almanac.start_serving([queue])
+    handle = order.enqueue()
+    worker.wait()
+    worker = almanac.start_serving([queue])
+    handle.result(TIMEOUT)
+    assert effects == [("order", True, 0), ("order", True, 0), "next"]
+
+
+def test_lost_responses_repeat_nothing_and_a_short_workflow_needs_few_requests(proxy, proxied, name):
+    queue = proxied.queue(name, partitions=1)
+    attempts = []
+
+    @queue.workflow()
+    def order(flow):
+        attempts.append(1)
+        return flow.step("a", int) + flow.transaction("b", lambda tx: 1)
+
+    proxied.start_serving([queue])
+    assert order.enqueue().result(TIMEOUT) == 1
+    loads = [body for body in proxy.bodies("Load") if not api.RecordsLoadRequest.FromString(body).summary]
+    assert (len(loads), len(proxy.bodies("Write")), len(proxy.bodies("Commit"))) == (1, 3, 1)
+    for method in "Write", "Commit":
+        proxy.script(method, lambda _, forward: forward() and None)
+    assert (order.enqueue().result(TIMEOUT), len(attempts)) == (1, 2)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_entry_of_another_worker_wins(client, queue, start, until, logged, version):
+    def overtake():
+        entry = b'{"version": %d, "outcomes": [{"call": "step a", "value": "other"}]}' % version
+        delivery = client.current_job()._delivery.id
+        write = api.RecordWrite(delivery_id=delivery, action=api.RECORD_ACTION_STEP, name="#1", value=entry)
+        client.call(api.Records.Write, api.RecordsWriteRequest(topic=queue.name, group="workers", writes=[write]))
+
+    handle = start(lambda flow: flow.step("a", overtake))
+    if version == 1:
+        assert handle.result(TIMEOUT) == "other"
+    else:
+        until(lambda: "its history has the version 2" in logged())
+
+
+def test_worker_snoozes_workflows_below_level_7(proxy, proxied, name, asleep, logged):
+    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=6).SerializeToString())
+    queue = proxied.queue(name, partitions=1)
+    handle = queue.workflow(name="order")(lambda flow: fail()).enqueue()
+    proxied.start_serving([queue])
+    asleep(handle)
+    assert "workflows need feature level 7" in logged()
+
+
+def test_task_and_workflow_share_a_name_and_follow_the_time(almanac_node, until):
+    queue = almanac_node.client.queue("reports", partitions=1)
+    started = []
+
+    @queue.workflow(cron="@yearly")
+    def report(flow):
+        flow.step("start", started.append, 1)
+        flow.sleep("week", timedelta(weeks=1))
+        flow.progress("waiting")
+        return flow.receive("reply", timeout=timedelta(days=1)) or "workflow"
+
+    with pytest.raises(ValueError, match="only one may have `cron`"):
+        queue.task(name="report", cron="@yearly")(lambda: "task")
+    task = queue.task(name="report")(lambda: "task")
+    almanac_node.serve([queue])
+    assert [rule.name for rule in almanac_node.client.list_schedules("reports")] == ["task.report"]
+    almanac_node.advance_to_next()
+    until(lambda: started)
+    assert task.enqueue().result(TIMEOUT) == "task"
+    handle = queue.reference("report", workflow=True).enqueue()
+    assert almanac_node.advance_job(handle).progress == "waiting"
+    assert almanac_node.advance_job(handle).result == "workflow"
+
+
+def test_declarations_are_checked():
+    queue = Almanac().queue("unused")
+    order = queue.workflow(name="order")(lambda flow, id: id)
+    with pytest.raises(TypeError, match="only in a worker"):
+        order(17)
+    with pytest.raises(TypeError, match="'id'"):
+        order.enqueue()
+    with pytest.raises(TypeError, match="first parameter"):
+        queue.workflow()(lambda: None)
+    with pytest.raises(ValueError, match="`force`"):
+        Almanac().handle("unused/17").cancel(force=True, database=object())
