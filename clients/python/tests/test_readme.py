@@ -30,5 +30,7 @@ def test_other_examples_run_in_order(almanac_node):
 
 def test_example_of_a_test_passes(almanac_node):
     variables = {}
-    exec(IMPORTS + LAST, variables)
-    variables["test_reminder_arrives_after_a_week"](almanac_node)
+    workflow = next(example for example in MIDDLE if "@orders.workflow" in example)
+    declarations = workflow.partition("with almanac.start_serving")[0]
+    exec(IMPORTS + "almanac = Almanac()\n" + declarations + LAST, variables)
+    variables["test_order_is_kept_after_a_week"](almanac_node)

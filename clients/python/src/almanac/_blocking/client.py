@@ -39,7 +39,14 @@ _OnThreads = Callable[[Callable[[BlockingJob], object]], Callable[[AsyncJob], Aw
 
 
 class Worker(Wrapper[AsyncWorker]):
-    """A running worker. Leaving its `with` block stops it."""
+    """A running worker. Leaving its `with` block stops it.
+
+    It waits through outages, and stops only for errors that waiting cannot cure, such as a missing
+    permission. `wait` and `stop` then raise the error. After a `fork`, it runs only in the parent.
+
+    Each job gets a copy of the context variables of the code that has started the worker, but its
+    own Django cache clients, and its own Flask application context if that code had one.
+    """
 
     def __init__(self, worker: AsyncWorker) -> None:
         self._async = worker
@@ -157,7 +164,13 @@ class Almanac(Wrapper[AsyncAlmanac]):
         timeout: Duration | None = None,
         results: bool = False,
     ) -> None:
-        """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully."""
+        """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully.
+
+        A signal handler of the application or its server still runs, but its `sys.exit` waits for
+        the jobs. A second signal goes to that handler, or else ends the process. Beside a server,
+        call this in the server's lifespan or before its start. It also raises the errors of the
+        client's other workers. The same applies to `serve`.
+        """
         worker = self.start_worker(
             topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
         )

@@ -95,7 +95,11 @@ class Job(HasPayload):
         self._lost = value
 
     def raise_if_lost(self) -> None:
-        """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
+        """Raise `JobLost` if the job is lost. Call it between the steps of a long handler.
+
+        Do not return early instead, because that acks the job. An exception in a lost job is no
+        failure, unless it is `GiveUp` or the job has exceeded its time limit.
+        """
         if self.lost:
             raise JobLost(f"{self!r} is lost")
 

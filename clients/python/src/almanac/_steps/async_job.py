@@ -31,6 +31,13 @@ class AsyncJob(Job):
     """A job with durable steps. After a failure or a sleep, its handler runs again from the top.
 
     Each step, sleep and wait needs a name that is unique in the job. All values are JSON.
+
+    After a call has failed or a step was cancelled, all later calls but `progress` raise its error.
+    To continue after an error or a timeout, handle it inside the step's function.
+
+    A sleep or wait raises `Suspended` once no step is in flight, in a blocking handler 100 ms
+    later. Until then, it checks once a second whether it is over. A call that comes after the
+    suspension does not run, and is logged.
     """
 
     def __init__(
@@ -61,7 +68,10 @@ class AsyncJob(Job):
         return await self._step(name, partial(self._call_in_step, name, lambda _: bound()))
 
     async def transaction(self, name: str, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
-        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        """Run a transaction as a step. Its writes and its value commit together, exactly once.
+
+        It waits through an outage. Any other error, including a full quota, fails the step.
+        """
         value: T = await self._transaction(name, partial(self._call_in_step, name, function))
         return value
 

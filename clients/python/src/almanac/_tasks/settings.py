@@ -51,7 +51,17 @@ class TaskOptions(_RetryOptions, total=False):
 
 
 class QueueOptions(_RetryOptions, total=False):
-    """The keyword arguments of `queue`."""
+    """The keyword arguments of `queue`.
+
+    With `pydantic`, the annotations must resolve at run time, and both sides run the validators. In
+    a worker, an invalid argument or result makes the job dead. Behind another decorator, pass all
+    arguments, or pass them by keyword.
+
+    Fields are stored by alias, or by name if only that reads back. The sender warns once about a
+    value that reads back differently. Defaults arrive as set fields; only an unset None stays
+    unset, except through a `reference`. Values without an annotation stay JSON. So does a result in
+    `info()`, in middleware, and from a `reference` or a rebuilt handle.
+    """
 
     rate: str
     max_in_flight: int

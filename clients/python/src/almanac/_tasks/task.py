@@ -79,6 +79,9 @@ class BaseTask(Generic[P, R, Tx]):
 
         Its jobs commit with Almanac's `transaction`, or with the open transaction of the
         PostgreSQL connection or session `database`.
+
+        An asynchronous `database` needs `AsyncAlmanac`. A pool or an engine is refused. The job
+        waits in the outbox until a worker or `sync` has created the queue.
         """
         check_options(options, _UsingOptions)
         if "task" in (options.get("headers") or ()):

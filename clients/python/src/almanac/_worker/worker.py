@@ -42,7 +42,11 @@ def default_name() -> str:
 
 
 class AsyncWorker:
-    """A running worker. Leaving its `async with` block stops it."""
+    """A running worker. Leaving its `async with` block stops it.
+
+    It cancels the handler of a lost job. If the handlers block the event loop for more than half of
+    the ack deadline at a time, their jobs can count as failed.
+    """
 
     def __init__(
         self, session: Session, keyspace: str, sources: Sequence[Source], concurrency: int, name: str | None

@@ -31,7 +31,13 @@ _clients: dict[str, Almanac] = {}
 
 
 class AlmanacBackend(BaseTaskBackend):
-    """The value of BACKEND in the setting TASKS."""
+    """The value of BACKEND in the setting TASKS.
+
+    A worker sends `task_started` and `task_finished` for each attempt. The status in the latter is
+    READY if the job will run again or is lost, and also when a workflow ends after a cancel. An
+    async task occupies a thread too, and has no steps. A time limit interrupts neither kind of
+    task.
+    """
 
     supports_defer = True
     supports_async_task = True
@@ -62,6 +68,17 @@ class AlmanacBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
+        """Return a job's result, unless the job was rolled back or has expired.
+
+        `errors` has only the last error, cut to 1,024 bytes, and is empty after a success. Only a
+        success has `started_at`, `last_attempted_at` and a worker's name. `task` has no
+        `run_after`. A job that was cancelled before it was due has a placeholder as its task, and
+        no arguments. If the arguments and the return value exceed 256 KiB together, the arguments
+        expire with the event.
+
+        Other clients see an object whose field `value` is the return value. If middleware or
+        another client stores anything else, all of that is the return value.
+        """
         job = self._address(result_id)
         # In the other order, the relay could move the job between the two lookups.
         result = self._find_in_outbox(job) or self._find_in_almanac(job)
@@ -70,7 +87,10 @@ class AlmanacBackend(BaseTaskBackend):
         return result
 
     def handle(self, result_id: str) -> Handle[Any]:
-        """Return Almanac's handle of a job, to cancel it, send it a signal or read its progress."""
+        """Return Almanac's handle of a job, to cancel it, send it a signal or read its progress.
+
+        The run of a cron rule has no handle.
+        """
         job = self._address(result_id)
         if _results.parse_position(job.id):
             raise ValueError(f"{result_id!r} has no handle, because it identifies its job by position")
