@@ -186,8 +186,8 @@ class Attempt:
 
     def _next_read_ms(self) -> int:
         """Only a read can end a timer, so one is also due at the end of each."""
-        last = self.record.read_ms
-        timers = [call.until for call in self.replay.open.values() if call.until > last]
+        last = self.record.read_end_ms
+        timers = [call.until for call in self.replay.open.values() if call.until > self.record.read_ms]
         return max(min([last + _READ_INTERVAL_MS, *timers]), last + _MIN_READ_INTERVAL_MS)
 
     async def _store_interrupted_steps(self) -> None:

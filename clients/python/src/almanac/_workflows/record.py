@@ -10,7 +10,6 @@ from almanac import api
 from almanac._core.errors import AlmanacError
 from almanac._core.verdicts import GiveUp, Snooze, Suspended
 from almanac._events import records
-from almanac._events.limits import MAX_DELAY_MS
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._workflows import history
@@ -34,6 +33,8 @@ class Record:
         self.cancelling = False
         self.read_ms = 0
         """The cluster's time at the last read."""
+        self.read_end_ms = 0
+        """When the response to that read arrived."""
         self.failures: dict[str, int] = {}
         """How often each step that must be retried has failed before this attempt."""
         self._replay = replay
@@ -42,6 +43,7 @@ class Record:
 
     @property
     def now_ms(self) -> int:
+        """It counts from the read's request, so that no sleep ends early."""
         return self.read_ms + int((time.monotonic() - self._read_at) * 1000)
 
     async def load(self) -> None:
@@ -58,13 +60,14 @@ class Record:
 
     async def refresh(self) -> None:
         """Notice new signals, a cancel, and the cluster's time."""
+        sent = time.monotonic()
         summary = await self.io.persist(partial(self.job._lease.load, summary=True))
         if summary.status >= api.JOB_STATUS_SUCCEEDED:
             self.io.lose()
         if summary.signal_count > len(self.signals):
             await self._read_all()
         else:
-            self._note_read(summary)
+            self._note_read(summary, sent)
 
     def check_room(self) -> None:
         if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
@@ -127,7 +130,7 @@ class Record:
             steps=self.length,
             signals=len(self.signals),
             cancelling=self.cancelling,
-            until_ms=min(until_ms, self.read_ms + MAX_DELAY_MS),
+            until_ms=until_ms,
         )
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
 
@@ -150,14 +153,16 @@ class Record:
         return not self.new_entry()["retrying"].keys() <= self._last_entry.get("retrying", {}).keys()
 
     async def _read_all(self) -> None:
+        sent = time.monotonic()
         record = await self.io.load()
         self.signals = record.signals
-        self._note_read(record)
+        self._note_read(record, sent)
 
-    def _note_read(self, record: api.JobRecord) -> None:
+    def _note_read(self, record: api.JobRecord, sent: float) -> None:
         self.cancelling = record.cancelling
         self.read_ms = record.now_ms
-        self._read_at = time.monotonic()
+        self._read_at = sent
+        self.read_end_ms = self.now_ms
 
     def _accept(self, stored: bytes, own: list[bytes]) -> None:
         if stored not in own:
