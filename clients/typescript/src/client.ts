@@ -92,7 +92,10 @@ shareAcrossCopies(PublishManyError, "PublishManyError");
 const read = (options?: CallOptions): Policy => policyOf("read", options);
 const write = (options?: CallOptions): Policy => policyOf("write", options);
 
-/** A client of an Almanac cluster. It connects on first use. Share one client in a process. */
+/**
+ * A client of an Almanac cluster. It connects on first use. Share one client in a process. Fake timers
+ * do not affect it, unless you enable those of node:test before you import this package.
+ */
 export class Almanac implements AsyncDisposable {
   readonly #connection: Connection;
   readonly #publisher: Publisher;
@@ -150,7 +153,8 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Starts a worker, which first applies the settings and cron rules of the queues. A free slot
-   * takes a job of the first queue that has one ready.
+   * takes a job of the first queue that has one ready. On nodes up to 0.2.0, each empty queue adds 50 ms.
+   * The worker ends if it cannot apply the settings, or if all its queues are deleted or forbidden.
    */
   serve(queues: readonly Queue[], options: ServeOptions = {}): Worker {
     return this.#startWorker(taskSources(this, this.#keyspace, queues, options), options);
@@ -240,7 +244,10 @@ export class Almanac implements AsyncDisposable {
     await createGroup(this.#connection, topic, group, options);
   }
 
-  /** Publishes an event durably. Concurrent calls share requests, and keep the order of each key. */
+  /**
+   * Publishes an event durably. Concurrent calls share requests. Events keep the order of their calls
+   * if they have the same ordering key, or no key and the same ID.
+   */
   async publish(topic: string, payload: Value, options: EventOptions & CallOptions = {}): Promise<Published> {
     checkOptions("publish", options);
     return this.#publisher.publish(topic, events.encodeEvent(payload, options, this.#keyspace), options);
@@ -325,7 +332,7 @@ export class Almanac implements AsyncDisposable {
     return this.#work(topic, group, ackOnReturn(this.#keyspace, handler, options?.results ?? false), options);
   }
 
-  /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. */
+  /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. It has no steps. */
   workInTransaction<T = unknown>(
     topic: string,
     group: string,

@@ -5,7 +5,11 @@ import { toJson } from "./json.js";
 /** A key: text, which is stored as UTF-8, or bytes. */
 export type Key = string | Uint8Array;
 
-/** A value or a payload. Text and bytes are stored as they are, and everything else as JSON. */
+/**
+ * A value or a payload. Text and bytes are stored as they are, and everything else as JSON. A Set
+ * becomes an array, and a Map an object. The client emits one AlmanacWarning for each kind of value
+ * that JSON loses, such as bytes inside an object, or a class with private fields.
+ */
 export type Value = string | Uint8Array | number | boolean | object | null;
 
 /** Milliseconds, or text such as "90s", "1.5h" or "1d12h". The units are ms, s, m, h, d and w. */

@@ -18,7 +18,7 @@ import {
 import * as api from "../gen/almanac/v1/events_pb.js";
 import { conditionText, type InKeyspace } from "../keys/keys.js";
 
-/** When an event is due. Set at most one of the two; the default is now. */
+/** When an event is due. Set at most one of the two; the default is now, as is a negative delay. */
 export type Timing = Optional<{ delay: Duration; at: Date }>;
 
 export type EventHeaders = Readonly<Record<string, string | Uint8Array>>;

@@ -78,14 +78,13 @@ export class TaskHandle<Result = unknown> {
 
   /**
    * Cancels the job. A started workflow can clean up first, unless `force` is set. In a transaction,
-   * it returns no outcome. Only `database` reaches a job that is in the outbox.
+   * it has no outcome and no `force`. Only `database` reaches a job that is in the outbox.
    */
-  async cancel(options: CancelOptions & (InTransaction | CallOptions) = {}): Promise<CancelOutcome | undefined> {
+  async cancel(options: InTransaction | (CancelOptions & CallOptions) = {}): Promise<CancelOutcome | undefined> {
     const { tx, database, ...call } = options as CancelOptions & InTransaction & CallOptions;
     rejectUnknown(tx || database ? "a cancel in a transaction" : "cancel", options);
     checkTransaction(options as InTransaction);
-    if (database && call.force) throw invalid("the outbox does not support force", "cancel the job after the commit");
-    if (tx) tx.cancel(this.queue, this, { ifUnfinished: true, force: call.force });
+    if (tx) tx.cancel(this.queue, this, { ifUnfinished: true });
     else if (database) await cancelInDatabase(database, this);
     else return this.#cancelNow(call);
     return undefined;

@@ -6,7 +6,7 @@ import { encodeEvent, type NewEvent } from "../events/events.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { adapt, type DatabaseTransaction, sqlState } from "./database.js";
 
-/** The transaction with which a change commits. Set at most one of the two. */
+/** The transaction with which a change commits. Set at most one of the two. `database` excludes `onlyIf`. */
 export type InTransaction = Optional<{ tx: Transaction; database: DatabaseTransaction }>;
 
 /** An option that is present but undefined is usually a transaction that the caller has lost. */

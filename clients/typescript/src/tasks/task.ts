@@ -75,6 +75,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     return new Task(this.queue, this.#definition, merged);
   }
 
+  /** Enqueues one job. Only its last arguments may be undefined, because they are stored as JSON. */
   async enqueue(...args: Sendable<Args>): Promise<TaskHandle<Stored<Result>>> {
     const { tx, database } = this.#transaction;
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;

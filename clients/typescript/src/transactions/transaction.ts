@@ -4,7 +4,7 @@ import { now } from "../core/clock.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "../core/values.js";
-import type { CancelOptions, PublishOutcome, RescheduleOptions } from "../events/events.js";
+import type { PublishOutcome, RescheduleOptions } from "../events/events.js";
 import { type EventOptions, type EventRef, encodeEvent, encodeRef, encodeReschedule } from "../events/events.js";
 import { encodeSignal } from "../events/records.js";
 import { PublishOutcome as Outcomes } from "../gen/almanac/v1/events_pb.js";
@@ -32,8 +32,6 @@ export interface PendingPublish {
   readonly outcome: PublishOutcome | undefined;
 }
 
-type TxCancelOptions = CancelOptions & Optional<{ ifPending: boolean; ifUnfinished: boolean }>;
-
 /** Reads from one snapshot, sees its own writes, and buffers all changes until the commit. */
 export interface Transaction {
   get(key: Key, options?: InKeyspace): Promise<Entry | undefined>;
@@ -46,7 +44,7 @@ export interface Transaction {
    * `ifUnfinished`, it never fails, and also stops a job that is queued, snoozed or in backoff. With
    * `ifPending`, it never fails, but leaves such a job alone.
    */
-  cancel(topic: string, event: EventRef, options?: TxCancelOptions): void;
+  cancel(topic: string, event: EventRef, options?: Optional<{ ifPending: boolean; ifUnfinished: boolean }>): void;
   /** The commit fails with "item_refused" if the event is not pending. */
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void;
   /** The commit fails if the event does not exist, but not if the signal is a duplicate or late. */
@@ -193,11 +191,10 @@ export class TransactionRun implements Transaction {
     return pending;
   }
 
-  cancel(topic: string, event: EventRef, options: TxCancelOptions = {}): void {
+  cancel(topic: string, event: EventRef, options: Optional<{ ifPending: boolean; ifUnfinished: boolean }> = {}): void {
     checkOptions("tx.cancel", options);
-    const { ifPending = false, ifUnfinished = false, force = false } = options;
-    const value = { topic, events: [encodeRef(event)], force };
-    this.#add({ item: { case: "cancel", value }, ifPending, ifUnfinished });
+    const { ifPending = false, ifUnfinished = false } = options;
+    this.#add({ item: { case: "cancel", value: { topic, events: [encodeRef(event)] } }, ifPending, ifUnfinished });
   }
 
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void {

@@ -58,12 +58,21 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /**
    * Runs a function at least once, and stores its value as JSON. A later attempt gets that value
    * instead. The idempotency key is the same in every attempt.
+   *
+   * Steps may run concurrently, but not inside each other. After a failed step, further steps throw
+   * the same error, and fail the attempt. A thrown primitive becomes the `cause` of an Error.
+   *
+   * The error of a step is no unhandled rejection, except under --unhandled-rejections=strict. To
+   * achieve that, the first such error wraps `process.emit`. Other rejections are not affected.
    */
   step<Value>(name: string, run: (idempotencyKey: string) => Value): Promise<Stored<Awaited<Value>>> {
     return this.#requireSteps().step(name, run);
   }
 
-  /** A step whose changes through `tx` commit with its value, so they happen exactly once. */
+  /**
+   * A step whose changes through `tx` commit with its value, so they happen exactly once. It waits
+   * through an outage of the cluster. Any other error, including a full quota, fails the step.
+   */
   transaction<Value>(name: string, run: (tx: Transaction) => Value): Promise<Stored<Awaited<Value>>> {
     return this.#requireSteps().transaction(name, run);
   }
@@ -92,7 +101,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
 
   /**
    * Publishes up to 1,000 jobs exactly once, and suspends this job until the group has ended them
-   * all. It returns the result or the JobError of each, like Promise.allSettled.
+   * all. It returns the result or the JobError of each, like Promise.allSettled. The group must exist,
+   * and store results. A result within 34 bytes of 256 KiB is rejected with "too_large".
    *
    * @deprecated Use `flow.runAll` in a workflow.
    */

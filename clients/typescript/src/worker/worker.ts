@@ -49,6 +49,7 @@ export interface Worker extends AsyncDisposable {
    * Takes no further jobs, and waits for the running handlers and their acks. After the timeout, it
    * aborts their signals. A job whose handler then throws is released without counting a failure.
    * It does not wait for abandoned handlers. In a handler, the call only requests the stop.
+   * An idle worker needs up to a second, because it waits for its last poll.
    */
   stop(options?: Optional<{ timeout: Duration }>): Promise<void>;
 }

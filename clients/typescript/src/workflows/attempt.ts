@@ -153,7 +153,7 @@ export class WorkflowAttempt {
     if (!this.#active) return Infinity;
     const { view } = this.#writer;
     const interval = Math.min(Math.max(this.#firstTimer() - view.time, minReadInterval), readInterval);
-    return view.time + interval - view.now();
+    return interval - view.age;
   }
 
   async #read(): Promise<void> {

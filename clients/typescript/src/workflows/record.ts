@@ -6,12 +6,27 @@ import type { HeldJob } from "../steps/held-job.js";
 export class RecordView {
   readonly #job: HeldJob;
   #record: JobRecord;
-  /** The time of the last read, on the monotonic clock. */
-  #readAt = now();
+  /** When the last read began and ended, on the monotonic clock. */
+  #sentAt: number;
+  #receivedAt = now();
+  /** The record's steps at the attempt's start. */
+  readonly steps: readonly JobStep[];
 
-  constructor(job: HeldJob, record: JobRecord) {
+  static async load(job: HeldJob): Promise<RecordView> {
+    const sentAt = now();
+    return new RecordView(job, await job.load(), sentAt);
+  }
+
+  private constructor(job: HeldJob, record: JobRecord, sentAt: number) {
     this.#job = job;
     this.#record = record;
+    this.#sentAt = sentAt;
+    this.steps = record.steps;
+  }
+
+  /** The milliseconds since the last read. */
+  get age(): number {
+    return now() - this.#receivedAt;
   }
 
   get key(): string {
@@ -31,15 +46,17 @@ export class RecordView {
     return Number(this.#record.nowMs);
   }
 
-  /** Estimates the cluster's current time. */
+  /** Estimates the cluster's current time. It errs on the late side, so that no sleep ends early. */
   now(): number {
-    return this.time + Math.floor(now() - this.#readAt);
+    return this.time + Math.ceil(now() - this.#sentAt);
   }
 
   async refresh(): Promise<void> {
     const { signals } = this.#record;
+    const sentAt = now();
     const summary = await this.#job.load({ summary: true });
     this.#record = summary.signalCount > signals.length ? await this.#job.load() : { ...summary, signals };
-    this.#readAt = now();
+    this.#sentAt = sentAt;
+    this.#receivedAt = now();
   }
 }

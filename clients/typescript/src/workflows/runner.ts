@@ -9,6 +9,7 @@ import { type Verdict, WorkflowAttempt } from "./attempt.js";
 import { Execution } from "./execution.js";
 import { Flow } from "./flow.js";
 import { decodeHistory } from "./history.js";
+import { RecordView } from "./record.js";
 import { replay } from "./replay.js";
 import { HistoryWriter } from "./writer.js";
 
@@ -53,13 +54,13 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
 async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, body: Body): Promise<Verdict> {
   const { lease, stopping, onError } = run;
   await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
-  const record = await lease.load();
-  const history = decodeHistory(record.steps);
+  const view = await RecordView.load(lease);
+  const history = decodeHistory(view.steps);
   const execution = new Execution(history);
-  const writer = new HistoryWriter(lease, execution, keyspace, record, history);
+  const writer = new HistoryWriter(lease, execution, view, keyspace, history);
 
   void execution.run(() => body(new Flow(job, writer, attempts)));
-  await replay(execution, history, record.signals);
+  await replay(execution, history, view.signals);
   const noteOrigin = (error: unknown, step: string): void => job.steps?.noteOrigin(error, step);
   return new WorkflowAttempt({ stopping, onError, noteOrigin }, writer).run();
 }

@@ -120,6 +120,7 @@ export class StepRunner {
 
   #outcome({ id }: OpenStep, start: number): Outcome {
     const attempts = this.#writer.failures.attempt(id);
-    return { call: id, start, end: this.#writer.view.now(), attempts: attempts > 1 ? attempts : undefined };
+    const end = Math.max(this.#writer.view.now(), start); // A new read can correct the estimate.
+    return { call: id, start, end, attempts: attempts > 1 ? attempts : undefined };
   }
 }

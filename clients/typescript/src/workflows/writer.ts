@@ -1,7 +1,7 @@
 import { AlmanacError, underlyingReason } from "../core/errors.js";
 import { countFitting, maxValueBytes } from "../core/stored.js";
 import { Snooze } from "../core/verdicts.js";
-import { type JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
+import { RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
 import { commitStep } from "../steps/commit.js";
 import type { HeldJob } from "../steps/held-job.js";
 import { isPermanent } from "../steps/permanent.js";
@@ -10,7 +10,7 @@ import { fatal } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { FailureCounts } from "./failures.js";
 import { type Began, type Entry, encodeEntry, entryName, maxEntries } from "./history.js";
-import { RecordView } from "./record.js";
+import type { RecordView } from "./record.js";
 
 /** Covers the name of the field that a caller of `room` adds. */
 const fieldOverhead = 16;
@@ -26,7 +26,6 @@ interface Draft {
  * `retrying` to each. Its callers make one write at a time.
  */
 export class HistoryWriter {
-  readonly view: RecordView;
   readonly failures: FailureCounts;
   readonly #keyspace: string;
   readonly #otherSteps: number;
@@ -36,15 +35,14 @@ export class HistoryWriter {
   constructor(
     readonly job: HeldJob,
     readonly execution: Execution,
+    readonly view: RecordView,
     keyspace: string,
-    record: JobRecord,
     history: readonly Entry[],
   ) {
     this.#keyspace = keyspace;
     this.#length = history.length;
     this.#last = history.at(-1);
-    this.#otherSteps = record.steps.length - history.length;
-    this.view = new RecordView(job, record);
+    this.#otherSteps = view.steps.length - history.length;
     this.failures = new FailureCounts(this.#last, job.failures);
   }
 
