@@ -1,0 +1,161 @@
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { GiveUp } from "@almanacdb/client";
+import { RecordsWriteRequestSchema } from "@almanacdb/client/api/records";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientAtLevel, clientThrough, sharedNode, until } from "./support.mjs";
+import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+
+const node = sharedNode();
+const range = (length) => [...Array(length).keys()];
+
+/** Lets a test store an entry in the record of the running job, as another worker would. */
+function rival() {
+  let current;
+  return {
+    middleware: [
+      ({ job }, next) => {
+        current = job;
+        return next();
+      },
+    ],
+    store: (name, entry) => current.step(name, () => entry),
+  };
+}
+
+describe("a history", { concurrency: true }, () => {
+  test("takes one write for each step, besides its start and the result", async (t) => {
+    const writes = [];
+    const client = await clientThrough(t, node, ({ method, body, forward }) => {
+      if (method === "Write")
+        writes.push(...fromBinary(RecordsWriteRequestSchema, body).writes.map(({ name }) => name));
+      return forward();
+    });
+    const { start, logStep } = fixture(t, client);
+    await (await start((flow) => logStep(flow, "a").then(() => logStep(flow, "b")))).result();
+    await client.close();
+    assert.deepEqual(writes, ["#0", "#1", "#2", ""]);
+  });
+
+  test("continues after lost responses without a replay", async (t) => {
+    let requests = 0;
+    const client = await clientThrough(t, node, async ({ method, forward }) => {
+      const response = await forward();
+      return ["Write", "Commit"].includes(method) && requests++ % 2 === 0 ? undefined : response;
+    });
+    const { start, log, logStep } = fixture(t, client);
+    const handle = await start(async (flow) => {
+      log.push("run");
+      await logStep(flow, "a");
+      await flow.transaction("add", async (tx) => tx.put("sum", ((await tx.get("sum"))?.json() ?? 0) + 1));
+    });
+    await handle.result();
+    await client.close();
+    assert.deepEqual([log, (await node.client.get("sum")).json()], [["run", "a"], 1]);
+  });
+
+  for (const kind of ["step", "transaction"]) {
+    test(`keeps the outcome of a ${kind} that another writer has stored first`, async (t) => {
+      const { queue, serve } = fixture(t, node.client);
+      const { middleware, store } = rival();
+      const entry = { version: 1, outcomes: [{ call: `${kind} a`, value: "theirs", end: 1 }] };
+      const workflow = queue.workflow("w", (flow) => flow[kind]("a", () => store("#1", entry).then(() => "ours")));
+      serve({ middleware });
+      assert.equal(await (await workflow.enqueue()).result(), "theirs");
+    });
+  }
+
+  test("with another version is snoozed", async (t) => {
+    const { queue, serve, errors } = fixture(t, node.client);
+    const workflow = queue.workflow("w", () => {});
+    serve({ middleware: [({ job }, next) => job.step("#0", () => ({ version: 2 })).then(next)] });
+    await awaitStatus(await workflow.enqueue(), "snoozed");
+    assert.match(errors[0].message, /has version 2/);
+  });
+
+  test("needs feature level 7", async (t) => {
+    const client = await clientAtLevel(t, node, 6);
+    const { start, errors } = fixture(t, client);
+    await awaitStatus(await start(() => {}), "snoozed");
+    await client.close();
+    assert.match(errors[0].message, /workflows need feature level 7, but the cluster has 6/);
+  });
+
+  test("shares entries among parallel steps, and splits those that are too large", async (t) => {
+    const { start, history } = fixture(t, node.client);
+    const handle = await start(async (flow) => {
+      const values = await Promise.all(range(1200).map((i) => flow.step(`${i}`.padEnd(256), () => i)));
+      await flow.receive("replay");
+      return values;
+    });
+    await awaitStatus(handle, "snoozed");
+    await handle.sendSignal("replay");
+    assert.deepEqual(await handle.result(), range(1200));
+    assert.equal((await history(handle)).length, 6);
+  });
+
+  test("is replayed after 900 steps, and starts no step once it is full", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const handle = await start(async (flow) => {
+      for (let i = 0; ; i++) await (i === 900 ? flow.receive("replay") : logStep(flow, `${i}`));
+    });
+    await until(() => log.length === 900);
+    await awaitStatus(handle, "snoozed");
+    await handle.sendSignal("replay");
+    await assert.rejects(handle.result(), { status: "dead", message: /history is full/ });
+    assert.equal(log.length, 996); // The start and the wait take three entries.
+  });
+
+  test("makes its job dead at 4 MiB", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const handle = await start(async (flow) => {
+      for (let i = 0; ; i++) await flow.step(`${i}`, () => `${log.push(i)}`.padEnd(250_000));
+    });
+    await assert.rejects(handle.result(), { status: "dead" });
+    assert.deepEqual(log, range(17));
+  });
+
+  test("collects large and failed children in the order of the current list", async (t) => {
+    const { queue, start } = fixture(t, node.client);
+    const child = queue.task("child", (_job, size) => "x".repeat(size) || raise(new GiveUp("empty")));
+    const calls = [[200_000], [0], [256 * 1024 - 2], [100_000]];
+    const handle = await start(async (flow) => {
+      assert.deepEqual(await flow.runAll("none", child, []), []);
+      const outcomes = await flow.runAll("all", child.using({ key: "k" }), calls);
+      await flow.receive("go");
+      return outcomes.map(({ value, reason }) => value?.length ?? reason.status ?? reason.reason);
+    });
+    await awaitStatus(handle, "snoozed");
+    calls.reverse();
+    await handle.sendSignal("go");
+    assert.deepEqual(await handle.result(), [100_000, "too_large", "dead", 200_000]);
+  });
+
+  test("rejects another list of children", async (t) => {
+    const { queue, start, log } = fixture(t, node.client);
+    const child = queue.task("child");
+    const handle = await start((flow) => flow.runAll("all", child, [[log.push("run")]]), { attempts: 1 });
+    await assert.rejects(handle.result(), /"children all" lists other children/);
+  });
+});
+
+test("the children of tasks and workflows name their parent and have seeds, from level 7", async (t) => {
+  const headersOf = async (client, kind) => {
+    const { queue, serve } = fixture(t, client);
+    const child = queue.task("child", (job) => job.id);
+    const parents = {
+      task: queue.task("parent", (job) => child.runAll(job, "all", [[], []])),
+      workflow: queue.workflow("parent", (flow) => flow.runAll("all", child, [[], []])),
+    };
+    serve();
+    const [, second] = await (await parents[kind].using({ id: "a/b", key: "k" }).enqueue()).result();
+    const event = await client.getEvent(queue.name, { id: second.value });
+    return `${event.header("almanac-parent")} ${event.header("almanac-seed")}`;
+  };
+  for (const kind of ["task", "workflow"]) {
+    assert.match(await headersOf(node.client, kind), /^workflows-\d+\/a%2Fb\/k \S+-[\da-f]{16}\/.{8}\/1$/);
+  }
+  const earlier = await clientAtLevel(t, node, 6);
+  assert.equal(await headersOf(earlier, "task"), "undefined undefined");
+  await earlier.close();
+});

@@ -1,0 +1,292 @@
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { GiveUp, Snooze } from "@almanacdb/client";
+import { JobAction, JobState, Jobs } from "@almanacdb/client/api/jobs";
+import { aborted, deferred, sharedNode, until } from "./support.mjs";
+import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+
+const node = sharedNode();
+const once = { attempts: 1 };
+
+async function retryDead(handle, message) {
+  await assert.rejects(handle.result(), { status: "dead", message });
+  const selector = { states: [JobState.DEAD] };
+  await node.client.call(Jobs.method.change, {
+    topic: handle.queue,
+    group: "workers",
+    selector,
+    action: JobAction.RETRY,
+  });
+}
+
+describe("a workflow", { concurrency: true }, () => {
+  test("counts the failures of each step in one entry, and catches the last", async (t) => {
+    class Declined extends Error {}
+    const { start, log, history } = fixture(t, node.client);
+    const charge = (key) => raise(log.push(key) === 2 ? new Snooze(1) : new Declined("no funds"));
+    const body = (flow) =>
+      flow.step("charge", charge).catch((error) => [error.name, error.step, error.type, error.message]);
+    const handle = await start(body, { attempts: 4 });
+    assert.deepEqual(await handle.result(), ["StepError", "charge", "Declined", "no funds"]);
+    assert.deepEqual(log, Array(5).fill(log[0]));
+    const [, retrying, last] = await history(handle);
+    assert.deepEqual(retrying, { version: 1, retrying: { "step charge": 0 } });
+    assert.equal(last.outcomes[0].attempts, 4);
+  });
+
+  test("survives a rejection that it awaits later or never", async (t) => {
+    const handle = await fixture(t, node.client).start(async (flow) => {
+      const branch = async (name) => await flow.step(name, () => raise(name), once);
+      const later = branch("later");
+      void branch("never");
+      await flow.sleep("pause", 1);
+      return later.catch(({ message }) => message);
+    });
+    assert.equal(await handle.result(), "later");
+  });
+
+  test("repeats an uncaught failure when it is retried, and continues the other branches", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    let failures = 0;
+    const branch = async (flow, name) => {
+      await flow.step(name, async () =>
+        name === "b" && failures++ < 2 ? raise(new GiveUp("broken")) : log.push(name),
+      );
+      await logStep(flow, `${name}2`);
+      return name;
+    };
+    const handle = await start((flow) => Promise.all(["a", "b", "c"].map((name) => branch(flow, name))));
+    await retryDead(handle, /broken \(in step "b"\)/);
+    await retryDead(handle, /broken \(in step "b"\)/);
+    await handle.result();
+    assert.deepEqual(log.sort(), ["a", "a2", "b", "b2", "c", "c2"]);
+  });
+
+  test("keeps a compensated failure when it is retried", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const ship = () => raise(log.push("ship"));
+    const handle = await start((flow) => flow.step("ship", ship, once).finally(() => logStep(flow, "refund")));
+    await retryDead(handle, /permanent/);
+    await assert.rejects(handle.result(), /permanent/);
+    assert.deepEqual(log, ["ship", "refund"]);
+  });
+
+  test("fails after an unguarded deploy, and continues after a guarded one", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    let wantsReceipt = () => false;
+    const handle = await start(async (flow) => {
+      for (const month of [0, 1]) {
+        if (wantsReceipt(flow)) await logStep(flow, `receipt ${month}`).catch(() => log.push("caught"));
+        await flow.receive("next");
+      }
+    }, once);
+    await awaitStatus(handle, "snoozed");
+    wantsReceipt = () => true;
+    await handle.sendSignal("next");
+    await awaitStatus(handle, "dead");
+    wantsReceipt = (flow) => flow.changed("receipts");
+    await retryDead(handle, /"step receipt 0" is new/);
+    await awaitStatus(handle, "snoozed");
+    await handle.sendSignal("next");
+    await handle.result();
+    assert.deepEqual(log, ["receipt 1"]);
+  });
+
+  for (const [name, deployed] of Object.entries({ ends: () => {}, waits: (flow) => flow.receive("go") })) {
+    test(`fails if it ${name} without a call of its history`, async (t) => {
+      let body = (flow) => flow.step("removed", () => {}).then(() => flow.receive("go"));
+      const handle = await fixture(t, node.client).start((flow) => body(flow), once);
+      await awaitStatus(handle, "snoozed");
+      body = deployed;
+      await handle.sendSignal("go");
+      await assert.rejects(handle.result(), /does not reach "step removed"/);
+    });
+  }
+
+  for (const [name, last] of Object.entries({ call: (flow) => flow.step("late", () => 7), end: () => 7 })) {
+    test(`wakes for a late ${name}`, async (t) => {
+      const gate = deferred();
+      const handle = await fixture(t, node.client).start(async (flow) => {
+        void flow.receive("never");
+        await gate.promise;
+        await sleep(50);
+        return last(flow);
+      });
+      await awaitStatus(handle, "snoozed");
+      gate.resolve();
+      assert.equal(await handle.result(), 7);
+    });
+  }
+
+  test("may await other things between its calls, and reports a step that it has not awaited", async (t) => {
+    const { start, log, errors, logStep } = fixture(t, node.client);
+    const handle = await start(async (flow) => {
+      await sleep(10);
+      await flow.sleep("pause", 1);
+      await sleep(10);
+      await logStep(flow, "awaited");
+      void logStep(flow, "forgotten");
+    });
+    await handle.result();
+    assert.deepEqual(log, ["awaited"]);
+    assert.match(errors.join(), /"step forgotten" has not run/);
+  });
+
+  test("sees timers and signals while a step runs", async (t) => {
+    const [running, gate] = [deferred(), deferred()];
+    const handle = await fixture(t, node.client).start(async (flow) => {
+      const slow = flow.step("slow", () => gate.promise);
+      await flow.sleep("short", 30).then(running.resolve);
+      gate.resolve(await flow.receive("go"));
+      return slow;
+    });
+    await running.promise;
+    await handle.sendSignal("go", 1);
+    assert.deepEqual(await handle.result(), { name: "go", value: 1 });
+  });
+
+  for (const kind of ["step", "transaction"]) {
+    test(`can compensate for a ${kind} that ignores the time limit`, async (t) => {
+      const { start, errors } = fixture(t, node.client);
+      const gate = deferred();
+      const body = (flow) => flow[kind]("hang", () => gate.promise, once).catch(({ message }) => message);
+      const handle = await start((flow) => body(flow).finally(gate.resolve), { timeout: "1s" });
+      assert.match(await handle.result(), /time limit/);
+      assert.equal(errors[0].reason, "job_timeout");
+    });
+  }
+
+  test("leaves a stopping worker after its running step", async (t) => {
+    const { queue, serve, log, logStep } = fixture(t, node.client);
+    const workflow = queue.workflow("w", async (flow) => {
+      await flow.step("stop", () => worker.stop().then(() => log.push("stop")));
+      await logStep(flow, "next");
+    });
+    const worker = serve();
+    const handle = await workflow.enqueue();
+    await worker.done;
+    assert.deepEqual(log, ["stop"]);
+    serve();
+    await handle.result();
+    assert.deepEqual(log, ["stop", "next"]);
+  });
+
+  test("does not count a step that a stop has interrupted", async (t) => {
+    const { queue, serve, log } = fixture(t, node.client);
+    const run = (signal) => log.push("run") > 1 || aborted(signal).then(() => raise(signal.reason));
+    const workflow = queue.workflow("w", (flow) => flow.step("slow", () => run(flow.signal), once));
+    const worker = serve();
+    const handle = await workflow.enqueue();
+    await until(() => log.length > 0);
+    await worker.stop({ timeout: 0 });
+    serve();
+    assert.equal(await handle.result(), true);
+  });
+
+  test("cleans up after its children, and shows that it is cancelling", async (t) => {
+    const { queue, start, log, logStep } = fixture(t, node.client);
+    const cleanUp = (flow, name) => logStep(flow, name, { cancellable: false });
+    const started = deferred();
+    const child = queue.workflow("child", async (flow) => {
+      await flow.step("start", started.resolve);
+      await flow.receive("never").finally(() => cleanUp(flow, "child"));
+    });
+    const handle = await start(async (flow) => {
+      try {
+        await Promise.any([flow.runAll("all", child, [[]])]);
+      } finally {
+        await cleanUp(flow, "parent");
+        await flow.receive("done");
+      }
+    });
+    await started.promise;
+    await handle.cancel();
+    await until(() => log.length === 2);
+    assert.equal((await handle.state()).cancelling, true);
+    await handle.sendSignal("done");
+    await assert.rejects(handle.result(), { status: "cancelled" });
+    assert.deepEqual(log, ["child", "parent"]);
+  });
+
+  test("does not clean up after a forced cancel", async (t) => {
+    const handle = await fixture(t, node.client).start((flow) => flow.receive("never").catch(() => "cleaned"));
+    await awaitStatus(handle, "snoozed");
+    await assert.rejects(handle.cancel({ force: true, database: { query() {} } }), /no option "force"/);
+    await handle.cancel({ force: true });
+    await assert.rejects(handle.result(), { status: "cancelled" });
+  });
+
+  const misuses = [
+    [/"step a" is used twice/, (flow) => Promise.all([flow.step("a", Date.now), flow.step("a", Date.now)])],
+    [/"receive a 0" is still open/, (flow) => Promise.race([flow.receive("a"), flow.receive(["b", "a"])])],
+    [/"b" is inside the step "a"/, (flow) => flow.step("a", () => flow.sleep("b", 1))],
+    [/"b" is inside the step "t"/, (flow) => flow.transaction("t", () => flow.changed("b"))],
+    [/from 1 to 36/, (flow) => flow.step("a", Date.now, { attempts: 37 })],
+    [/no option "retries"/, (flow) => flow.step("a", Date.now, { retries: 1 })],
+    [/not a duration/, (flow) => flow.sleep("1d")],
+    [/"step a" cannot be stored/, (flow) => flow.step("a", () => 1n)],
+    [/"transaction a" needs \d+ bytes/, (flow) => flow.transaction("a", () => "x".repeat(256 * 1024 - 2))],
+    [/must have no id/, (flow, task) => flow.runAll("a", task.using({ id: "x" }), [[]])],
+    [/parent's ordering key/, (flow, task) => flow.runAll("a", task.using({ key: flow.key }), [[]])],
+  ];
+  for (const [message, misuse] of misuses) {
+    test(`dies at once of misuse: ${message.source}`, async (t) => {
+      const { queue, serve, log } = fixture(t, node.client, { ordered: true });
+      const workflow = queue.workflow("w", (flow) => {
+        log.push("run");
+        return misuse(flow, workflow).catch(() => log.push("caught"));
+      });
+      serve();
+      const handle = await workflow.using({ key: "k" }).enqueue();
+      await assert.rejects(handle.result(), { status: "dead", message });
+      assert.deepEqual(log, ["run"]);
+    });
+  }
+
+  test("is not ended by a middleware that swallows errors", async (t) => {
+    const { queue, serve, log } = fixture(t, node.client);
+    const workflow = queue.workflow("w", async (flow) => {
+      await flow.step("flaky", () => log.length > 0 || raise(new RangeError()));
+      flow.progress("waiting");
+      return (await flow.receive("go")).name;
+    });
+    serve({
+      middleware: [({ task, workflow }, next) => next().catch(({ name }) => log.push(`${task} ${workflow} ${name}`))],
+    });
+    const handle = await workflow.enqueue();
+    await awaitStatus(handle, "snoozed");
+    assert.equal((await handle.state()).progress, "waiting");
+    await handle.sendSignal("go");
+    assert.equal(await handle.result(), "go");
+    assert.deepEqual(log, ["w true RangeError", "w true Suspension"]);
+  });
+
+  test("shares its name and its schedule with a task", async (t) => {
+    const { queue, start } = fixture(t, node.client);
+    const rule = { cron: "@yearly" };
+    const earlier = node.client.queue(queue.name, { partitions: 1 });
+    earlier.task("w", rule);
+    await earlier.sync();
+    assert.throws(() => earlier.workflow("w", rule), /must not both have a rule/);
+    assert.throws(() => earlier.task("almanac.workflow/w"), /reserved/);
+
+    const task = queue.task("w", () => "task");
+    assert.equal(await (await start(() => "workflow", rule)).result(), "workflow");
+    assert.equal(await (await task.enqueue()).result(), "task");
+    await queue.sync();
+    const { definition } = await node.client.getSchedule(queue.name, "task.w");
+    assert.equal(`${Buffer.from(definition.headers.task)}`, "almanac.workflow/w");
+  });
+});
+
+test("advanceJob skips the waits of a workflow, a year at a time", async (t) => {
+  const renewal = new Date((await node.now()).getTime() + 400 * 86_400_000);
+  const handle = await fixture(t, node.client).start(async (flow) => {
+    await flow.sleepUntil("renewal", renewal);
+    return (await flow.receive("paid", { timeout: "7d" })) ?? "unpaid";
+  });
+  assert.deepEqual((await node.advanceJob(handle)).next, renewal);
+  assert.equal((await node.advanceJob(handle)).status, "snoozed");
+  assert.equal((await node.advanceJob(handle)).result, "unpaid");
+});
