@@ -162,7 +162,9 @@ func (c *Client) resumeWithProgress(
 		before := total
 		e := attempt(s, func(done uint64) {
 			total = before + done
-			progress(total)
+			if progress != nil {
+				progress(total)
+			}
 		})
 		return total > before, e
 	})
