@@ -6,7 +6,7 @@
 // clock, so compute due times from Server.Now, or use NewEvent.Delay.
 //
 // Advancing does not wait for subscribers. To test a workflow of several steps, wait for the effect
-// of each handler, and then advance again. [Server.AdvanceJob] does that for one job.
+// of each handler, and then advance again. [Server.AdvanceHandle] does that for one job.
 package almanactest
 
 import (

@@ -31,6 +31,18 @@ func (s *Server) AdvanceJob(topic, group string, event client.EventRef) *almanac
 	return s.awaitRest(request, record.NextMs)
 }
 
+// Handle is a [client.Handle] with any type of result.
+type Handle interface {
+	Queue() string
+	Event() client.EventRef
+}
+
+// AdvanceHandle is [Server.AdvanceJob] for the job of a task or a workflow.
+func (s *Server) AdvanceHandle(h Handle) *almanacv1.JobRecord {
+	s.t.Helper()
+	return s.AdvanceJob(h.Queue(), client.QueueGroup, h.Event())
+}
+
 func ended(r *almanacv1.JobRecord) bool {
 	return r.GetStatus() >= almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
 }
