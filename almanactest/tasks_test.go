@@ -1,3 +1,5 @@
+//lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
+
 package almanactest_test
 
 import (
@@ -53,7 +55,7 @@ func (k *tasks) wantResult(h client.Handle[int], want int) {
 }
 
 func (k *tasks) advance(h client.Handle[int]) *almanacv1.JobRecord {
-	return k.AdvanceJob(h.Queue(), client.QueueGroup, h.Event())
+	return k.AdvanceHandle(h)
 }
 
 func (k *tasks) policy() *almanacv1.GroupPolicy {

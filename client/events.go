@@ -275,9 +275,22 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 // Cancel cancels events of a topic, by default at most 10,000 per call. It returns one result for
 // each event, in the order of refs. Even if the client retries the call, it takes effect at most
 // once. If the call fails with ReasonUnknownOutcome, some of the events may have been cancelled.
+//
+// A workflow that has started is only asked to cancel, and can clean up; see [ErrCancelled]. Its
+// answer is AnswerHandedOut.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
+	return e.cancel(ctx, topic, refs, false)
+}
+
+// ForceCancel is like [Events.Cancel], but ends workflows at once. They neither clean up nor cancel
+// their children. It needs feature level 7.
+func (e *Events) ForceCancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
+	return e.cancel(ctx, topic, refs, true)
+}
+
+func (e *Events) cancel(ctx context.Context, topic string, refs []EventRef, force bool) ([]EventChange, error) {
 	request := &almanacv1.EventsCancelRequest{
-		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{},
+		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{}, Force: force,
 	}
 	for i := range refs {
 		request.Events[i] = refs[i].proto()

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
 // Step runs f, and stores its value as JSON in the job's record. A later attempt of the job gets
@@ -22,7 +23,7 @@ import (
 // may run concurrently, but f must not contain steps, sleeps or waits.
 //
 // f runs at least once; see [IdempotencyKey]. During an outage, Step waits for as long as the
-// worker has the job.
+// worker has the job. In a workflow, use [RunStep] instead.
 func Step[T any](ctx context.Context, name string, f func(context.Context) (T, error)) (T, error) {
 	return withStep(ctx, steps.KindStep, name, func(s *step) (zero T, _ error) {
 		if s.Stored == nil {
@@ -34,7 +35,7 @@ func Step[T any](ctx context.Context, name string, f func(context.Context) (T, e
 				return zero, err
 			}
 		}
-		return decodeValue[T](s.valueName(), s.Stored.Value)
+		return decodeValue[T](stepValueName(s.Name), s.Stored.Value)
 	})
 }
 
@@ -50,7 +51,7 @@ type stepKey struct{}
 // same in all attempts, and differs between steps, jobs and clusters. It is empty unless ctx
 // derives from the context of a step's function.
 func IdempotencyKey(ctx context.Context) string {
-	s, ok := ctx.Value(stepKey{}).(*step)
+	s, ok := ctx.Value(stepKey{}).(interface{ IdempotencyKey() string })
 	if !ok {
 		return ""
 	}
@@ -68,6 +69,10 @@ func withStep[T any](ctx context.Context, kind steps.Kind, name string, body fun
 	j, err := jobOf(ctx)
 	if err != nil {
 		return v, err
+	}
+	if flow, ok := ctx.Value(flowKey{}).(*Flow); ok && flow.job == j {
+		return v, flow.attempt.Halt(workflow.Misuse("the %s %q uses a function for tasks; "+
+			"a workflow must use RunStep, RunTx, Flow.Sleep, Receive or RunChildren", kind, name))
 	}
 	if outer, ok := ctx.Value(stepKey{}).(*step); ok && outer.job == j {
 		return v, steps.ErrNested()
@@ -123,7 +128,7 @@ func (j *job) openStep(ctx context.Context, kind steps.Kind, name string) (*step
 	return &step{entry, j}, err
 }
 
-func (s *step) valueName() string { return fmt.Sprintf("the value of step %q", s.Name) }
+func stepValueName(step string) string { return fmt.Sprintf("the value of step %q", step) }
 
 // evaluate calls a step's function, and encodes its value.
 func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, error)) (value []byte, err error) {
@@ -132,13 +137,18 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 	if err != nil {
 		return nil, err
 	}
-	s.job.sub.c.warnIfLossy(&v)
-	value, err = encodeValue(s.valueName(), &v, maxValueBytes)
+	return encodeStepValue(s.job.sub.c, s.Name, v, maxValueBytes)
+}
+
+func encodeStepValue[T any](c *Client, step string, v T, maxBytes int) ([]byte, error) {
+	c.warnIfLossy(&v)
+	what := stepValueName(step)
+	value, err := encodeValue(what, &v, maxBytes)
 	if err != nil {
 		return nil, steps.Unstorable(err)
 	}
 	// Once stored, a value that cannot be decoded would fail all later attempts too.
-	if _, err := decodeValue[T](s.valueName(), value); err != nil {
+	if _, err := decodeValue[T](what, value); err != nil {
 		return nil, steps.Unstorable(err)
 	}
 	return value, nil
@@ -147,10 +157,14 @@ func evaluate[T any](ctx context.Context, s *step, f func(context.Context) (T, e
 // transact is the body of TxStep.
 func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) (T, error)) (zero T, _ error) {
 	for n := 0; s.Stored == nil; n++ {
-		again, failure := s.commit(ctx, func(tx *Tx) ([]byte, error) {
-			return evaluate(ctx, s, func(ctx context.Context) (T, error) { return f(ctx, tx) })
+		var value []byte
+		again, failure := s.job.commitStep(ctx, s.Name, func(tx *Tx) (_ []byte, err error) {
+			value, err = evaluate(ctx, s, func(ctx context.Context) (T, error) { return f(ctx, tx) })
+			return value, err
 		})
 		if failure == nil {
+			s.Stored = &almanacv1.JobStep{Value: value}
+			s.job.Advanced()
 			break
 		}
 		// Any failure, even one of f, may be the effect of an earlier commit of this step.
@@ -164,14 +178,13 @@ func transact[T any](ctx context.Context, s *step, f func(context.Context, *Tx) 
 			return zero, failure
 		}
 	}
-	return decodeValue[T](s.valueName(), s.Stored.Value)
+	return decodeValue[T](stepValueName(s.Name), s.Stored.Value)
 }
 
-// commit runs a transaction that also stores the value of f. After an error, it reports whether
-// the cause is an outage.
-func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (again bool, err error) {
-	j := s.job
-	item := &almanacv1.TxnStep{Topic: j.event.Topic, Group: j.event.group, Name: s.Name}
+// commitStep runs a transaction that also stores the value of f as a step. After an error, it
+// reports whether the cause is an outage.
+func (j *job) commitStep(ctx context.Context, name string, f func(*Tx) ([]byte, error)) (again bool, err error) {
+	item := &almanacv1.TxnStep{Topic: j.event.Topic, Group: j.event.group, Name: name}
 	item.DeliveryId, err = j.DeliveryID()
 	if err != nil {
 		return false, err
@@ -197,8 +210,6 @@ func (s *step) commit(ctx context.Context, f func(*Tx) ([]byte, error)) (again b
 	if err != nil {
 		return retry.ClusterDown(err), err
 	}
-	s.Stored = &almanacv1.JobStep{Value: item.Value}
-	j.Advanced()
 	return false, nil
 }
 
@@ -217,15 +228,23 @@ func SetProgress(ctx context.Context, value any) error {
 	if err != nil {
 		return err
 	}
-	j.sub.c.warnIfLossy(value)
-	data, err := encodeValue("the progress", value, maxProgressBytes)
+	data, err := j.encodeProgress(value)
 	if err != nil {
-		return steps.Unstorable(err)
+		return err
 	}
 	if _, err := j.DeliveryID(); err != nil {
 		return err
 	}
 	return j.progress.Set(data, j.writeProgress)
+}
+
+func (j *job) encodeProgress(value any) ([]byte, error) {
+	j.sub.c.warnIfLossy(value)
+	data, err := encodeValue("the progress", value, maxProgressBytes)
+	if err != nil {
+		return nil, steps.Unstorable(err)
+	}
+	return data, nil
 }
 
 func (j *job) writeProgress(value []byte) {

@@ -2,28 +2,22 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
-	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/results"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
-// A parent checks its children after half of their age, within these bounds.
-const (
-	minChildrenDelay = 100 * time.Millisecond
-	maxChildrenDelay = time.Minute
-)
-
-// ChildResult is the outcome of one child of [RunAll], as [Result] would return it.
+// ChildResult is the outcome of one child of [Task.RunChildren], as [Result] would return it.
 type ChildResult[R any] struct {
 	Value R
 	Err   error
@@ -38,6 +32,8 @@ type ChildResult[R any] struct {
 // and returns the outcomes of the original children in their original order.
 //
 // The outcomes are stored in further steps, and count against the parent's limit of 4 MiB.
+//
+// Deprecated: Use [Task.RunChildren] in a [Workflow].
 func RunAll[R any](ctx context.Context, name, topic, group string, children []NewEvent) ([]ChildResult[R], error) {
 	g := results.Group{Topic: topic, Name: group}
 	return runAll[R](ctx, name, g, children, func() error { return nil })
@@ -47,7 +43,7 @@ func RunAll[R any](ctx context.Context, name, topic, group string, children []Ne
 func runAll[R any](
 	ctx context.Context, name string, group results.Group, children []NewEvent, prepare func() error,
 ) ([]ChildResult[R], error) {
-	if err := checkChildren(name, children); err != nil {
+	if err := cmp.Or(checkBatchName(name), checkChildren(children)); err != nil {
 		return nil, &stepError{err, name} // The handler may continue, so the gate does not learn the name.
 	}
 	outcomes, err := withStep(ctx, steps.KindStep, name, func(s *step) ([]childOutcome, error) {
@@ -55,8 +51,13 @@ func runAll[R any](
 		if err := prepare(); err != nil {
 			return nil, err
 		}
-		batch, err := transact(ctx, s, func(_ context.Context, tx *Tx) (childBatch, error) {
-			return publishChildren(tx, group.Topic, children)
+		hashes := hashChildren(children)
+		batch, err := transact(ctx, s, func(ctx context.Context, tx *Tx) (childBatch, error) {
+			events, err := s.addLineage(ctx, children, hashes)
+			if err != nil {
+				return childBatch{}, err
+			}
+			return publishChildren(tx, group.Topic, events, hashes)
 		})
 		if err != nil {
 			return nil, err
@@ -66,7 +67,7 @@ func runAll[R any](
 		if err != nil {
 			return nil, err
 		}
-		outcomes, matched := matchOutcomes(outcomes, batch.Hashes, children)
+		outcomes, matched := matchOutcomes(outcomes, batch.Hashes, hashes)
 		if !matched {
 			s.warnOfChangedChildren()
 		}
@@ -89,15 +90,28 @@ func runAll[R any](
 	return decoded, nil
 }
 
-func checkChildren(name string, children []NewEvent) error {
-	maxNameBytes := steps.MaxNameBytes - len(chunkName("", maxJobsPerRequest))
+// addLineage is withLineage, unless the cluster would deliver the seeds instead of using them.
+func (s *step) addLineage(ctx context.Context, children []NewEvent, hashes []string) ([]NewEvent, error) {
+	supported, err := s.job.sub.c.pool.HasLevel(ctx, workflow.Level)
+	if !supported {
+		return children, err
+	}
+	return withLineage(children, hashes, s.job.event, s.IdempotencyKey()), nil
+}
+
+func checkBatchName(name string) error {
+	if maxBytes := steps.MaxNameBytes - len(chunkName("", maxJobsPerRequest)); len(name) > maxBytes {
+		return steps.Unstorable(rpcerr.Invalid("the name %q must have at most %d bytes", name, maxBytes))
+	}
+	return nil
+}
+
+func checkChildren(children []NewEvent) error {
 	switch {
 	case len(children) > maxJobsPerRequest:
 		return steps.Unstorable(rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
-	case len(name) > maxNameBytes:
-		return steps.Unstorable(rpcerr.Invalid("the name %q must have at most %d bytes", name, maxNameBytes))
 	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
-		return rpcerr.Invalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
+		return rpcerr.Invalid("a child must not set an ID or Replace, because its parent assigns the IDs")
 	}
 	return nil
 }
@@ -108,9 +122,8 @@ type childBatch struct {
 	Prefix string         `json:"prefix"`
 	Count  int            `json:"count"`
 	Keys   map[int][]byte `json:"keys,omitempty"`
-	// Hashes is the concatenation of each child's childHash. Release 0.2.0 neither writes nor reads
-	// it.
-	Hashes []byte `json:"hashes,omitempty"`
+	// Hashes is the result of hashChildren. Release 0.2.0 neither writes nor reads it.
+	Hashes []string `json:"hashes,omitempty"`
 
 	group results.Group `json:"-"` // that of this attempt, because a fix or a restore can change the names
 }
@@ -126,13 +139,11 @@ func (b *childBatch) id(i int) string { return fmt.Sprintf("%s-%d", b.Prefix, i)
 
 func chunkName(name string, n int) string { return fmt.Sprintf("%s/outcomes/%d", name, n) }
 
-func publishChildren(tx *Tx, topic string, children []NewEvent) (childBatch, error) {
-	b := childBatch{Topic: topic, Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
+func publishChildren(tx *Tx, topic string, children []NewEvent, hashes []string) (childBatch, error) {
+	b := childBatch{Topic: topic, Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}, Hashes: hashes}
 	children = slices.Clone(children)
 	for i := range children {
 		children[i].MessageID = b.id(i)
-		hash := hashChild(&children[i])
-		b.Hashes = append(b.Hashes, hash[:]...)
 		if key := children[i].OrderingKey; len(key) > 0 {
 			b.Keys[i] = key
 		}
@@ -167,7 +178,7 @@ func (b *childBatch) outcomes(ctx context.Context, parent *step) (all []childOut
 				return nil, err
 			}
 		}
-		chunk, err := decodeValue[[]childOutcome](s.valueName(), s.Stored.Value)
+		chunk, err := decodeValue[[]childOutcome](stepValueName(s.Name), s.Stored.Value)
 		if err != nil {
 			return nil, err
 		}
@@ -180,17 +191,16 @@ func (b *childBatch) outcomes(ctx context.Context, parent *step) (all []childOut
 func (b *childBatch) await(ctx context.Context, parent *step) ([]*almanacv1.JobRecord, error) {
 	j := parent.job
 	records := make([]*almanacv1.JobRecord, b.Count)
-	isOver := func() (bool, error) { return b.collect(j, records) }
+	isOver := func() (bool, error) { return b.collect(j, j.sub.c, records) }
 	over, err := isOver()
 	if err == nil && !over {
-		delay := min(max(parent.Age()/2, minChildrenDelay), maxChildrenDelay)
-		err = j.calls.Block(ctx, parent.Name, delay, isOver)
+		err = j.calls.Block(ctx, parent.Name, steps.ChildrenDelay(parent.Age()), isOver)
 	}
 	return records, err
 }
 
 // collect fills in the records of the children that have ended, and reports whether all have.
-func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, error) {
+func (b *childBatch) collect(ctx context.Context, c *Client, records []*almanacv1.JobRecord) (bool, error) {
 	for incomplete := true; slices.Contains(records, nil); {
 		if !incomplete {
 			return false, nil
@@ -203,7 +213,7 @@ func (b *childBatch) collect(j *job, records []*almanacv1.JobRecord) (bool, erro
 				events = append(events, &almanacv1.EventRef{MessageId: b.id(i), OrderingKey: b.Keys[i]})
 			}
 		}
-		response, err := j.sub.c.await(j, b.group, events, 0)
+		response, err := c.await(ctx, b.group, events, 0)
 		if err != nil {
 			return false, err
 		}
@@ -238,59 +248,19 @@ func encodeChunk(records []*almanacv1.JobRecord) []byte {
 	return fmt.Appendf(nil, "[%s]", bytes.Join(elements, []byte(",")))
 }
 
-// childHash identifies a child within its batch. Two of 1,000 collide once in 500 million batches.
-type childHash [6]byte
-
-// hashChild omits times and most headers, because those may differ in each attempt.
-func hashChild(e *NewEvent) childHash {
-	h := sha256.New()
-	fmt.Fprintf(h, "%q%q", headerValue(e.Headers, headerTask), e.OrderingKey)
-	h.Write(sortObjectKeys(e.Payload))
-	return childHash(h.Sum(nil))
-}
-
-// sortObjectKeys returns JSON in a canonical form, and any other payload as it is.
-func sortObjectKeys(payload []byte) []byte {
-	value, ok := decodeExactly(payload)
-	if !ok {
-		return payload
-	}
-	sorted, _ := json.Marshal(value) // A decoded value can always be encoded.
-	return sorted
-}
-
-// decodeExactly decodes JSON without rounding its numbers or repairing its text.
-func decodeExactly(data []byte) (value any, ok bool) {
-	decoder := json.NewDecoder(bytes.NewReader(data))
-	decoder.UseNumber()
-	err := decoder.Decode(&value)
-	return value, err == nil && json.Valid(data) && utf8.Valid(data)
-}
-
 // matchOutcomes puts the outcomes of the published children into the order of this attempt's
 // children. If those are not the same ones, it keeps the stored order, and reports false.
-func matchOutcomes(stored []childOutcome, hashes []byte, children []NewEvent) ([]childOutcome, bool) {
-	const size = len(childHash{})
-	if len(children) != len(stored) {
+func matchOutcomes(stored []childOutcome, published, listed []string) ([]childOutcome, bool) {
+	if len(published) != len(stored) { // The batch has no hashes.
+		return stored, len(listed) == len(stored)
+	}
+	indexes, same := steps.PairChildren(published, listed)
+	if !same {
 		return stored, false
 	}
-	if len(hashes) != size*len(stored) { // The batch has none.
-		return stored, true
-	}
-	unmatched := map[childHash][]childOutcome{}
-	for i, outcome := range stored {
-		hash := childHash(hashes[size*i:])
-		unmatched[hash] = append(unmatched[hash], outcome)
-	}
-	matched := make([]childOutcome, len(children))
-	for i := range children {
-		hash := hashChild(&children[i])
-		equal := unmatched[hash]
-		if len(equal) == 0 {
-			return stored, false
-		}
-		matched[i] = equal[0]
-		unmatched[hash] = equal[1:]
+	matched := make([]childOutcome, len(indexes))
+	for i, index := range indexes {
+		matched[i] = stored[index]
 	}
 	return matched, true
 }

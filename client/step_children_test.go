@@ -34,9 +34,9 @@ func TestMatchOutcomesRecognizesAChildByPayloadKeyAndTask(t *testing.T) {
 	for i := range published {
 		stored = append(stored, childOutcome{Error: fmt.Sprint(i)})
 	}
-	want := func(hashes []byte, children []NewEvent, order string) {
+	want := func(hashes []string, children []NewEvent, order string) {
 		t.Helper()
-		outcomes, matched := matchOutcomes(stored, hashes, children)
+		outcomes, matched := matchOutcomes(stored, hashes, hashChildren(children))
 		got := fmt.Sprint(matched, " ")
 		for _, o := range outcomes {
 			got += o.Error
@@ -45,7 +45,7 @@ func TestMatchOutcomesRecognizesAChildByPayloadKeyAndTask(t *testing.T) {
 			t.Errorf("got %s, want %s", got, order)
 		}
 	}
-	hashes := must[childBatch](t)(publishChildren(&Tx{transaction: new(transaction)}, "t", published)).Hashes
+	hashes := hashChildren(published)
 	later := slices.Clone(published)
 	slices.Reverse(later)
 	later[0] = NewEvent{Due: time.Now(), Headers: []Header{{"traceparent", []byte("other")}}}
@@ -59,12 +59,13 @@ func TestMatchOutcomesRecognizesAChildByPayloadKeyAndTask(t *testing.T) {
 
 func TestChildBatchOmitsHashesThatDoNotFit(t *testing.T) {
 	children := slices.Repeat([]NewEvent{{OrderingKey: make([]byte, 189)}}, 1000)
-	batch := must[childBatch](t)(publishChildren(&Tx{transaction: new(transaction)}, "t", children))
+	tx := &Tx{transaction: new(transaction)}
+	batch := must[childBatch](t)(publishChildren(tx, "t", children, hashChildren(children)))
 	must[[]byte](t)(encodeValue("the batch", batch, maxValueBytes))
 }
 
 func FuzzSortObjectKeys(f *testing.F) {
-	f.Add([]byte(`{"b": [1e3], "a": "<"}`))
+	f.Add([]byte(`{"b": [1e3], "a": "<\u2028\\u2028"}`))
 	f.Add([]byte("1 2"))
 	f.Fuzz(func(t *testing.T, payload []byte) {
 		sorted := sortObjectKeys(payload)

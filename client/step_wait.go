@@ -18,6 +18,8 @@ import (
 //
 // Sleep suspends the job once no step has run for 100 ms, so other goroutines of the handler must
 // do all slow work inside steps. Until then, it blocks, and checks every second whether it is over.
+//
+// Deprecated: Use [Flow.Sleep] in a [Workflow].
 func Sleep(ctx context.Context, name string, d time.Duration) error {
 	w := &almanacv1.RecordWrite{
 		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wire.Millis(max(d, 0))),
@@ -29,6 +31,8 @@ func Sleep(ctx context.Context, name string, d time.Duration) error {
 // WaitFor returns the value of the job's signal with this name; see [Events.SendSignal]. Until the
 // signal arrives, it suspends the job as [Sleep] does. If the timeout passes first, `received` is
 // false. A timeout of 0 means none, and a negative one has already passed.
+//
+// Deprecated: Use [Receive] in a [Workflow].
 func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (value T, received bool, err error) {
 	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_WAIT}
 	if timeout != 0 {
@@ -51,7 +55,7 @@ func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (va
 
 // ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
 // handler should return it. Even if it does not, all further steps fail with the same error, and
-// the worker suspends the job.
+// the worker suspends the job. [Middleware] also gets it whenever a workflow must wait.
 var ErrSuspended = steps.ErrSuspended
 
 // SignalOutcome is the result of sending a signal.
@@ -60,7 +64,7 @@ type SignalOutcome string
 // These are the outcomes of [Events.SendSignal].
 const (
 	SignalSent      SignalOutcome = "sent"
-	SignalDuplicate SignalOutcome = "duplicate" // the event has a signal with this name, which keeps its value
+	SignalDuplicate SignalOutcome = "duplicate" // the name is taken, and keeps its value; never for a workflow
 	SignalLate      SignalOutcome = "late"      // the event is cancelled, or all groups have finished it
 )
 
@@ -70,7 +74,7 @@ var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
 	almanacv1.RecordOutcome_RECORD_OUTCOME_LATE:      SignalLate,
 }
 
-// SendSignal stores a value as JSON for the jobs of an event. [WaitFor] returns it, whether the
+// SendSignal stores a value as JSON for the jobs of an event. [Receive] returns it, whether the
 // wait begins before or after the signal. It fails with ReasonNotFound if the event does not exist.
 func (e *Events) SendSignal(
 	ctx context.Context, topic string, event EventRef, name string, value any,

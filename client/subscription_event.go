@@ -11,6 +11,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 // Event is an event as a subscription receives it. Each redelivery produces a new Event.
@@ -47,8 +48,15 @@ func (e *Event) Lateness() time.Duration {
 	return e.ReceivedAt.Sub(time.UnixMilli(e.Position.DueMS))
 }
 
-// Task returns the name of the event's task, or "" if it has none.
-func (e *Event) Task() string { return headerValue(e.Headers, headerTask) }
+// Task returns the name of the event's task or workflow, or "" if it has none.
+func (e *Event) Task() string {
+	return strings.TrimPrefix(headerValue(e.Headers, headerTask), history.TaskPrefix)
+}
+
+// IsWorkflow reports whether the event is the job of a [Workflow].
+func (e *Event) IsWorkflow() bool {
+	return strings.HasPrefix(headerValue(e.Headers, headerTask), history.TaskPrefix)
+}
 
 // SpanContext returns the OpenTelemetry span that published the event, from the event's header
 // traceparent. Link the handler's span to it with trace.WithLinks. The result is not valid if the

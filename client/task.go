@@ -7,17 +7,19 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 const headerTask = "task"
 
-// TaskOptions are the settings of a task, which its workers enforce.
+// TaskOptions are the settings of a task or a workflow, which its workers enforce.
 type TaskOptions struct {
 	// Attempts, Backoff and MaxBackoff override those of the queue. Each new step of a job restarts
 	// its count of attempts.
@@ -35,6 +37,9 @@ type TaskOptions struct {
 
 // Task is the declaration of a kind of job with the argument A and the result R, which travel as
 // JSON. Use struct{} for no argument. A Task has no handler, so a producer need not import one.
+//
+// Decoding ignores unknown fields, and leaves missing ones at zero. The client warns about fields
+// that JSON omits, unless they have the tag `json:"-"`.
 type Task[A, R any] struct {
 	declaration
 	using EnqueueOptions
@@ -42,17 +47,26 @@ type Task[A, R any] struct {
 
 // declaration is the part of a Task that does not depend on its types.
 type declaration struct {
-	queue   *Queue
-	name    string
-	options TaskOptions
+	queue    *Queue
+	name     string
+	options  TaskOptions
+	workflow bool
+}
+
+// header returns the value of its jobs' header "task".
+func (d *declaration) header() string {
+	if d.workflow {
+		return history.TaskPrefix + d.name
+	}
+	return d.name
 }
 
 // NewTask declares a task, without any I/O. Its name must be unique in its queue.
 func NewTask[A, R any](q *Queue, name string, o TaskOptions) Task[A, R] {
-	return Task[A, R]{declaration: declaration{q, name, o}}
+	return Task[A, R]{declaration: declaration{queue: q, name: name, options: o}}
 }
 
-// TaskHandler is a task together with its code, for [Client.Serve].
+// TaskHandler is a task or a workflow together with its code, for [Client.Serve].
 type TaskHandler struct {
 	declaration
 	run func(context.Context, *job) (result []byte, err error)
@@ -61,6 +75,11 @@ type TaskHandler struct {
 // Handler binds the task to a function. Its context and its error mean the same as in
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
+	return t.bind(func(ctx context.Context, _ *job, argument A) (R, error) { return f(ctx, argument) })
+}
+
+// bind returns a handler that decodes the argument for f, and encodes its result.
+func (t Task[A, R]) bind(f func(context.Context, *job, A) (R, error)) TaskHandler {
 	return TaskHandler{t.declaration, func(ctx context.Context, j *job) ([]byte, error) {
 		e := j.event
 		argument, err := decodeArgument[A](e.Payload, headerValue(e.Headers, headerCron) == "1")
@@ -68,7 +87,7 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 			return nil, GiveUp(err)
 		}
 		j.sub.c.warnIfLossy(&argument)
-		result, err := f(ctx, argument)
+		result, err := f(ctx, j, argument)
 		if err != nil {
 			return nil, err
 		}
@@ -89,6 +108,8 @@ func (d *declaration) check() error {
 	switch o := &d.options; {
 	case d.queue == nil || d.name == "":
 		return rpcerr.Invalid("a task needs a queue and a name")
+	case strings.HasPrefix(d.name, history.TaskPrefix):
+		return rpcerr.Invalid("task %q: the prefix %q is reserved", d.name, history.TaskPrefix)
 	case o.Backoff < 0 || o.MaxBackoff < 0 || o.Timeout < 0:
 		return rpcerr.Invalid("task %q: the backoff and the timeout must not be negative", d.name)
 	case max(o.Backoff, o.MaxBackoff) > maxNackDelay:
@@ -124,7 +145,7 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	return &verdict{err, NackOptions{Delay: min(delay, maxNackDelay)}}
 }
 
-// encodeArgument returns the payload of a job, in the format of docs/developing/tasks.md.
+// encodeArgument returns the payload of a job, in the format of docs/reference/jobs.md.
 func encodeArgument[A any](argument A) ([]byte, error) {
 	if _, none := any(argument).(struct{}); none {
 		return []byte("{}"), nil

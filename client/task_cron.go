@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 // A task's cron rule is a schedule with this prefix and this header.
@@ -72,12 +73,12 @@ func (q *servedQueue) putCronRule(ctx context.Context, d *declaration) error {
 	if err != nil && ReasonOf(err) != ReasonNotFound {
 		return err
 	}
-	if sameTimes(&old, &d.options) && headerValue(old.Headers, headerTask) == d.name && isCronRule(&old) {
+	if sameTimes(&old, &d.options) && headerValue(old.Headers, headerTask) == d.header() && isCronRule(&old) {
 		return nil
 	}
 	_, err = q.c.Schedules.Put(ctx, q.name, cronPrefix+d.name, ScheduleDefinition{
 		Cron: d.options.Cron, TimeZone: d.options.TimeZone, NoOverlap: d.options.NoOverlap,
-		Headers: []Header{{headerTask, []byte(d.name)}, {headerCron, []byte("1")}},
+		Headers: []Header{{headerTask, []byte(d.header())}, {headerCron, []byte("1")}},
 	})
 	return err
 }
@@ -95,6 +96,11 @@ func sameTimes(stored *Schedule, o *TaskOptions) bool {
 
 func isCronRule(s *Schedule) bool { return headerValue(s.Headers, headerCron) == "1" }
 
+// statesCronRule reports whether the task or the workflow with this name has a cron rule.
+func (q *servedQueue) statesCronRule(name string) bool {
+	return q.handlers[name].options.Cron != "" || q.handlers[history.TaskPrefix+name].options.Cron != ""
+}
+
 // staleCronRules returns the names of the queue's rules that no handler states.
 func (q *servedQueue) staleCronRules(ctx context.Context) (names []string, _ error) {
 	for listed, err := range q.c.Schedules.List(ctx, q.name) {
@@ -102,7 +108,7 @@ func (q *servedQueue) staleCronRules(ctx context.Context) (names []string, _ err
 			return nil, err
 		}
 		task, ok := strings.CutPrefix(listed.Name, cronPrefix)
-		if !ok || q.handlers[task].options.Cron != "" {
+		if !ok || q.statesCronRule(task) {
 			continue
 		}
 		s, err := q.c.Schedules.Get(ctx, q.name, listed.Name) // A list omits the headers.

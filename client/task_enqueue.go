@@ -62,20 +62,26 @@ func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([
 }
 
 // RunAll runs one child job of this task for each argument, as the function [RunAll] does.
+//
+// Deprecated: Use [Task.RunChildren] in a [Workflow].
 func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]ChildResult[R], error) {
 	j, err := jobOf(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if t.using.Tx != nil || t.using.Database != nil {
-		return nil, rpcerr.Invalid("children must not set Tx or Database, because RunAll has its own transaction")
-	}
-	events, err := t.events(j.sub.c, arguments)
+	events, err := t.childEvents(j.sub.c, arguments)
 	if err != nil {
 		return nil, err
 	}
 	createQueue := func() error { return t.queue.ensure(ctx, j.sub.c) }
 	return runAll[R](ctx, name, results.Group{Topic: t.queue.name, Name: QueueGroup}, events, createQueue)
+}
+
+func (t Task[A, R]) childEvents(c *Client, arguments []A) ([]NewEvent, error) {
+	if t.using.Tx != nil || t.using.Database != nil {
+		return nil, rpcerr.Invalid("children must not set Tx or Database, because they have their own transaction")
+	}
+	return t.events(c, arguments)
 }
 
 // events returns one event for each argument. They differ only in their payloads.
@@ -87,7 +93,7 @@ func (t Task[A, R]) events(c *Client, arguments []A) ([]NewEvent, error) {
 	if err := o.check(len(arguments)); err != nil {
 		return nil, err
 	}
-	headers := append([]Header{{headerTask, []byte(t.name)}}, o.Headers...)
+	headers := append([]Header{{headerTask, []byte(t.header())}}, o.Headers...)
 	events := make([]NewEvent, len(arguments))
 	for i, argument := range arguments {
 		c.warnIfLossy(&arguments[i])

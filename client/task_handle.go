@@ -12,7 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
-// Handle refers to a job of a task with the result R.
+// Handle refers to a job of a task or a workflow with the result R.
 type Handle[R any] struct {
 	c              *Client
 	queue, id, key string
@@ -108,8 +108,8 @@ func (h Handle[R]) Result(ctx context.Context) (R, error) {
 	}
 }
 
-// Describe returns the job's status, progress and last error. The status is unknown while the job
-// or its queue does not exist.
+// Describe returns the job's status, progress and last error, and whether it is a workflow that is
+// cancelling. The status is unknown while the job or its queue does not exist.
 func (h Handle[R]) Describe(ctx context.Context) (*almanacv1.JobRecord, error) {
 	c, err := h.client(ctx)
 	if err != nil {
@@ -146,12 +146,17 @@ func (h Handle[R]) SendSignalIn(ctx context.Context, db Database, name string, v
 }
 
 // Cancel is [Events.Cancel] for the job.
-func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) {
+func (h Handle[R]) Cancel(ctx context.Context) (EventAnswer, error) { return h.cancel(ctx, false) }
+
+// ForceCancel is [Events.ForceCancel] for the job.
+func (h Handle[R]) ForceCancel(ctx context.Context) (EventAnswer, error) { return h.cancel(ctx, true) }
+
+func (h Handle[R]) cancel(ctx context.Context, force bool) (EventAnswer, error) {
 	c, err := h.client(ctx)
 	if err != nil {
 		return "", err
 	}
-	changes, err := c.Events.Cancel(ctx, h.queue, h.Event())
+	changes, err := c.Events.cancel(ctx, h.queue, []EventRef{h.Event()}, force)
 	if err != nil {
 		return "", explainMissingJob(err, "CancelIn")
 	}

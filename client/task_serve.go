@@ -20,15 +20,21 @@ type ServeOptions struct {
 }
 
 // Middleware wraps each attempt of a job, even if its task is unknown. It should return the error
-// of `next`, and should not report [ErrSuspended] as a failure.
+// of `next`, and should not report [ErrSuspended] or [ErrCancelled] as a failure. Each replay of a
+// workflow is an attempt, whose error middleware cannot turn into a success.
 type Middleware func(ctx context.Context, e *Event, next func(context.Context) error) error
 
 // Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
 // creates their queues, and applies the stated settings and cron rules. It never undoes a pause.
 // If the cluster is down, Serve warns and waits for it.
 //
+// It serves workflows too. When ctx ends, those finish their running steps, and continue on another
+// worker.
+//
 // Queues have priority in the order of their first handlers: a free slot takes a job from the first
-// queue that has delivered one. Later queues can therefore starve.
+// queue that has delivered one. Later queues can therefore starve. The worker prefetches jobs from
+// each queue, and returns those that it has not started within a second. It asks a queue that
+// limits its rate or its running jobs only when a slot is free.
 //
 // A job of an unknown task is snoozed for a newer worker, and reported to Options.Warn. A job
 // without a task's name, or whose argument cannot be decoded, becomes a dead letter.
@@ -44,7 +50,7 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the retries of cron rules
 	byName := map[string]*servedQueue{}
-	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(e, o.Middleware) })
+	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(ctx, e, o.Middleware) })
 	var groups []SubscribeOptions
 	for i, q := range queues {
 		if err := c.awaitCluster(ctx, func() error { return q.setUp(ctx) }); err != nil {
@@ -64,7 +70,7 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 type servedQueue struct {
 	*Queue
 	c        *Client
-	handlers map[string]TaskHandler
+	handlers map[string]TaskHandler // by the header "task"
 	policy   *almanacv1.GroupPolicy // as of the worker's start
 }
 
@@ -86,10 +92,14 @@ func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ e
 		if q.options != h.queue.options {
 			return nil, rpcerr.Invalid("queue %q is declared twice, with different options", q.name)
 		}
-		if _, taken := q.handlers[h.name]; taken {
+		if _, taken := q.handlers[h.header()]; taken {
 			return nil, rpcerr.Invalid("task %q of queue %q has two handlers", h.name, q.name)
 		}
-		q.handlers[h.name] = h
+		if h.options.Cron != "" && q.statesCronRule(h.name) {
+			return nil, rpcerr.Invalid(
+				"the task and the workflow %q of queue %q must not both have a cron rule", h.name, q.name)
+		}
+		q.handlers[h.header()] = h
 	}
 	return queues, nil
 }
@@ -112,17 +122,19 @@ func (q *servedQueue) setUp(ctx context.Context) (err error) {
 }
 
 // plan decides what to do with an event of the queue.
-func (q *servedQueue) plan(e *Event, middleware []Middleware) jobPlan {
+func (q *servedQueue) plan(serving context.Context, e *Event, middleware []Middleware) jobPlan {
 	h := q.handlerOf(e)
 	return jobPlan{
 		run:          func(j *job) ([]byte, error) { return h.runWith(middleware, j) },
 		timeout:      h.options.Timeout,
 		afterFailure: func(n uint32, err error) error { return h.afterFailure(n, err, q.policy) },
+		serving:      serving,
+		ordered:      q.policy.GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED,
 	}
 }
 
 func (q *servedQueue) handlerOf(e *Event) TaskHandler {
-	if h, known := q.handlers[e.Task()]; known {
+	if h, known := q.handlers[headerValue(e.Headers, headerTask)]; known {
 		return h
 	}
 	return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
@@ -135,8 +147,18 @@ func (q *servedQueue) runUnknown(_ context.Context, j *job) ([]byte, error) {
 	if name == "" {
 		return nil, GiveUp(fmt.Errorf("the job lacks the header %q, which names its task", headerTask))
 	}
-	q.c.warnOnce(fmt.Sprintf("this worker has no task %.256q in queue %q, and snoozes its jobs", name, q.name))
-	return nil, Snooze(retry.Backoff(time.Second, time.Minute, int(e.Attempt)-1))
+	kind := "task"
+	if e.IsWorkflow() {
+		kind = "workflow"
+	}
+	return nil, j.snoozeUnsupported(
+		fmt.Sprintf("this worker has no %s %.256q in queue %q, and snoozes its jobs", kind, name, q.name))
+}
+
+// snoozeUnsupported warns once, and returns the error that postpones a job until after an upgrade.
+func (j *job) snoozeUnsupported(warning string) error {
+	j.sub.c.warnOnce(warning)
+	return Snooze(retry.Backoff(time.Second, time.Minute, int(j.event.Attempt)-1))
 }
 
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {

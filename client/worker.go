@@ -45,8 +45,7 @@ var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their t
 // The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
 // does not end with ctx. An error that the handler returns after that counts as no failure.
 //
-// With that context, the handler can call [Step], [TxStep], [Sleep], [WaitFor], [RunAll] and
-// [SetProgress].
+// With that context, the handler can call [Step], [TxStep] and [SetProgress].
 //
 // An event whose [Event.Unanswered] is at least 2 may be crashing its workers. A process runs one
 // such event at a time, and snoozes the others.

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/wire"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
 // job is one attempt of a worker to process an event. It is also the handler's context, which is
@@ -97,6 +98,8 @@ func (j *job) answer(result []byte, handlerErr error) {
 	}
 	if s, ok := errors.AsType[*steps.Suspension](err); ok {
 		err = j.suspend(s.Write, handlerErr)
+	} else if _, ok := errors.AsType[*workflow.Cancellation](err); ok {
+		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_CANCEL})
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
 	}
@@ -161,7 +164,7 @@ func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
 	return j.writeAnswer(w)
 }
 
-// writeAnswer finishes or suspends the job, and returns what to report on the stream.
+// writeAnswer finishes, cancels or suspends the job, and returns what to report on the stream.
 //
 // Both ends of the stream track a delivery until the stream has carried its answer, so the worker
 // repeats the write there as an ack or a snooze. The cluster ignores the second answer to a

@@ -41,6 +41,10 @@ type jobPlan struct {
 	timeout time.Duration
 	// afterFailure, if set, replaces the error of the job's n-th failure.
 	afterFailure func(n uint32, err error) error
+
+	// Only workflows need the remaining fields.
+	serving context.Context // ends when the worker is asked to stop
+	ordered bool            // the job blocks its ordering key
 }
 
 func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {

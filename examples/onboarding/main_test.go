@@ -4,7 +4,6 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/almanactest"
-	"github.com/almanacdb/almanac/client"
 )
 
 func TestOnboardingEndsWithTheSignalOrItsTimeout(t *testing.T) {
@@ -17,20 +16,21 @@ func TestOnboardingEndsWithTheSignalOrItsTimeout(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			c, ada := s.Client(), client.EventRef{MessageID: "ada"}
-			check(signUp(ctx, c, "ada"))
+			c := s.Client()
+			ada, err := signUp(ctx, c, "ada")
+			check(err)
 			stopped := make(chan error)
 			go func() { stopped <- work(ctx, c) }()
 			t.Cleanup(func() { check(<-stopped) })
 
-			s.AdvanceJob("signups", "onboard", ada) // three days
+			s.AdvanceHandle(ada) // three days
 			if plan == "expired" {
-				s.AdvanceJob("signups", "onboard", ada) // seven more
+				s.AdvanceHandle(ada) // seven more
 			} else {
-				_, err := c.Events.SendSignal(ctx, "signups", ada, "confirmed", plan)
+				_, err := ada.SendSignal(ctx, "confirmed", plan)
 				check(err)
 			}
-			if got, err := client.Result[string](ctx, c, "signups", "onboard", ada); got != plan {
+			if got, err := ada.Result(ctx); got != plan {
 				t.Errorf("the result is %q, %v", got, err)
 			}
 		})

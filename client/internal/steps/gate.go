@@ -55,10 +55,18 @@ type Gate struct {
 // MaxNameBytes is the cluster's limit on the name of a step, sleep or wait.
 const MaxNameBytes = 256
 
-// Claim reserves a name for the rest of the attempt.
-func (g *Gate) Claim(name string) error {
+// CheckName rejects a name that the cluster could not store.
+func CheckName(name string) error {
 	if name == "" || len(name) > MaxNameBytes || !utf8.ValidString(name) {
 		return Unstorable(rpcerr.Invalid("the name %q must have 1 to %d bytes of UTF-8", name, MaxNameBytes))
+	}
+	return nil
+}
+
+// Claim reserves a name for the rest of the attempt.
+func (g *Gate) Claim(name string) error {
+	if err := CheckName(name); err != nil {
+		return err
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -114,8 +122,8 @@ func (g *Gate) Fail(name string, err error) {
 	}
 }
 
-// Interrupt records that the end of the job's context has cut a call short. The job is then not
-// acked, even if its handler ignores the error.
+// Interrupt records that a call was cut short, as by the end of the job's context. The job is then
+// not acked, even if its handler ignores the error.
 func (g *Gate) Interrupt(cause error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -38,19 +38,24 @@ type Record struct {
 }
 
 // load returns the job's record. Only the first call reads it from the cluster.
-func (r *Record) load() (*almanacv1.JobRecord, error) {
+func (r *Record) load() (_ *almanacv1.JobRecord, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.loaded != nil {
-		return r.loaded, nil
+	if r.loaded == nil {
+		r.loaded, err = r.Read(r.Job, false)
 	}
+	return r.loaded, err
+}
+
+// Read returns the job's current record or its summary. It retries until ctx ends.
+func (r *Record) Read(ctx context.Context, summary bool) (*almanacv1.JobRecord, error) {
 	request := &almanacv1.RecordsLoadRequest{
-		Topic: r.Topic, Group: r.Group,
+		Topic: r.Topic, Group: r.Group, Summary: summary,
 		Events: []*almanacv1.EventRef{{Partition: r.Event.Partition, Handle: r.Event.Position()}},
 	}
 	response := new(almanacv1.RecordsLoadResponse)
 	for len(response.Records) == 0 {
-		err := r.Pool.Persist(r.Job, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
+		err := r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
 			return s.Unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
 		})
 		if rpcerr.ReasonOf(err) == rpcerr.ReasonUnimplemented {
@@ -63,8 +68,7 @@ func (r *Record) load() (*almanacv1.JobRecord, error) {
 	if response.Records[0].Status >= almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
 		return nil, r.Job.Lose()
 	}
-	r.loaded = response.Records[0]
-	return r.loaded, nil
+	return response.Records[0], nil
 }
 
 // reload returns the record with all writes so far.

@@ -64,9 +64,12 @@ func (r *Record) Open(kind Kind, name string) (*Entry, error) {
 }
 
 // IdempotencyKey is the same in all attempts, and differs between steps, jobs and clusters.
-func (s *Entry) IdempotencyKey() string {
-	sum := sha256.Sum256([]byte(s.Name))
-	return fmt.Sprintf("%s-%x", s.record.Key, sum[:8])
+func (s *Entry) IdempotencyKey() string { return IdempotencyKey(s.record.Key, s.Name) }
+
+// IdempotencyKey derives the key of a step from that of its job.
+func IdempotencyKey(jobKey, name string) string {
+	sum := sha256.Sum256([]byte(name))
+	return fmt.Sprintf("%s-%x", jobKey, sum[:8])
 }
 
 // Store writes the step's value, and sets s.Stored to the value that was written first.

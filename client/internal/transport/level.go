@@ -27,18 +27,11 @@ func (s *Server) checkLevel(ctx context.Context, request any) *rpcerr.Error {
 		return nil
 	}
 	needed, field := almanacv1.RequiredLevel(m)
-	if needed <= s.level.Load() {
+	reached, e := s.hasLevel(ctx, needed)
+	if reached {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, levelTimeout)
-	defer cancel()
-	response := new(almanacv1.LevelResponse)
-	e := s.Unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
-	if e == nil && response.Level >= needed {
-		s.level.Store(response.Level)
-		return nil
-	}
-	if e == nil || e.Reason == rpcerr.ReasonUnimplemented { // releases up to level 4 lack the call
+	if e == nil {
 		e = &rpcerr.Error{
 			Reason:  rpcerr.ReasonUnimplemented,
 			Message: fmt.Sprintf("the field %s needs feature level %d, which the cluster lacks", field, needed),
@@ -46,6 +39,34 @@ func (s *Server) checkLevel(ctx context.Context, request any) *rpcerr.Error {
 		}
 	}
 	return rpcerr.MarkNotSent(e)
+}
+
+// hasLevel asks the server for the cluster's feature level, unless that is known to suffice.
+func (s *Server) hasLevel(ctx context.Context, needed uint32) (bool, *rpcerr.Error) {
+	if needed <= s.level.Load() {
+		return true, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, levelTimeout)
+	defer cancel()
+	response := new(almanacv1.LevelResponse)
+	e := s.Unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
+	if e != nil && e.Reason != rpcerr.ReasonUnimplemented { // releases up to level 4 lack the call
+		return false, e
+	}
+	if response.Level < needed {
+		return false, nil
+	}
+	s.level.Store(response.Level)
+	return true, nil
+}
+
+// HasLevel reports whether the cluster has reached a feature level. It retries until ctx ends.
+func (p *Pool) HasLevel(ctx context.Context, needed uint32) (reached bool, err error) {
+	err = p.Persist(ctx, 0, func(ctx context.Context, s *Server) (e *rpcerr.Error) {
+		reached, e = s.hasLevel(ctx, needed)
+		return e
+	})
+	return reached, err
 }
 
 // needsNoLevel recognizes the most frequent requests without reflection, which is slow.

@@ -1,3 +1,5 @@
+//lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
+
 package main
 
 import (

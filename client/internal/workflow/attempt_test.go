@@ -1,0 +1,181 @@
+package workflow
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// memoryJob keeps a record in memory, so that tests can count requests and control their timing.
+// The tests in almanactest run workflows on a node.
+type memoryJob struct {
+	entries    []*almanacv1.JobStep
+	cancelling bool
+	requests   []string
+	onStore    func(name string, entry []byte) // runs before a write takes effect
+}
+
+func (j *memoryJob) Load(summary bool) (*almanacv1.JobRecord, error) {
+	j.requests = append(j.requests, map[bool]string{false: "load", true: "summary"}[summary])
+	return &almanacv1.JobRecord{Steps: j.entries, Cancelling: j.cancelling, NowMs: time.Now().UnixMilli()}, nil
+}
+
+func (j *memoryJob) Store(name string, entry []byte) (taken bool, _ error) {
+	j.requests = append(j.requests, name)
+	if j.onStore != nil {
+		j.onStore(name, entry)
+	}
+	return j.put(name, entry), nil
+}
+
+func (j *memoryJob) put(name string, entry []byte) (taken bool) {
+	if name != history.EntryName(len(j.entries)) {
+		return true
+	}
+	j.entries = append(j.entries, &almanacv1.JobStep{Name: name, Value: entry})
+	return false
+}
+
+func (*memoryJob) Advanced()                        {}
+func (*memoryJob) Pause(context.Context, int) error { return nil }
+func (*memoryJob) Stopping() bool                   { return false }
+func (*memoryJob) Interrupted() error               { return nil }
+func (*memoryJob) Classify(error) Verdict           { return Verdict{} }
+
+// want runs an attempt, and checks its error and its requests.
+func (j *memoryJob) want(t *testing.T, function func(*Attempt) error, wantErr error, wantRequests string) {
+	t.Helper()
+	j.requests = nil
+	synctest.Test(t, func(t *testing.T) {
+		err := Run(t.Context(), j, 1, function)
+		if got := strings.Join(j.requests, " "); !errors.Is(err, wantErr) || got != wantRequests {
+			t.Errorf("got %v after %q, want %v after %q", err, got, wantErr, wantRequests)
+		}
+	})
+}
+
+func step(i int, f func() string) *Call {
+	return &Call{Kind: history.KindStep, Name: strconv.Itoa(i), Run: func(context.Context, string) ([]byte, error) {
+		return []byte(strconv.Quote(f())), nil
+	}}
+}
+
+func empty() string { return "" }
+
+// sequence returns a function that runs n steps, one at a time.
+func sequence(n int, f func() string) func(*Attempt) error {
+	return func(a *Attempt) error {
+		for i := range n {
+			c := step(i, f)
+			if err := errors.Join(a.Await(c), c.Err()); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+func TestAttemptReadsOnceAndWritesOncePerStep(t *testing.T) {
+	j := new(memoryJob)
+	j.want(t, sequence(3, empty), nil, "load #0 #1 #2 #3")
+	j.want(t, sequence(3, nil), nil, "load")
+}
+
+func TestAttemptNoticesACancelAfterASecond(t *testing.T) {
+	j := new(memoryJob)
+	j.want(t, sequence(9, func() string {
+		j.cancelling = true
+		<-time.After(600 * time.Millisecond)
+		return ""
+	}), ErrCancelled, "load #0 #1 #2 summary #3")
+}
+
+func TestAttemptSharesEntriesUpToTheirLimit(t *testing.T) {
+	for size, want := range map[int]string{1: "load #0 #1 #2", 6000: "load #0 #1 #2 #3 #4"} {
+		j := &memoryJob{onStore: func(string, []byte) { <-time.After(time.Second) }}
+		var calls []*Call
+		for i := range 100 {
+			calls = append(calls, step(i, func() string {
+				<-time.After(time.Duration(i) * time.Millisecond)
+				return strings.Repeat("x", size)
+			}))
+		}
+		j.want(t, func(a *Attempt) error { return a.Await(calls...) }, nil, want)
+	}
+}
+
+func TestAttemptStoresCallsFirstIfAValueLeavesNoRoom(t *testing.T) {
+	new(memoryJob).want(t, func(a *Attempt) error {
+		_ = a.Await(step(0, empty))
+		for range 100 {
+			a.Changed("guard")
+		}
+		return a.Await(step(1, func() string { return strings.Repeat("x", MaxValueBytes-2) }))
+	}, nil, "load #0 #1 #2 #3")
+}
+
+func TestAttemptContinuesOnlyAfterItsOwnEntry(t *testing.T) {
+	j := new(memoryJob)
+	j.onStore = func(name string, entry []byte) { j.put(name, entry) } // as if the response was lost
+	j.want(t, sequence(1, empty), nil, "load #0 load #1 load")
+	j.onStore = func(name string, _ []byte) { j.put(name, []byte(`{"version":1}`)) }
+	j.want(t, sequence(9, empty), ErrYield, "load #2 load")
+}
+
+func TestAttemptCommitsATransactionOnceThroughAnOutage(t *testing.T) {
+	j := new(memoryJob)
+	runs := 0
+	c := &Call{Kind: history.KindTransaction, Name: "a"}
+	c.Commit = func(_ context.Context, _, name string, encode func([]byte) ([]byte, error)) (bool, error) {
+		runs++
+		entry, _ := encode([]byte(strconv.Itoa(runs)))
+		if runs == 2 {
+			j.put(name, entry)
+		}
+		return true, errors.New("the outcome is unknown")
+	}
+	j.want(t, func(a *Attempt) error { return errors.Join(a.Await(c), c.Err()) }, nil, "load #0 load load")
+	if string(c.Value) != "2" {
+		t.Errorf("the value is %s", c.Value)
+	}
+}
+
+func TestAttemptStartsNoStepInAFullHistory(t *testing.T) {
+	j := new(memoryJob)
+	runs := 0
+	err := Run(t.Context(), j, 1, sequence(2000, func() string {
+		runs++
+		return ""
+	}))
+	if !steps.IsUnstorable(err) || runs != 998 || len(j.entries) != 999 {
+		t.Errorf("%d steps have made %d entries: %v", runs, len(j.entries), err)
+	}
+}
+
+// The time per step must not depend on the length of the history.
+func BenchmarkReplay(b *testing.B) {
+	for _, n := range []int{100, 900} {
+		b.Run(fmt.Sprint(n, " steps"), func(b *testing.B) {
+			j := new(memoryJob)
+			run := func() {
+				if err := Run(b.Context(), j, 1, sequence(n, empty)); err != nil {
+					b.Fatal(err)
+				}
+			}
+			run()
+			for b.Loop() {
+				run()
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n), "ns/step")
+		})
+	}
+}

@@ -1,0 +1,93 @@
+package workflow
+
+import (
+	"fmt"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// refreshInterval is how long a running workflow may overlook a signal or a cancel. Neither can
+// take effect while a step runs, so the attempt checks only between steps, and needs no timer.
+const refreshInterval = time.Second
+
+// maxLatency keeps a read that was retried through an outage from prolonging the next sleep.
+const maxLatency = 2 * time.Second
+
+// recordView is a job's record as of its last read, without the history.
+type recordView struct {
+	key        string
+	otherSteps int // number of steps that are not entries, such as those of middleware
+	signals    []*almanacv1.JobStep
+	cancelling bool
+	readMS     int64         // the time of the read, by the cluster's clock
+	readAt     time.Time     // the time of its response, by this machine's monotonic clock
+	latency    time.Duration // how long the read took
+}
+
+// clusterTime converts a reading of this machine's clock. It errs on the late side, so that no
+// sleep ends early.
+func (v *recordView) clusterTime(t time.Time) time.Time {
+	return time.UnixMilli(v.readMS).Add(t.Sub(v.readAt) + v.latency)
+}
+
+func (v *recordView) now() time.Time { return v.clusterTime(time.Now()) }
+
+func (v *recordView) update(r *almanacv1.JobRecord, sent time.Time) {
+	if len(r.Signals) > 0 { // A summary has none.
+		v.signals = r.Signals
+	}
+	v.cancelling = r.Cancelling
+	v.readMS = r.NowMs
+	v.readAt = time.Now()
+	v.latency = min(v.readAt.Sub(sent), maxLatency)
+}
+
+// load reads the history at the start of the attempt.
+func (a *Attempt) load() error {
+	sent := time.Now()
+	record, err := a.job.Load(false)
+	if err != nil {
+		return err
+	}
+	a.record.key = record.Key
+	a.record.update(record, sent)
+	last := new(history.Entry)
+	for _, step := range record.Steps {
+		if step.Name != a.nextName() {
+			a.record.otherSteps++
+			continue
+		}
+		last, err = history.Decode(step.Value)
+		if err != nil {
+			return fmt.Errorf("cannot read the entry %s: %w", step.Name, err)
+		}
+		a.replay.add(last)
+	}
+	for call, failures := range last.Retrying {
+		a.retrying[call] = failures + record.Failures
+	}
+	return nil
+}
+
+// refresh reads the cluster's time, the cancel and any new signals.
+func (a *Attempt) refresh() error {
+	sent := time.Now()
+	record, err := a.job.Load(true)
+	if err == nil && int(record.SignalCount) > len(a.record.signals) {
+		record, err = a.job.Load(false)
+	}
+	if err != nil {
+		return err
+	}
+	a.record.update(record, sent)
+	return nil
+}
+
+func (a *Attempt) refreshIfStale() error {
+	if time.Since(a.record.readAt) < refreshInterval {
+		return nil
+	}
+	return a.refresh()
+}

@@ -1,0 +1,179 @@
+package workflow
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+const maxMessageBytes = 4 << 10
+
+// Verdict is the meaning of a step's error.
+type Verdict struct {
+	Type           string // the name of the error's type
+	GiveUp, Snooze bool
+	Delay          time.Duration // of a snooze
+}
+
+// Retry wraps the error of a step that has no outcome yet.
+type Retry struct {
+	error
+	Step string
+}
+
+func (r *Retry) Unwrap() error { return r.error }
+
+// stepRun is one run of a step's function.
+type stepRun struct {
+	call       *Call
+	start, end time.Time // by this machine's clock
+	value      []byte
+	err        error
+}
+
+func (a *Attempt) keyOf(c *Call) string { return steps.IdempotencyKey(a.record.key, c.id()) }
+
+// checkStart returns the error that ends the attempt if it must start no further work.
+func (a *Attempt) checkStart() error {
+	if !a.job.Stopping() && a.ctx.Err() == nil {
+		return a.checkCapacity()
+	}
+	return cmp.Or(a.storeCalls(), context.Cause(a.ctx), ErrYield)
+}
+
+// runSteps runs the open steps in parallel. Those that finish during a write share the next entry.
+func (a *Attempt) runSteps(calls []*Call) error {
+	if err := a.checkStart(); err != nil {
+		return err
+	}
+	running := len(a.replay.open)
+	finished := make(chan *stepRun, running)
+	for _, c := range calls {
+		if c.Outcome == nil {
+			a.start(c, finished)
+		}
+	}
+	var outcomes []history.Outcome
+	var unfinished []*stepRun
+	var err error
+	for range running { // Even after an error, no step may outlive its attempt.
+		run := <-finished
+		if outcome, final := a.conclude(run); final {
+			outcomes = append(outcomes, outcome)
+		} else {
+			unfinished = append(unfinished, run)
+		}
+		for err == nil && len(outcomes) > 0 && len(finished) == 0 {
+			batch := batchOf(outcomes, a.batchBytes())
+			outcomes = outcomes[len(batch):]
+			err = a.store(&history.Entry{Outcomes: batch})
+		}
+	}
+	if err != nil || len(unfinished) == 0 {
+		return err
+	}
+	return a.postpone(unfinished...)
+}
+
+func (a *Attempt) start(c *Call, finished chan<- *stepRun) {
+	run := &stepRun{call: c, start: time.Now()}
+	key := a.keyOf(c)
+	body := func() (err error) {
+		run.value, err = c.Run(a.ctx, key)
+		return err
+	}
+	spawn("the step", body, func(err error) {
+		run.end = time.Now()
+		run.err = err
+		finished <- run
+	})
+}
+
+// outcomeOf returns the outcome of a run, without its error.
+func (a *Attempt) outcomeOf(run *stepRun) history.Outcome {
+	o := history.Outcome{
+		Call:  run.call.id(),
+		Value: run.value,
+		Start: a.record.clusterTime(run.start).UnixMilli(),
+		End:   a.record.clusterTime(run.end).UnixMilli(),
+	}
+	if failures := a.retrying[o.Call]; failures > 0 {
+		o.Attempts = failures + 1
+	}
+	return o
+}
+
+// conclude returns the outcome of a run, unless the step must run again. It counts a failure.
+func (a *Attempt) conclude(run *stepRun) (_ history.Outcome, final bool) {
+	o := a.outcomeOf(run)
+	if run.err == nil {
+		return o, true
+	}
+	verdict := a.job.Classify(run.err)
+	if verdict.Snooze || steps.IsUnstorable(run.err) || a.isInterruption(run.err) {
+		return o, false
+	}
+	failures := a.retrying[o.Call]
+	if !verdict.GiveUp && failures+1 < cmp.Or(run.call.Attempts, a.attempts) {
+		a.retrying[o.Call] = failures // The nack adds this failure.
+		return o, false
+	}
+	message := strings.ToValidUTF8(run.err.Error(), "\uFFFD")
+	message = strings.ToValidUTF8(message[:min(len(message), maxMessageBytes)], "")
+	o.Error = &history.Failure{Type: verdict.Type, Message: message}
+	return o, true
+}
+
+// isInterruption reports whether the worker, and not the step, may have caused an error. A step
+// can also depend on the application's own context, whose end is what stops the worker.
+func (a *Attempt) isInterruption(err error) bool {
+	return a.job.Interrupted() != nil || (a.job.Stopping() && errors.Is(err, context.Canceled))
+}
+
+// postpone ends the attempt because some steps must run again, unless a cancel ends those first.
+func (a *Attempt) postpone(runs ...*stepRun) error {
+	if err := a.job.Interrupted(); err != nil {
+		return err
+	}
+	for _, run := range runs {
+		if steps.IsUnstorable(run.err) {
+			return run.err
+		}
+	}
+	// The node ends only a backoff that has begun, so an overlooked cancel would wait for this one.
+	if err := a.refresh(); err != nil {
+		return err
+	}
+	if a.cancelPending() {
+		return a.storeCancel()
+	}
+	last := a.replay.entries[len(a.replay.entries)-1]
+	if len(a.replay.unstored) > 0 || len(a.retrying) > len(last.Retrying) {
+		if err := a.store(new(history.Entry)); err != nil {
+			return err
+		}
+	}
+	return a.retryReason(runs)
+}
+
+// retryReason returns the first failure, or else the longest snooze.
+func (a *Attempt) retryReason(runs []*stepRun) error {
+	reason := ErrYield
+	var longest time.Duration
+	for _, run := range runs {
+		switch verdict := a.job.Classify(run.err); {
+		case a.isInterruption(run.err):
+		case !verdict.Snooze:
+			return &Retry{run.err, run.call.Name}
+		case verdict.Delay >= longest:
+			reason = run.err
+			longest = verdict.Delay
+		}
+	}
+	return reason
+}

@@ -1,0 +1,68 @@
+package workflow
+
+import (
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// runTransaction runs a step that commits its own outcome.
+func (a *Attempt) runTransaction(c *Call) error {
+	start := time.Now()
+	failure, err := a.commit(c, c.Commit, func(value []byte) *history.Entry {
+		outcome := a.outcomeOf(&stepRun{call: c, start: start, end: time.Now(), value: value})
+		return &history.Entry{Outcomes: []history.Outcome{outcome}}
+	})
+	if failure == nil {
+		return err
+	}
+	run := &stepRun{call: c, start: start, end: time.Now(), err: failure}
+	if outcome, final := a.conclude(run); final {
+		return a.storeOutcome(outcome)
+	}
+	return a.postpone(run)
+}
+
+// commit stores the next entry in a transaction, which it retries through outages. It returns
+// either the transaction's own failure, or an error that ends the attempt, or neither.
+func (a *Attempt) commit(c *Call, transact CommitFunc, entryOf func(value []byte) *history.Entry) (failure, err error) {
+	// The size of the value is not known yet, so many new calls must go first.
+	if sizeOf(&history.Entry{Began: a.replay.unstored}) > (maxEntryBytes-MaxValueBytes)/2 {
+		if err := a.storeCalls(); err != nil {
+			return nil, err
+		}
+	}
+	var entry *history.Entry
+	var data []byte
+	encode := func(value []byte) (_ []byte, err error) {
+		entry = entryOf(value)
+		entry.Began = a.replay.unstored
+		data, err = a.encode(entry)
+		return data, err
+	}
+	for n := 0; ; n++ {
+		if err := a.checkStart(); err != nil {
+			return nil, err
+		}
+		var outage bool
+		failure = isolate("the transaction", func() (err error) {
+			outage, err = transact(a.ctx, a.keyOf(c), a.nextName(), encode)
+			return err
+		})
+		if failure == nil {
+			return nil, a.accept(entry)
+		}
+		// Any failure, even one of the function, may be the effect of an earlier commit.
+		switch stored, err := a.isStored(data); {
+		case err != nil:
+			return nil, err
+		case stored:
+			return nil, a.accept(entry)
+		case !outage:
+			return failure, nil
+		}
+		if err := a.job.Pause(a.ctx, n); err != nil {
+			return nil, err
+		}
+	}
+}

@@ -1,0 +1,95 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/workflow"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// runWorkflow runs one attempt of a workflow. It also gives any error to the job's gate, so that
+// middleware that discards the error cannot finish the job.
+func (j *job) runWorkflow(ctx context.Context, attempts uint32, function func(*Flow) error) error {
+	err := j.attemptWorkflow(ctx, attempts, function)
+	switch e := err.(type) {
+	case nil:
+		return nil
+	case *steps.Suspension, *workflow.Cancellation, *verdict: // Middleware cannot replace these either.
+	case *workflow.Retry:
+		j.calls.Fail(e.Step, err)
+	default:
+		j.calls.Fail("", err)
+	}
+	j.calls.Interrupt(err)
+	return err
+}
+
+func (j *job) attemptWorkflow(ctx context.Context, attempts uint32, function func(*Flow) error) error {
+	supported, err := j.sub.c.pool.HasLevel(ctx, workflow.Level)
+	if err != nil {
+		return err
+	}
+	if !supported {
+		return j.snoozeUnsupported(fmt.Sprintf("workflows need feature level %d, which the cluster lacks, "+
+			"so this worker snoozes them; %s", workflow.Level, rpcerr.RemedyFinalize))
+	}
+	flow := &Flow{job: j}
+	flow.ctx = context.WithValue(ctx, flowKey{}, flow)
+	err = workflow.Run(flow.ctx, workflowJob{j}, attempts, func(a *workflow.Attempt) error {
+		flow.attempt = a
+		return function(flow)
+	})
+	if errors.Is(err, history.ErrVersion) {
+		return j.snoozeUnsupported(fmt.Sprintf("this worker snoozes jobs of workflow %q in queue %q, "+
+			"which need a newer client: %v", j.event.Task(), j.event.Topic, err))
+	}
+	if errors.Is(err, workflow.ErrYield) {
+		return &verdict{err, NackOptions{Snooze: true}}
+	}
+	return err
+}
+
+// workflowJob implements workflow.Job. Its reads and writes outlast the attempt's time limit, so
+// that the history counts the failure of a step that has exceeded it.
+type workflowJob struct{ *job }
+
+func (j workflowJob) Load(summary bool) (*almanacv1.JobRecord, error) {
+	return j.record.Read(j.held, summary)
+}
+
+func (j workflowJob) Store(name string, entry []byte) (taken bool, err error) {
+	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: name, Value: entry}
+	outcome, err := j.record.Write(j.held, w)
+	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE, err
+}
+
+func (j workflowJob) Pause(ctx context.Context, n int) error {
+	if e := j.sub.c.pool.Pause(ctx, n, nil); e != nil {
+		return e
+	}
+	return nil
+}
+
+func (j workflowJob) Stopping() bool { return j.plan.serving.Err() != nil }
+
+func (j workflowJob) Interrupted() error { return context.Cause(j.held) }
+
+func (workflowJob) Classify(err error) workflow.Verdict {
+	o := nackFor(err)
+	return workflow.Verdict{Type: errorType(err), GiveUp: o.GiveUp, Snooze: o.Snooze, Delay: o.Delay}
+}
+
+// errorType names the outermost type in an error's chain that says something about its cause.
+func errorType(err error) string {
+	name := fmt.Sprintf("%T", err)
+	_, isVerdict := err.(*verdict)
+	if inner := errors.Unwrap(err); inner != nil && (isVerdict || name == "*fmt.wrapError") {
+		return errorType(inner)
+	}
+	return name
+}

@@ -1,0 +1,151 @@
+package client
+
+import (
+	"context"
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/results"
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/workflow"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// RunChildren enqueues one child job for each of up to 1,000 arguments, exactly once. It waits
+// until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
+// last end within a minute. The outcomes count against the workflow's limit of 4 MiB.
+//
+// The only error is [ErrCancelled], for which RunChildren first cancels the children and waits for
+// them. A replay must pass the same arguments, but may do so in another order.
+func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {
+	events, err := t.childEvents(flow.job.sub.c, arguments)
+	if err == nil {
+		err = flow.checkChildren(t.queue, events)
+	}
+	if err != nil {
+		return nil, flow.attempt.Halt(steps.Unstorable(&stepError{err, name}))
+	}
+	children := &flowChildren{flow: flow, queue: t.queue, events: events, hashes: hashChildren(events)}
+	call := &workflow.Call{Kind: history.KindChildren, Name: name, Children: children}
+	if err := flow.await(call); err != nil {
+		return nil, err
+	}
+	flow.job.sub.c.warnIfLossy(new(R))
+	outcomes := make([]ChildResult[R], len(call.Results))
+	for i, result := range call.Results {
+		outcomes[i].Value, outcomes[i].Err = childValue[R](result)
+	}
+	return outcomes, nil
+}
+
+func (f *Flow) checkChildren(q *Queue, children []NewEvent) error {
+	parent := f.job.event
+	blocksKey := f.job.plan.ordered && q.name == parent.Topic && len(parent.OrderingKey) > 0
+	hasKey := func(e NewEvent) bool { return slices.Equal(e.OrderingKey, parent.OrderingKey) }
+	if blocksKey && slices.ContainsFunc(children, hasKey) {
+		return rpcerr.Invalid("in an ordered queue, a child must not have its parent's key, because it could never run")
+	}
+	return checkChildren(children)
+}
+
+// flowChildren implements workflow.Children.
+type flowChildren struct {
+	flow   *Flow
+	queue  *Queue
+	events []NewEvent
+	hashes []string
+}
+
+func (c *flowChildren) Hashes() []string { return c.hashes }
+
+func (c *flowChildren) Prepare() (*history.Published, workflow.CommitFunc) {
+	j := c.flow.job
+	p := &history.Published{Queue: c.queue.name, IDPrefix: newJobID(), Hashes: c.hashes}
+	for i := range c.events {
+		c.events[i].MessageID = p.ID(i)
+		if key := c.events[i].OrderingKey; len(key) > 0 { // All children of a call have the same key.
+			p.Keys = append(p.Keys, key)
+		}
+	}
+	publish := c.flow.committer(func(_ context.Context, tx *Tx, key string) ([]byte, error) {
+		return nil, tx.Publish(p.Queue, withLineage(c.events, c.hashes, j.event, key)...)
+	})
+	return p, func(ctx context.Context, key, name string, encode func([]byte) ([]byte, error)) (bool, error) {
+		if err := c.queue.ensure(ctx, j.sub.c); err != nil {
+			return retry.ClusterDown(err), err
+		}
+		outage, err := publish(ctx, key, name, encode)
+		j.sub.c.forgetDeletedQueue(p.Queue, err)
+		return outage, err
+	}
+}
+
+func (c *flowChildren) Check(ctx context.Context, p *history.Published) (_ []history.Result, endMS int64, _ error) {
+	batch := childBatch{
+		Topic: p.Queue, Prefix: p.IDPrefix, Keys: maps.Collect(slices.All(p.Keys)),
+		group: results.Group{Topic: c.queue.name, Name: QueueGroup},
+	}
+	records := make([]*almanacv1.JobRecord, len(p.Hashes))
+	if _, err := batch.collect(ctx, c.flow.job.sub.c, records); err != nil {
+		return nil, 0, err
+	}
+	found := make([]history.Result, len(records))
+	for i, record := range records {
+		if record != nil {
+			found[i] = childResult(record)
+			endMS = max(endMS, record.EndedMs)
+		}
+	}
+	return found, endMS, nil
+}
+
+func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {
+	var refs []EventRef
+	for _, i := range indexes {
+		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i)})
+	}
+	_, err := c.flow.job.sub.c.Events.Cancel(ctx, c.queue.name, refs...)
+	if retry.ClusterDown(err) { // The next check cancels them again.
+		return nil
+	}
+	return err
+}
+
+// A history names a job's status in lower case, and without this prefix.
+const jobStatusPrefix = "JOB_STATUS_"
+
+// childResult converts the record of a child that has ended.
+func childResult(r *almanacv1.JobRecord) history.Result {
+	status := history.Status(strings.ToLower(strings.TrimPrefix(resultStatus(r).String(), jobStatusPrefix)))
+	switch {
+	case status != history.StatusSucceeded:
+		return history.Result{Status: status, Error: r.Error}
+	case len(r.Result) > workflow.MaxValueBytes:
+		return history.Result{Status: history.StatusTooLarge}
+	case len(r.Result) == 0:
+		return history.Result{Status: status}
+	}
+	// The entry will have the compact form, and the function must see the same bytes as a replay.
+	value, err := encodeValue("the child's result", json.RawMessage(r.Result), workflow.MaxValueBytes)
+	if err != nil {
+		return history.Result{Status: history.StatusFinished, Error: err.Error()}
+	}
+	return history.Result{Status: status, Value: value}
+}
+
+// childValue returns what [Result] would return for the child.
+func childValue[R any](r history.Result) (zero R, _ error) {
+	switch r.Status {
+	case history.StatusSucceeded:
+		return decodeValue[R]("the child's result", r.Value)
+	case history.StatusTooLarge:
+		return zero, &Error{Reason: ReasonTooLarge, Message: "the child's result is too large for its parent"}
+	}
+	status := almanacv1.JobStatus_value[jobStatusPrefix+strings.ToUpper(string(r.Status))]
+	return zero, &JobError{Status: almanacv1.JobStatus(status), Message: r.Error}
+}

@@ -1,0 +1,48 @@
+package client
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/almanacdb/almanac/client/internal/workflow"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// Sleep pauses the workflow. Its end is fixed when the workflow first reaches it, so a deploy does
+// not move it. The only error is [ErrCancelled].
+func (f *Flow) Sleep(name string, d time.Duration) error {
+	until := func(now time.Time) time.Time { return now.Add(d) }
+	return f.await(&workflow.Call{Kind: history.KindSleep, Name: name, Until: until})
+}
+
+// SleepUntil is like [Flow.Sleep], but ends at a time of the cluster's clock.
+func (f *Flow) SleepUntil(name string, t time.Time) error {
+	until := func(time.Time) time.Time { return t }
+	return f.await(&workflow.Call{Kind: history.KindSleep, Name: name, Until: until})
+}
+
+// Signal is a message to a workflow; see [Handle.SendSignal].
+type Signal[T any] struct {
+	Name  string
+	Value T // the zero value if the signal has none
+}
+
+// Receive returns the oldest unread signal with one of the names, and waits if there is none. If
+// the timeout passes first, `received` is false. A timeout of 0 means none, and a negative one has
+// already passed. For signals with different types, use [encoding/json.RawMessage].
+//
+// The error is [ErrCancelled], or has ReasonInvalid if the value is not a T. Such a signal counts
+// as received, so the workflow can skip it.
+func Receive[T any](flow *Flow, timeout time.Duration, names ...string) (signal Signal[T], received bool, err error) {
+	call := &workflow.Call{Kind: history.KindReceive, Signals: names}
+	if timeout != 0 {
+		call.Until = func(now time.Time) time.Time { return now.Add(timeout) }
+	}
+	if err := flow.await(call); err != nil || call.Outcome.Signal == nil {
+		return signal, false, err
+	}
+	flow.job.sub.c.warnIfLossy(&signal.Value)
+	signal.Name = call.Outcome.Name
+	signal.Value, err = decodeValue[T](fmt.Sprintf("the value of signal %q", signal.Name), call.Value)
+	return signal, true, err
+}
