@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -55,24 +56,52 @@ func welcomeUser(ctx context.Context, c *client.Client) error {
 	return err
 }
 
-func onboard(ctx context.Context, user int) (string, error) {
-	account, err := client.Step(ctx, "create", func(ctx context.Context) (string, error) {
-		return createAccount(user, client.IdempotencyKey(ctx))
+var (
+	shop     = client.NewQueue("shop", client.QueueOptions{})
+	purchase = client.NewWorkflow[string, string](shop, "purchase", client.TaskOptions{})
+)
+
+func runPurchase(flow *client.Flow, id string) (string, error) {
+	payment, err := client.RunStep(flow, "charge", func(ctx context.Context) (string, error) {
+		return charge(ctx, id, client.IdempotencyKey(ctx))
 	})
 	if err != nil {
 		return "", err
 	}
-	if err := client.Sleep(ctx, "settle in", 72*time.Hour); err != nil {
-		return "", err // while the job sleeps, this is client.ErrSuspended
+	_, err = client.RunStep(flow, "ship", func(ctx context.Context) (string, error) {
+		return ship(ctx, id)
+	}, client.StepAttempts(5))
+	if err != nil { // a *client.StepError or client.ErrCancelled
+		_, refundErr := client.RunStep(flow, "refund", func(ctx context.Context) (any, error) {
+			return nil, refund(ctx, payment)
+		}, client.NotCancellable())
+		return "", errors.Join(err, refundErr)
 	}
-	return client.TxStep(ctx, "activate", func(ctx context.Context, tx *client.Tx) (string, error) {
-		return account, tx.Put([]byte(account), []byte("active"))
-	})
+	reply, received, err := client.Receive[any](flow, 7*24*time.Hour, "keep", "return")
+	if !received {
+		return "keep", err
+	}
+	return reply.Name, err
 }
 
-func createAccount(user int, _ string) (string, error) { return fmt.Sprint("accounts/", user), nil }
+func bookTrip(flow *client.Flow, _ string) (string, error) {
+	var flight, hotel string
+	err := flow.All(
+		client.NewStep("flight", &flight, bookFlight),
+		client.NewStep("hotel", &hotel, bookHotel),
+	)
+	return flight + hotel, err
+}
 
-var _ = welcome.Handler(onboard)
+// These stand for other services.
+var (
+	charge                func(ctx context.Context, id, key string) (string, error)
+	ship                  func(ctx context.Context, id string) (string, error)
+	refund                func(ctx context.Context, payment string) error
+	bookFlight, bookHotel func(context.Context) (string, error)
+)
+
+var _, _ = purchase.Handler(runPurchase), purchase.Handler(bookTrip)
 
 func writeAndReadKeys(ctx context.Context, c *client.Client) error {
 	key := []byte("users/ada")
