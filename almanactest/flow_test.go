@@ -2,6 +2,7 @@ package almanactest_test
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"testing"
 	"time"
@@ -15,62 +16,47 @@ import (
 // docs/developing/flow-control.md shows the bodies of the following functions. A test in
 // internal/test/lint checks that the page and this file match.
 
+var reindex = client.NewTask[string, any](mail, "reindex", client.TaskOptions{})
+
 func debounce(ctx context.Context, c *client.Client, id string) error {
-	_, err := c.Events.Publish(ctx, "jobs", client.NewEvent{
-		MessageID: "reindex/" + id, Payload: []byte(id), Delay: time.Minute, Replace: true,
-	})
+	o := client.EnqueueOptions{ID: "reindex/" + id, Delay: time.Minute, Replace: true}
+	_, err := reindex.Using(o).Enqueue(ctx, c, id)
 	return err
 }
 
-func publishUnique(ctx context.Context, c *client.Client, id string) error {
+func enqueueUnique(ctx context.Context, c *client.Client, id string) error {
 	marker := []byte("unique/" + id)
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		if queued, err := tx.Get(ctx, marker); queued != nil || err != nil {
 			return err
 		}
 		tx.Put(marker, nil)
-		return tx.Publish("jobs", client.NewEvent{Payload: []byte(id)})
+		_, err := reindex.Using(client.EnqueueOptions{Tx: tx}).Enqueue(ctx, c, id)
+		return err
 	})
 	return err
 }
 
-func finishUnique(ctx context.Context, c *client.Client, sub *client.Subscription, e *client.Event) error {
-	_, err := c.Update(ctx, func(tx *client.Tx) error {
-		if err := tx.Delete(ctx, client.Key([]byte("unique/"+string(e.Payload)))); err != nil {
-			return err
-		}
-		return tx.Ack(sub, e)
+func finishUnique(ctx context.Context, id string) (any, error) {
+	return client.TxStep(ctx, "finish", func(ctx context.Context, tx *client.Tx) (any, error) {
+		return nil, tx.Delete(ctx, client.Key([]byte("unique/"+id)))
 	})
-	return err
 }
 
-func startBatch(ctx context.Context, c *client.Client, batch string, parts []string) error {
-	_, err := c.Update(ctx, func(tx *client.Tx) error {
-		for _, part := range parts {
-			tx.Put([]byte("open/"+batch+"/"+part), nil)
-			tx.Publish("jobs", client.NewEvent{OrderingKey: []byte(batch), Payload: []byte(part)})
-		}
-		return nil
-	})
-	return err
+func runImport(flow *client.Flow, ids []string) (any, error) {
+	results, err := reindex.RunChildren(flow, "parts", ids)
+	for _, r := range results {
+		err = errors.Join(err, r.Err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return client.RunStep(flow, "report", sendReport)
 }
 
-func finishPart(ctx context.Context, c *client.Client, sub *client.Subscription, e *client.Event) error {
-	open := "open/" + string(e.OrderingKey) + "/"
-	_, err := c.Update(ctx, func(tx *client.Tx) error {
-		if err := tx.Delete(ctx, client.Key([]byte(open+string(e.Payload)))); err != nil {
-			return err
-		}
-		tx.Ack(sub, e)
-		for _, err := range tx.Scan(ctx, client.Prefix([]byte(open)), client.ScanOptions{}) {
-			return err // another part is still open
-		}
-		return tx.Publish("finished", client.NewEvent{Payload: e.OrderingKey})
-	})
-	return err
-}
+func sendReport(context.Context) (string, error) { return "reported", nil }
 
-// flow is a node with the topics of the recipes, each with a group "run".
+// flow is a node with some topics, each with a group "run".
 type flow struct {
 	*client.Client
 	t      *testing.T
@@ -119,46 +105,51 @@ func (f *flow) wantNothingMore(sub *client.Subscription, topic string) {
 	}
 }
 
-func TestRecipeDebounce(t *testing.T) {
-	f := startFlow(t, nil, "jobs")
-	for range 3 {
-		f.check(nil, debounce(f.ctx, f.Client, "a"))
-		f.server.Advance(20 * time.Second)
+// runReindex runs all jobs of reindex, and logs their arguments.
+func (w *workflows) runReindex() {
+	defer w.serve(reindex.Handler(func(ctx context.Context, id string) (any, error) {
+		w.log(id)
+		return finishUnique(ctx, id)
+	}))()
+	for e, err := range w.c.Events.List(w.ctx, "mail", client.EventFilter{All: true}, 0) {
+		equal(w.t, err, nil)
+		must(client.Result[any](w.ctx, w.c, "mail", client.QueueGroup, byID(e.MessageID)))(w.t)
 	}
-	sub := f.join("jobs")
-	f.wantNothingMore(sub, "jobs")
-	f.server.Advance(time.Minute)
-	f.next(sub)
-	f.wantNothingMore(sub, "jobs")
-	f.check(nil, debounce(f.ctx, f.Client, "a"))
-	f.server.Advance(time.Minute)
-	f.next(sub)
+}
+
+func TestRecipeDebounce(t *testing.T) {
+	w := startWorkflows(t)
+	for range 2 {
+		for range 3 {
+			equal(t, debounce(w.ctx, w.c, "a"), nil)
+			w.Advance(25 * time.Second)
+		}
+		w.Advance(time.Minute)
+		w.runReindex()
+		w.wantEffects("a")
+	}
 }
 
 func TestRecipeUniqueUntilDone(t *testing.T) {
-	f := startFlow(t, nil, "jobs")
-	sub := f.join("jobs")
+	w := startWorkflows(t)
 	for range 2 {
-		f.check(nil, publishUnique(f.ctx, f.Client, "a"))
-		e := f.next(sub)
-		f.check(nil, publishUnique(f.ctx, f.Client, "a"))
-		f.wantNothingMore(sub, "jobs")
-		f.check(nil, finishUnique(f.ctx, f.Client, sub, e))
+		equal(t, enqueueUnique(w.ctx, w.c, "a"), nil)
+		equal(t, enqueueUnique(w.ctx, w.c, "a"), nil)
+		w.runReindex()
+		w.wantEffects("a")
 	}
 }
 
 func TestRecipeJobAfterOthers(t *testing.T) {
-	f := startFlow(t, nil, "jobs", "finished")
-	parts, finished := f.join("jobs"), f.join("finished")
-	f.check(nil, startBatch(f.ctx, f.Client, "b", []string{"1", "2", "3"}))
-	for range 3 {
-		f.wantNothingMore(finished, "finished")
-		f.check(nil, finishPart(f.ctx, f.Client, parts, f.next(parts)))
-	}
-	if e := f.next(finished); string(e.Payload) != "b" {
-		t.Errorf("got %q", e.Payload)
-	}
-	f.wantNothingMore(finished, "finished")
+	w := startWorkflows(t)
+	batch := client.NewWorkflow[[]string, any](mail, "import", client.TaskOptions{})
+	w.serve(batch.Handler(runImport), reindex.Handler(func(context.Context, string) (any, error) {
+		w.log("part")
+		return nil, nil
+	}))
+	h := must(batch.Enqueue(w.ctx, w.c, []string{"a", "b", "c"}))(t)
+	equal(t, must(h.Result(w.ctx))(t), "reported")
+	w.wantEffects("part part part")
 }
 
 // A busy member must leave the rest of the limit to an idle one, even if it has been fast until
