@@ -8,7 +8,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -131,11 +130,11 @@ func (s *backupRun) warn() {
 }
 
 func (s *backupRun) warnOtherClusters() {
-	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
+	if other := s.to.BaseCluster(); other != "" && other != s.manifest.Cluster {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of other "+
 			"clusters (%s). Restoring from this location will require --backup NAME. To avoid that, give each "+
 			"cluster its own location\n",
-			s.manifest.Cluster, cli.Printable([]byte(strings.Join(others, ", "))))
+			s.manifest.Cluster, cli.Printable([]byte(other)))
 	}
 }
 

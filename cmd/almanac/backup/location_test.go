@@ -51,7 +51,7 @@ func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr strin
 
 func TestCreateWarnsAboutBackupsOfAnotherCluster(t *testing.T) {
 	dir := t.TempDir()
-	for i, id := range []string{"first", "first", "second", "second"} {
+	for i, id := range []string{"first", "first", "second"} {
 		_, stderr, code := backupSource{id: id}.backup(t, "create", dir)
 		if warned := strings.Contains(stderr, "holds backups of other clusters (first)"); code != 0 || warned != (id == "second") {
 			t.Errorf("backup %d: exit code %d, %s", i+1, code, stderr)

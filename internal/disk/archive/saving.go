@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"sync"
@@ -24,8 +25,6 @@ type Saving struct {
 	baseCluster string           // ID of the cluster that the base backup was taken from
 	baseRanges  map[uint64]Range // the base backup's ranges, by ID, except those with a missing chunk
 
-	clusters []string // IDs of the clusters that had backups in the archive when this one began
-
 	mu    sync.Mutex       // guards the following fields
 	known map[string]Chunk // chunks that are already in the archive; see chunkKey for the map's keys
 	sent  uint64
@@ -44,12 +43,11 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 			return nil, err
 		}
 	}
-	entries, err := a.Entries(ctx)
-	if err != nil || len(entries) == 0 {
+	names, err := a.List(ctx)
+	if err != nil || len(names) == 0 {
 		return s, err
 	}
-	s.clusters = Clusters(entries)
-	latest := entries[len(entries)-1].Name
+	latest := chooseBase(names, now)
 	last, err := a.Read(ctx, latest)
 	switch fault.KindOf(err) {
 	case 0:
@@ -80,11 +78,22 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	return s, nil
 }
 
-// OtherClusters returns the IDs of the clusters that have backups in the archive, except for the
-// given cluster.
-func (s *Saving) OtherClusters(cluster string) []string {
-	return slices.DeleteFunc(slices.Clone(s.clusters), func(c string) bool { return c == cluster })
+// chooseBase returns the most recent of the sorted names. It judges by name, so that a backup reads
+// only one manifest. A poor choice merely costs a larger upload.
+func chooseBase(names []string, now time.Time) string {
+	// A backup that a wrong clock has dated in the future must not stay the base until that date.
+	limit := Name(now, math.MaxUint16)
+	for _, name := range slices.Backward(names) {
+		if name <= limit {
+			return name
+		}
+	}
+	return names[len(names)-1]
 }
+
+// BaseCluster returns the ID of the cluster that the base backup was taken from, or "" if the
+// backup began without a base.
+func (s *Saving) BaseCluster() string { return s.baseCluster }
 
 func sizes(files []file) map[string]int64 {
 	all := make(map[string]int64, len(files))
