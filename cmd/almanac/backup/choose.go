@@ -6,45 +6,96 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// chooseBackup returns the named backup, or the most recent backup if name is empty. A name is
-// required if the archive holds backups of several clusters. After a disaster, the most recent
-// backup could be one of the new, empty cluster, and the user could restore it by accident.
-func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
-	if name != "" && name != latest {
-		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // also accept the manifest's file name
+// backupChoice holds the flags that select the backup to restore.
+type backupChoice struct {
+	name   string
+	before pastTime
+}
+
+func (c *backupChoice) addFlags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&c.name, "backup", "",
+		"name of the backup to restore, as shown by \"almanac backup list\" (default: the latest, if all backups are "+
+			"of one cluster)")
+	cmd.Flags().Var(&c.before, "before",
+		"restore the newest backup before this time, such as '14:00', '2027-01-02 14:00 UTC' or '20m ago'. A time "+
+			"without a zone is local")
+	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("before", cobra.NoFileCompletions))
+}
+
+// read returns the manifest of the selected backup, which by default is the most recent one.
+//
+// A name is required if the archive holds backups of several clusters. After a disaster, the most
+// recent backup could be one of the new, empty cluster, and the user could restore it by accident.
+func (c *backupChoice) read(ctx context.Context, a *cli.App, from *archive.Archive) (*archive.Manifest, error) {
+	if c.name != "" && c.before.given {
+		return nil, cli.Usage(errors.New("--backup and --before cannot be combined"), "omit one of them")
 	}
-	name = ""
+	if c.name != "" && c.name != latest {
+		return from.Read(ctx, strings.TrimSuffix(c.name, ".json")) // also accept the manifest's file name
+	}
 	entries, err := from.Entries(ctx)
 	if err != nil {
 		return nil, err
 	}
-	clusters := archive.Clusters(entries)
-	if len(clusters) < 2 {
-		if err := checkNotSalvaged(entries); err != nil {
-			return nil, err
-		}
-		if len(entries) > 0 {
-			name = entries[len(entries)-1].Name
-		}
-		return from.Read(ctx, name) // if name is still empty, Read fails with a "no backup" error
+	if len(entries) == 0 {
+		return nil, from.NoBackup()
 	}
+	clusters := len(archive.Clusters(entries))
+	if c.before.given {
+		entries = slices.DeleteFunc(entries, func(e archive.Entry) bool { return !e.Before(c.before.at) })
+	}
+	if len(entries) == 0 {
+		return nil, fault.New(fault.NotFound, "there is no backup from before %s", &c.before).
+			WithRemedy("check the time and its zone; `almanac backup list %s` shows all backups", from.Arguments())
+	}
+	if clusters > 1 {
+		return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so --backup is required", clusters),
+			c.suggestNames(entries))
+	}
+	if err := checkNotSalvaged(entries); err != nil {
+		return nil, err
+	}
+	m, err := from.Read(ctx, entries[len(entries)-1].Name)
+	if err == nil && c.before.given {
+		c.announce(a, m)
+	}
+	return m, err
+}
+
+// announce shows how the time of --before was understood, and which backup it has selected.
+func (c *backupChoice) announce(a *cli.App, m *archive.Manifest) {
+	a.Note(fmt.Sprintf("the newest backup before %s is %s, taken %s", &c.before, m.Name, localTime(m.Time())))
+	if c.before.at.After(time.Now()) {
+		a.Note("the time of --before is in the future; check its date and its zone")
+	}
+}
+
+// suggestNames returns a remedy that names the newest candidate of each cluster.
+func (c *backupChoice) suggestNames(candidates []archive.Entry) string {
+	clusters := archive.Clusters(candidates)
 	choices := make([]string, len(clusters))
-	for _, e := range entries {
+	for _, e := range candidates {
 		if e.Err == nil {
 			id := e.Manifest.Cluster
-			choices[slices.Index(clusters, id)] = fmt.Sprintf("--backup %s (cluster %s)",
-				e.Name, cli.Printable([]byte(id)))
+			choices[slices.Index(clusters, id)] = fmt.Sprintf("--backup %s (cluster %s, taken %s)",
+				e.Name, cli.Printable([]byte(id)), localTime(e.Manifest.Time()))
 		}
 	}
-	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so --backup is required",
-		len(clusters)),
-		"choose the latest backup of one cluster: "+strings.Join(choices,
-			" or ")+"; `almanac backup list` shows all backups")
+	action := "choose the latest backup of one cluster"
+	if c.before.given {
+		action = fmt.Sprintf("replace --before with one cluster's newest backup before %s", &c.before)
+	}
+	return action + ": " + strings.Join(choices, " or ") + "; `almanac backup list` shows all backups"
 }
 
 // checkNotSalvaged fails if the latest backup is salvaged and the location also has an ordinary
@@ -63,3 +114,35 @@ func checkNotSalvaged(entries []archive.Entry) error {
 	}
 	return nil
 }
+
+// pastTime is the value of --before: a time, or a duration followed by "ago".
+type pastTime struct {
+	at    time.Time
+	given bool
+}
+
+// Set implements pflag.Value.
+func (p *pastTime) Set(text string) (err error) {
+	p.given = true
+	span, relative := strings.CutSuffix(strings.TrimSpace(text), " ago")
+	if !relative {
+		p.at, err = cli.ParseEarlier(text)
+		return err
+	}
+	age, err := timetext.ParseSpan(span)
+	p.at = time.Now().Add(-age.Abs())
+	return err
+}
+
+// String implements pflag.Value.
+func (p *pastTime) String() string {
+	if !p.given {
+		return ""
+	}
+	return localTime(p.at)
+}
+
+// Type implements pflag.Value.
+func (p *pastTime) Type() string { return "time" }
+
+func localTime(t time.Time) string { return cli.ClockText(t.UnixMilli(), cli.LocalZone()) }

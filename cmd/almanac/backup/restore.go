@@ -19,7 +19,7 @@ import (
 
 // restoreFlags are the flags of `almanac restore`.
 type restoreFlags struct {
-	backup            string
+	backup            backupChoice
 	keyspaces, topics []string
 	at                string
 	users             bool
@@ -60,6 +60,7 @@ If a restore is interrupted, you have three options:
     and topics, which are listed as "NAME (being restored)". It also makes the keyspace
     "default" usable again.`,
 		Example: `almanac restore /mnt/backups
+almanac restore /mnt/backups --before '2027-01-02 14:00'
 almanac restore /mnt/backups --topic reminders
 almanac restore /mnt/backups --keyspace orders=orders-before
 almanac restore /mnt/backups --keyspace orders=orders-before --at 'yesterday 17:00'
@@ -79,9 +80,7 @@ almanac restore --abort`,
 			return a.With(cmd.Context(), func(c *client.Client) error { return abortRestores(cmd.Context(), a, c) })
 		},
 	}
-	cmd.Flags().StringVar(&r.backup, "backup", "",
-		"name of the backup to restore, as shown by \"almanac backup list\" (default: the latest, if all backups are "+
-			"of one cluster)")
+	r.backup.addFlags(cmd)
 	cmd.Flags().StringArrayVar(&r.keyspaces, "keyspace", nil,
 		"restore only this keyspace. Write OLD=NEW to restore it under a new name. May be repeated")
 	cmd.Flags().StringArrayVar(&r.topics, "topic", nil,
@@ -109,7 +108,8 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 		return cli.CheckArgs(cmd, args)
 	}
 	conflicting := []string{
-		"backup", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run", keyFileFlag,
+		"backup", "before", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run",
+		keyFileFlag,
 	}
 	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(
@@ -122,7 +122,7 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 
 // run performs the restore.
 func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archive) error {
-	m, err := chooseBackup(ctx, from, r.backup)
+	m, err := r.backup.read(ctx, a, from)
 	if err != nil {
 		return err
 	}
@@ -156,8 +156,8 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 			w.meter.Clear()
 			if err != nil {
 				return cli.Partial(err,
-					"to continue the restore, run the command again with --resume; to abandon it, run `almanac "+
-						"restore --abort`")
+					"to continue the restore, run the command again with --resume, and select the same backup with "+
+						"--backup "+m.Name+"; to abandon it, run `almanac restore --abort`")
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {
@@ -258,7 +258,8 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 			}
 			if !found {
 				return cli.Usage(fmt.Errorf("backup %s has no %s %q", m.Name, what, old),
-					"the backup contains: "+cmp.Or(strings.Join(has, ", "), "none"))
+					"the backup contains: "+cmp.Or(strings.Join(has, ", "), "none")+
+						"; --before TIME selects an earlier backup")
 			}
 		}
 		return nil

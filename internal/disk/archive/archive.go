@@ -21,6 +21,7 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -270,7 +271,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 			return nil, err
 		}
 		if len(entries) == 0 {
-			return nil, a.noBackup()
+			return nil, a.NoBackup()
 		}
 		name = entries[len(entries)-1].Name
 	}
@@ -292,7 +293,8 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	return m, err
 }
 
-func (a *Archive) noBackup() error {
+// NoBackup returns the error for an archive without backups.
+func (a *Archive) NoBackup() error {
 	return fault.New(fault.NotFound, "there is no backup in %s", a.location).
 		WithRemedy("check the location, or create a backup: almanac backup create %s", a.Arguments())
 }
@@ -322,6 +324,9 @@ func decode(name string, text []byte) (*Manifest, error) {
 	}
 	return m, nil
 }
+
+// Time returns the time of the backup's snapshot, by the cluster's clock.
+func (m *Manifest) Time() time.Time { return time.UnixMilli(base.Timestamp(m.Revision).Millis()) }
 
 // OmissionsKnown reports whether the manifest records which keyspaces and topics the backup
 // excludes. Manifests from older releases do not.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -18,6 +19,15 @@ type Entry struct {
 	Err      error     // set if the manifest is corrupt or has a newer format
 
 	revision uint64 // Entries sorts the backups by this value
+}
+
+// Before reports whether the backup's snapshot was taken before t. If the manifest is unreadable,
+// the time in the backup's name decides.
+func (e *Entry) Before(t time.Time) bool {
+	if e.Err != nil {
+		return e.Name < Name(t, 0)
+	}
+	return e.Manifest.Time().Before(t)
 }
 
 // maxManifestReads is the maximum number of manifests that are read concurrently.

@@ -78,7 +78,7 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 		return nil, err
 	}
 	if len(entries) == 0 { // The location may be wrong, or its manifests may be unreachable.
-		return nil, p.noBackup()
+		return nil, p.NoBackup()
 	}
 	kept := make(map[string][]Entry) // the backups that are kept, by cluster ID, newest first
 	for _, e := range slices.Backward(entries) {
