@@ -23,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 var _ Member = struct {
@@ -75,8 +76,8 @@ func (c *cluster) DeadNodes() (int, bool)           { return 1, true }
 
 func (c *cluster) LastScrub() int64 { return wallMS / 1000 }
 
-func (c *cluster) LastBackup() (base.Timestamp, bool) { return 0, true }
-func (c *cluster) StateBytes() (uint64, error)        { return 40, nil }
+func (c *cluster) LastBackup() (catalogue.LastBackup, bool) { return catalogue.LastBackup{}, true }
+func (c *cluster) StateBytes() (uint64, error)              { return 40, nil }
 
 // OpenEvents has two for each range.
 func (c *cluster) OpenEvents(_ base.RangeID, fn func(store.OpenEvent) bool) error {

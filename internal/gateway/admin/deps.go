@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Member gives access to the state of a node that has joined a cluster. Its implementation combines
@@ -22,9 +23,9 @@ type Member interface {
 	// OpenEvents calls fn for each event in range r whose guard condition is waiting to be
 	// evaluated. It stops when fn returns false.
 	OpenEvents(r base.RangeID, fn func(store.OpenEvent) bool) error
-	// LastBackup returns the timestamp of the cluster's last successful backup, if this node knows
+	// LastBackup returns the record of the cluster's last successful backup, if this node knows
 	// it.
-	LastBackup() (at base.Timestamp, known bool)
+	LastBackup() (last catalogue.LastBackup, known bool)
 	// Level returns the cluster's feature level, or 0 if this node has not learned it yet.
 	Level() uint32
 	// Damaged lists the ranges whose replicas on this node have lost their state.

@@ -159,8 +159,9 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	if level := m.Level(); level > 0 {
 		ch.put(upgradeFinalized, boolValue(level >= command.Level))
 	}
-	if at, known := m.LastBackup(); known {
-		ch.put(backupLastSuccess, float64(at.Millis())/1000)
+	if last, known := m.LastBackup(); known {
+		ch.put(backupLastSuccess, float64(last.At.Millis())/1000)
+		ch.put(backupInterval, float64(last.IntervalMS)/1000)
 	}
 }
 

@@ -114,6 +114,9 @@ var (
 	backupLastSuccess = read("almanac_backup_last_success_timestamp_seconds", gauge, "seconds", nil,
 		"Unix time of the snapshot in the cluster's last successful backup; 0 if there is none. Only the leader of "+
 			"the system range reports it.")
+	backupInterval = read("almanac_backup_interval_seconds", gauge, "seconds", nil,
+		"Interval of the `almanac backup run` that made the last successful backup; 0 if another command made it. "+
+			"Only the leader of the system range reports it.")
 
 	rangesHeld = read("almanac_ranges_held", gauge, "ranges", nil,
 		"Ranges with a replica on this node.")

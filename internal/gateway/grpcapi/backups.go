@@ -101,7 +101,7 @@ func (s *backupsServer) End(
 	}
 	s.backups.End(r.Id, nodes)
 	if r.SavedRevision != 0 {
-		if err := s.backups.RecordSuccess(ctx, base.Timestamp(r.SavedRevision)); err != nil {
+		if err := s.backups.RecordSuccess(ctx, base.Timestamp(r.SavedRevision), r.IntervalMs); err != nil {
 			return nil, s.status(err)
 		}
 	}

@@ -142,7 +142,7 @@ type Backups interface {
 	Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error)
 	Read(ctx context.Context, node base.NodeID, r base.RangeID, req *wire.BackupRead) (wire.BackupRecords, error)
 	End(number uint64, nodes []base.NodeID)
-	RecordSuccess(ctx context.Context, at base.Timestamp) error
+	RecordSuccess(ctx context.Context, at base.Timestamp, intervalMS uint64) error
 	LastSuccess(ctx context.Context) (base.Timestamp, error)
 	Check(ctx context.Context, t *backups.Target, resumes bool) error
 	CreateTarget(ctx context.Context, t *backups.Target, resumes bool) error

@@ -7,12 +7,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // RecordSuccess records that the snapshot with the given timestamp has been stored as a backup. If
-// backups overlap, the later snapshot counts, whichever backup finishes last.
-func (b *Backups) RecordSuccess(ctx context.Context, at base.Timestamp) error {
+// backups overlap, the later snapshot counts, whichever backup finishes last. intervalMS is the
+// time until the next backup, or 0 if that is unknown.
+func (b *Backups) RecordSuccess(ctx context.Context, at base.Timestamp, intervalMS uint64) error {
 	now, err := b.opts.Router.FreshTimestamp(ctx)
 	if err != nil {
 		return err
@@ -20,7 +22,11 @@ func (b *Backups) RecordSuccess(ctx context.Context, at base.Timestamp) error {
 	if at > now { // Such a record would suppress the alert, and no backup could replace it.
 		return fault.New(fault.Invalid, "cannot record a backup of revision %d, which lies in the future", at)
 	}
-	span, value := catalogue.LastBackupSpan(), catalogue.EncodeLastBackup(at)
+	last := catalogue.LastBackup{At: at}
+	if b.opts.Store.Level() >= command.BackupIntervalLevel {
+		last.IntervalMS = intervalMS
+	}
+	span, value := catalogue.LastBackupSpan(), catalogue.EncodeLastBackup(last)
 	_, _, err = b.opts.Router.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{
 		Compares: []mvcc.Compare{{Span: span, Target: mvcc.TargetValue, Relation: mvcc.Greater, Value: value}},
 		Else:     []mvcc.Op{{Kind: mvcc.OpPut, Span: span, Value: value}},
@@ -34,5 +40,6 @@ func (b *Backups) LastSuccess(ctx context.Context) (base.Timestamp, error) {
 	if err != nil || len(reply.Results[0].KVs) == 0 {
 		return 0, err
 	}
-	return catalogue.DecodeLastBackup(reply.Results[0].KVs[0].Value)
+	last, err := catalogue.DecodeLastBackup(reply.Results[0].KVs[0].Value)
+	return last.At, err
 }

@@ -182,6 +182,9 @@ const ReplaceLevel = 6
 // NoOverlapLevel is the feature level that introduced schedules whose runs do not overlap.
 const NoOverlapLevel = 7
 
+// BackupIntervalLevel is the feature level that introduced catalogue.LastBackup.IntervalMS.
+const BackupIntervalLevel = 7
+
 // EndedJobsLevel is the feature level from which leaders name the jobs that have ended.
 const EndedJobsLevel = 7
 
