@@ -62,7 +62,10 @@ It lists the intact backups, and reports an error for each backup that is not in
 			if err != nil {
 				return err
 			}
-			if err := verify(cmd.Context(), a, from, entries); err != nil {
+			meter := cli.NewMeter(a)
+			entries, err = from.Verify(cmd.Context(), entries, func(bytes uint64) { meter.Show(bytes>>20, "MiB read") })
+			meter.Clear()
+			if err != nil {
 				return err
 			}
 			err = printBackups(a, entries)
@@ -97,39 +100,6 @@ func selectBackups(ctx context.Context, from *archive.Archive, name string) ([]a
 	return []archive.Entry{archive.Summarize(name, m)}, nil
 }
 
-// verify reads all chunks of the backups, and sets Err in each entry that is not intact.
-func verify(ctx context.Context, a *cli.App, from *archive.Archive, entries []archive.Entry) error {
-	meter, bytes := cli.NewMeter(a), uint64(0)
-	defer meter.Clear()
-	read := make(map[string]error) // the result of reading each chunk, because backups share chunks
-	check := func(name string) error {
-		m, err := from.Read(ctx, name)
-		if err != nil {
-			return err
-		}
-		for c := range m.Chunks() {
-			id := c.Backup + c.Sum + c.File
-			err, known := read[id]
-			if !known {
-				_, err = from.Get(ctx, c)
-				read[id] = err
-				bytes += uint64(c.Bytes)
-				meter.Show(bytes>>20, "MiB read")
-			}
-			if err != nil {
-				return err
-			}
-		}
-		return nil
-	}
-	for i := 0; i < len(entries) && ctx.Err() == nil; i++ {
-		if e := &entries[i]; e.Err == nil {
-			e.Err = check(e.Name)
-		}
-	}
-	return ctx.Err()
-}
-
 // printBackups prints the entries that have no error, and returns the errors of the others.
 func printBackups(a *cli.App, entries []archive.Entry) error {
 	var good []*cli.Record
@@ -139,7 +109,7 @@ func printBackups(a *cli.App, entries []archive.Entry) error {
 			bad = append(bad, fmt.Errorf("backup %s: %w", e.Name, e.Err))
 			continue
 		}
-		good = append(good, record(e))
+		good = append(good, record(e).Flag("scheduled", e.Manifest.Scheduled))
 	}
 	return errors.Join(a.List(good), errors.Join(bad...))
 }

@@ -79,7 +79,7 @@ func TestListShowsClusterAndOmissions(t *testing.T) {
 				t.Errorf("create: exit code %d, %s", code, stderr)
 			}
 			text, _, _ := source.backup(t, "list", dir)
-			if !strings.HasSuffix(strings.Join(strings.Fields(text), " "), "c1 "+test.text+" no") {
+			if !strings.HasSuffix(strings.Join(strings.Fields(text), " "), "c1 "+test.text+" no no") {
 				t.Errorf("list printed %s", text)
 			}
 			json, _, _ := source.backup(t, "list", dir, "--output=json")

@@ -17,6 +17,7 @@ import (
 	"iter"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
@@ -78,6 +79,9 @@ type Manifest struct {
 	Complete bool `json:"complete,omitempty"`
 	// Salvage is set if the backup was built from data directories instead of a running cluster.
 	Salvage *Salvage `json:"salvage,omitempty"`
+	// Scheduled is set if the backup is one of a regular series, which Thin may delete. A release
+	// that does not know the field ignores it, so it needs no new format.
+	Scheduled bool `json:"scheduled,omitempty"`
 }
 
 // Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
@@ -153,6 +157,8 @@ type Archive struct {
 	root     files // set only with a key: the location itself, of which files is a subfolder
 	encoder  *zstd.Encoder
 	decoder  *zstd.Decoder
+	// corrupt holds the paths of the chunks that Get has found corrupt. New backups do not reuse them.
+	corrupt sync.Map
 }
 
 // Open returns the archive at location, which is either a directory or s3://BUCKET/PREFIX. The
@@ -207,6 +213,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	}
 	records, err := a.decoder.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
+		a.corrupt.Store(c.path(), true)
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup is corrupt: it has changed since it was written",
 			a.shown(c.path())).
 			WithRemedy("restore an earlier backup (`almanac backup verify` lists the intact ones); also move the " +

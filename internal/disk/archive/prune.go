@@ -9,7 +9,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
@@ -28,7 +27,28 @@ type Spared struct{ Name, Reason string }
 //
 // Prune never deletes files that do not belong to the archive. If the location has no backups,
 // Prune deletes nothing.
-func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned, err error) {
+func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (Pruned, error) {
+	return a.prune(ctx, now, func(entries []Entry) map[string]bool {
+		expired := make(map[string]bool)
+		for _, e := range entries {
+			expired[e.Name] = e.Manifest.olderThan(cutoff)
+		}
+		return expired
+	})
+}
+
+// olderThan reports whether the backup was created before cutoff. A backup has two creation times:
+// m.Made comes from the client's clock, and m.Revision from the cluster's clock. Both must be
+// before the cutoff. Otherwise one slow clock could make the backup expire early.
+func (m *Manifest) olderThan(cutoff time.Time) bool {
+	return m.Made.Before(cutoff) && !m.Time().After(cutoff)
+}
+
+// expiryRule returns the set of the names of expired backups. It receives all backups, oldest
+// first. There is at least one, and all are readable.
+type expiryRule func([]Entry) map[string]bool
+
+func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (done Pruned, err error) {
 	p := pruning{
 		Archive: a, now: now,
 		needed: make(map[string]bool), checked: make(map[string]error),
@@ -36,7 +56,7 @@ func (a *Archive) Prune(ctx context.Context, cutoff, now time.Time) (done Pruned
 	if p.candidates, err = a.ownFiles(ctx, chunks); err != nil {
 		return done, err
 	}
-	obsolete, err := p.choose(ctx, cutoff)
+	obsolete, err := p.choose(ctx, rule)
 	if err != nil {
 		return done, err
 	}
@@ -72,7 +92,7 @@ type pruning struct {
 }
 
 // choose returns the backups to delete, the newest first.
-func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []string, err error) {
+func (p *pruning) choose(ctx context.Context, rule expiryRule) (obsolete []string, err error) {
 	entries, err := p.Entries(ctx)
 	if err != nil {
 		return nil, err
@@ -80,16 +100,16 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	if len(entries) == 0 { // The location may be wrong, or its manifests may be unreachable.
 		return nil, p.NoBackup()
 	}
-	kept := make(map[string][]Entry) // the backups that are kept, by cluster ID, newest first
 	for _, e := range slices.Backward(entries) {
 		if e.Err != nil {
 			return nil, unreadable(p.shown(manifests+e.Name+".json"), e.Err)
 		}
+	}
+	expired := rule(entries)
+	kept := make(map[string][]Entry) // the backups that are kept, by cluster ID, newest first
+	for _, e := range slices.Backward(entries) {
 		m := e.Manifest
-		// A backup has two creation times: m.Made comes from the client's clock, and m.Revision
-		// from the cluster's clock. Require both to be before the cutoff. Otherwise one slow clock
-		// could make the backup expire early.
-		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
+		if expired[e.Name] {
 			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
 			if err != nil {
 				return nil, err

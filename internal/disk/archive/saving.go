@@ -23,7 +23,7 @@ type Saving struct {
 	began       time.Time
 	base        string           // name of the base backup; empty if there is none, or if it has been deleted
 	baseCluster string           // ID of the cluster that the base backup was taken from
-	baseRanges  map[uint64]Range // the base backup's ranges, by ID, except those with a missing chunk
+	baseRanges  map[uint64]Range // the base backup's ranges, by ID, except those with a damaged chunk
 
 	mu    sync.Mutex       // guards the following fields
 	known map[string]Chunk // chunks that are already in the archive; see chunkKey for the map's keys
@@ -65,7 +65,8 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	for _, r := range last.Ranges {
 		intact := true
 		for _, c := range r.Chunks {
-			if stored[c.path()] != c.Stored { // the file is missing or has the wrong size, so it cannot be reused
+			_, corrupt := a.corrupt.Load(c.path())
+			if corrupt || stored[c.path()] != c.Stored { // a missing file has the size 0
 				intact = false
 				continue
 			}
@@ -150,6 +151,16 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	s.known[chunkKey(r, from)] = c
 	s.sent += uint64(c.Stored)
 	return c, nil
+}
+
+// ReadBack verifies a chunk that Put has stored.
+func (s *Saving) ReadBack(ctx context.Context, c *Chunk) error {
+	_, err := s.Get(ctx, c)
+	if IsDamage(err) {
+		return fault.New(fault.Corrupt, "%s did not return the new chunk %s as it was written",
+			s.location, s.shown(c.path())).WithRemedy("check that storage, or specify another location")
+	}
+	return err
 }
 
 // Sent returns the number of compressed bytes that Put has stored.
