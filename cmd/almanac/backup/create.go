@@ -33,9 +33,11 @@ events, stored in a local directory or in S3. To restore one, use "almanac resto
 	}
 	backup.AddCommand(withKeyFlag(newCreateCommand(a)), withKeyFlag(newListCommand(a)),
 		withKeyFlag(newVerifyCommand(a)), withKeyFlag(newPruneCommand(a)), withKeyFlag(newSalvageCommand(a)),
-		newKeyCommand(a))
+		withKeyFlag(newRunCommand(a)), newKeyCommand(a))
 	return backup
 }
+
+const noThrottleUsage = "back up at full speed, even if that slows down other clients of the cluster"
 
 func newCreateCommand(a *cli.App) *cobra.Command {
 	var s backupRun
@@ -69,19 +71,23 @@ almanac backup create /mnt/backups --exclude carts`,
 			if err != nil {
 				return err
 			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
+			err = a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
+			if err != nil {
+				return err
+			}
+			return a.Changed([]*cli.Record{s.summary()}, "created backup %s: %s, of which %s had to be sent",
+				s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(s.to.Sent()))
 		},
 	}
 	cmd.Flags().StringArrayVar(&s.exclude, "exclude", nil,
 		"name of a keyspace or topic to leave out of the backup. May be repeated")
 	cli.Alias(cmd.Flags(), "exclude", "without")
-	cmd.Flags().BoolVar(&s.noThrottle, "no-throttle", false,
-		"back up at full speed, even if that slows down other clients of the cluster")
+	cmd.Flags().BoolVar(&s.noThrottle, "no-throttle", false, noThrottleUsage)
 	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	return cmd
 }
 
-// create takes a backup and prints its summary. If a node loses its snapshot, create starts over
+// create takes a backup and prints its warnings. If a node loses its snapshot, create starts over
 // with a new snapshot, up to maxAttempts times.
 func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to *archive.Archive) error {
 	now := time.Now()
@@ -102,8 +108,7 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 		return err
 	}
 	s.warn()
-	return a.Changed([]*cli.Record{s.summary()}, "created backup %s: %s, of which %s had to be sent",
-		s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(into.Sent()))
+	return nil
 }
 
 // summary describes the finished backup.
@@ -176,6 +181,7 @@ type backupRun struct {
 	to         *archive.Saving
 	exclude    []string
 	noThrottle bool
+	interval   time.Duration // the time between scheduled backups; 0 for a single backup
 	manifest   archive.Manifest
 	pause      int64 // how long writes were paused for the snapshot, in milliseconds
 	// notRecorded is the reason why the cluster has not recorded the time of the finished backup.
@@ -216,6 +222,7 @@ func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
 		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(rangesByNode(m)))}
 		if err == nil && len(s.exclude) == 0 {
 			end.SavedRevision = m.GetRevision()
+			end.IntervalMs = uint64(s.interval.Milliseconds())
 		}
 		if endErr := s.client.Backups.End(context.WithoutCancel(ctx), end); err == nil {
 			s.notRecorded = endErr
@@ -237,13 +244,14 @@ func rangesByNode(m *almanacv1.BackupsBeginResponse) map[uint64][]int {
 func (s *backupRun) saveRanges(ctx context.Context, m *almanacv1.BackupsBeginResponse) (err error) {
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{
-		Cluster:  m.GetClusterId(),
-		Revision: m.GetRevision(),
-		Made:     time.Now().UTC().Truncate(time.Second),
-		Users:    m.GetUsers(),
-		Roles:    m.GetRoles(),
-		Omitted:  s.omissions(m),
-		Salvage:  s.salvage,
+		Cluster:   m.GetClusterId(),
+		Revision:  m.GetRevision(),
+		Made:      time.Now().UTC().Truncate(time.Second),
+		Users:     m.GetUsers(),
+		Roles:     m.GetRoles(),
+		Omitted:   s.omissions(m),
+		Salvage:   s.salvage,
+		Scheduled: s.interval > 0,
 	}
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
@@ -318,7 +326,7 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 			if len(got.GetRecords()) == 0 {
 				return nil // the range has no more records
 			}
-			if chunk, err = s.to.Put(ctx, r.ID, request.From, got.GetRecords()); err != nil {
+			if chunk, err = s.put(ctx, r.ID, request.From, got.GetRecords()); err != nil {
 				return err
 			}
 		}
@@ -328,6 +336,15 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 			return nil
 		}
 	}
+}
+
+// put stores a new chunk. A scheduled backup also verifies it, before a manifest refers to it.
+func (s *backupRun) put(ctx context.Context, rangeID uint64, from, records []byte) (archive.Chunk, error) {
+	chunk, err := s.to.Put(ctx, rangeID, from, records)
+	if err == nil && s.manifest.Scheduled {
+		err = s.to.ReadBack(ctx, &chunk)
+	}
+	return chunk, err
 }
 
 // count adds bytes to the total and updates the progress meter.

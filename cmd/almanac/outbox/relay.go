@@ -3,7 +3,6 @@ package outbox
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"net"
 	"net/http"
 	"time"
@@ -57,10 +56,7 @@ func (f *relayFlags) run(ctx context.Context, a *cli.App) error {
 	if f.options.PollInterval < time.Millisecond {
 		return cli.Usagef("--poll-interval must be at least 1ms")
 	}
-	f.options.Log = slog.New(slog.NewTextHandler(a.Err, nil))
-	if a.JSON() {
-		f.options.Log = slog.New(slog.NewJSONHandler(a.Err, nil))
-	}
+	f.options.Log = a.Logger()
 	db, err := f.source.open(ctx, a)
 	if err != nil {
 		return err

@@ -1,0 +1,174 @@
+package backup
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/archive"
+)
+
+const (
+	pruneInterval  = time.Hour
+	verifyInterval = day
+	// firstRetryDelay is long because a failing backup can block the cluster's writes for seconds.
+	firstRetryDelay = 30 * time.Second
+)
+
+// service is a running `almanac backup run`. It stores no state of its own: after a start, a
+// backup, a prune and a verification are all due.
+type service struct {
+	app        *cli.App
+	log        *slog.Logger
+	to         *archive.Archive
+	interval   time.Duration
+	policy     archive.Retention
+	noThrottle bool
+}
+
+// run takes backups until ctx ends.
+func (s *service) run(ctx context.Context) error {
+	s.log.Info("backups started", "every", cli.SpanText(s.interval), "keep", cli.SpanText(s.policy.Daily))
+	if s.interval < time.Minute {
+		s.log.Warn("an interval below a minute can keep the cluster from merging ranges")
+	}
+	began := time.Now()
+	err := s.backUp(ctx)
+	if isDenied(err) {
+		return err
+	}
+
+	// Maintenance has its own goroutine, so that a long verification delays no backup, and so that
+	// a prune can free a full disk while backups fail. S8 makes that safe.
+	var maintenance sync.WaitGroup
+	defer maintenance.Wait()
+	maintenance.Go(func() { s.maintain(ctx) })
+
+	var backoff time.Duration
+	for ctx.Err() == nil {
+		next := began.Add(s.interval)
+		if err == nil {
+			backoff = 0
+		} else {
+			backoff = s.nextBackoff(backoff)
+			next = time.Now().Add(backoff)
+			s.log.Error("backup failed", cli.ErrorAttr(err), "retry_in", cli.SpanText(backoff))
+		}
+		if !sleepUntil(ctx, next) {
+			break
+		}
+		began = time.Now()
+		err = s.backUp(ctx)
+	}
+	s.log.Info("backups stopped")
+	return nil
+}
+
+// isDenied reports whether the cluster or the backup location has denied access.
+func isDenied(err error) bool {
+	reason := client.ReasonOf(err)
+	return reason == client.ReasonUnauthenticated || reason == "permission_denied" ||
+		fault.KindOf(err) == fault.PermissionDenied
+}
+
+// nextBackoff doubles the delay after a failure. The limit is the interval, but at least a minute
+// and at most an hour.
+func (s *service) nextBackoff(previous time.Duration) time.Duration {
+	if previous == 0 {
+		return min(firstRetryDelay, s.interval)
+	}
+	return min(2*previous, max(s.interval, time.Minute), time.Hour)
+}
+
+// backUp takes one backup. It connects each time, and so picks up renewed certificates and a
+// cluster that has replaced a lost one.
+func (s *service) backUp(ctx context.Context) error {
+	began := time.Now()
+	b := backupRun{interval: s.interval, noThrottle: s.noThrottle}
+	if err := s.app.With(ctx, func(c *client.Client) error { return b.create(ctx, s.app, c, s.to) }); err != nil {
+		return err
+	}
+	took := time.Since(began)
+	s.log.Info("backup created", "backup", b.manifest.Name, "bytes", b.bytes, "sent_bytes", b.to.Sent(),
+		"pause_ms", b.pause, "took", cli.SpanText(took))
+	if took > s.interval {
+		s.log.Warn("the backup took longer than the interval",
+			"remedy", "if this persists, raise --every, or give the nodes more CPU")
+	}
+	return nil
+}
+
+// maintain prunes and verifies until ctx ends. It retries either after an hour if it fails.
+func (s *service) maintain(ctx context.Context) {
+	var verified time.Time
+	for {
+		began := time.Now()
+		if err := s.prune(ctx); err != nil && ctx.Err() == nil {
+			s.log.Error("pruning failed", cli.ErrorAttr(err))
+		}
+		if began.Sub(verified) >= verifyInterval {
+			if err := s.verify(ctx); err == nil {
+				verified = began
+			} else if ctx.Err() == nil {
+				s.log.Error("verification failed", cli.ErrorAttr(err))
+			}
+		}
+		if !sleepUntil(ctx, began.Add(pruneInterval)) {
+			return
+		}
+	}
+}
+
+func (s *service) prune(ctx context.Context) error {
+	names, err := s.to.List(ctx)
+	if err != nil || len(names) == 0 { // An empty location is normal until the first backup succeeds.
+		return err
+	}
+	pruned, err := s.to.Thin(ctx, s.policy, time.Now())
+	if err != nil {
+		return err
+	}
+	for _, spared := range pruned.Spared {
+		s.log.Info("expired backup kept", "backup", spared.Name, "reason", spared.Reason)
+	}
+	s.log.Info("backups pruned", "deleted", len(pruned.Backups), "freed_bytes", pruned.Bytes)
+	return nil
+}
+
+// verify reads all backups, and logs the damaged ones. It fails only if it cannot finish.
+func (s *service) verify(ctx context.Context) error {
+	entries, err := s.to.Entries(ctx)
+	if err != nil {
+		return err
+	}
+	entries, err = s.to.Verify(ctx, entries, func(uint64) {})
+	if err != nil {
+		return err
+	}
+	intact := 0
+	for _, e := range entries {
+		switch {
+		case e.Err == nil:
+			intact++
+		case archive.IsDamage(e.Err), fault.KindOf(e.Err) == fault.Unimplemented:
+			s.log.Error("backup cannot be restored", "backup", e.Name, "error", e.Err.Error())
+		default:
+			return e.Err
+		}
+	}
+	s.log.Info("backups verified", "intact", intact, "unusable", len(entries)-intact)
+	return nil
+}
+
+// sleepUntil waits until the given time. It returns false if ctx ends first.
+func sleepUntil(ctx context.Context, t time.Time) bool {
+	select {
+	case <-time.After(time.Until(t)):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
