@@ -9,12 +9,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
@@ -70,19 +67,8 @@ func (c *cluster) count(n int) {
 
 // run runs a command line, and returns its error output if it failed.
 func (c *cluster) run(t *testing.T, args ...string) (failure string) {
-	node := clienttest.Start()
-	defer node.Stop()
 	var said strings.Builder
-	a := &cli.App{Out: io.Discard, Err: &said,
-		Dial: func(ctx context.Context, o client.Options) (*client.Client, error) {
-			o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(),
-				grpc.WithChainUnaryInterceptor(c.answer))
-			return client.Open(ctx, o)
-		}}
-	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}
-	root.AddCommand(NewCommand(a), NewRestoreCommand(a))
-	a.Flags(root)
-	if a.Run(t.Context(), root, append(args, "--endpoints=a:1")) != 0 {
+	if execute(t.Context(), &cli.App{Out: io.Discard, Err: &said}, c.answer, args...) != 0 {
 		return "failed: " + said.String()
 	}
 	return ""

@@ -7,12 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
@@ -25,8 +22,6 @@ type backupSource struct {
 
 // backup runs almanac backup, and returns its output and its exit code.
 func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr string, code int) {
-	node := clienttest.Start()
-	defer node.Stop()
 	respond := func(
 		_ context.Context, _ string, _, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption,
 	) error {
@@ -37,15 +32,7 @@ func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr strin
 	}
 	var out, errOut strings.Builder
 	a := &cli.App{In: strings.NewReader(s.typed), Terminal: s.typed != "", Out: &out, Err: &errOut}
-	a.Dial = func(ctx context.Context, o client.Options) (*client.Client, error) {
-		o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": node}.DialOption(),
-			grpc.WithChainUnaryInterceptor(respond))
-		return client.Open(ctx, o)
-	}
-	root := &cobra.Command{Use: "almanac", SilenceErrors: true, SilenceUsage: true}
-	root.AddCommand(NewCommand(a))
-	a.Flags(root)
-	code = a.Run(t.Context(), root, append([]string{"backup", "--endpoints=a:1"}, args...))
+	code = execute(t.Context(), a, respond, append([]string{"backup"}, args...)...)
 	return out.String(), errOut.String(), code
 }
 
