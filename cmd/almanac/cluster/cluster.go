@@ -86,7 +86,7 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	case ms == 0:
 		r.Num("last_backup_ms", 0).As("last backup", "none")
 	default:
-		r.Num("last_backup_ms", ms).As("last backup", cli.ClockText(ms, time.Local))
+		r.Num("last_backup_ms", ms).As("last backup", lastBackupText(ms, time.Now()))
 	}
 	addUpgrade(r, s.GetUpgrade())
 	n := s.GetNode()
