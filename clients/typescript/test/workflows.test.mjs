@@ -49,18 +49,25 @@ describe("a workflow", { concurrency: true }, () => {
   test("repeats an uncaught failure when it is retried, and continues the other branches", async (t) => {
     const { start, log, logStep } = fixture(t, node.client);
     let failures = 0;
+    const ended = deferred();
+    // The first three steps share an entry, and the last one finishes after the function's end.
+    const run = async (name) => {
+      if (name === "b" && failures++ < 2) throw new GiveUp("broken");
+      if (name === "d") await ended.promise;
+      log.push(name);
+    };
     const branch = async (flow, name) => {
-      await flow.step(name, async () =>
-        name === "b" && failures++ < 2 ? raise(new GiveUp("broken")) : log.push(name),
-      );
+      await flow.step(name, () => run(name));
       await logStep(flow, `${name}2`);
       return name;
     };
-    const handle = await start((flow) => Promise.all(["a", "b", "c"].map((name) => branch(flow, name))));
+    const handle = await start((flow) =>
+      Promise.all([..."abcd"].map((name) => branch(flow, name))).finally(ended.resolve),
+    );
     await retryDead(handle, /broken \(in step "b"\)/);
     await retryDead(handle, /broken \(in step "b"\)/);
     await handle.result();
-    assert.deepEqual(log.sort(), ["a", "a2", "b", "b2", "c", "c2"]);
+    assert.deepEqual(log.sort(), ["a", "a2", "b", "b2", "c", "c2", "d", "d2"]);
   });
 
   test("keeps a compensated failure when it is retried", async (t) => {
