@@ -1,6 +1,7 @@
 """Workflows for asyncio. Their private event loop depends on the version of Python."""
 
 import asyncio
+import gc
 import sys
 from contextlib import suppress
 from contextvars import ContextVar
@@ -222,3 +223,17 @@ def test_step_that_the_time_limit_interrupts_can_be_compensated(start):
             return error.type, error.message
 
     assert order.result(TIMEOUT) == ["TimeoutError", 'the job exceeded its time limit of 0.3 s (in step "ship")']
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_loop_that_catches_everything_is_still_suspended(start, until):
+    @start
+    async def stubborn(flow):
+        while True:
+            with suppress(BaseException):
+                return (await flow.receive("end")).name
+
+    until(lambda: stubborn.info().status == "snoozed")
+    stubborn.send_signal("end")
+    assert stubborn.result(TIMEOUT) == "end"
+    gc.collect()  # Closing the abandoned coroutine must not hang either.

@@ -24,7 +24,7 @@ TASKS = {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
                 "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
-                "shop.workflows.audit": {"cron": "0 0 0 1 1 * 2090"},
+                "shop.workflows.audit": {"cron": "@yearly"},
             },
         },
     },

@@ -46,7 +46,7 @@ class AsyncJob(Job):
         keyspace: str,
         lease: HeldJob,
         lose: Callable[["AsyncJob"], object],
-        is_stopping: Callable[[], bool],
+        is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(lease.topic, lease.group, lease.delivery)
         self._session = session
