@@ -134,16 +134,13 @@ class Attempt:
         calls = self._children.open_calls(published=True)
         for call in calls:
             await self._children.cancel(call)
-        if checks := [call.check_at for call in calls if not self._children.finished(call)]:
+        if checks := [call.next_check for call in calls if not self._children.finished(call)]:
             await self.record.store_calls()
             self.record.suspend(min(*checks, self.record.now_ms + _MAX_CANCEL_CHECK_MS))
         await self.record.store_outcomes([Outcome(cancel=True, end=self.record.now_ms)])
 
     async def _store_first_wait(self) -> bool:
-        for call in self._children.open_calls(published=True):
-            # Children may have ended before the wait that would otherwise win.
-            if call.check_at <= self.record.now_ms or self._first_wait():
-                await self._children.check(call)
+        await self._check_children()
         first = self._first_wait()
         if not first:
             return False
@@ -152,6 +149,16 @@ class Attempt:
         else:
             await self.record.store_outcomes([first.outcome])
         return True
+
+    async def _check_children(self) -> None:
+        calls = self._children.open_calls(published=True)
+        for call in calls:
+            if call.next_check <= self.record.now_ms:
+                await self._children.check(call)
+        first = self._first_wait() if calls else None
+        for call in calls:
+            if first and call.last_check < first.time:  # Its children may have ended before that wait.
+                await self._children.check(call)
 
     def _first_wait(self) -> Finished | None:
         finished = []
@@ -182,7 +189,7 @@ class Attempt:
 
     def _wake_times(self) -> list[int]:
         timers = [call.until for call in self.replay.open.values() if call.until]
-        return timers + [call.check_at for call in self._children.open_calls(published=True)]
+        return timers + [call.next_check for call in self._children.open_calls(published=True)]
 
     def _next_read_ms(self) -> int:
         """Only a read can end a timer, so one is also due at the end of each."""

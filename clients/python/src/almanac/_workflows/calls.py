@@ -103,7 +103,8 @@ class ChildrenCall(Call):
     queue: ChildQueue | None  # None without children
     events: list[NewEvent]
     hashes: list[str]
-    check_at: int = 0
+    last_check: int = 0
+    next_check: int = 0
 
 
 Runner = Callable[[StepCall, Any], Awaitable[bytes]]

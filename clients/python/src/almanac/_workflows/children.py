@@ -117,7 +117,8 @@ class Children:
 
     def _plan_check(self, call: ChildrenCall) -> None:
         now = self._record.now_ms
-        call.check_at = now + children.pause_ms(now - call.at)
+        call.last_check = now
+        call.next_check = now + children.pause_ms(now - call.at)
 
 
 def outcomes_of(call: ChildrenCall, replay: Replay) -> list[Any]:
