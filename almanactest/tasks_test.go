@@ -471,3 +471,16 @@ func TestServeAppliesNoOverlapToAnExistingRule(t *testing.T) {
 	plain := client.NewTask[int, int](mail, "plain", client.TaskOptions{NoOverlap: true})
 	wantError(t, errorOf(plain.Enqueue(k.ctx, k.c, 0)), "needs a cron rule")
 }
+
+func TestChildOfATaskNamesItsParent(t *testing.T) {
+	k := startTasks(t)
+	parent := client.NewTask[int, int](mail, "parent", client.TaskOptions{})
+	k.serve(parent.Handler(func(ctx context.Context, _ int) (int, error) {
+		results, err := double.RunAll(ctx, "a", []int{0})
+		return len(results), err
+	}), double.Handler(func(ctx context.Context, _ int) (int, error) {
+		equal(t, fmt.Sprintf("%s", client.EventOf(ctx).Headers), "[{task double} {almanac-parent mail/p/k}]")
+		return 0, nil
+	}))
+	k.wantResult(k.enqueue(parent.Using(client.EnqueueOptions{ID: "p", Key: "k"}), 0), 1)
+}
