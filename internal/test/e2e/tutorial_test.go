@@ -21,6 +21,8 @@ import (
 var (
 	// tutorialStep matches a block of commands, and the block of output that may follow it.
 	tutorialStep = regexp.MustCompile("(?s)```sh\n(.*?)```(?:\n\n```text\n(.*?)```)?")
+	// tutorialPrograms matches the section that TestTutorialPrograms in internal/test/clients runs.
+	tutorialPrograms = regexp.MustCompile("(?s)\n## Write a task and a workflow\n.*?\n## ")
 	// varyingOutput matches an event's place and due time, a revision, and a delivery's lateness.
 	varyingOutput = regexp.MustCompile(`/\d+ \d+-\d+ due \S+ \S+ \S+ UTC|\d{18}|\+\d\S*`)
 )
@@ -34,7 +36,7 @@ func TestTutorial(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	text, addresses := string(page), freeAddresses(t, 9)
+	text, addresses := tutorialPrograms.ReplaceAllString(string(page), ""), freeAddresses(t, 9)
 	for i, address := range addresses {
 		text = strings.ReplaceAll(text, fmt.Sprintf("127.0.0.1:74%d%d", i/3, i%3), address)
 	}
