@@ -40,6 +40,9 @@ contacts the listed nodes and joins their cluster. If those nodes have no cluste
 waits until you run "almanac init". A node that already has data ignores --join and rejoins its
 previous cluster.
 
+Recovery: start the nodes that replace a lost cluster with --for-restore. The new cluster then
+rejects applications as unavailable until "almanac restore" has ended.
+
 TLS: a node that is reachable from other machines uses TLS by default. If you do not pass
 --certs, the node keeps its certificates in the subdirectory "certs" of its data directory.
 

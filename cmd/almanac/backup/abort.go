@@ -15,8 +15,20 @@ import (
 // The command is slow because it deletes keyspaces and topics one by one.
 const abortTimeout = 10 * time.Minute
 
-// abortRestores discards the data of all unfinished restores.
-func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
+// abortRestores discards the data of all unfinished restores, and ends the cluster's wait for one.
+func abortRestores(ctx context.Context, a *cli.App, c *client.Client, confirmed bool) error {
+	status, err := clusterStatus(ctx, c)
+	if err != nil {
+		return err
+	}
+	awaited := status.GetAwaitsRestore()
+	action := "aborting all unfinished restores"
+	if awaited {
+		action = "opening the cluster to applications without a restore"
+	}
+	if err := a.Confirm(confirmed, false, action); err != nil {
+		return err
+	}
 	ctx, cancel := a.ExtendTimeout(ctx, abortTimeout)
 	defer cancel()
 	response, err := c.Backups.Load(ctx, &almanacv1.BackupsLoadRequest{Abort: true})
@@ -35,7 +47,9 @@ func abortRestores(ctx context.Context, a *cli.App, c *client.Client) error {
 		}
 		list = append(list, (&cli.Record{}).Str("kind", kind).Str("discarded", o.GetKeyspace()+o.GetTopic()))
 	}
-	if len(list) == 0 {
+	if awaited {
+		fmt.Fprintln(a.Err, "the cluster no longer waits for a restore, and now serves applications")
+	} else if len(list) == 0 {
 		fmt.Fprintln(a.Err, "there is no unfinished restore")
 	}
 	return a.List(list)

@@ -198,8 +198,11 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 	if same, err := w.sameCluster(ctx); same && k.existing == k.owner.ID || err != nil {
 		return err
 	}
-	for _, err := range w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
-		return err // err is nil if the scan found a key, which shows that the keyspace is not empty
+	if !w.awaited { // a cluster that waits for a restore has no keys, and rejects the scan
+		found := w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true})
+		for _, err := range found {
+			return err // err is nil if the scan found a key, which shows that the keyspace is not empty
+		}
 	}
 	problem := fmt.Sprintf("topic %q has event guards (delivery conditions) on keyspace %q, which is empty in this "+
 		"cluster; the guards may therefore deliver or skip the wrong events", topic.Name, name)

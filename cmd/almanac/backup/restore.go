@@ -53,6 +53,10 @@ backup.
 Consumer groups are paused after the restore. Otherwise they would immediately receive events
 that they may already have processed since the backup was taken.
 
+To replace a lost cluster, start the new nodes with --for-restore. They reject applications until
+a restore has ended, or until you run "almanac restore --abort". Such a cluster also accepts a
+backup from the future, if you confirm that its time will stay ahead of its clocks.
+
 If a restore is interrupted, you have three options:
   - To continue it, run the same command with --resume.
   - To start over, run the same command without --resume.
@@ -74,10 +78,9 @@ almanac restore --abort`,
 				}
 				return r.run(cmd.Context(), a, from)
 			}
-			if err := a.Confirm(r.yes, false, "aborting all unfinished restores"); err != nil {
-				return err
-			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return abortRestores(cmd.Context(), a, c) })
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				return abortRestores(cmd.Context(), a, c, r.yes)
+			})
 		},
 	}
 	r.backup.addFlags(cmd)
@@ -95,7 +98,7 @@ almanac restore --abort`,
 	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check that the restore would work, without changing anything")
 	cmd.Flags().BoolVar(&r.abort, "abort", false,
-		"discard the data of all unfinished restores. Omit FROM with this flag")
+		"discard the data of all unfinished restores, and end the wait of --for-restore. Omit FROM with this flag")
 	cli.YesFlag(cmd, &r.yes)
 	return withKeyFlag(cmd)
 }
@@ -142,11 +145,17 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 			app: a, client: c, from: from, backup: m, targets: targets,
 			users: r.users, resume: r.resume, noThrottle: r.noThrottle, confirmed: r.yes, meter: cli.NewMeter(a),
 		}
+		if err := w.inspectCluster(ctx); err != nil {
+			return err
+		}
 		if err := w.check(ctx, r.dry); err != nil {
 			return err
 		}
 		if len(r.keyspaces)+len(r.topics) == 0 {
 			w.warnOmitted()
+		}
+		if err := w.confirmAdvance(r.yes || r.dry); err != nil {
+			return err
 		}
 		if err := w.confirmErasure(r.yes || r.dry); err != nil {
 			return err

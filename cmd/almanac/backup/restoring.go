@@ -31,6 +31,10 @@ type restoreRun struct {
 	noThrottle bool
 	// confirmed is true if the user passed --yes.
 	confirmed bool
+	// awaited is true if the cluster waits for a restore.
+	awaited bool
+	// advanceTime is true if the restore moves the cluster's time forward to that of the backup.
+	advanceTime bool
 
 	keyspaces map[uint64]*guardedKeyspace // keyspaces named in event guards, indexed by their ID in the backup
 
@@ -59,6 +63,7 @@ const (
 func (w *restoreRun) step(targets ...*almanacv1.BackupTarget) *almanacv1.BackupsLoadRequest {
 	return &almanacv1.BackupsLoadRequest{
 		Revision: w.backup.Revision, ClusterId: w.backup.Cluster, Resume: w.resume, Targets: targets,
+		AdvanceTime: w.advanceTime,
 	}
 }
 
@@ -276,6 +281,9 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 	}
 	if len(list) == 0 {
 		return nil
+	}
+	if w.awaited {
+		w.app.Note("the cluster now serves applications; to start their work, run `almanac group resume --all`")
 	}
 	return w.app.List(list)
 }

@@ -98,6 +98,9 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	}
 	r.Num("heap_bytes", int64(n.GetHeapBytes())).As("heap", cli.ByteCount(n.GetHeapBytes()))
 	r.Num("disk_bytes", int64(n.GetDiskBytes())).As("on disk", cli.ByteCount(n.GetDiskBytes()))
+	if s.GetAwaitsRestore() {
+		r.Flag("awaits_restore", true)
+	}
 	r.Texts("problems", s.GetProblems(), "; ")
 	if len(s.GetProblems()) == 0 {
 		r.Shown("none")

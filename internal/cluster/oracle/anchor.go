@@ -298,8 +298,8 @@ func (o *Oracle) correct(us int64) {
 	o.step(-ahead)
 }
 
-// Jump moves the oracle's clock forward to `ms` at once, unless it is already there. The voters'
-// wall clocks must have made the same jump.
+// Jump moves the oracle's clock forward to `ms` at once, unless it is already there. Unless the
+// voters' wall clocks have made the same jump, the next sampling round finds the oracle ahead.
 func (o *Oracle) Jump(ms int64, now clock.Mono) {
 	o.observe(now)
 	if o.time.raiseTo(ms, o.now) > 0 {

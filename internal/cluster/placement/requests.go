@@ -153,6 +153,9 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 		return t.owners.changeAccess(r, req.ChangeAccess)
 	case req.OpenRestored != nil:
 		return t.owners.openRestored(r, req.OpenRestored.Owners)
+	case req.AdvanceTimeMS != 0:
+		t.opts.Store.JumpOracle(req.AdvanceTimeMS, func(err error) { r.respond(&wire.PlacementReply{}, err) })
+		return nil
 	case req.Fits != nil:
 		return t.owners.fits(r, req.Fits)
 	case req.Register != nil:

@@ -7,7 +7,7 @@ import (
 
 // Jump tells a leader on a development node that the cluster's time has jumped to ToMS. The oracle
 // follows, and the leader of a topic's range starts the work that has become due. The sender
-// repeats the item until that work is done.
+// repeats the item until that work is done. A restore from the future sends it to the oracle alone.
 type Jump struct {
 	ToMS int64
 	Done func(Upcoming, error) // must not block

@@ -7,6 +7,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
+// JumpOracle moves the oracle forward to the time `ms`, if this node runs it. The callback must not
+// block.
+func (s *Store) JumpOracle(ms int64, done func(error)) {
+	s.Submit(base.SystemRange, &replica.Jump{ToMS: ms, Done: func(_ replica.Upcoming, err error) { done(err) }})
+}
+
 // Jump moves the oracle of a development node to the time `ms`, and wakes the timers of its topics'
 // ranges. It returns the earliest times of all those ranges. The node's wall clock must have made
 // the same jump.

@@ -89,6 +89,8 @@ type Timeline interface {
 
 // Backups reports the timestamp of the last successful backup, which is 0 if there is none.
 type Backups interface {
+	// AwaitsRestore reports whether the cluster rejects applications until a restore has ended.
+	AwaitsRestore(ctx context.Context) bool
 	LastSuccess(ctx context.Context) (base.Timestamp, error)
 }
 

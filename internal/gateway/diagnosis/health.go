@@ -90,6 +90,11 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 		}
 		problems = slices.Concat(problems, found.summarize(resp), placementReply.Problems, s.oldLocks(ctx, found.Nodes))
 	}
+	resp.AwaitsRestore = s.Backups.AwaitsRestore(ctx)
+	if resp.AwaitsRestore {
+		problems = append(problems, wire.Problem{Text: "the cluster waits for a restore, and rejects applications; " +
+			"run almanac restore LOCATION --users, or end the wait with almanac restore --abort"})
+	}
 	problems = append(problems, s.nodeProblems(ctx, found)...)
 	for _, p := range problems {
 		if p.Text = strings.ToValidUTF8(p.Text, "\uFFFD"); p.Advice {

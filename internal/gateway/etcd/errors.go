@@ -31,6 +31,9 @@ func StatusOf(ctx context.Context, err error) error {
 	if errors.Is(err, context.DeadlineExceeded) { // the server's own timeout; see withTimeout
 		return rpctypes.ErrGRPCTimeout
 	}
+	if errors.Is(err, auth.ErrAwaitsRestore) { // "no leader" would mislead, and end the client's watches
+		return unavailable(err)
+	}
 	f := fault.As(err)
 	// Use etcd's own errors here. An etcd client that has a password recognizes them, logs in and
 	// retries.

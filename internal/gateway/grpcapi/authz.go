@@ -285,6 +285,9 @@ func tooDeep() error {
 
 // authorize authorizes one call on a KV stream by the rule of the equivalent unary method.
 func (s *kvServer) authorize(ctx context.Context, method string, request any) error {
+	if err := s.authorizer.CheckRestored(ctx); err != nil {
+		return err
+	}
 	return s.authorizer.Authorize(ctx, method, Methods[method].Rule, request)
 }
 

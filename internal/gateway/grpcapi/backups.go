@@ -122,6 +122,7 @@ func (s *backupsServer) Load(
 			return nil, s.status(err)
 		}
 		targets[i].SameCluster = r.ClusterId == s.cluster.String()
+		targets[i].AdvanceTime = r.AdvanceTime
 	}
 	var err error
 	if len(r.Users)+len(r.Roles) > 0 {

@@ -149,6 +149,7 @@ type Backups interface {
 	Load(ctx context.Context, t *backups.Target, records []byte, resumes bool) error
 	Open(ctx context.Context, targets []backups.Target) error
 	Abort(ctx context.Context) ([]backups.Owner, error)
+	AwaitsRestore(ctx context.Context) bool
 }
 
 // Topics is the part of Events that creates, looks up, changes and deletes topics.

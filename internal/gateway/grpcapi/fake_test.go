@@ -568,6 +568,8 @@ func (finalized) Delay(context.Context) (allocator.Setting, error) {
 // noBackups stands for a cluster that has never been backed up.
 type noBackups struct{ Backups }
 
+func (noBackups) AwaitsRestore(context.Context) bool { return false }
+
 func (noBackups) LastSuccess(context.Context) (base.Timestamp, error) { return 0, nil }
 
 func (*routes) ResolveRevision(_ context.Context, n base.Timestamp, _ base.Span) (base.Timestamp, error) {

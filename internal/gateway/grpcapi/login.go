@@ -209,6 +209,11 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 	if err != nil {
 		return "", err
 	}
+	if snapshot.Users[user] == nil { // a restore may be about to create the user
+		if err := s.authorizer.CheckRestored(ctx); err != nil {
+			return "", err
+		}
+	}
 	by := loginSource{user: user}
 	if p, ok := peer.FromContext(ctx); ok {
 		by.host, _, _ = net.SplitHostPort(p.Addr.String())

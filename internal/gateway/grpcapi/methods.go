@@ -112,7 +112,7 @@ var Methods = auth.Methods{
 	almanacv1.Backups_End_FullMethodName:   auth.Recorded(needsAdmin, "id", "node_ids", "saved_revision", "interval_ms"),
 	almanacv1.Backups_Load_FullMethodName: auth.Recorded(needsAdmin,
 		"revision", "open", "resume", "check", "abort", "cluster_id", "targets.name", "targets.id",
-		"targets.restore", "targets.revision", "targets.owner.keyspace", "targets.owner.topic"),
+		"targets.restore", "targets.revision", "targets.owner.keyspace", "targets.owner.topic", "advance_time"),
 	almanacv1.Cluster_Init_FullMethodName:           auth.Recorded(needsAdmin, "expect"),
 	almanacv1.Cluster_Join_FullMethodName:           auth.Recorded(needsAdmin, "peers"),
 	almanacv1.Cluster_Split_FullMethodName:          auth.Recorded(needsAdmin, "keyspace", "key", "topic", "partition"),

@@ -36,6 +36,9 @@ func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
 func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for _, d := range []grpc.ServiceDesc{
 		almanacv1.KV_ServiceDesc, almanacv1.Events_ServiceDesc, almanacv1.Keyspaces_ServiceDesc,
+		almanacv1.Transactions_ServiceDesc, almanacv1.Groups_ServiceDesc, almanacv1.DeadLetters_ServiceDesc,
+		almanacv1.Jobs_ServiceDesc, almanacv1.Records_ServiceDesc, almanacv1.Schedules_ServiceDesc,
+		almanacv1.Backups_ServiceDesc, almanacv1.Access_ServiceDesc,
 	} {
 		rejecting := grpc.ServiceDesc{ServiceName: d.ServiceName, HandlerType: (*any)(nil), Metadata: d.Metadata}
 		for _, m := range d.Methods {

@@ -40,6 +40,8 @@ type Options struct {
 	Audit *audit.Log
 	// RateLimited is called for each request that a user's rate limit rejects. It may be nil.
 	RateLimited func()
+	// AwaitsRestore reports whether the cluster waits for a restore. It may be nil.
+	AwaitsRestore func(context.Context) bool
 }
 
 // Authorizer authenticates and authorizes calls. It is safe for concurrent use.

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -77,13 +78,23 @@ func (r *Registrar) describe(method string) Method {
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
 	m := r.describe(method)
+	needsRestore := !servedBeforeRestore(method)
 	return func(
 		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
 	) (any, error) {
 		return handle(service, ctx, receive,
 			func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 				authorized := func(ctx context.Context, request any) (any, error) {
+					if needsRestore {
+						if err := r.Authorizer.CheckRestored(ctx); err != nil {
+							return nil, r.Status(ctx, err)
+						}
+					}
 					caller, needs, err := r.Authorizer.authorize(ctx, method, m.Rule, request)
+					if err != nil && method == almanacv1.Cluster_Level_FullMethodName {
+						// Applications make this call too, and the restore may create their users.
+						err = cmp.Or(r.Authorizer.CheckRestored(ctx), err)
+					}
 					var meter *Meter
 					if m.Metering == Counted && err == nil {
 						meter = r.Authorizer.meterOf(caller)
@@ -108,7 +119,13 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 
 func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
 	m := r.describe(method)
+	needsRestore := !servedBeforeRestore(method)
 	return func(service any, s grpc.ServerStream) error {
+		if needsRestore {
+			if err := r.Authorizer.CheckRestored(s.Context()); err != nil {
+				return r.Status(s.Context(), err)
+			}
+		}
 		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
 		err := handle(service, &stream{ServerStream: s, registrar: r, rule: m.Rule, watch: w, metering: m.Metering})

@@ -13,7 +13,7 @@ import (
 // Abort discards the data of all unfinished restores, and returns the affected keyspaces and
 // topics. It deletes the keyspaces and topics that those restores created. The default keyspace
 // cannot be deleted, so Abort only removes the partly restored data and reopens the keyspace to
-// clients.
+// clients. A cluster that waits for a restore stops waiting.
 func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -35,7 +35,7 @@ func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
 			return nil, fmt.Errorf("cannot abort the restore of %s %q: %w", o.kind(), o.Name(), err)
 		}
 	}
-	return aborted, nil
+	return aborted, b.endWait(ctx)
 }
 
 // delete deletes a keyspace or topic.

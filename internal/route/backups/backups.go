@@ -13,6 +13,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -34,12 +35,15 @@ type Options struct {
 	Events *events.Gateway
 	// Number returns 64 random bits, which identify one attempt to take a snapshot.
 	Number func() uint64
+	// AwaitsRestore is set if the cluster was waiting for a restore when this node last checked.
+	AwaitsRestore bool
 }
 
 // Backups coordinates backups and restores from one node. It is safe for concurrent use.
 type Backups struct {
-	opts Options
-	run  *router.Runtime
+	opts       Options
+	run        *router.Runtime
+	sawWaitEnd atomic.Bool
 }
 
 // New returns the backup coordinator of a node.

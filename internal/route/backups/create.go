@@ -21,6 +21,9 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err
 	}
+	if err := b.advanceTime(ctx, t); err != nil {
+		return err
+	}
 	earlier, err := b.prepare(ctx, t, resumes)
 	if err != nil {
 		return err

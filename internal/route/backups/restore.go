@@ -178,6 +178,8 @@ type Target struct {
 	// SameCluster is set if the backup was taken from this cluster. The IDs in the backup are then
 	// valid in this cluster too.
 	SameCluster bool
+	// AdvanceTime accepts a backup from the future, and moves the cluster's time forward to it.
+	AdvanceTime bool
 
 	// Complete is set by Backups.Check if an earlier restore has already finished this target.
 	Complete bool
@@ -280,6 +282,8 @@ func (t *Target) interimName() string {
 	return name + catalogue.InterimSuffix
 }
 
+const forRestoreRemedy = "start new nodes with empty data directories and --for-restore, and restore there"
+
 // Check returns an error if the target cannot be restored.
 //
 // When continuing an interrupted restore, set `resumes`. Check then also accepts a target that is
@@ -287,6 +291,17 @@ func (t *Target) interimName() string {
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
+	}
+	if b.AwaitsRestore(ctx) {
+		// A new cluster reaches its feature level a moment after it has been formed.
+		err := b.opts.Router.AwaitLevel(ctx, command.RestoreWaitLevel, "clusters that wait for a restore")
+		if err != nil {
+			return err
+		}
+	} else if t.AdvanceTime {
+		// The events of applications would fall due early.
+		return fault.New(fault.Invalid, "only a cluster that waits for a restore can advance its time").
+			WithRemedy(forRestoreRemedy)
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
 	// Each range in the backup records its own current time, which can be slightly later than the
@@ -320,13 +335,13 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 			"topic %q has a group that requires feature level %d, but the cluster has level %d",
 			t.Owner.Name(), command.FlowLevel, b.opts.Store.Level()).
 			WithRemedy("%s", command.LevelRemedy(command.FlowLevel))
-	case now.Millis() <= from.Millis()+maxClockLeadMS:
+	case now.Millis() <= from.Millis()+maxClockLeadMS && !t.AdvanceTime:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
 			"the backup was taken at revision %d, which is %v ahead of this cluster's current revision %d",
 			from, early.Round(time.Second), now).
-			WithRemedy(
-				"correct the nodes' clocks if they are behind; otherwise wait, or restore an earlier backup")
+			WithRemedy("correct the nodes' clocks if they are behind; otherwise wait, restore an earlier backup, or " +
+				forRestoreRemedy)
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
 	if err := b.choosePlacement(ctx, t); err != nil {
@@ -361,6 +376,10 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 	case c.origin.Source != t.origin().Source:
 		if resumes {
 			problem += ", and was not restored from this " + o.kind() + " of this backup"
+		}
+		if !t.SameCluster {
+			otherName += "; if this cluster replaces a lost one, an application has used it before the restore, so " +
+				"back up any new data that you need, " + forRestoreRemedy
 		}
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).WithRemedy("%s", otherName)
 	case o.Topic == nil && c.modified() && !b.unchangedSince(ctx, o, c.origin.Opened):
@@ -484,6 +503,9 @@ func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err
 		if err == nil {
 			err = timeline.EditGuard(f, suffix, r.Value, func(g []byte, _ bool) { mvcc.MoveGuard(g, t.keyspaceFor) })
 		}
+		if err == nil && f == keys.FamilyGroup {
+			r.Value, err = timeline.FenceDeliveries(r.Value)
+		}
 		wanted = t.keepsGroup(timeline.GroupOf(f, suffix, r.Value))
 	} else {
 		r.Logical = keys.User(base.KeyspaceID(t.ID), keys.UserKey(logical))
@@ -526,7 +548,7 @@ func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 
 // Open completes the restore and makes the targets available to clients. First it lets the targets'
 // ranges serve requests. Then it renames the targets from their temporary names to their final
-// names.
+// names, and ends the wait of a cluster that was formed for a restore.
 func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	open := &wire.OpenRestored{}
 	for i := range targets {
@@ -536,8 +558,10 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 		}
 		open.Owners = append(open.Owners, t.restored(b.opts.Store.Level()))
 	}
-	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{OpenRestored: open})
-	return err
+	if _, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{OpenRestored: open}); err != nil {
+		return err
+	}
+	return b.endWait(ctx)
 }
 
 // openRanges lets the ranges of a target serve requests.

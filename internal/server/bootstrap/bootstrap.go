@@ -170,6 +170,7 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 	}
 	nodes := make([]base.NodeDescriptor, len(founders))
 	responded := 0
+	forRestore := f.self.FormsForRestore
 	for i, addr := range founders {
 		nodes[i] = base.NodeDescriptor{Peer: addr}
 		if addr == f.address() {
@@ -189,6 +190,7 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 				addr, rep.Cluster).WithRemedy("wait a moment, then run `almanac cluster status`")
 		}
 		nodes[i] = rep.Node
+		forRestore = forRestore || rep.ForRestore
 		responded++
 	}
 	if responded <= len(founders)/2 {
@@ -198,7 +200,7 @@ func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity
 	if err != nil {
 		return nil, err
 	}
-	if err := f.self.join(&membership{Node: 1, Bootstrap: b, Closed: f.self.FormsWithAccessControl}); err != nil {
+	if err := f.self.form(b, forRestore); err != nil {
 		return nil, err
 	}
 	return f.self.Identity(), nil
@@ -231,8 +233,7 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 		wg.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 			defer cancel()
-			_, errs[i] = call[struct{}](ctx, f.dial, n.Peer, "Offer",
-				membership{Node: n.Node, Bootstrap: id.Bootstrap, Known: f.known(), Closed: id.FormedWithAccessControl})
+			_, errs[i] = call[struct{}](ctx, f.dial, n.Peer, "Offer", id.membership(n.Node, f.known()))
 		})
 	}
 	wg.Wait()
@@ -256,7 +257,7 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 // describe returns this node's descriptor. If the node has joined a cluster, the response also has
 // the cluster ID and the descriptor of the system range.
 func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, error) {
-	d := &describeReply{Node: f.self.Descriptor()}
+	d := &describeReply{Node: f.self.Descriptor(), ForRestore: f.self.FormsForRestore}
 	if id := f.self.Identity(); id != nil {
 		d.Cluster, d.System = id.Bootstrap.Cluster, id.System
 	}
@@ -327,12 +328,7 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }
 	if i := slices.IndexFunc(id.Bootstrap.Nodes, founder); i >= 0 {
-		return &membership{
-			Node:      id.Bootstrap.Nodes[i].Node,
-			Bootstrap: id.Bootstrap,
-			Known:     m.Directory.List(),
-			Closed:    id.FormedWithAccessControl,
-		}, nil
+		return id.membership(id.Bootstrap.Nodes[i].Node, m.Directory.List()), nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
@@ -340,5 +336,5 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	if err != nil {
 		return nil, err
 	}
-	return &membership{Node: node, Bootstrap: id.Bootstrap, Known: nodes, Closed: id.FormedWithAccessControl}, nil
+	return id.membership(node, nodes), nil
 }

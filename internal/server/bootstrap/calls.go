@@ -24,6 +24,8 @@ type describeReply struct {
 	Node    base.NodeDescriptor  `json:"node"` // the ID is 0 until the node has joined
 	Cluster base.ClusterID       `json:"cluster"`
 	System  base.RangeDescriptor `json:"system"` // the system range, as far as the node knows
+	// ForRestore is set if the node was started with --for-restore.
+	ForRestore bool `json:"for_restore,omitempty"`
 }
 
 // initRequest asks a node to form the cluster.
@@ -50,6 +52,8 @@ type membership struct {
 	Bootstrap catalogue.Bootstrap   `json:"bootstrap"`
 	Known     []base.NodeDescriptor `json:"known"`
 	Closed    bool                  `json:"closed,omitempty"` // the cluster was formed with access control enabled
+	// AwaitsRestore is set unless the sender knows that the cluster does not wait for a restore.
+	AwaitsRestore bool `json:"awaits_restore,omitempty"`
 }
 
 // envelope wraps either a response or an error. Sending an error in the message body preserves its

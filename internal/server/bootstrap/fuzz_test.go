@@ -17,6 +17,7 @@ func FuzzDecodeIdentity(f *testing.F) {
 	f.Add((&Identity{Node: 1, Bootstrap: boot, Founded: true, Known: boot.Nodes}).Encode())
 	for _, closed := range []bool{false, true} { // access was on since then, and it was switched off
 		f.Add((&Identity{Node: 1, Bootstrap: boot, AccessControl: closed, FormedWithAccessControl: true}).Encode())
+		f.Add((&Identity{Node: 1, Bootstrap: boot, AccessControl: closed, AwaitsRestore: true}).Encode())
 	}
 	f.Fuzz(func(t *testing.T, record []byte) {
 		id, err := decodeIdentity(record)

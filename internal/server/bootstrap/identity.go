@@ -34,6 +34,9 @@ type Identity struct {
 	AccessControl bool
 	// FormedWithAccessControl is set if the cluster was formed with access control enabled.
 	FormedWithAccessControl bool
+	// AwaitsRestore is set in a cluster that was formed for a restore, until this node has learned
+	// that the wait has ended.
+	AwaitsRestore bool
 }
 
 // incarnation identifies the process run that wrote this Identity. Each start of the node has a
@@ -112,15 +115,28 @@ func (id *Identity) Encode() []byte {
 	b = binary.AppendUvarint(binary.AppendUvarint(b, id.Directory), id.Starts)
 	b = codec.AppendBool(catalogue.AppendBootstrap(b, &id.Bootstrap), id.Founded)
 	b = codec.AppendRange(codec.AppendList(b, id.Known, codec.AppendNode), &id.System)
-	// Write the access control flags only if they are set. Releases below feature level
-	// command.AccessLevel cannot read a record that contains these flags.
-	if id.AccessControl || id.FormedWithAccessControl {
-		b = codec.AppendBool(b, id.AccessControl)
+	// Omit the trailing flags that are not set, because earlier releases cannot read them.
+	flags := id.optionalFlags()
+	for len(flags) > 0 && !*flags[len(flags)-1] {
+		flags = flags[:len(flags)-1]
 	}
-	if id.FormedWithAccessControl {
-		b = codec.AppendBool(b, true)
+	for _, flag := range flags {
+		b = codec.AppendBool(b, *flag)
 	}
 	return b
+}
+
+// optionalFlags returns the fields that end the record, in the order of their encoding.
+func (id *Identity) optionalFlags() []*bool {
+	return []*bool{&id.AccessControl, &id.FormedWithAccessControl, &id.AwaitsRestore}
+}
+
+// membership returns the message that makes another node a member of this node's cluster.
+func (id *Identity) membership(node base.NodeID, known []base.NodeDescriptor) *membership {
+	return &membership{
+		Node: node, Bootstrap: id.Bootstrap, Known: known, Closed: id.FormedWithAccessControl,
+		AwaitsRestore: id.AwaitsRestore,
+	}
 }
 
 func decodeIdentity(record []byte) (*Identity, error) {
@@ -132,7 +148,7 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	catalogue.ReadBootstrap(&r, &id.Bootstrap)
 	id.Founded, id.Known = r.Bool(), codec.List(&r, codec.MinNode, (*codec.Reader).Node)
 	r.Range(&id.System)
-	for _, flag := range [...]*bool{&id.AccessControl, &id.FormedWithAccessControl} {
+	for _, flag := range id.optionalFlags() {
 		if r.Len() > 0 {
 			if *flag = r.Bool(); r.Len() == 0 && !*flag {
 				r.Fail("the record's last optional flag is false and should have been omitted")

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Self holds a node's own addresses. Once the node has joined a cluster, Self also holds and
@@ -23,6 +24,8 @@ type Self struct {
 	// FormsWithAccessControl applies if this node forms a new cluster. If it is set, that cluster
 	// starts with access control enabled.
 	FormsWithAccessControl bool
+	// FormsForRestore makes a new cluster wait for a restore, if this node is one of its founders.
+	FormsForRestore bool
 
 	saving sync.Mutex // held while the identity is written
 
@@ -106,13 +109,19 @@ func (s *Self) FormAlone() error {
 	if err != nil {
 		return err
 	}
-	return s.join(&membership{Node: 1, Bootstrap: b, Closed: s.FormsWithAccessControl})
+	return s.form(b, s.FormsForRestore)
+}
+
+// form makes the node the first member of a new cluster.
+func (s *Self) form(b catalogue.Bootstrap, forRestore bool) error {
+	return s.join(&membership{Node: 1, Bootstrap: b, Closed: s.FormsWithAccessControl, AwaitsRestore: forRestore})
 }
 
 // join makes the node one of the initial members of a new cluster.
 func (s *Self) join(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.AccessControl, id.FormedWithAccessControl = m.Closed, m.Closed
+	id.AwaitsRestore = m.AwaitsRestore
 	return s.adopt(id)
 }
 
@@ -122,6 +131,7 @@ func (s *Self) join(m *membership) error {
 func (s *Self) joinLater(m *membership) error {
 	id := newIdentity(m.Node, s.advertised.Instance, m.Bootstrap, m.Known)
 	id.AccessControl, id.FormedWithAccessControl = true, m.Closed
+	id.AwaitsRestore = m.AwaitsRestore
 	return s.adopt(id)
 }
 
@@ -153,6 +163,16 @@ func (s *Self) SetAccessControl(on bool) error {
 		return nil
 	}
 	next.AccessControl = on
+	return s.adopt(&next)
+}
+
+// EndRestoreWait records durably that the cluster does not wait for a restore.
+func (s *Self) EndRestoreWait() error {
+	next := *s.Identity()
+	if !next.AwaitsRestore {
+		return nil
+	}
+	next.AwaitsRestore = false
 	return s.adopt(&next)
 }
 

@@ -55,6 +55,8 @@ func Flags(f *pflag.FlagSet) {
 	f.String("advertise-peer", "", "address at which other nodes reach this node, if it differs from --peer")
 	f.StringSlice("join", nil, "comma-separated peer addresses (see --peer) of nodes in the cluster to join. For a "+
 		"new cluster, list all of its nodes. dns:NAME:PORT or dns://SERVER:PORT/NAME:PORT finds them by DNS")
+	f.Bool("for-restore", false, "make a new cluster reject applications and backups as unavailable until a restore "+
+		"has ended. The flag has no effect on a cluster that already exists")
 	f.String("peer-transport", "tcp", "transport for messages to other nodes: tcp, grpc or http")
 	f.String("locality", "",
 		"location of the node, such as region=eu,zone=a. List up to 4 labels, from broadest to narrowest")
@@ -227,6 +229,7 @@ func build(k *koanf.Koanf) (*Config, error) {
 			Memory:          s.bytes("memory"),
 			Certs:           s.path("certs"),
 			Insecure:        setting(s, "insecure", strconv.ParseBool, "use true or false"),
+			ForRestore:      setting(s, "for-restore", strconv.ParseBool, "use true or false"),
 			Audit:           s.path("audit"),
 			PushAllow:       s.networks("push-allow", list(k, "push-allow")),
 			MaxClockOffset:  s.duration("max-clock-offset"),

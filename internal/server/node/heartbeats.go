@@ -114,6 +114,11 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		if err := h.node.stores.dir.Finalize(level); err != nil { // the next heartbeat retries
 			h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
 		}
+		if h.backups.WaitEnded() {
+			if err := h.node.self.EndRestoreWait(); err != nil {
+				return err
+			}
+		}
 		return h.node.self.Remember(h.directory.List(), &system)
 	})
 	if err := errors.Join(err, saveErr); err != nil {

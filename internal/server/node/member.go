@@ -150,18 +150,20 @@ func newMember(n *Node) (m *member, err error) {
 	})
 	m.backups = backups.New(backups.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
+		AwaitsRestore: id.AwaitsRestore,
 	})
 	m.upgrades = upgrade.New(upgrade.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Logger: n.opts.Logger, Convert: n.stores.dir.Finalize,
 	})
 	m.authorizer = auth.New(auth.Options{
-		Mono:        m.clock.Mono,
-		OracleMS:    func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
-		Validity:    wire.PermissionsValidity * 9 / 10,
-		Closed:      id.AccessControl,
-		Encrypted:   n.tls != nil,
-		Audit:       n.audit.log,
-		RateLimited: func() { n.listener.Busy(observe.UserRate) },
+		Mono:          m.clock.Mono,
+		OracleMS:      func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
+		Validity:      wire.PermissionsValidity * 9 / 10,
+		Closed:        id.AccessControl,
+		Encrypted:     n.tls != nil,
+		Audit:         n.audit.log,
+		RateLimited:   func() { n.listener.Busy(observe.UserRate) },
+		AwaitsRestore: m.backups.AwaitsRestore,
 	})
 	m.scrubber = newScrubber(m)
 	m.stats = newStatsServer(m)
@@ -220,6 +222,7 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	n.work.Go(func() { m.upgrades.Run(ctx) })
+	n.work.Go(func() { m.followRestoreWait(ctx) })
 	m.watchRefill(ctx) // It comes first, so that no verification can pass before it.
 	n.work.Go(func() { m.scrub(ctx) })
 	if n.opts.OwnsProcess && n.opts.Development == nil {

@@ -138,6 +138,7 @@ func (n *Node) open() (err error) {
 	// If TLS is mandatory, a new cluster starts with access control enabled. This locks no one out,
 	// because the user root can authenticate with a certificate.
 	n.self.FormsWithAccessControl = o.encrypts() && !o.Insecure
+	n.self.FormsForRestore = o.ForRestore
 	n.stores = stores{
 		self: n.self, memory: n.memory, adjust: o.Storage, logger: o.Logger, listener: n.listener, fail: n.failure.set,
 		dial: sync.OnceValues(func() (bootstrap.Dial, error) {

@@ -27,6 +27,7 @@ type Options struct {
 	Advertise     string            // client address to advertise; default: Listen
 	AdvertisePeer string            // peer address to advertise; default: Peer
 	Join          []string          // the nodes to form or join a cluster with; see bootstrap.ParseJoin
+	ForRestore    bool              // a cluster that this node founds waits for a restore
 	PeerTransport transport.Carrier // protocol for messages to other nodes; default: TCP
 	Locality      base.Locality
 	Memory        int64 // memory budget of the process, in bytes

@@ -127,3 +127,7 @@ func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.
 	}
 	return successors
 }
+
+// RestoreWaitEndedSpan returns the span of the record whose existence shows that a cluster that was
+// formed for a restore no longer waits for it. Gateways write it.
+func RestoreWaitEndedSpan() base.Span { return base.PointSpan(systemKey("restore-wait-ended")) }

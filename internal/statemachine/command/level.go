@@ -185,6 +185,9 @@ const NoOverlapLevel = 7
 // BackupIntervalLevel is the feature level that introduced catalogue.LastBackup.IntervalMS.
 const BackupIntervalLevel = 7
 
+// RestoreWaitLevel is the feature level that introduced clusters that wait for a restore.
+const RestoreWaitLevel = 7
+
 // EndedJobsLevel is the feature level from which leaders name the jobs that have ended.
 const EndedJobsLevel = 7
 

@@ -25,6 +25,21 @@ func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bo
 	return base.GroupID(n), tombstone
 }
 
+// restoreGenerations exceeds the number of times that a group is reset after a backup.
+const restoreGenerations = 1 << 12
+
+// FenceDeliveries returns the record of a group with a new generation. A worker can outlive the
+// cluster that the backup came from. Its acks and steps may then depend on writes that the backup
+// lacks, so the restored group must ignore them.
+func FenceDeliveries(value []byte) ([]byte, error) {
+	g, err := decodeGroup(base.PartitionID{}, 0, value)
+	if err != nil {
+		return nil, err
+	}
+	g.Generation += restoreGenerations
+	return appendGroup(nil, &g), nil
+}
+
 // EditGuard lets the caller modify the guard (the condition on keys) of an event inside a record.
 // The record can be an event, a dead letter or a retry entry. If the event has a guard, EditGuard
 // passes the guard's bytes to the callback `edit`. Those bytes alias `value`, so the callback
