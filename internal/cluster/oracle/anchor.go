@@ -103,8 +103,8 @@ type round struct {
 	open   bool
 	since  clock.Mono
 	next   clock.Mono // when the next sampling round starts
-	// maxDelay is the longest response time in the last sampling round. Network delay makes clock
-	// samples stale, so the median may be behind the voters' actual clocks by up to this much.
+	// maxDelay is the longest response time in the last successful round. Network delay makes
+	// clock samples stale, so the median may be behind the voters' actual clocks by up to this much.
 	maxDelay time.Duration
 }
 
@@ -203,16 +203,17 @@ func (s *sample) estimate(now clock.Mono) int64 {
 // responded.
 func (r *round) median(now clock.Mono) (us int64, ok bool) {
 	var estimates []int64
-	r.maxDelay = 0
+	var maxDelay time.Duration
 	for i := range r.clocks {
 		if s := &r.clocks[i]; s.responded {
 			estimates = append(estimates, s.estimate(now))
-			r.maxDelay = max(r.maxDelay, s.at.Sub(r.since))
+			maxDelay = max(maxDelay, s.at.Sub(r.since))
 		}
 	}
 	if !r.majority(len(estimates)) {
 		return 0, false
 	}
+	r.maxDelay = maxDelay
 	slices.Sort(estimates)
 	us = estimates[(len(estimates)-1)/2]
 	for i := range r.clocks {

@@ -29,6 +29,9 @@ import (
 // number of distinct timestamps in one millisecond.
 const MaxBatch = 1 << base.LogicalBits
 
+// DefaultMaxClockOffset is the default of Options.MaxClockOffsetMS.
+const DefaultMaxClockOffset = 500 * time.Millisecond
+
 // Options are the settings of an Oracle. Zero fields get their defaults. Election must be the
 // same on all nodes.
 type Options struct {
@@ -58,7 +61,7 @@ type Options struct {
 
 func (o *Options) setDefaults() {
 	if o.MaxClockOffsetMS == 0 {
-		o.MaxClockOffsetMS = 500
+		o.MaxClockOffsetMS = DefaultMaxClockOffset.Milliseconds()
 	}
 	if o.Election == 0 {
 		o.Election = time.Second

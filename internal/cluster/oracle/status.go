@@ -143,6 +143,16 @@ type Status struct {
 	Latest  base.Timestamp // see Oracle.Latest
 	Clocks  []VoterClock   // sorted by node ID
 	Counted Counters
+
+	at          clock.Mono
+	sampleDelay time.Duration
+}
+
+// MedianClock returns bounds on the median of the voters' wall clocks at the given time, in Unix
+// milliseconds. The oracle must have set its time.
+func (s *Status) MedianClock(now clock.Mono) (earliestMS, latestMS int64) {
+	earliestMS = s.TimeMS + (now.Sub(s.at) - s.Ahead).Milliseconds()
+	return earliestMS, earliestMS + s.sampleDelay.Milliseconds()
 }
 
 // Status returns the current state. The slices belong to the caller.
@@ -152,6 +162,7 @@ func (o *Oracle) Status(now clock.Mono) Status {
 	if o.anchored {
 		_, corrected := o.time.elapsed(o.now)
 		s.TimeMS, s.Ahead = o.time.ms(o.now), o.time.offset-corrected
+		s.at, s.sampleDelay = o.now, o.round.maxDelay
 	}
 	if o.ready {
 		s.Bound = o.bound

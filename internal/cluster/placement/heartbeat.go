@@ -67,6 +67,10 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	}
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
 		reply.Level = v.Level
+		if v.Level >= command.ProtobufLevel && v.Oracle != nil && v.Oracle.TimeMS != 0 {
+			earliest, latest := v.Oracle.MedianClock(t.opts.Store.Clock().Mono())
+			reply.Clock = &wire.MedianClock{EarliestMS: earliest, LatestMS: latest}
+		}
 	}
 	// Process the descriptors even if earlier heartbeats were lost. Unlike the rest of a delta
 	// heartbeat, they do not depend on earlier heartbeats.

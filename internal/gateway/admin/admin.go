@@ -52,6 +52,8 @@ type Options struct {
 	// CertificateExpiry returns when the node's certificate expires, or the zero time if the node
 	// has no certificate.
 	CertificateExpiry func() time.Time
+	// ClockError returns how far the node's wall clock is ahead, or 0 if its offset is tolerable.
+	ClockError func() time.Duration
 	// SlowRequest is the duration above which a call is logged. 0 turns that log off.
 	SlowRequest time.Duration
 }

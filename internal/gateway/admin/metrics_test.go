@@ -82,6 +82,7 @@ func exercised(m Member) *Server {
 		LogDropped:        func() uint64 { return 3 },
 		AuditLost:         func() uint64 { return 4 },
 		CertificateExpiry: func() time.Time { return time.Unix(5, 0) },
+		ClockError:        func() time.Duration { return time.Hour },
 	})
 	s.SetMember(m)
 	tl := s.TransportListener()

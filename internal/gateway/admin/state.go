@@ -111,6 +111,9 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	if s.opts.AuditLost != nil {
 		ch.put(nodeAuditLost, float64(s.opts.AuditLost()))
 	}
+	if s.opts.ClockError != nil {
+		ch.put(nodeClockError, s.opts.ClockError().Seconds())
+	}
 	if s.opts.CertificateExpiry != nil {
 		ch.put(nodeCertificate, float64(max(s.opts.CertificateExpiry().Unix(), 0)))
 	}

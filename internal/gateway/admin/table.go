@@ -102,6 +102,9 @@ var (
 		"Log lines dropped because the log output was not read fast enough.")
 	nodeAuditLost = read("almanac_audit_lines_lost_total", counter, "lines", nil,
 		"Lines that could not be written to the audit log (`--audit`).")
+	nodeClockError = read("almanac_node_clock_error_seconds", gauge, "seconds", nil,
+		"How far this node's wall clock is ahead of the median clock; negative if it is behind. It is 0 while the "+
+			"difference is within `--max-clock-offset`.")
 	nodeCertificate = read("almanac_node_certificate_end_seconds", gauge, "seconds", nil,
 		"Expiry time of the node's certificate, as a Unix time. 0 if the node does not use TLS.")
 	scrubLastSuccess = read("almanac_scrub_last_success_timestamp_seconds", gauge, "seconds", nil,

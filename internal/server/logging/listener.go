@@ -82,9 +82,18 @@ func Listener(log *slog.Logger) observe.Listener {
 					"error", c.Err)
 			})
 		},
-		Oracle: func(e observe.OracleEvent) { log.Info("oracle: "+e.Kind, oracleFields(e)...) },
+		Oracle: func(e observe.OracleEvent) {
+			if e.By.Abs() > maxRoutineOffset {
+				log.Warn("oracle: "+e.Kind, oracleFields(e)...)
+				return
+			}
+			log.Info("oracle: "+e.Kind, oracleFields(e)...)
+		},
 	}
 }
+
+// maxRoutineOffset exceeds the steps and waits of an oracle whose clocks are correct.
+const maxRoutineOffset = 5 * time.Second
 
 // oracleFields returns the log attributes for those fields of e that are set.
 func oracleFields(e observe.OracleEvent) (fields []any) {

@@ -82,6 +82,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	h.reporter.Stopping = h.stopping.Load()
 	sentAt, report := h.clock.Mono(), h.reporter.Report()
 	report.Permissions, _ = h.authorizer.Known()
+	sentMS := h.clock.WallMS()
 	reply, err := h.router.Heartbeat(ctx, report)
 	system, level := h.systemRange(), uint32(0)
 	if err == nil && reply.Expelled {
@@ -93,6 +94,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			h.node.failure.set(err)
 			return err
 		}
+		h.checkClock(sentMS, reply.Clock)
 		h.learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)
 		h.connected()

@@ -53,6 +53,8 @@ type Node struct {
 	certProblems atomic.Pointer[[]string]
 	// pollRejectedAt is when the HTTP API last had no slot for a poll or a stream.
 	pollRejectedAt atomic.Pointer[time.Time]
+	// clockErrorMS is the result of the last call of member.checkClock.
+	clockErrorMS atomic.Int64
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup
@@ -92,6 +94,7 @@ func Start(o Options) (*Node, error) {
 		LogDropped:        o.LogDropped,
 		AuditLost:         n.audit.lost,
 		CertificateExpiry: n.certificateExpiry,
+		ClockError:        n.clockError,
 		SlowRequest:       o.SlowRequest,
 	})
 	n.audit.open(o.Audit, o.Logger)

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
@@ -235,6 +236,9 @@ func (o *Options) setDefaults() {
 	}
 	if o.Now == nil {
 		o.Now = time.Now
+	}
+	if o.MaxClockOffset == 0 {
+		o.MaxClockOffset = oracle.DefaultMaxClockOffset
 	}
 	if o.ClientTimeout <= 0 {
 		o.ClientTimeout = 30 * time.Second

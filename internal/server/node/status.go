@@ -38,6 +38,7 @@ func (s status) Status() diagnosis.NodeStatus {
 // problems returns the problems that this node detects in its own state.
 func (m *member) problems() []string {
 	list := m.node.warnings(m.node.now())
+	list = append(list, m.clockProblems()...)
 	if damaged := m.store.Damaged(); len(damaged) > 0 {
 		list = append(list, diagnosis.DamagedReplicas(m.store.Node(), damaged))
 	}
