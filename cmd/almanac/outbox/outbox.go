@@ -148,7 +148,10 @@ func newAdoptCommand(a *cli.App) *cobra.Command {
 
 The command changes only the topics on which the two sides disagree. Their waiting rows may
 have been applied before. With --rows keep, the relay applies them, possibly for a second time.
-With --rows discard, they move to the table almanac.outbox_failures.`,
+With --rows discard, they move to the table almanac.outbox_failures.
+
+A restore of Almanac loses the calls that were relayed after its backup. For each such topic,
+the command prints the time of the last call that has survived.`,
 		Example: "  almanac outbox adopt --rows keep --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -170,7 +173,7 @@ With --rows discard, they move to the table almanac.outbox_failures.`,
 				}
 				var records []*cli.Record
 				for _, topic := range topics {
-					records = append(records, new(cli.Record).Str("topic", topic).Str("rows", rows))
+					records = append(records, adoptionRecord(topic, rows))
 				}
 				return a.List(records)
 			})
@@ -182,4 +185,20 @@ With --rows discard, they move to the table almanac.outbox_failures.`,
 	_ = cmd.RegisterFlagCompletionFunc("rows", // the flag exists
 		cobra.FixedCompletions([]string{"keep", "discard"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
+}
+
+func adoptionRecord(a outbox.Adoption, rows string) *cli.Record {
+	var afterMS int64
+	var text string
+	switch {
+	case !a.Lost:
+		text = "none"
+	case a.LostAfter.IsZero():
+		text = "all that were relayed"
+	default:
+		afterMS = a.LostAfter.UnixMilli()
+		text = "those relayed after " + cli.ClockText(afterMS, time.Local)
+	}
+	return new(cli.Record).Str("topic", a.Topic).Str("rows", rows).
+		Flag("lost", a.Lost).Num("lost_after_ms", afterMS).As("LOST CALLS", text)
 }

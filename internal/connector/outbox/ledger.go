@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 const (
@@ -23,6 +24,8 @@ type head struct {
 	// The receipts up to MarkedBatch were settled before MarkedAt, and expire together.
 	MarkedBatch int64     `json:"marked_batch"`
 	MarkedAt    time.Time `json:"marked_at"`
+
+	appliedAt time.Time // the time of the record's revision
 }
 
 // receipt proves that Almanac has applied a batch.
@@ -86,10 +89,12 @@ func (l ledger) receiptKey(topic string, batch int64) []byte {
 
 func (l ledger) head(ctx context.Context, topic string) (head, error) {
 	kv, err := l.kv().Get(ctx, l.headKey(topic))
-	if err != nil {
+	if err != nil || kv == nil {
 		return head{}, err
 	}
-	return decodeRecord[head](kv)
+	h, err := decodeRecord[head](kv)
+	h.appliedAt = time.UnixMilli(base.Timestamp(kv.ModRevision).Millis())
+	return h, err
 }
 
 // receiptAfter returns the receipt that directly follows a position, or nil if there is none.

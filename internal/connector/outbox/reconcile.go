@@ -1,10 +1,13 @@
 package outbox
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -16,6 +19,7 @@ import (
 type disagreement struct {
 	topic         string
 	settled, head position
+	appliedAt     time.Time // of the head
 }
 
 func (d *disagreement) Error() string {
@@ -55,7 +59,7 @@ func (r *Relay) reconcile(ctx context.Context, l ledger, topic string) (head, er
 			continue
 		}
 		// Look twice, because the receipt may have been settled and pruned between the reads.
-		found := disagreement{topic: topic, settled: settled, head: h.Position}
+		found := disagreement{topic: topic, settled: settled, head: h.Position, appliedAt: h.appliedAt}
 		if found == suspected {
 			return head{}, &found
 		}
@@ -91,17 +95,32 @@ func (r *Relay) disagreements(ctx context.Context) ([]*disagreement, error) {
 	return found, nil
 }
 
+// Adoption describes a topic that Adopt has changed.
+type Adoption struct {
+	Topic string
+	// Lost is set if Almanac lacks batches whose rows have left the outbox.
+	Lost bool
+	// LostAfter is then the time at which the last batch that Almanac has was applied. It is zero
+	// if Almanac has no batch of the topic.
+	LostAfter time.Time
+}
+
 // Adopt makes PostgreSQL accept Almanac's history of each topic on which they disagree, and returns
 // those topics. If discard is set, their waiting rows move to the table of failures. Adopt does
 // nothing without a disagreement, so it is safe to repeat.
-func (r *Relay) Adopt(ctx context.Context, discard bool) (topics []string, err error) {
+func (r *Relay) Adopt(ctx context.Context, discard bool) ([]Adoption, error) {
 	found, err := r.disagreements(ctx)
 	if err != nil {
 		return nil, err
 	}
+	adopted := make(map[string]Adoption)
 	if discard && len(found) > 0 {
-		if topics, err = r.discardIfCloned(ctx); err != nil {
+		topics, err := r.discardIfCloned(ctx)
+		if err != nil {
 			return nil, err
+		}
+		for _, topic := range topics {
+			adopted[topic] = Adoption{Topic: topic}
 		}
 	}
 	for _, d := range found {
@@ -114,10 +133,10 @@ func (r *Relay) Adopt(ctx context.Context, discard bool) (topics []string, err e
 		if err := r.db.reposition(ctx, d.topic, d.settled, d.head); err != nil {
 			return nil, err
 		}
-		topics = append(topics, d.topic)
+		adopted[d.topic] = Adoption{Topic: d.topic, Lost: d.settled.Batch > d.head.Batch, LostAfter: d.appliedAt}
 	}
-	slices.Sort(topics)
-	return slices.Compact(topics), nil
+	byTopic := func(a, b Adoption) int { return cmp.Compare(a.Topic, b.Topic) }
+	return slices.SortedFunc(maps.Values(adopted), byTopic), nil
 }
 
 // discardIfCloned discards the rows of all topics if Almanac has never seen this outbox, and

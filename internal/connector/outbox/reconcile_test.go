@@ -24,12 +24,17 @@ func (f *fixture) relayJob(payload string) {
 	f.drain("jobs")
 }
 
-func (f *fixture) adopt(discard bool, want ...string) {
+func (f *fixture) adopt(discard bool, want ...string) []Adoption {
 	f.t.Helper()
-	topics, err := f.relay.Adopt(f.ctx, discard)
+	adopted, err := f.relay.Adopt(f.ctx, discard)
+	var topics []string
+	for _, a := range adopted {
+		topics = append(topics, a.Topic)
+	}
 	if err != nil || !slices.Equal(topics, want) {
 		f.t.Fatalf("adopted %q, want %q: %v", topics, want, err)
 	}
+	return adopted
 }
 
 func (f *fixture) advanceRelay(d time.Duration) {
@@ -61,7 +66,9 @@ func TestRelayStopsAfterOldRestoreOfPostgres(t *testing.T) {
 	f.wantPayloads("agrees")
 
 	f.exec("SELECT almanac.publish('jobs', '') FROM generate_series(1, 10000)")
-	f.adopt(true, "jobs")
+	if f.adopt(true, "jobs")[0].Lost {
+		t.Error("calls are reported as lost, although Almanac has all batches")
+	}
 	f.await("SELECT count(*)::text FROM almanac.outbox_failures", "10001")
 	f.exec("SELECT almanac.publish('jobs', 'e')")
 	f.adopt(true)
