@@ -59,7 +59,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		all := new(PlacementRequest)
 		fuzztest.Fill(all, slices.Concat(level4, level5, flow)...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
-			if one := new(PlacementRequest); field.Name != "Of" && !slices.Contains(level4, name+"."+field.Name) {
+			if one := new(PlacementRequest); field.Name != "Of" && !value.IsZero() {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
 				encodings[name+"."+field.Name] = encode(levels[0], one)
 			}
