@@ -104,7 +104,7 @@ type round struct {
 	since  clock.Mono
 	next   clock.Mono // when the next sampling round starts
 	// maxDelay is the longest response time in the last successful round. Network delay makes
-	// clock samples stale, so the median may be behind the voters' actual clocks by up to this much.
+	// clock samples stale, so the median may be behind the voters' clocks by up to this much.
 	maxDelay time.Duration
 }
 

@@ -12,7 +12,7 @@ import (
 
 // A cluster that is formed for a restore rejects applications, which would otherwise create the
 // keyspaces and topics that the restore needs to create. Each node learns of the wait together with
-// its identity, and therefore before its first request. A catalogue record ends the wait permanently.
+// its identity, and therefore before its first request. A catalogue record ends the wait.
 
 // waitReadTimeout limits the read of that record.
 const waitReadTimeout = 2 * time.Second
