@@ -229,7 +229,7 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 func groupOverview(name groupName, b timeline.Backlog) *almanacv1.GroupOverview {
 	return &almanacv1.GroupOverview{
 		Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead,
-		LastDeadMs: b.LastDeadMS, ReadySinceMs: b.ReadyMS,
+		LastDeadMs: b.LastDeadMS, ReadySinceMs: b.ReadyMS, Failed: b.Retrying - b.Unfailed,
 	}
 }
 
@@ -242,7 +242,7 @@ func failingGroups(lags map[groupName]timeline.Backlog) (groups []*almanacv1.Gro
 		}
 	}
 	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
-		return cmp.Or(cmp.Compare(b.LastDeadMs, a.LastDeadMs), cmp.Compare(b.Retrying, a.Retrying),
+		return cmp.Or(cmp.Compare(b.LastDeadMs, a.LastDeadMs), cmp.Compare(b.Failed, a.Failed),
 			cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
 	})
 	return groups[:min(MaxOverviewGroups, len(groups))]

@@ -477,6 +477,9 @@ func TestOverviewListsOnlyGroupsWithFailures(t *testing.T) {
 				len(o.FailingGroups) != step.failingGroups {
 				return fmt.Errorf("the topics are %v, and the failing groups are %v", o.Topics, o.FailingGroups)
 			}
+			if step.failingGroups > 0 && o.FailingGroups[0].Failed != 1 {
+				t.Errorf("snoozed jobs count as failed: %v", o.FailingGroups)
+			}
 			return nil
 		})
 	}

@@ -6,12 +6,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// maxFailureProbes limits the entries of a retry list that a survey reads in search of a failure.
+// maxFailureProbes limits the entries of a retry list that a survey reads in search of failures.
 const maxFailureProbes = 256
 
-// unfailed returns the length of a group's retry list if no job in it waits because of a failure,
-// and otherwise 0. Of a long list, it checks the jobs that run next, because a backoff is usually
-// shorter than a snooze.
+// unfailed returns the length of a group's retry list, less the jobs that wait because of a failure.
+// Of a long list, it checks only the jobs that run next, because a backoff is usually shorter than
+// a snooze.
 func (p *partition) unfailed(r storage.Reader, g *Group) (uint64, error) {
 	count := uint64(g.Retrying)
 	if count == 0 {
@@ -21,9 +21,9 @@ func (p *partition) unfailed(r storage.Reader, g *Group) (uint64, error) {
 	probe := func(e Retry) bool {
 		probes++
 		if e.Failures > 0 && !e.Snoozed {
-			count = 0
+			count--
 		}
-		return count > 0 && probes < maxFailureProbes
+		return probes < maxFailureProbes
 	}
 	if !g.Indexed {
 		err := ScanRetries(r, p.id, g.Group, probe)

@@ -19,7 +19,7 @@ type Survey struct {
 type Backlog struct {
 	Lag      uint64 // number of due events that the group has not finished with, including those in the retry list
 	Retrying uint64 // number of entries in the retry list
-	Unfailed uint64 // the part of Retrying that is in partitions where no failed job was found
+	Unfailed uint64 // the part of Retrying in which the survey has found no failure
 	Dead     uint64 // number of dead letters
 	OldestMS int64  // due time of the group's oldest unfinished event; 0 if there is none
 	// LastDeadMS is when the newest of the dead letters was created, or 0 if there are none.

@@ -30,7 +30,7 @@ func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartitio
 		want.Unfailed = want.Retrying
 		for _, e := range g.retries {
 			if e.Failures > 0 && !e.Snoozed {
-				want.Unfailed = 0
+				want.Unfailed--
 			}
 		}
 		if len(g.dead) > 0 {
