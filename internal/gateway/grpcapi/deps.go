@@ -72,6 +72,7 @@ type Watches interface {
 // function EventsOf wraps a Gateway in this interface.
 type Events interface {
 	Topics
+	TopicsWithGroup(ctx context.Context, name string) ([]catalogue.Topic, error)
 
 	Publish(ctx context.Context, b events.Batch) ([]events.Published, error)
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool

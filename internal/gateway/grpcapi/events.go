@@ -134,11 +134,14 @@ func dedupWindow(ms *int64) *int64 {
 func (s *eventsServer) ListTopics(
 	ctx context.Context, r *almanacv1.ListTopicsRequest,
 ) (*almanacv1.ListTopicsResponse, error) {
-	all, err := s.events.Topics(ctx)
+	all, err := s.listedTopics(ctx, r.WithGroup)
 	if err != nil {
 		return nil, s.status(err)
 	}
 	all = filterAuthorized(ctx, s.authorizer, all, func(t *catalogue.Topic) rbac.Grant {
+		if r.WithGroup != "" { // Only a subscriber may learn the names of a topic's groups.
+			return rbac.OnTopic(rbac.Subscribe, t.Name)
+		}
 		return rbac.OnTopic(rbac.See, t.Name)
 	})
 	list, total := paginate(r, all, func(t *catalogue.Topic) string { return t.Name })
@@ -154,6 +157,13 @@ func (s *eventsServer) ListTopics(
 		resp.Topics = append(resp.Topics, topicInfo(v, &list[i]))
 	}
 	return resp, nil
+}
+
+func (s *eventsServer) listedTopics(ctx context.Context, withGroup string) ([]catalogue.Topic, error) {
+	if withGroup == "" {
+		return s.events.Topics(ctx)
+	}
+	return s.events.TopicsWithGroup(ctx, withGroup)
 }
 
 // DescribeTopic implements almanacv1.EventsServer.

@@ -2,6 +2,7 @@ package events
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -189,6 +190,22 @@ func (g *Gateway) topicGone(ctx context.Context, t *catalogue.Topic, err error) 
 // Topics returns all topics, sorted by name.
 func (g *Gateway) Topics(ctx context.Context) ([]catalogue.Topic, error) {
 	return router.Records(ctx, g.router, &catalogue.TopicTable, catalogue.TopicsSpan(), false)
+}
+
+// TopicsWithGroup returns the topics that have a group with the given name.
+func (g *Gateway) TopicsWithGroup(ctx context.Context, name string) ([]catalogue.Topic, error) {
+	groups, err := router.Records(ctx, g.router, &catalogue.GroupTable, catalogue.AllGroupsSpan(), false)
+	if err != nil {
+		return nil, err
+	}
+	hasGroup := map[base.TopicID]bool{}
+	for _, group := range groups {
+		if group.Name == name && !group.Deleted {
+			hasGroup[group.Topic] = true
+		}
+	}
+	topics, err := g.Topics(ctx)
+	return slices.DeleteFunc(topics, func(t catalogue.Topic) bool { return !hasGroup[t.ID] }), err
 }
 
 // CreateTopic creates a topic. The reply reports whether the topic is new, and describes any work
