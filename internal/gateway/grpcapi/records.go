@@ -22,6 +22,7 @@ type Records interface {
 	WriteRecords(ctx context.Context, writes []*events.RecordWrite) error
 	SendSignal(ctx context.Context, id base.RequestID, topic string, s *events.Signal) (timeline.Outcome, error)
 	ReadRecords(ctx context.Context, q *events.RecordQuery) (events.Records, error)
+	FindJobs(ctx context.Context, topic, group, id string) ([]events.Record, error)
 	StreamEndedJobs(
 		ctx context.Context, q *events.RecordQuery, memory *admission.MemoryLimiter, send func(events.Records) error,
 	) error
@@ -64,6 +65,10 @@ func (s *recordsServer) Describe(
 	ctx context.Context, r *almanacv1.RecordsDescribeRequest,
 ) (*almanacv1.RecordsDescribeResponse, error) {
 	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: r.Steps, Running: true}
+	if r.AnyOrderingKey {
+		resp, err := s.describeByID(ctx, q, r.Event)
+		return resp, s.status(err)
+	}
 	records, _, err := s.read(ctx, q, r.Event)
 	if err != nil {
 		return nil, s.status(err)
