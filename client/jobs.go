@@ -68,6 +68,7 @@ func (j *Jobs) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (*alman
 			return nil, err
 		}
 		total.Count += page.Count
+		total.Snoozed += page.Snoozed
 		total.Errors = mergeErrorGroups(append(total.Errors, page.Errors...))
 		if len(page.Token) == 0 {
 			return total, nil
@@ -99,8 +100,9 @@ func mergeErrorGroups(groups []*almanacv1.JobErrorGroup) (merged []*almanacv1.Jo
 
 // JobsChanged is the result of [Jobs.Change]. It omits a batch whose response was lost.
 type JobsChanged struct {
-	Changed uint64
-	Left    map[string]uint64 // the jobs that matched but were left alone; see [almanacv1.JobsLeft]
+	Changed    uint64
+	Cancelling uint64            // the started workflows that were asked to cancel; Changed omits them
+	Left       map[string]uint64 // the jobs that matched but were left alone; see [almanacv1.JobsLeft]
 	// StartToken is set by a dry run. As the Token of the same change, it excludes newer jobs.
 	StartToken []byte
 }
@@ -121,11 +123,12 @@ func (j *Jobs) Change(
 			total.StartToken = batch.StartToken
 		}
 		total.Changed += batch.Changed
+		total.Cancelling += batch.Cancelling
 		for _, left := range batch.Left {
 			total.Left[left.Reason] += left.Count
 		}
 		if progress != nil {
-			progress(total.Changed)
+			progress(total.Changed + total.Cancelling)
 		}
 		if len(batch.Token) == 0 {
 			return total, nil

@@ -106,6 +106,10 @@ func readEvents(
 		page, err := timeline.ReadUnfinished(snapshot, id, clockMS, req.Unfinished)
 		reply.Unfinished = &page
 		return reply, err
+	case req.Succeeded != nil:
+		page, err := timeline.ReadSucceeded(snapshot, req.Topic, req.From, req.To, req.Succeeded)
+		reply.Succeeded = &page
+		return reply, err
 	case req.DeadLetters != nil:
 		id, l := base.PartitionID{Topic: req.Topic, Partition: req.From}, req.DeadLetters
 		read := timeline.ReadDeadLetters

@@ -57,8 +57,9 @@ func (s *jobsServer) list(ctx context.Context, r *almanacv1.JobsListRequest) (*a
 	if err != nil {
 		return nil, err
 	}
-	if r.NewestFirst && !slices.Equal(q.States, []events.JobState{events.JobDead}) {
-		return nil, fault.New(fault.Invalid, "only dead jobs can be listed newest first")
+	onlyEnded := len(q.States) == 1 && (q.States[0] == events.JobDead || q.States[0] == events.JobSucceeded)
+	if r.NewestFirst && !onlyEnded {
+		return nil, fault.New(fault.Invalid, "only dead or succeeded jobs can be listed newest first")
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
@@ -146,7 +147,7 @@ func jobMessage(j *events.Job, r *almanacv1.JobsListRequest) *almanacv1.Job {
 	m := &almanacv1.Job{
 		Event: e, State: almanacv1.JobState(j.State), Attempt: j.Attempt, Failures: j.Failures, Error: j.Error,
 		SinceMs: j.SinceMS, DeadlineMs: j.DeadlineMS, Member: j.Member, NextAttemptMs: j.NextMS, Number: j.Number,
-		FailedMs: j.FailedMS,
+		FailedMs: j.FailedMS, EndedMs: j.EndedMS,
 	}
 	if j.State == events.JobDead {
 		m.DiedMs = j.FailedMS
@@ -202,7 +203,7 @@ func (s *jobsServer) Retry(ctx context.Context, r *almanacv1.JobsRetryRequest) (
 // Count implements almanacv1.JobsServer.
 func (s *jobsServer) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (*almanacv1.JobsCountResponse, error) {
 	q, err := jobQuery(r, r.Selector)
-	if err != nil {
+	if err := cmp.Or(err, rejectSucceeded(r.Selector)); err != nil {
 		return nil, s.status(err)
 	}
 	admitted := s.memory.Begin()
@@ -211,7 +212,7 @@ func (s *jobsServer) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (
 		return nil, s.status(err)
 	}
 	counts, err := s.jobs.CountJobs(ctx, q, r.ByError)
-	resp := &almanacv1.JobsCountResponse{Count: counts.Jobs, Token: jobToken(counts.Next)}
+	resp := &almanacv1.JobsCountResponse{Count: counts.Jobs, Snoozed: counts.Snoozed, Token: jobToken(counts.Next)}
 	for pattern, g := range counts.Errors {
 		resp.Errors = append(resp.Errors,
 			&almanacv1.JobErrorGroup{Pattern: pattern, Count: g.Jobs, Example: g.Example, LastFailedMs: g.LastFailedMS})
@@ -224,7 +225,7 @@ func (s *jobsServer) Change(
 	ctx context.Context, r *almanacv1.JobsChangeRequest,
 ) (*almanacv1.JobsChangeResponse, error) {
 	q, err := jobQuery(r, r.Selector)
-	if err := cmp.Or(err, checkJobChange(r)); err != nil {
+	if err := cmp.Or(err, rejectSucceeded(r.Selector), checkJobChange(r)); err != nil {
 		return nil, s.status(err)
 	}
 	admitted := s.memory.Begin()

@@ -39,7 +39,7 @@ func selectorOf(m *almanacv1.JobSelector) (s events.Selector, err error) {
 
 func jobStatesOf(list []almanacv1.JobState) (states []events.JobState, err error) {
 	for _, state := range list {
-		if state < almanacv1.JobState_JOB_STATE_RUNNING || state > almanacv1.JobState_JOB_STATE_SNOOZED {
+		if state < almanacv1.JobState_JOB_STATE_RUNNING || state > almanacv1.JobState_JOB_STATE_SUCCEEDED {
 			return nil, fault.New(fault.Invalid, "%v is not a state of a job", state)
 		}
 		if !slices.Contains(states, events.JobState(state)) {
@@ -52,7 +52,18 @@ func jobStatesOf(list []almanacv1.JobState) (states []events.JobState, err error
 	if len(states) > 1 && slices.Contains(states, events.JobRetrying) {
 		return nil, errRetrying("other states")
 	}
+	if len(states) > 1 && slices.Contains(states, events.JobSucceeded) {
+		return nil, fault.New(fault.Invalid, "the state succeeded cannot be combined with other states")
+	}
 	return states, nil
+}
+
+// rejectSucceeded validates the states of a count or a change.
+func rejectSucceeded(m *almanacv1.JobSelector) error {
+	if slices.Contains(m.GetStates(), almanacv1.JobState_JOB_STATE_SUCCEEDED) {
+		return fault.New(fault.Invalid, "succeeded jobs can be listed, but not counted or changed")
+	}
+	return nil
 }
 
 func errRetrying(with string) error {

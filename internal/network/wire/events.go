@@ -37,6 +37,8 @@ type EventRead struct {
 	Unfinished *timeline.UnfinishedQuery
 	// Records asks for jobs in the partitions [From, To). It requires timeline.RecordsLevel.
 	Records *timeline.RecordQuery
+	// Succeeded asks for jobs in the partitions [From, To). It requires command.SucceededLevel.
+	Succeeded *timeline.SucceededQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -63,6 +65,7 @@ type EventReadReply struct {
 	NextSeqs    []uint64 // one for each partition, starting with EventRead.From
 	Unfinished  *timeline.UnfinishedPage
 	Records     *timeline.RecordPage
+	Succeeded   *timeline.SucceededPage
 }
 
 func (x *EventReadReply) resetsWaitingJobs() bool {
@@ -78,7 +81,7 @@ func (x *EventRead) Scans() bool {
 		// Workers that load their steps must not queue behind the callers that await them.
 		return q.OnlyEnded && len(q.Jobs) > maxUnpacedJobs
 	}
-	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil ||
+	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil || x.Succeeded != nil ||
 		(x.Schedules != nil && x.Schedules.Limit > 0)
 }
 
@@ -103,7 +106,11 @@ func (x *EventRead) Append(b []byte) []byte {
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
 	backward := x.DeadLetters != nil && x.DeadLetters.Backward
-	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil))
+	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil,
+		x.Succeeded != nil))
+	if x.Succeeded != nil {
+		b = appendSucceededQuery(b, x.Succeeded)
+	}
 	if x.Records != nil {
 		b = appendRecordQuery(b, x.Records)
 	}
@@ -137,8 +144,11 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	var hasDeadLetters, backward, hasUnfinished, hasRecords bool
-	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords)
+	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded bool
+	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded)
+	if hasSucceeded {
+		x.Succeeded = readSucceededQuery(&d)
+	}
 	if hasRecords {
 		x.Records = readRecordQuery(&d)
 	}
@@ -188,7 +198,10 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	})
 	b = codec.AppendList(b, x.Status, appendStatus)
 	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs(),
-		x.Records != nil))
+		x.Records != nil, x.Succeeded != nil))
+	if x.Succeeded != nil {
+		b = appendSucceededPage(b, x.Succeeded)
+	}
 	if x.Records != nil {
 		b = codec.AppendList(b, x.Records.Jobs, timeline.AppendJobView)
 	}
@@ -240,8 +253,11 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords bool
-	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords)
+	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords, hasSucceeded bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords, &hasSucceeded)
+	if hasSucceeded {
+		x.Succeeded = readSucceededPage(&d)
+	}
 	if hasRecords {
 		x.Records = &timeline.RecordPage{Jobs: codec.List(&d, 13, timeline.ReadJobView)}
 	}

@@ -27,7 +27,7 @@ var level4 = []string{
 // level5 are the fields that feature level 5 and later ones added.
 var level5 = []string{
 	"EventRead.Unfinished", "EventReadReply.Unfinished", "DeadLetters.Backward", "GroupLag.Unfailed",
-	"Definition.NoOverlap", "Schedule.LastRun",
+	"Definition.NoOverlap", "Schedule.LastRun", "EventRead.Succeeded", "EventReadReply.Succeeded",
 	"AlterTopic.Protected", "AlterKeyspace.Protected", "Topic.Protected", "Keyspace.Protected",
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
@@ -87,6 +87,11 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings["JobView of a workflow"] = timeline.AppendJobView(nil,
 		&timeline.JobView{Cancelling: true, SignalCount: 300, Seed: "seed"})
 	encodings["DeadLetters.Backward"] = (&EventRead{DeadLetters: &DeadLetters{Backward: true}}).Append(nil)
+	ends, succeeded := new(timeline.SucceededQuery), new(timeline.SucceededPage)
+	fuzztest.Fill(ends)
+	fuzztest.Fill(succeeded)
+	encodings["EventRead.Succeeded"] = (&EventRead{Succeeded: ends}).Append(nil)
+	encodings["EventReadReply.Succeeded"] = (&EventReadReply{Succeeded: succeeded}).Append(nil)
 	open := new(SessionOpen)
 	fuzztest.Fill(open, "Claim.Sequence")
 	encodings["SessionOpen.ClientSilent"] = open.Append(nil)

@@ -15,9 +15,10 @@ type ErrorGroup struct {
 
 // JobCounts counts the jobs of one page.
 type JobCounts struct {
-	Jobs   uint64
-	Errors map[string]*ErrorGroup // by pattern
-	Next   *JobMark               // nil after the last page
+	Jobs    uint64
+	Snoozed uint64                 // a part of Jobs
+	Errors  map[string]*ErrorGroup // by pattern
+	Next    *JobMark               // nil after the last page
 }
 
 // CountJobs counts one page of the selected jobs, and optionally groups them by error.
@@ -28,6 +29,9 @@ func (g Groups) CountJobs(ctx context.Context, q *JobQuery, byError bool) (c Job
 			return false
 		}
 		c.Jobs++
+		if j.State == JobSnoozed {
+			c.Snoozed++
+		}
 		return true
 	})
 	return c, err

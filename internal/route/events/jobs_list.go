@@ -19,6 +19,7 @@ import (
 type Job struct {
 	wire.Job
 	State    JobState
+	EndedMS  int64  // set for a succeeded job
 	Number   uint64 // set for a dead letter
 	FailedMS int64  // when the job last failed or was dead-lettered; 0 if never or unknown
 }
@@ -33,6 +34,7 @@ const (
 	sourceUnfinished                      // the retry lists, merged with the events after the cursors
 	sourceNewestDead                      // the dead-letter queues, merged by time
 	sourceFollowers                       // like sourceUnfinished, for the first pass of a cancel
+	sourceSucceeded                       // the records, merged by their ends
 )
 
 // JobMark is the continuation token of a listing of jobs. The zero JobMark starts at the beginning.
@@ -42,7 +44,7 @@ type JobMark struct {
 	Source    JobSource
 	Partition base.Partition
 	After     base.Position // the last job that was examined, unless it was dead
-	Number    uint64        // the lowest number of the next dead letter
+	Number    uint64        // the lowest number of the next dead letter; for sourceSucceeded, see lastEnd
 	Below     []uint64      // for sourceNewestDead: each partition's remaining numbers are lower
 	EndMS     int64         // a bulk change ignores jobs that are published or die from this time on
 	Previewed bool          // EndMS is from a dry run, whose jobs the change must not exceed
@@ -62,6 +64,8 @@ type JobQuery struct {
 // miss a job that dies meanwhile.
 func (q *JobQuery) sources(level uint32) []JobSource {
 	switch {
+	case q.only(JobSucceeded):
+		return []JobSource{sourceSucceeded}
 	case q.NewestFirst && level >= timeline.WaitingLevel:
 		return []JobSource{sourceNewestDead}
 	case q.only(JobDead):
@@ -103,6 +107,8 @@ func (l *jobListing) page(ctx context.Context) (next *JobMark, err error) {
 			err = l.router.AwaitLevel(ctx, command.JobsLevel, "lists of running and retrying jobs")
 		case sourceUnfinished, sourceFollowers:
 			err = l.router.AwaitLevel(ctx, timeline.WaitingLevel, "the job states pending, ready, backoff and snoozed")
+		case sourceSucceeded:
+			err = l.router.AwaitLevel(ctx, command.SucceededLevel, "lists of succeeded jobs")
 		}
 		if err != nil {
 			return nil, err
@@ -143,8 +149,11 @@ func (l *jobListing) readSources(ctx context.Context, t *catalogue.Topic) error 
 	if l.at.Topic != t.ID || l.at.Group != group.ID || current < 0 || l.at.Partition < partitions.from {
 		return errForeignToken()
 	}
-	if l.at.Source == sourceNewestDead {
+	switch l.at.Source {
+	case sourceNewestDead:
 		return l.readNewestDead(ctx, partitions)
+	case sourceSucceeded:
+		return l.readSucceeded(ctx, t, partitions)
 	}
 	for _, source := range l.sources[current:] {
 		if source != l.at.Source {

@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// JobState is the state of an event that a group has not acked.
+// JobState is the state of an event in a group.
 type JobState uint8
 
 // These are the states of a job. They have the numbers of almanacv1.JobState, which explains them.
@@ -20,19 +20,20 @@ const (
 	JobReady
 	JobBackoff
 	JobSnoozed
+	JobSucceeded
 )
 
 // unfinishedStates are the states from which a job may still run by itself. They are disjoint.
 var unfinishedStates = []JobState{JobPending, JobReady, JobRunning, JobBackoff, JobSnoozed}
 
 func (s JobState) String() string {
-	return [...]string{"", "running", "retrying", "dead", "pending", "ready", "backoff", "snoozed"}[s]
+	return [...]string{"", "running", "retrying", "dead", "pending", "ready", "backoff", "snoozed", "succeeded"}[s]
 }
 
 // Selector selects jobs of a group. A job must match every field that is set. A selector never
 // leaves the gateway, so no node of another release can ignore a part of it.
 type Selector struct {
-	States        []JobState // JobRetrying overlaps with other states, so it must be alone
+	States        []JobState // JobRetrying and JobSucceeded must each be alone
 	Partition     *base.Partition
 	Event         timeline.Filter // its States are ignored
 	Error         *string         // the whole text of the last error

@@ -188,6 +188,9 @@ const BackupIntervalLevel = 7
 // RestoreWaitLevel is the feature level that introduced clusters that wait for a restore.
 const RestoreWaitLevel = 7
 
+// SucceededLevel is the feature level that introduced wire.EventRead.Succeeded.
+const SucceededLevel = 7
+
 // EndedJobsLevel is the feature level from which leaders name the jobs that have ended.
 const EndedJobsLevel = 7
 
