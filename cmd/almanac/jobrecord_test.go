@@ -28,15 +28,20 @@ func recordShell(t *testing.T) *shell {
 // attempt receives a job, and applies the writes to its record in order.
 func (s *shell) attempt(writes ...*almanacv1.RecordWrite) {
 	s.t.Helper()
+	s.attemptIn("g", writes...)
+}
+
+func (s *shell) attemptIn(group string, writes ...*almanacv1.RecordWrite) {
+	s.t.Helper()
 	ctx, conn := s.t.Context(), s.node().Client().Conn()
-	received, err := almanacv1.NewEventsClient(conn).Receive(ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g"})
+	received, err := almanacv1.NewEventsClient(conn).Receive(ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: group})
 	if len(received.GetEvents()) != 1 {
 		s.t.Fatalf("received %v, %v", received, err)
 	}
 	for _, w := range writes {
 		w.DeliveryId = received.Events[0].Id
 		written, err := almanacv1.NewRecordsClient(conn).Write(ctx,
-			&almanacv1.RecordsWriteRequest{Topic: "t", Group: "g", Writes: []*almanacv1.RecordWrite{w}})
+			&almanacv1.RecordsWriteRequest{Topic: "t", Group: group, Writes: []*almanacv1.RecordWrite{w}})
 		if err != nil || written.Results[0].Error != nil {
 			s.t.Fatalf("%v: %v, %v", w, written, err)
 		}
@@ -80,6 +85,7 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 
 	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
 	s.want(s.ok("event", "signal", "t", "other", "--id", "j"), "late\n")
+	s.wantOutput("event list t --group g --state succeeded", `^t/0 \S+ id=j ended .* x\n$`)
 	s.node().Advance(3 * 24 * time.Hour)
 	poll.Until(t, time.Minute, "the event's deletion", func(context.Context) string {
 		s.node().Advance(time.Minute)
@@ -89,6 +95,7 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 		return ""
 	})
 	s.wantJob("text", `status +succeeded`, `result +42`, `step +create`)
+	s.wantOutput("event list t --group g --state succeeded -o json", `"id":"j",.*"ended_ms":\d{13}`)
 }
 
 func TestEventSignalRejectsBadInput(t *testing.T) {

@@ -21,6 +21,7 @@ import (
 type bulkFlags struct {
 	selectorFlags
 	dryRun  bool
+	force   bool
 	rate    int
 	confirm func(jobs uint64) error // if set, it must approve the count of a dry run
 }
@@ -80,7 +81,7 @@ func (f *bulkFlags) change(
 		return cli.Usagef("--rate must not be negative")
 	}
 	request := &almanacv1.JobsChangeRequest{
-		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun,
+		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun, Force: f.force,
 		Rate: uint32(min(f.rate, math.MaxInt32)),
 	}
 	label := done
@@ -106,7 +107,7 @@ func (f *bulkFlags) change(
 		meter := cli.NewMeter(a)
 		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
 		meter.Clear()
-		if err != nil && (result.Changed == 0 || f.dryRun) {
+		if err != nil && (result.Changed+result.Cancelling == 0 || f.dryRun) {
 			return err
 		}
 		if err != nil {
@@ -115,8 +116,20 @@ func (f *bulkFlags) change(
 		left, leftText := describeLeft(result.Left)
 		r := (&cli.Record{}).Str("topic", topic).Str("group", f.group).Num(done, int64(result.Changed)).
 			Flag("dry_run", f.dryRun).Objects("left", "", left)
-		return errors.Join(err, a.Emit(a.Out, r, fmt.Sprintf("%d %s%s", result.Changed, label, leftText)))
+		text := fmt.Sprintf("%d %s", result.Changed, label)
+		if result.Cancelling > 0 {
+			r.Num("cancelling", int64(result.Cancelling))
+			text += "; " + cleanupText(result.Cancelling)
+		}
+		return errors.Join(err, a.Emit(a.Out, r, text+leftText))
 	})
+}
+
+func cleanupText(workflows uint64) string {
+	if workflows == 1 {
+		return "1 workflow is cleaning up (--force ends it at once)"
+	}
+	return fmt.Sprintf("%d workflows are cleaning up (--force ends them at once)", workflows)
 }
 
 // describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.

@@ -48,7 +48,11 @@ To cancel many pending events, select them with the filters --from, --to, --id-p
 it again to cancel the remaining events.
 
 To also cancel events that are due, select a consumer group's jobs with --group and --state. The
-group only selects: the events are cancelled for all groups. A running job may still finish.`,
+group only selects: the events are cancelled for all groups. A running job may still finish.
+
+A workflow that has started is asked to cancel, and is "cancelling" until a worker has run its
+cleanup. Its result is handed_out. With --force, it ends at once, and neither cleans up nor cancels
+its children.`,
 		Example: `almanac event cancel reminders --id order-17/call
 almanac event cancel reminders --id-prefix order-17/ --dry-run
 almanac event cancel reminders --group mail --state pending,ready,backoff --header release=41`,
@@ -77,6 +81,7 @@ almanac event cancel reminders --group mail --state pending,ready,backoff --head
 		"select jobs by their state in this consumer group. The cancel still affects all groups")
 	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)
 	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic, or all jobs in --state")
+	cmd.Flags().BoolVar(&f.force, "force", false, "end started workflows at once, without their cleanup")
 	trackRepeats(cmd.Flags())
 	return cmd
 }
@@ -95,13 +100,33 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 		}
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		changes, err := c.Events.Cancel(cmd.Context(), topic, ref)
+		cancel := c.Events.Cancel
+		if f.force {
+			cancel = c.Events.ForceCancel
+		}
+		changes, err := cancel(cmd.Context(), topic, ref)
 		if err != nil {
 			return err
 		}
-		f.ref.noteMissingKey(a, changes[0].Answer)
-		return a.Emit(a.Out, (&cli.Record{}).Str("answer", string(changes[0].Answer)), string(changes[0].Answer))
+		answer := changes[0].Answer
+		f.ref.noteMissingKey(a, answer)
+		r := (&cli.Record{}).Str("answer", string(answer))
+		if answer == client.AnswerHandedOut && isCancelling(cmd.Context(), c, topic, ref) {
+			r.Flag("cancelling", true)
+			a.Note("the workflow is cleaning up; to end it at once, add --force")
+		}
+		return a.Emit(a.Out, r, string(answer))
 	})
+}
+
+// isCancelling reports whether an event is known to be a workflow that has not finished its cleanup.
+func isCancelling(ctx context.Context, c *client.Client, topic string, ref client.EventRef) bool {
+	if belowLevel(ctx, c, recordsLevel) {
+		return false
+	}
+	record, err := c.Records.Describe(ctx,
+		&almanacv1.RecordsDescribeRequest{Topic: topic, Group: client.QueueGroup, Event: refMessage(ref)})
+	return err == nil && record.GetCancelling()
 }
 
 // checkSelection requires either filters or --all.
@@ -127,6 +152,10 @@ func (f *cancelFlags) cancelJobs(cmd *cobra.Command, a *cli.App, topic string) e
 }
 
 func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) error {
+	if f.force {
+		return cli.Usage(errors.New("--force is for started workflows, but only pending events are selected"),
+			"pass --id, or select jobs with --group and --state")
+	}
 	filter, _, err := f.filter(cli.ParseWhen)
 	if err != nil {
 		return err

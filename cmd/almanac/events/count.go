@@ -26,7 +26,8 @@ Large counts may be estimates, which are marked with ~. The command starts to es
 has read 200,000 events. To get exact counts, pass --exact.
 
 With --group and --state, the command counts that consumer group's jobs exactly. With --by error,
-it groups them by their last error, and ignores the numbers and IDs in its text.`,
+it groups them by their last error, and ignores the numbers and IDs in its text. It shows the
+500 most frequent errors. If there are more, their counts are lower bounds.`,
 		Example: `almanac event count reminders --by hour --to 'tomorrow 23:59'
 almanac event count reminders --group mail --state dead --by error`,
 		Args: cli.CheckArgs,

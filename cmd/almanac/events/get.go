@@ -29,7 +29,10 @@ position.
 
 If a group's job has steps, signals, progress or a result, the command also shows them, and what
 the job waits for. They can outlast the event, whose state is then "deleted". The timeline
-shortens long values; -o json prints them whole.`,
+shortens long values; -o json prints them whole.
+
+For a workflow, the timeline has a row for each call. A history that a newer client has written
+in an unknown format is shown as raw entries.`,
 		Example: "almanac event get reminders --id order-17/call",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -100,7 +103,7 @@ func printWithRecords(a *cli.App, event *cli.Record, records []jobRecord) error 
 	if a.JSON() && len(records) > 0 {
 		objects := make([]*cli.Record, len(records))
 		for i, r := range records {
-			objects[i] = r.summary().Objects("timeline", "", r.timeline())
+			objects[i] = r.summary().Flag("cancelling", r.Cancelling).Objects("timeline", "", r.timeline())
 		}
 		return a.Details(event.Objects("records", "", objects))
 	}

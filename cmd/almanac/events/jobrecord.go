@@ -12,9 +12,6 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// maxValueRunes limits the width of a value in the table of a timeline.
-const maxValueRunes = 60
-
 // jobRecord is the record of an event's job in one group.
 type jobRecord struct {
 	*almanacv1.JobRecord
@@ -53,11 +50,15 @@ func (r jobRecord) stored() bool {
 // summary returns the job's state, without its timeline.
 func (r jobRecord) summary() *cli.Record {
 	out := (&cli.Record{}).Str("group", r.group).Str("status", cli.EnumText(r.Status, "JOB_STATUS_"))
+	if r.Cancelling {
+		out.Shown("cancelling")
+	}
 	var names, texts []string
-	for _, s := range r.Steps {
-		if r.waitsFor(s) {
-			names = append(names, s.Name)
-			texts = append(texts, waitText(s))
+	rows, _ := r.rows()
+	for _, row := range rows {
+		if row.isOpenWait() && r.Status < almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
+			names = append(names, row.name)
+			texts = append(texts, row.waitText())
 		}
 	}
 	if len(names) > 0 {
@@ -96,42 +97,29 @@ func (r jobRecord) state(s *almanacv1.JobStep) almanacv1.StepState {
 	return s.State
 }
 
-func (r jobRecord) waitsFor(s *almanacv1.JobStep) bool {
-	state := r.state(s)
-	open := state == almanacv1.StepState_STEP_STATE_SLEEPING || state == almanacv1.StepState_STEP_STATE_WAITING
-	return open && r.Status < almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
-}
-
-func waitText(s *almanacv1.JobStep) string {
-	text := "signal "
-	if s.State == almanacv1.StepState_STEP_STATE_SLEEPING {
-		text = "sleep "
+// rows returns the job's steps, waits and signals, the oldest first.
+func (r jobRecord) rows() (rows []*timelineRow, isWorkflow bool) {
+	rows, isWorkflow = historyRows(r.JobRecord)
+	entries := r.Signals
+	if !isWorkflow {
+		entries = slices.Concat(r.Steps, r.Signals)
 	}
-	text += cli.Printable([]byte(s.Name))
-	if s.UntilMs != 0 {
-		text += " until " + cli.ClockText(s.UntilMs, time.Local)
-	}
-	return text
-}
-
-// timeline returns a row for each step, sleep, wait and signal, the oldest first.
-func (r jobRecord) timeline() (rows []*cli.Record) {
-	entries := slices.Concat(r.Steps, r.Signals)
-	slices.SortStableFunc(entries, func(a, b *almanacv1.JobStep) int { return cmp.Compare(a.AtMs, b.AtMs) })
 	for _, s := range entries {
-		until := "-"
-		if s.UntilMs != 0 {
-			until = cli.ClockText(s.UntilMs, time.Local)
-		}
-		rows = append(rows, (&cli.Record{}).
-			Num("at_ms", s.AtMs).As("time", cli.ClockText(s.AtMs, time.Local)).
-			Str("kind", r.kind(s)).
-			Str("name", s.Name).
-			Str("state", cli.EnumText(r.state(s), "STEP_STATE_")).
-			Num("until_ms", s.UntilMs).As("until", until).
-			Bytes("value", s.Value).Shown(shortValue(s.Value)))
+		rows = append(rows, &timelineRow{
+			kind: r.kind(s), name: s.Name, state: cli.EnumText(r.state(s), "STEP_STATE_"),
+			atMS: s.AtMs, untilMS: s.UntilMs, value: s.Value,
+		})
 	}
-	return rows
+	slices.SortStableFunc(rows, func(a, b *timelineRow) int { return cmp.Compare(a.atMS, b.atMS) })
+	return rows, isWorkflow
+}
+
+func (r jobRecord) timeline() (records []*cli.Record) {
+	rows, isWorkflow := r.rows()
+	for _, row := range rows {
+		records = append(records, row.record(isWorkflow))
+	}
+	return records
 }
 
 func (r jobRecord) kind(s *almanacv1.JobStep) string {
@@ -144,12 +132,4 @@ func (r jobRecord) kind(s *almanacv1.JobStep) string {
 		return "sleep"
 	}
 	return "wait"
-}
-
-func shortValue(value []byte) string {
-	text := []rune(cli.Printable(value))
-	if len(text) > maxValueRunes {
-		return string(text[:maxValueRunes]) + "..."
-	}
-	return cmp.Or(string(text), "-")
 }

@@ -93,12 +93,14 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 	r = (&cli.Record{}).Str("topic", topic).Num("partition", int64(e.GetPartition())).Str("position", at.String()).
 		Str("id", e.GetMessageId()).Bytes("key", e.GetOrderingKey()).Str("state", state).
 		Num("attempt", int64(j.GetAttempt())).Num("failures", int64(j.GetFailures())).Str("error", j.GetError())
-	text = fmt.Sprintf("%s/%d %s%s attempt=%d failures=%d", topic, e.GetPartition(), at,
-		idAndKeyText(e.GetMessageId(), e.GetOrderingKey()), j.GetAttempt(), j.GetFailures())
+	text = fmt.Sprintf("%s/%d %s%s", topic, e.GetPartition(), at, idAndKeyText(e.GetMessageId(), e.GetOrderingKey()))
+	if j.GetState() != almanacv1.JobState_JOB_STATE_SUCCEEDED { // Its attempts are not stored.
+		text += fmt.Sprintf(" attempt=%d failures=%d", j.GetAttempt(), j.GetFailures())
+	}
 	for _, h := range e.GetHeaders() {
 		if h.GetName() == taskHeader {
 			r.Bytes("task", h.GetValue())
-			text += " task=" + cli.Printable(h.GetValue())
+			text += taskHeaderText(h.GetValue())
 			break
 		}
 	}
@@ -124,6 +126,13 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 	case almanacv1.JobState_JOB_STATE_DEAD:
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))
+	case almanacv1.JobState_JOB_STATE_SUCCEEDED:
+		r.Num("ended_ms", j.GetEndedMs())
+		text += " ended " + cli.ClockText(j.GetEndedMs(), zone)
+	}
+	if j.GetCancelling() {
+		r.Flag("cancelling", true)
+		text += " cancelling"
 	}
 	cancelled := e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED
 	if r.Flag("cancelled", cancelled); cancelled {
@@ -152,7 +161,10 @@ Select the jobs in one of four ways:
   - By message ID: pass --id. If the event has an ordering key, also pass --key.
   - By position: pass --partition and --at-position, as printed by "almanac event list --group".
   - By the filters of "almanac dlq redrive": --partition, --number and --older-than. They select
-    only dead letters. The dead letter of a cancelled event is deleted, and is not counted.`,
+    only dead letters. The dead letter of a cancelled event is deleted, and is not counted.
+
+A selector ignores events that are published after the command starts, and does not retry a job
+twice. With exactly --state dead,backoff, the dead jobs go first, which keeps the order of each key.`,
 		Example: `almanac event retry reminders --group mail --id order-17/call
 almanac event retry reminders --group mail --state dead,backoff --key customer-17
 almanac event retry reminders --group mail --older-than 1h --rate 100`,

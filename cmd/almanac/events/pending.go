@@ -109,7 +109,7 @@ func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringArrayVar(&f.headers, "header", nil,
 		"select events that have this header, written as NAME=VALUE. If you repeat the flag, an event must have all "+
 			"the headers")
-	flags.Var(&f.task, "task", "select the jobs of the task with this name; short for --header task=NAME")
+	flags.Var(&f.task, "task", "select the jobs of the task or workflow with this name; short for --header task=NAME")
 }
 
 // filter returns the event filter that the flags describe, and the time zone that --tz selects. The
@@ -174,15 +174,19 @@ With --group, the command lists that consumer group's jobs in the given states, 
   ready     the job waits only for a member, a limit, or an earlier event with its key
   running   a member is processing the event; shows the member, the start and the ack deadline
   backoff   the job has failed; shows the time of its next attempt
-  snoozed   a member has postponed the job; shows the time of its next attempt
+  snoozed   the job sleeps, waits or was postponed; shows the time of its next attempt
   dead      the event is in the dead-letter queue; shows its number there
   retrying  the job waits for another attempt, for any reason; cannot be combined with others
+
+With --state succeeded, it lists the jobs that have succeeded, the newest first. That covers
+workflows, and jobs that have stored a result, a step or their progress.
 
 Each job also shows its task, its attempt number, its number of failures and its last error. To
 run a retrying or dead job now, use "almanac event retry".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all
-almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'`,
+almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'
+almanac event list reminders --group mail --state succeeded --limit 20`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {

@@ -17,13 +17,14 @@ import (
 
 // jobStates maps the values that --state takes together with --group.
 var jobStates = map[string]almanacv1.JobState{
-	"pending":  almanacv1.JobState_JOB_STATE_PENDING,
-	"ready":    almanacv1.JobState_JOB_STATE_READY,
-	"running":  almanacv1.JobState_JOB_STATE_RUNNING,
-	"backoff":  almanacv1.JobState_JOB_STATE_BACKOFF,
-	"snoozed":  almanacv1.JobState_JOB_STATE_SNOOZED,
-	"dead":     almanacv1.JobState_JOB_STATE_DEAD,
-	"retrying": almanacv1.JobState_JOB_STATE_RETRYING,
+	"pending":   almanacv1.JobState_JOB_STATE_PENDING,
+	"ready":     almanacv1.JobState_JOB_STATE_READY,
+	"running":   almanacv1.JobState_JOB_STATE_RUNNING,
+	"backoff":   almanacv1.JobState_JOB_STATE_BACKOFF,
+	"snoozed":   almanacv1.JobState_JOB_STATE_SNOOZED,
+	"dead":      almanacv1.JobState_JOB_STATE_DEAD,
+	"retrying":  almanacv1.JobState_JOB_STATE_RETRYING,
+	"succeeded": almanacv1.JobState_JOB_STATE_SUCCEEDED,
 }
 
 const jobStatesText = "a comma-separated list of pending, ready, running, backoff, snoozed and dead"
@@ -38,7 +39,10 @@ var (
 // completeListState offers a shell the values of --state that fit the presence of --group.
 func completeListState(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 	if cmd.Flags().Changed("group") {
-		return slices.Sorted(maps.Keys(jobStates)), cobra.ShellCompDirectiveNoFileComp
+		states := slices.DeleteFunc(slices.Sorted(maps.Keys(jobStates)), func(state string) bool {
+			return state == "succeeded" && cmd.Name() != "list"
+		})
+		return states, cobra.ShellCompDirectiveNoFileComp
 	}
 	return []string{"pending", "due", "all"}, cobra.ShellCompDirectiveNoFileComp
 }

@@ -29,7 +29,8 @@ Identify the event in one of two ways:
 
 The command fails if there is no such event. Otherwise, it prints one of these results:
   sent       the signal was stored, and cannot be changed
-  duplicate  the event already has a signal with this name, which keeps its value
+  duplicate  the event already has a signal with this name, which keeps its value; a workflow
+             accepts any number of signals with one name
   late       the event was cancelled, or all groups have finished it`,
 		Example:           `almanac event signal reminders confirmed '{"plan":"pro"}' --id order-17/call`,
 		Args:              cli.CheckArgs,

@@ -1,10 +1,12 @@
 package events
 
 import (
+	"bytes"
 	"errors"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 // taskHeader is the header that has the name of a job's task.
@@ -31,8 +33,15 @@ func (f *taskFlag) Set(name string) error {
 func taskText(headers []client.Header) string {
 	for _, h := range headers {
 		if h.Name == taskHeader {
-			return " task=" + cli.Printable(h.Value)
+			return taskHeaderText(h.Value)
 		}
 	}
 	return ""
+}
+
+func taskHeaderText(value []byte) string {
+	if name, ok := bytes.CutPrefix(value, []byte(history.TaskPrefix)); ok {
+		return " workflow=" + cli.Printable(name)
+	}
+	return " task=" + cli.Printable(value)
 }
