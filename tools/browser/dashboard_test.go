@@ -160,6 +160,22 @@ func (w *window) shows(selector, text string) {
 		selector, text))
 }
 
+// refreshUntil is like shows, but triggers refreshes, because a page polls less often after a slow
+// response.
+func (w *window) refreshUntil(selector, text string) {
+	w.t.Helper()
+	w.until(fmt.Sprintf(`document.querySelector(%q).innerText.includes(%q) ||
+		!document.dispatchEvent(new Event("visibilitychange"))`, selector, text))
+}
+
+// check fails the test if a call has failed.
+func (w *window) check(_ any, err error) {
+	w.t.Helper()
+	if err != nil {
+		w.t.Fatal(err)
+	}
+}
+
 // picture saves a screenshot if ALMANAC_PICTURES names a directory.
 func (w *window) picture(name string) {
 	w.t.Helper()
@@ -287,8 +303,7 @@ func (w *window) group(api *client.Client) {
 	w.shows("#errors", "no route")
 	w.shows("#errors", "<script>alert(#)</script>")
 	w.rows(2)
-	w.press(`#list tbody tr:first-child button.plain`)
-	w.shows("#job pre", shownText)
+	w.shows("#list", shownText)
 	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
 	w.picture("letters")
 
@@ -308,7 +323,7 @@ func (w *window) group(api *client.Client) {
 	w.until(`document.activeElement.textContent === "Go back"`)
 	w.press("dialog .danger")
 	w.until(dialogClosed)
-	w.shows("#no-jobs", "has no dead letters")
+	w.shows("#no-jobs", "No job is dead")
 
 	// A reset shows a preview before it takes effect.
 	w.press("#reset")

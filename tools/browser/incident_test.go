@@ -33,31 +33,25 @@ func (w *window) pretendLevel5() {
 func TestIncident(t *testing.T) {
 	browser, c := installed(t), cluster(t)
 	w, api, ctx := open(t, browser, c.Nodes[0]), c.NewClient(client.Options{}), poll.Context(t, 3*time.Minute)
-	check := func(_ any, err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	check(api.Events.CreateTopic(ctx, "mail", client.TopicOptions{Partitions: 4}))
+	w.check(api.Events.CreateTopic(ctx, "mail", client.TopicOptions{Partitions: 4}))
 	member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "mail", Group: "send"})
-	check(member, err)
+	w.check(member, err)
 	events := make([]client.NewEvent, 1200)
 	for i := range events {
 		events[i].MessageID = fmt.Sprint("mail-", i)
 		events[i].OrderingKey = fmt.Append(nil, "customer ", i%100)
 	}
-	check(api.Events.Publish(ctx, "mail", events...))
+	w.check(api.Events.Publish(ctx, "mail", events...))
 	for i := range events {
 		e, err := member.Next(ctx)
-		check(e, err)
+		w.check(e, err)
 		text := "mailbox does not exist"
 		if i >= 200 {
 			text = fmt.Sprintf("smtp: %s timed out after %d ms", e.MessageID, i)
 		}
-		check(nil, member.Nack(client.NackOptions{GiveUp: true, Error: text}, e))
+		w.check(nil, member.Nack(client.NackOptions{GiveUp: true, Error: text}, e))
 	}
-	check(nil, member.Close(ctx))
+	w.check(nil, member.Close(ctx))
 
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.goTo("/ui/group?topic=mail&name=send")
@@ -100,14 +94,14 @@ func TestIncident(t *testing.T) {
 	w.shows("#bulk-status", "Stopped.")
 	w.until(mayLeave)
 	retry("100000")
-	w.shows("#no-jobs", "No job matches.")
+	w.shows("#no-jobs", "matches the filters")
 
 	w.enter("#search", "")
 	w.press(`[data-tab="ready"]`)
 	w.shows("#choice", "State: ready.")
 	w.press(`[data-change="cancel"]`)
 	w.shows("dialog p", "for all groups")
-	check(api.Events.Publish(ctx, "mail", client.NewEvent{MessageID: "unconfirmed"}))
+	w.check(api.Events.Publish(ctx, "mail", client.NewEvent{MessageID: "unconfirmed"}))
 	w.press("dialog .main")
 	w.shows("#bulk-status", "Cancelled 1,000 jobs.")
 	w.press(`[data-tab="all"]`)
@@ -115,15 +109,18 @@ func TestIncident(t *testing.T) {
 
 	// Before an upgrade is finalized, one tab has all jobs that wait for another attempt.
 	member, err = api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "mail", Group: "send"})
-	check(member, err)
+	w.check(member, err)
 	e, err := member.Next(ctx)
-	check(e, err)
-	check(nil, member.Nack(client.NackOptions{Delay: time.Hour}, e))
-	check(nil, member.Close(ctx))
+	w.check(e, err)
+	w.check(nil, member.Nack(client.NackOptions{Delay: time.Hour}, e))
+	w.check(nil, member.Close(ctx))
 	w.pretendLevel5()
 	w.goTo("/ui/group?topic=mail&name=send&jobs=backoff")
 	w.shows(`#tabs [aria-pressed="true"]`, "Retrying")
 	w.shows("#list tbody", "unconfirmed")
 	w.until(`document.querySelectorAll("#tabs button:not([hidden])").length === 3`)
+	w.press("#list a")
+	w.shows("#status", "Retrying")
+	w.shows("#error", "no error reported")
 	w.checkNoBrowserErrors()
 }

@@ -30,40 +30,34 @@ func (w *window) confirm(action, title string) {
 func TestJobs(t *testing.T) {
 	browser, c := installed(t), cluster(t)
 	w, api, ctx := open(t, browser, c.Nodes[0]), c.NewClient(client.Options{}), poll.Context(t, 3*time.Minute)
-	check := func(_ any, err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	check(api.Events.CreateTopic(ctx, hostileName, client.TopicOptions{Partitions: 1}))
-	check(api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+	w.check(api.Events.CreateTopic(ctx, hostileName, client.TopicOptions{Partitions: 1}))
+	w.check(api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
 		Topic: hostileName, Group: hostileGroup, Policy: &almanacv1.GroupPolicy{
 			AckDeadlineMs: new(int64(600_000)), BackoffMs: new(int64(3_600_000)), BackoffMaxMs: new(int64(3_600_000)),
 		},
 	}))
 	member, err := api.Events.Subscribe(ctx,
 		client.SubscribeOptions{Topic: hostileName, Group: hostileGroup, Member: "<b>worker"})
-	check(member, err)
+	w.check(member, err)
 	next := func(id string) *client.Event {
 		t.Helper()
 		e, err := member.Next(ctx)
-		if check(e, err); e.MessageID != id {
+		if w.check(e, err); e.MessageID != id {
 			t.Fatalf("received %s, want %s", e.MessageID, id)
 		}
 		return e
 	}
 	for i := range 25 { // two dead jobs, and 23 retrying ones
 		id := fmt.Sprint("<b>job-", i)
-		check(api.Events.Publish(ctx, hostileName, client.NewEvent{MessageID: id, Payload: []byte(`{"to":"<b>"}`)}))
-		check(nil, member.Nack(client.NackOptions{GiveUp: i < 2, Error: hostileText}, next(id)))
+		w.check(api.Events.Publish(ctx, hostileName, client.NewEvent{MessageID: id, Payload: []byte(`{"to":"<b>"}`)}))
+		w.check(nil, member.Nack(client.NackOptions{GiveUp: i < 2, Error: hostileText}, next(id)))
 	}
-	check(nil, member.Flush(ctx))
+	w.check(nil, member.Flush(ctx))
 
 	// Three clicks lead from the front page to a dead job's error, and retry the job.
 	w.do("the window", chromedp.EmulateViewport(1280, 900))
 	w.goTo("/")
-	w.shows("#new-dead", "1 group has new dead letters")
+	w.shows("#new-dead", "jobs have died")
 	w.shows("#failing tbody", "23")
 	w.picture("now-failing")
 	w.press("#failing a")
@@ -74,15 +68,13 @@ func TestJobs(t *testing.T) {
 	next("<b>job-1")
 	w.rows(1)
 	w.confirm("purge", "Purge <b>job-0?")
-	w.shows("#no-jobs", "has no dead letters")
+	w.shows("#no-jobs", "No job is dead")
 
 	// The retrying jobs fill two pages.
 	w.press(`[data-tab="backoff"]`)
 	w.shows("#list tbody tr:first-child", "<b>job-2")
 	w.rows(20)
-	w.press("#list tbody button")
-	w.shows("#job pre", shownText)
-	w.shows("#job pre", `"to": "<b>"`)
+	w.shows("#list", shownText)
 	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
 	w.picture("jobs-retrying")
 	w.until(`{ const b = document.querySelector("#job-pages button:last-child"); b.click(); b.click(); true }`)
@@ -115,10 +107,12 @@ func TestJobs(t *testing.T) {
 	w.picture("now-failing-390")
 	w.press("#failing td.n a")
 	w.rows(20)
-	w.press("#list tbody button")
-	w.shows("#job pre", shownText)
-	w.until(`document.documentElement.scrollWidth <= innerWidth`)
-	w.picture("jobs-390")
+	w.pictures("jobs-backoff")
+	w.press("#list a")
+	w.shows("#error pre", shownText)
+	w.shows("#input pre", `"to": "<b>"`)
+	w.until(`document.querySelectorAll('main img, main script, main b').length === 0`)
+	w.pictures("job-backoff")
 	w.checkNoBrowserErrors()
-	check(nil, member.Close(ctx))
+	w.check(nil, member.Close(ctx))
 }

@@ -37,7 +37,10 @@ func (w *window) pictures(name string) {
 	for _, width := range []int64{390, 1280} {
 		w.do("the window", chromedp.EmulateViewport(width, 900))
 		w.until(`document.documentElement.scrollWidth <= innerWidth`)
-		w.picture(fmt.Sprintf("%s-%d", name, width))
+		for _, theme := range []string{"dark", "light"} {
+			w.until(fmt.Sprintf(`(document.documentElement.className = %q, true)`, theme))
+			w.picture(fmt.Sprintf("%s-%s-%d", name, theme, width))
+		}
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"html/template"
 	"net/http"
+	"net/url"
 	"path"
 	"time"
 )
@@ -37,6 +38,9 @@ var mediaTypes = map[string]string{
 func New() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /{$}", page("now"))
+	mux.HandleFunc("GET /ui/queues", page("queues"))
+	mux.HandleFunc("GET /ui/queue", page("group"))
+	mux.HandleFunc("GET /ui/job", page("job"))
 	mux.HandleFunc("GET /ui/topics", page("topics"))
 	mux.HandleFunc("GET /ui/topic", page("topic"))
 	mux.HandleFunc("GET /ui/group", page("group"))
@@ -50,7 +54,7 @@ func New() http.Handler {
 func page(name string) http.HandlerFunc {
 	t := template.Must(template.ParseFS(files, "ui/frame.html", "ui/"+name+".html"))
 	return func(w http.ResponseWriter, r *http.Request) {
-		view := struct{ Page, Theme string }{Page: name}
+		view := struct{ Page, Section, Theme string }{Page: name, Section: section(name, r.URL)}
 		if theme := r.URL.Query().Get("theme"); theme == "dark" || theme == "light" {
 			view.Theme = theme
 		}
@@ -61,6 +65,19 @@ func page(name string) http.HandlerFunc {
 		}
 		send(w, r, "text/html; charset=utf-8", b.Bytes())
 	}
+}
+
+// section returns the entry of the navigation bar to which a page belongs. A queue is a topic with
+// the group "workers", so queues and groups share their pages.
+func section(page string, u *url.URL) string {
+	query := u.Query()
+	switch {
+	case u.Path == "/ui/queue", page == "group" && query.Get("name") == "workers", page == "job" && query.Has("queue"):
+		return "queues"
+	case page == "topic", page == "group", page == "job":
+		return "topics"
+	}
+	return page
 }
 
 // file serves a script, style sheet or image. It does not serve the HTML templates.

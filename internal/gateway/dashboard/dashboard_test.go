@@ -53,6 +53,8 @@ func TestPagesHaveSecurityHeadersAndValidLinks(t *testing.T) {
 	}
 	follow("/")
 	follow("/ui/group")
+	follow("/ui/queue")
+	follow("/ui/job")
 	if len(seen) < 10 {
 		t.Errorf("only %v are linked", seen)
 	}

@@ -1,5 +1,6 @@
 // Client for the almanac.v1 API over HTTP, and the polling loop that all pages use. The dashboard
 // calls the same public API as any other program; see docs/developing/http-api.md.
+import { groupURL, queueGroup } from './links.js';
 import { login } from './login.js';
 import { $, pageURL, formatClock, el, render, now, setNow, sentence, toBase64 } from './words.js';
 
@@ -32,6 +33,12 @@ async function post(method, request, accept, timeout = 15_000) {
 
 // call makes a unary call and returns the parsed response.
 export const call = async (method, request = {}) => JSON.parse(await post(method, request, 'application/json'));
+
+// unlessMissing resolves to null if a call fails because its subject does not exist.
+export const unlessMissing = response => response.catch(e => {
+  if (e.reason === 'not_found') return null;
+  throw e;
+});
 
 let level = 0;
 
@@ -109,8 +116,8 @@ export function poll(work) {
   return run;
 }
 
-// requireFound wraps the polling function of a page that shows one topic or group. If that topic or
-// group does not exist, the page shows the error and hides the rest of its content.
+// requireFound wraps the polling function of a page that shows one topic, group or job. If that
+// does not exist, the page shows the error and hides the rest of its content.
 export const requireFound = work => async () => {
   let missing = null;
   try { await work(); } catch (e) {
@@ -121,10 +128,12 @@ export const requireFound = work => async () => {
   if (missing) render($('#about'), missing.message);
 };
 
-// The search box opens the topic with the given name. If there is no such topic, it opens the key
+// The search box opens the queue or topic with the given name. If there is none, it opens the key
 // with that name in the default keyspace.
 $('form.jump').addEventListener('submit', async e => {
   e.preventDefault();
   const name = $('#jump').value.trim(), found = await call('Events/DescribeTopic', { name }).catch(f => !['not_found', 'invalid_argument'].includes(f.reason));
-  location.href = found ? pageURL('/ui/topic', { name }) : pageURL('/ui/keys', { key: atob(toBase64(name)) });
+  const isQueue = found && await call('Groups/Describe', { topic: name, group: queueGroup }).catch(() => false);
+  if (isQueue) location.href = groupURL(name, queueGroup);
+  else location.href = found ? pageURL('/ui/topic', { name }) : pageURL('/ui/keys', { key: atob(toBase64(name)) });
 });

@@ -33,7 +33,7 @@ export function confirmAction({ title, text, fields = {}, verb, danger = false, 
   dialog.showModal();
   // In a destructive dialog, the confirm button does not get the focus, so that a stray Enter
   // cannot trigger it.
-  ($('input, select', form) ?? (danger ? dismissButton : confirmButton)).focus();
+  (danger ? dismissButton : $('input, select', form) ?? confirmButton).focus();
 }
 
 let toastTimer;

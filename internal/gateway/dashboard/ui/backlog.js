@@ -1,7 +1,7 @@
 // The backlog of a consumer group: its jobs that could run now. The lag and the oldest due time of
 // Groups/Describe also cover the retry list, in which a job may be snoozed for months.
 import { call, hasLevel, lastOverview } from './api.js';
-import { now } from './words.js';
+import { int, now } from './words.js';
 
 // jobStatesLevel is the feature level from which a node tells ready jobs from snoozed ones.
 export const jobStatesLevel = 6;
@@ -34,3 +34,28 @@ export async function backlogOf(topic, group, partitions) {
   const count = Math.max(+(counted.count ?? 0), more ? atLeast : 0);
   return { count, more, since: count || more ? since : 0 };
 }
+
+// countStates returns { count, more, estimated } for each state of a group's jobs. It scans for at most
+// a second, and sets `more` where that has left a lower bound.
+export async function countStates(topic, group, partitions, backlog) {
+  const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0);
+  const dead = { count: sum('dead') };
+  if (!await hasLevel(jobStatesLevel)) return { dead };
+  const scan = (...states) => call('Jobs/Count', { topic, group, selector: { states } });
+  const [{ counts: [pending] = [] }, running, postponed] = await Promise.all([
+    call('Events/Count', { topic }),
+    sum('inFlight') ? scan('JOB_STATE_RUNNING') : {},
+    sum('retrying') ? scan('JOB_STATE_BACKOFF', 'JOB_STATE_SNOOZED') : {},
+  ]);
+  const total = response => +(response?.count ?? 0), snoozed = +(postponed.snoozed ?? 0);
+  return {
+    pending: { count: total(pending), estimated: pending?.estimated },
+    ready: { count: Math.max(0, backlog.count - total(running)), more: backlog.more },
+    running: { count: total(running), more: !!running.token },
+    snoozed: { count: snoozed, more: !!postponed.token },
+    backoff: { count: total(postponed) - snoozed, more: !!postponed.token },
+    dead,
+  };
+}
+
+export const formatCount = c => c ? (c.estimated ? '~' : '') + int(c.count) + (c.more ? '+' : '') : '–';

@@ -1,7 +1,10 @@
 // Counts and changes of all jobs that a selector matches. Both take a series of calls.
-import { call, Failure } from './api.js';
+import { cleanupFields, isForced } from './actions.js';
+import { call, hasLevel, Failure } from './api.js';
 import { confirmAction } from './ask.js';
-import { $, render, int, plural, printable } from './words.js';
+import { queueGroup } from './links.js';
+import { workflowsLevel } from './record.js';
+import { $, render, int, plural } from './words.js';
 
 // maxErrorGroups limits the memory of a count if most errors are unique.
 const maxErrorGroups = 500;
@@ -37,9 +40,10 @@ export async function* countJobs(selection) {
 const rateField = 'Maximum jobs per second';
 
 const changes = {
-  retry: { verb: 'Retry', done: 'Retried', fields: { [rateField]: '100' }, effect: group => `${group} will receive these jobs now.` },
-  cancel: { verb: 'Cancel', done: 'Cancelled', danger: true, effect: () => 'This cancels the events for all groups of the topic. A running job may still finish. This cannot be undone.' },
-  purge: { verb: 'Purge', done: 'Purged', danger: true, effect: group => `${group} will never receive these jobs again. This cannot be undone.` },
+  retry: { verb: 'Retry', done: 'Retried', fields: { [rateField]: '100' }, effect: 'These jobs will run now.' },
+  wake: { verb: 'Wake', done: 'Woke', action: 'retry', fields: { [rateField]: '100' }, effect: 'These jobs will run now. That ends a snooze, but not a sleep or a wait for a signal.' },
+  cancel: { verb: 'Cancel', done: 'Cancelled', danger: true, effect: 'This cancels the jobs for all groups of the topic. A running job may still finish. This cannot be undone.' },
+  purge: { verb: 'Purge', done: 'Purged', danger: true, effect: 'These jobs can then no longer be retried. This cannot be undone.' },
 };
 
 const leftReasons = { backoff: 'in backoff', cancelled: 'already cancelled', changed: 'changed since the count', gone: 'finished meanwhile', retry_list_full: 'without room in the retry list' };
@@ -68,15 +72,16 @@ addEventListener('beforeunload', e => { if (active && !active.dryRun) e.preventD
 // run makes all calls of a change or its dry run, and returns the totals. If it ends early, their
 // field interruption has the reason.
 async function run(request, showProgress) {
-  const total = { changed: 0, left: new Map() };
+  const total = { changed: 0, cancelling: 0, left: new Map() };
   setActive({ dryRun: !!request.dryRun, stopped: false });
   showProgress(0);
   try {
-    for await (const { changed = 0, left = [], token, startToken } of responses('Jobs/Change', request)) {
+    for await (const { changed = 0, cancelling = 0, left = [], token, startToken } of responses('Jobs/Change', request)) {
       total.startToken = startToken;
       total.changed += +changed;
+      total.cancelling += +cancelling;
       for (const { reason, count } of left) total.left.set(reason, (total.left.get(reason) ?? 0) + +count);
-      showProgress(total.changed);
+      showProgress(total.changed + total.cancelling);
       if (active.stopped && token) return { ...total, interruption: 'Stopped.' };
     }
     return total;
@@ -94,29 +99,31 @@ async function apply(request, done, expected) {
     report(`${done} ${int(n)} of ${plural(expected, 'job')}. Keep this page open.`);
   });
   const ending = total.interruption ? ` ${total.interruption} Repeat the change for the remaining jobs.` : '';
-  report(`${done} ${plural(total.changed, 'job')}.${leftText(total)}${ending}`);
+  const cleanup = total.cancelling ? ` ${plural(total.cancelling, 'workflow is', 'workflows are')} cleaning up.` : '';
+  report(`${done} ${plural(total.changed, 'job')}.${cleanup}${leftText(total)}${ending}`);
 }
 
 // changeJobs counts the selected jobs by a dry run, asks for confirmation, and changes them. name
 // is a key of changes, and description is a sentence about the selection.
 export async function changeJobs(name, selection, description, refresh) {
-  const { verb, done, danger, fields, effect } = changes[name];
-  const request = { ...selection, action: 'JOB_ACTION_' + name.toUpperCase() };
+  const { verb, done, danger, fields, effect, action = name } = changes[name];
+  const request = { ...selection, action: 'JOB_ACTION_' + action.toUpperCase() };
   const preview = await run({ ...request, dryRun: true }, n => report(`Counting: ${plural(n, 'job')} so far.`));
   if (preview.interruption || !preview.changed) {
     report(preview.interruption ?? `There is no job to ${name}.${leftText(preview)}`);
     return;
   }
   report('');
+  const offersForce = name === 'cancel' && selection.group === queueGroup && await hasLevel(workflowsLevel).catch(() => false);
   const question = `${verb} ${plural(preview.changed, 'job')}`;
   confirmAction({
-    title: question + '?', verb: question, danger, fields,
-    text: `${description} ${effect(printable(selection.group))}${leftText(preview)}`,
+    title: question + '?', verb: question, danger, fields: offersForce ? cleanupFields : fields,
+    text: `${description} ${effect}${leftText(preview)}`,
     work(values) {
       const rate = fields && Number(values[rateField]);
       if (fields && !(Number.isInteger(rate) && rate > 0)) throw new Failure('the rate must be a whole number above 0');
       // The token leaves out the jobs that arrive or fail while the dialog is open.
-      return () => apply({ ...request, rate, token: preview.startToken }, done, preview.changed).finally(refresh);
+      return () => apply({ ...request, rate, force: isForced(values), token: preview.startToken }, done, preview.changed).finally(refresh);
     },
   });
 }

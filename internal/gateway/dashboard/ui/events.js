@@ -37,8 +37,26 @@ export const states = {
 // and position.
 export const eventName = e => e.messageId ? printable(e.messageId) : `${e.partition ?? 0}/${e.position.dueMs}-${e.position.sequence ?? 0}`;
 
-// taskName returns the name of an event's task, or '' if it has none.
-export const taskName = e => decodeBytes(e.headers?.find(h => h.name === 'task')?.value, 200);
+// headerText returns the value of an event's header, or '' if it has none.
+export const headerText = (e, name) => decodeBytes(e.headers?.find(h => h.name === name)?.value);
+
+const workflowPrefix = 'almanac.workflow/';
+
+export const isWorkflow = e => headerText(e, 'task').startsWith(workflowPrefix);
+
+// taskName returns the name of an event's task or workflow, or '' if it has none.
+export const taskName = e => headerText(e, 'task').slice(isWorkflow(e) ? workflowPrefix.length : 0);
+
+// argumentsText returns an event's payload. If that has only the positional arguments of a task, it
+// returns those without their envelope.
+export function argumentsText(e, maxBytes) {
+  const text = decodeBytes(e.payload, maxBytes);
+  const [, list] = text.match(/^\{"args":(\[.*\])(?:,"kwargs":\{\})?\}$/s) ?? [];
+  try {
+    if (taskName(e) && list) return JSON.parse(list).length > 1 ? list : list.slice(1, -1);
+  } catch { /* The payload has further fields. */ }
+  return text;
+}
 
 // prettyJSON indents compact JSON. It returns the text unchanged if it is not JSON or would not
 // survive a round trip, for example because JavaScript would round one of its numbers.

@@ -1,18 +1,20 @@
-// The page of a consumer group. It shows why delivery is blocked, if it is, the group's progress in
-// each partition, and its jobs.
+// The page of a queue or another consumer group. It shows why delivery is blocked, if it is, the jobs by
+// state, and the progress in each partition.
 import { call, hasLevel, poll, overview, requireFound, Failure } from './api.js';
 import { confirmAction } from './ask.js';
-import { backlogOf, jobStatesLevel, readySince } from './backlog.js';
+import { backlogOf, countStates, formatCount, jobStatesLevel, readySince } from './backlog.js';
 import { states } from './events.js';
 import { updateJobs } from './jobs.js';
+import { groupOfPage, link, queueGroup, receiverName } from './links.js';
 import { lineChart } from './timeline.js';
 import { $, $$, el, render, int, plural, formatClock, formatDuration, formatDate, formatTimestamp, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
 
-const parameters = new URLSearchParams(location.search), topic = parameters.get('topic') ?? '', group = parameters.get('name') ?? '';
-$('#up').href = pageURL('/ui/topics');
-$('#topic').replaceWith(topicLink(topic));
-document.title = `${printable(group)} · ${printable(topic)} · Almanac`;
-$('#name').textContent = printable(group);
+const { topic, group } = groupOfPage();
+const isQueue = group === queueGroup, title = receiverName(topic, group);
+const crumbs = isQueue ? [link(pageURL('/ui/queues'), 'Queues')] : [link(pageURL('/ui/topics'), 'Topics'), topicLink(topic)];
+render($('#crumbs'), ...crumbs.flatMap(crumb => [crumb, ' / ']));
+document.title = `${title} · ${isQueue ? 'Queues' : printable(topic)} · Almanac`;
+$('#name').textContent = title;
 
 poll(overview);
 
@@ -30,7 +32,8 @@ const loadPartitions = poll(requireFound(async () => {
   paused = !!policy.paused;
   unfinished = sum('lag');
   updateJobs({ unfinished, inFlight: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, loadPartitions);
-  render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. An event is dead-lettered after ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)}`);
+  render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. A job is dead after at most ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)} `,
+    isQueue ? link(pageURL('/ui/topic', { name: topic }), 'Timeline and schedules') : '');
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);
 
@@ -42,7 +45,7 @@ const loadPartitions = poll(requireFound(async () => {
   const problems = +described.pushUnavailableSinceMs ? [pushProblem(described)] : [];
   if (stuck.length) {
     const [description, , kind, remedy] = states[worst], colour = worst === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late';
-    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? 'The group is paused.' : sentence(description)), ` ${plural(backlog.count, 'event')}${backlog.more ? '+' : ''} ${backlog.count === 1 ? 'is' : 'are'} waiting. `, remedy)));
+    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? `The ${isQueue ? 'queue' : 'group'} is paused.` : sentence(description)), ` ${plural(backlog.count, isQueue ? 'job' : 'event')}${backlog.more ? '+' : ''} ${backlog.count === 1 ? 'is' : 'are'} waiting. `, remedy)));
   }
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems);
@@ -52,7 +55,7 @@ const loadPartitions = poll(requireFound(async () => {
     const colour = stalled(p) ? ' late' : +p.lag ? '' : ' quiet', done = +(p.cursor?.dueMs ?? 0);
     return el('tr', { 'data-id': p.partition ?? 0 },
       el('td', {}, int(p.partition ?? 0)), el('td', { class: stalled(p) ? 'late' : '' }, states[p.state]?.[0] ?? 'Unknown'), el('td', { class: 'n' + colour }, int(p.lag ?? 0) + (p.lagMore ? '+' : '')),
-      el('td', { class: 'n' + colour }, readySince(p) ? formatDuration(now() - readySince(p)) : '–'), el('td', { class: 'n wide' }, int(p.inFlight ?? 0)), el('td', { class: 'n wide' + (p.retrying ? ' late' : ' quiet') }, int(p.retrying ?? 0)),
+      el('td', { class: 'n' + colour }, readySince(p) ? formatDuration(now() - readySince(p)) : '–'), el('td', { class: 'n wide' }, int(p.inFlight ?? 0)), el('td', { class: 'n wide' + (p.retrying ? '' : ' quiet') }, int(p.retrying ?? 0)),
       el('td', { class: 'n wide' }, done ? formatTimestamp(done) : '–'));
   }));
   $('#more').hidden = partitions.length <= initialPartitions;
@@ -61,7 +64,19 @@ const loadPartitions = poll(requireFound(async () => {
   render($('#lag'), int(unfinished) + more);
   $('#lag').classList.toggle('late', stuck.length > 0);
   render($('#oldest'), describeBacklog(backlog));
+  $('#found').hidden = $('#changes').hidden = false; // The count can take a second.
+  showCounts(await countStates(topic, group, partitions, backlog));
 }));
+
+function showCounts(counts) {
+  const each = Object.values(counts);
+  const all = { count: each.reduce((n, c) => n + c.count, 0), more: each.some(c => c.more), estimated: each.some(c => c.estimated) };
+  for (const [state, count] of Object.entries({ ...counts, all })) {
+    const value = $(`[data-tab=${state}] .value`);
+    render(value, formatCount(count));
+    value.dataset.state = count.count ? state : 'none';
+  }
+}
 
 function describeBacklog({ count, more, since }) {
   if (!count && !more) return 'No backlog: no job could run now.';
@@ -100,18 +115,18 @@ $('#more').addEventListener('click', () => { showAll = !showAll; loadPartitions(
 $('#pause').addEventListener('click', () => {
   const to = !paused;
   confirmAction({
-    title: `${to ? 'Pause' : 'Resume'} ${printable(group)}?`, verb: to ? 'Pause' : 'Resume',
+    title: `${to ? 'Pause' : 'Resume'} ${title}?`, verb: to ? 'Pause' : 'Resume',
     text: to ? 'Its members will receive no new events until you resume the group. Events that fall due in the meantime wait in its backlog.' : 'Its members will receive the backlog as fast as they can process it.',
     async work() {
       await call('Groups/Alter', { topic, group, policy: { paused: to } });
       loadPartitions();
-      return to ? 'Paused.' : `Resumed ${printable(group)}.`;
+      return to ? 'Paused.' : `Resumed ${title}.`;
     },
   });
 });
 
 $('#reset').addEventListener('click', () => confirmAction({
-  title: 'Reset the group\'s cursor', text: `${printable(group)} will receive all events that are due at or after this time, including those that it has already acked.`, verb: 'Preview…',
+  title: 'Reset the group\'s cursor', text: `${title} will receive all events that are due at or after this time, including those that it has already acked.`, verb: 'Preview…',
   fields: { 'Reset to (UTC)': new Date(now() - now() % (DAY / 24)).toISOString().slice(0, 16).replace('T', ' ') },
   async work(f) {
     const atMs = parseTime(f['Reset to (UTC)']);
@@ -126,7 +141,7 @@ $('#reset').addEventListener('click', () => confirmAction({
       async work() {
         await call('Groups/Reset', { topic, group, to: { atMs } });
         loadPartitions();
-        return `${printable(group)} was reset to ${formatTimestamp(atMs)} UTC.`;
+        return `${title} was reset to ${formatTimestamp(atMs)} UTC.`;
       },
     });
   },

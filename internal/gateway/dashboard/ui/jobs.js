@@ -1,52 +1,64 @@
-// The jobs on the page of a consumer group. A tab selects their state, the search field filters
+// The jobs on the page of a queue or a group. A tab selects their state, the search field filters
 // them, and a table groups them by their last error. The user can retry, cancel or purge one job,
 // or all selected ones.
-import { call, callStream, hasLevel, poll, Failure } from './api.js';
-import { confirmAction } from './ask.js';
+import { actionButtons, confirmJobAction } from './actions.js';
+import { call, hasLevel, poll, Failure } from './api.js';
 import { jobStatesLevel } from './backlog.js';
 import { changeJobs, countJobs } from './bulk.js';
-import { eventName, prettyJSON, taskName } from './events.js';
+import { argumentsText, eventName, isWorkflow, taskName } from './events.js';
+import { formatPlace, groupOfPage, jobURL, link } from './links.js';
 import { pager } from './pages.js';
-import { confirmSignal, readJob, recordView } from './record.js';
+import { findJobs, statusBadge, workflowsLevel } from './record.js';
 import { parseSearch } from './search.js';
-import { $, $$, el, render, int, plural, formatDuration, formatTimestamp, decodeBytes, printable, now } from './words.js';
+import { $, $$, el, render, int, plural, formatDuration, formatElapsed, formatUTC, printable, now } from './words.js';
 
-const parameters = new URLSearchParams(location.search), topic = parameters.get('topic') ?? '', group = parameters.get('name') ?? '';
+const parameters = new URLSearchParams(location.search);
+const { topic, group } = groupOfPage();
 
 // A page lists pageRows jobs. The table of errors has up to maxErrors rows.
-const pageRows = 20, maxErrors = 12, maxPayloadBytes = 64 << 10;
+const pageRows = 20, maxErrors = 12, previewBytes = 200;
 
 const fromNow = ms => +ms > now() ? 'in ' + formatDuration(ms - now()) : 'now';
-
+const ago = ms => formatDuration(now() - ms) + ' ago';
+const mono = text => el('bdi', { class: text ? 'mono' : 'quiet' }, text || '–');
 const stateOf = j => j.state.replace('JOB_STATE_', '').toLowerCase();
-const nextAttempt = ['Next attempt', j => fromNow(j.nextAttemptMs)];
 
-// tabs describes each state of a job. Its actions apply to one job, and its changes to all selected
-// ones. Its columns are [heading, function that returns the cell].
+// A column is [heading, function that returns the cell, classes].
+const taskColumn = ['Task', j => mono(taskName(j.event)), 'task wide'];
+const argumentsColumn = ['Arguments', j => mono(argumentsText(j.event, previewBytes)), ''];
+const errorColumn = ['Last error', j => mono(printable(j.error ?? '')), ''];
+const failuresColumn = ['Failures', j => int(j.failures ?? 0), 'n wide attempts'];
+const retryColumns = [errorColumn, failuresColumn, ['Next attempt', j => fromNow(j.nextAttemptMs)]];
+const dueColumn = ['Due', ({ event: { position: { dueMs } } }) => +dueMs > now() ? fromNow(dueMs) : ago(dueMs)];
+
+// tabs describes each state of a job. Its changes apply to all selected jobs.
 const tabs = {
-  all: { none: `${printable(group)} has no jobs.`, changes: ['retry', 'cancel'], columns: [['State', stateOf]] },
-  pending: { none: 'No event is scheduled.', actions: ['cancel'], changes: ['cancel'], columns: [['Due', j => fromNow(j.event.position.dueMs)]] },
-  ready: { none: 'No job is waiting for a member.', actions: ['cancel'], changes: ['cancel'], columns: [['Due', j => formatDuration(now() - j.event.position.dueMs) + ' ago']] },
+  all: { none: 'No job is unfinished or dead.', changes: ['retry', 'cancel'], columns: [argumentsColumn, dueColumn] },
+  pending: { none: 'No job is scheduled.', changes: ['cancel'], columns: [argumentsColumn, dueColumn] },
+  ready: { none: 'No job is waiting for a worker.', changes: ['cancel'], columns: [argumentsColumn, failuresColumn, dueColumn] },
   running: {
-    none: 'No member is processing an event.', actions: ['cancel'], changes: ['cancel'],
-    columns: [['Member', j => el('bdi', {}, printable(j.member ?? '') || '–')], ['Running for', j => formatDuration(now() - j.sinceMs)], ['Deadline', j => fromNow(j.deadlineMs)]],
+    none: 'No job is running.', changes: ['cancel'],
+    columns: [argumentsColumn, ['Worker', j => mono(printable(j.member ?? ''))], ['Running for', j => formatDuration(now() - j.sinceMs)]],
   },
-  backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
-  snoozed: { none: 'No job is snoozed.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
-  retrying: { none: 'No job is waiting for another attempt.', actions: ['retry', 'cancel'], changes: [], columns: [nextAttempt] },
-  dead: { none: `${printable(group)} has no dead letters.`, actions: ['redrive', 'purge'], changes: ['retry', 'purge'], columns: [['Dead-lettered', j => formatDuration(now() - j.diedMs) + ' ago']] },
+  snoozed: { none: 'No job sleeps, waits or is snoozed.', changes: ['wake', 'cancel'], columns: [argumentsColumn, ['Wakes at the latest', j => fromNow(j.nextAttemptMs)]] },
+  backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', changes: ['retry', 'cancel'], columns: retryColumns },
+  retrying: { none: 'No job is waiting for another attempt.', changes: [], columns: retryColumns },
+  dead: { none: 'No job is dead.', changes: ['retry', 'purge'], columns: [errorColumn, failuresColumn, ['Died', j => ago(j.diedMs)]] },
+  succeeded: {
+    none: 'No succeeded job is stored. A job is listed here if it has a result, a step or progress.', changes: [],
+    columns: [argumentsColumn, ['Total time', j => formatElapsed(j.endedMs - j.event.position.dueMs)], ['Ended', j => ago(j.endedMs)]],
+  },
 };
 
 const allStates = ['pending', 'ready', 'running', 'backoff', 'snoozed', 'dead'];
 
 // Below jobStatesLevel, a node lists only three states, and changes only dead jobs in bulk.
-let hasAllStates = true;
-const offeredTabs = () => hasAllStates ? ['all', ...allStates] : ['running', 'retrying', 'dead'];
+let hasAllStates = true, hasSucceeded = true;
+const offeredTabs = () => hasAllStates ? ['all', ...allStates, ...(hasSucceeded ? ['succeeded'] : [])] : ['running', 'retrying', 'dead'];
 const offeredChanges = () => hasAllStates || tab === 'dead' ? tabs[tab].changes : [];
 
 let tab; // undefined until firstTab or the user has chosen one
 let pattern = null; // the selected group of errors; null selects all of them
-let opened = null; // { id, content, job } of the job whose details are shown
 let listed = new Map(), reloadCounts;
 
 const search = () => $('#search').value.trim();
@@ -64,11 +76,7 @@ function describeSelection(states) {
   return printable(parts.join('. ') + '.');
 }
 
-const letterOf = j => ({ topic, group, partition: j.event.partition ?? 0, number: j.number ?? 0 });
-const refOf = ({ event }) => ({ partition: event.partition ?? 0, handle: event.position });
 const idOf = ({ event: e, number, diedMs }) => [e.partition, e.position.dueMs, e.position.sequence, number, diedMs].join('/');
-const isCancelled = j => j.event.state === 'EVENT_STATE_CANCELLED';
-const actionsOf = j => tabs[stateOf(j)].actions.filter(name => name === 'purge' || !isCancelled(j));
 const isRejection = e => e instanceof Failure && ['not_found', 'invalid_argument', 'unimplemented'].includes(e.reason);
 const pages = pager($('#job-pages'), () => load());
 
@@ -77,7 +85,7 @@ async function readPage(isWanted) {
   const jobs = [];
   let token = pages.from;
   try {
-    const request = { ...selection(statesOfTab(), pattern), newestFirst: tab === 'dead', payloadBytes: 201 };
+    const request = { ...selection(statesOfTab(), pattern), newestFirst: tab === 'dead', payloadBytes: previewBytes + 1 };
     do {
       const page = await call('Jobs/List', { ...request, token, limit: pageRows - jobs.length });
       jobs.push(...page.jobs ?? []);
@@ -98,7 +106,7 @@ const load = poll(async () => {
   if (!page.jobs.length && pages.from) { pages.restart(); load(); return; }
   listed = new Map(page.jobs.map(j => [idOf(j), j]));
   pages.show(page.token);
-  const none = search() || pattern !== null ? 'No job matches.' : tabs[tab].none;
+  const none = search() || pattern !== null ? 'No job in this list matches the filters.' : tabs[tab].none;
   render($('#no-jobs'), page.failure ?? (listed.size ? '' : none));
   showList();
 });
@@ -110,7 +118,7 @@ async function firstTab({ dead, retrying, inFlight, unfinished }) {
   if (offeredTabs().includes(wanted)) return wanted;
   if (dead && !['retrying', 'backoff', 'snoozed'].includes(wanted)) return 'dead';
   if (!hasAllStates) return inFlight && !retrying ? 'running' : 'retrying';
-  const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying };
+  const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying, succeeded: hasSucceeded };
   for (const name of Object.keys(possible).filter(name => possible[name])) {
     const { jobs } = await call('Jobs/List', { topic, group, selector: { states: ['JOB_STATE_' + name.toUpperCase()] }, limit: 1, payloadBytes: 1 });
     if (jobs) return name;
@@ -124,8 +132,8 @@ $('#search').value = parameters.get('search') ?? '';
 // at first, and again if a finalized upgrade removes the current one.
 export async function updateJobs(counts, reload) {
   reloadCounts = reload;
-  render($('#dead-count'), counts.dead ? int(counts.dead) : '');
   hasAllStates = await hasLevel(jobStatesLevel).catch(() => hasAllStates);
+  hasSucceeded = await hasLevel(workflowsLevel).catch(() => hasSucceeded);
   for (const b of $$('#tabs button')) b.hidden = !offeredTabs().includes(b.dataset.tab);
   if (offeredTabs().includes(tab)) return;
   const first = await firstTab(counts).catch(() => 'all'); // the list reports a lasting failure
@@ -136,7 +144,6 @@ export async function updateJobs(counts, reload) {
 
 // restart discards the results of the previous tab or search, and loads the new ones.
 function restart() {
-  opened = null;
   listed = new Map();
   counted = false;
   for (const b of $$('#tabs button')) b.setAttribute('aria-pressed', b.dataset.tab === tab);
@@ -168,118 +175,65 @@ $('#tabs').addEventListener('click', e => {
 // Every edit applies at once, so that a change never covers more jobs than the field describes.
 $('#search').addEventListener('input', () => navigate(tab ?? 'all'));
 
+// subjectOf converts a listed job to the form that actions.js takes.
+function subjectOf(j) {
+  const { event, cancelling } = j, state = stateOf(j);
+  return {
+    topic, group, cancelling, name: eventName(event), isWorkflow: isWorkflow(event),
+    event: { partition: event.partition ?? 0, handle: event.position },
+    status: event.state === 'EVENT_STATE_CANCELLED' && state !== 'succeeded' ? 'cancelled' : state,
+    letter: state === 'dead' ? j.number ?? 0 : undefined,
+  };
+}
+
 function showList() {
-  const { columns } = tabs[tab], heading = (text, kind) => el('th', { class: kind }, text);
-  const hasTasks = [...listed.values()].some(j => taskName(j.event));
+  const columns = [
+    ['Job', j => link(jobURL(topic, group, j.event), eventName(j.event)), 'event'],
+    ['State', j => statusBadge(subjectOf(j)), 'status wide'],
+    ...([...listed.values()].some(j => taskName(j.event)) ? [taskColumn] : []),
+    ...tabs[tab].columns,
+    ...(tab === 'succeeded' ? [] : [[el('span', { class: 'vh' }, 'Actions'), j => el('div', {}, ...actionButtons(subjectOf(j))), 'actions']]),
+  ].map(([heading, cell, classes = 'n wide fact']) => ({ heading, cell, classes }));
   $('#list').hidden = !listed.size;
-  render($('#list thead tr'), heading('Event', 'event'), ...(hasTasks ? [heading('Task', 'task')] : []), heading('Last error'), heading('Attempt', 'n wide attempts'), heading('Failures', 'n wide attempts'),
-    ...columns.map(([name]) => heading(name, 'n wide fact')), el('th', { class: 'actions' }, el('span', { class: 'vh' }, 'Actions')));
-  const colspan = $$('#list th').filter(th => th.checkVisibility()).length;
-  render($('#list tbody'), ...[...listed].flatMap(([id, j]) => [
-    el('tr', { class: 'pick', 'data-id': id, 'aria-current': id === opened?.id && 'true' },
-      el('td', {}, el('button', { class: 'plain mono', type: 'button', 'aria-expanded': String(id === opened?.id) }, el('bdi', {}, eventName(j.event))),
-        ...(isCancelled(j) ? [el('span', { class: 'late' }, ' cancelled')] : [])),
-      ...(hasTasks ? [el('td', { class: 'mono' }, el('bdi', {}, taskName(j.event) || '–'))] : []),
-      el('td', { class: j.error ? 'mono' : 'quiet' }, el('bdi', {}, printable(j.error ?? '') || '–')),
-      el('td', { class: 'n wide' }, int(j.attempt ?? 0)), el('td', { class: 'n wide' }, int(j.failures ?? 0)), ...columns.map(([, cell]) => el('td', { class: 'n wide' }, cell(j))),
-      el('td', { class: 'actions' }, ...actionsOf(j).map(name => el('button', { type: 'button', 'data-action': name, class: actions[name].danger && 'danger' }, actions[name].verb + '…')))),
-    ...(id === opened?.id ? [el('tr', { id: 'job', 'data-id': 'details' }, el('td', { colspan }, opened.content.cloneNode(true), ...recordSection(opened.job)))] : []),
-  ]));
+  render($('#list thead tr'), ...columns.map(c => el('th', { class: c.classes }, c.heading)));
+  render($('#list tbody'), ...[...listed].map(([id, j]) => el('tr', { class: 'pick', 'data-id': id },
+    ...columns.map(c => el('td', { class: c.classes }, c.cell(j))))));
 }
 
-const recordSection = job => [
-  job?.stored ? recordView(job, 'Steps and signals') : '',
-  job?.takesSignals ? el('button', { type: 'button', id: 'signal' }, 'Send a signal…') : '',
-];
+const refresh = () => { reloadCounts(); load(); loadErrors(); };
 
-const loadRecord = poll(async () => {
-  const mine = opened, j = listed.get(mine?.id);
-  if (!j) return;
-  mine.job = await readJob(topic, group, refOf(j));
-  showList();
+$('#list tbody').addEventListener('click', ({ target }) => {
+  const row = target.closest('tr'), { action } = target.dataset;
+  if (action) confirmJobAction(action, subjectOf(listed.get(row.dataset.id)), refresh);
+  else if (!target.closest('a, .actions') && getSelection().isCollapsed) $('a', row).click();
 });
 
-function signalOpenedJob() {
-  const j = listed.get(opened.id);
-  confirmSignal({ topic, event: refOf(j), name: eventName(j.event), jobs: [opened.job], refresh });
-}
+// ---- The job with the searched ID, in any state ----------------------------------------------------------------------
 
-$('#list tbody').addEventListener('click', async click => {
-  if (click.target.id === 'signal') { signalOpenedJob(); return; }
-  const id = click.target.closest('tr').dataset.id, j = listed.get(id), action = click.target.closest('button')?.dataset.action;
-  if (!j) return;
-  if (action) { confirmJobAction(actions[action], j); return; }
-  const mine = opened = id === opened?.id ? null : { id, content: el('p', { class: 'quiet' }, 'Loading…') };
-  showList();
-  if (!mine) return;
-  loadRecord();
-  mine.content = await details(j);
-  showList();
-});
+let enterPressed = false;
 
-const reasons = { DEAD_REASON_ATTEMPTS: 'it reached the maximum number of failures', DEAD_REASON_DELIVERIES: 'it reached the maximum number of deliveries', DEAD_REASON_GIVEN_UP: 'a member nacked it without a retry' };
-
-// details returns an element that describes a job. It fetches the event, because the list has only
-// the start of the payload.
-async function details(j) {
-  let e = j.event, reason, failure;
+const loadByID = poll(async () => {
+  const text = search();
+  let found = [];
   try {
-    ({ event: e, reason } = j.diedMs ? (await call('DeadLetters/Get', { select: letterOf(j) })).letter : await call('Events/Get', { topic, event: refOf(j) }));
-  } catch (f) {
-    if (!(f instanceof Failure)) throw f;
-    failure = f.message;
+    if (text) found = await findJobs(topic, group, text);
+    if (!found.length && /^id:./.test(text)) found = await findJobs(topic, group, parseSearch(text).idPrefix);
+  } catch (e) {
+    if (!isRejection(e)) throw e;
   }
-  const fact = (name, value) => value ? [el('dt', {}, name), el('dd', {}, value)] : [], time = ms => +ms && formatTimestamp(+ms) + ' UTC';
-  const bytes = data => el('bdi', { class: 'mono' }, decodeBytes(data, maxPayloadBytes));
-  const block = (name, text) => el('div', {}, el('h3', {}, name), el('pre', { dir: 'auto', tabindex: 0, 'aria-label': name }, text));
-  return el('div', { class: 'split' },
-    el('div', { class: 'stack' }, block('Last error', printable(j.error ?? '') || 'no error reported'), block('Payload', prettyJSON(decodeBytes(e.payload, maxPayloadBytes)) || 'no payload'),
-      ...(failure ? [el('p', { class: 'late' }, 'The payload may be incomplete: ' + failure)] : [])),
-    el('dl', { class: 'facts' }, ...fact('Event', el('bdi', { class: 'mono' }, eventName(e))), ...fact('Due', time(e.position.dueMs)), ...fact('Attempts', `${int(j.attempt ?? 0)}, of which ${int(j.failures ?? 0)} failed`),
-      ...fact('Member', j.member && el('bdi', {}, printable(j.member))), ...fact('Running since', time(j.sinceMs)), ...fact('Deadline', time(j.deadlineMs)), ...fact('Next attempt', time(j.nextAttemptMs)),
-      ...fact('Dead-lettered', j.diedMs && `${time(j.diedMs)}, because ${reasons[reason] ?? 'of the group\'s policy'}`),
-      ...fact('Ordering key', e.orderingKey && bytes(e.orderingKey)), ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(h.value)))));
-}
+  if (text !== search()) return;
+  if (enterPressed && found.length === 1) location.href = jobURL(topic, group, found[0]);
+  enterPressed = false;
+  $('#by-id').hidden = !found.length;
+  render($('#by-id'), ...found.slice(0, pageRows).map(job => el('p', { class: 'row' },
+    'Job', link(jobURL(topic, group, job), job.messageId ?? formatPlace(job)), job.status ? statusBadge(job) : '',
+    el('span', { class: 'quiet' }, 'due ' + formatUTC(job.handle.dueMs)))));
+});
 
-// ---- Changes of one job ----------------------------------------------------------------------------------------------
-
-const totalDone = parts => +(parts.at(-1)?.done ?? 0);
-const refresh = () => { reloadCounts(); load(); loadErrors(); loadRecord(); };
-
-// changeLetter redrives or purges one dead letter.
-async function changeLetter(method, j) {
-  if (!totalDone(await callStream(method, { select: letterOf(j) }, null))) throw new Failure('the dead letter no longer exists, or its event was cancelled');
-}
-
-// actions describes the buttons of a job. work makes the change, and returns a message about it.
-const actions = {
-  retry: {
-    verb: 'Retry', text: `${printable(group)} will receive the event now, instead of after its backoff or snooze.`,
-    async work(j) { await call('Jobs/Retry', { topic, group, event: refOf(j) }); return `${printable(group)} will receive the event again.`; },
-  },
-  redrive: {
-    verb: 'Retry', text: `${printable(group)} will receive the event again, as if it had never failed.`,
-    async work(j) {
-      await changeLetter('DeadLetters/Redrive', j);
-      return `${printable(group)} will receive the event again.`;
-    },
-  },
-  cancel: {
-    verb: 'Cancel', danger: true, text: 'This cancels the event for all groups of the topic, and none of them will receive it again. A member that is processing it may still finish. This cannot be undone.',
-    async work(j) {
-      const { results: [{ answer }] } = await call('Events/Cancel', { topic, events: [refOf(j)] });
-      if (answer === 'EVENT_ANSWER_NOT_FOUND') throw new Failure('the event no longer exists');
-      return 'Cancelled. The event will not be delivered again.';
-    },
-  },
-  purge: {
-    verb: 'Purge', danger: true, text: `${printable(group)} will never receive the event again. This cannot be undone.`,
-    async work(j) { await changeLetter('DeadLetters/Purge', j); return 'Purged 1 dead letter.'; },
-  },
-};
-
-const confirmJobAction = ({ verb, danger, text, work }, j) => confirmAction({
-  title: `${verb} ${eventName(j.event)}?`, text, verb: verb + ' 1 job', danger, work: () => work(j).finally(refresh),
+$('#search').addEventListener('input', loadByID);
+$('#search').addEventListener('keydown', e => {
+  enterPressed = e.key === 'Enter';
+  if (enterPressed) loadByID();
 });
 
 // ---- Jobs by error, and changes of all selected jobs -----------------------------------------------------------------
@@ -288,7 +242,7 @@ let counted = false; // the table shows a complete count, which a partial one mu
 
 // The count reads every job. It has its own polling loop, so that it does not delay the list.
 const loadErrors = poll(async () => {
-  if (!tab) return;
+  if (!tab || tab === 'succeeded') return;
   const view = () => JSON.stringify([tab, search()]), requested = view();
   try {
     for await (const totals of countJobs(selection(statesOfTab(), null))) {
@@ -325,6 +279,7 @@ function showErrors({ count, errors, complete }) {
   ];
   render($('#counted'), notes.filter(Boolean).join(' '));
   render($('#choice'), describeSelection(statesOfTab()));
+  $('#by-error').hidden = pattern === null && (tab === 'snoozed' || !errors.some(e => e.pattern));
   $('#matches').hidden = !count && pattern === null;
 }
 

@@ -3,9 +3,11 @@
 // which the node caches for all viewers.
 import { call, poll, overview } from './api.js';
 import { confirmAction } from './ask.js';
+import { formatCount } from './backlog.js';
 import { toBar } from './events.js';
+import { groupLink, groupURL, queueGroup, queueLink } from './links.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
-import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, groupLink, DAY } from './words.js';
+import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, DAY } from './words.js';
 
 let latest = {}; // the latest Overview response
 
@@ -40,7 +42,7 @@ const load = poll(async () => {
   render($('#problems'), ...problems.map(problemRow));
   if (!nodes.length) return; // the node list is unavailable, so keep showing the previous data
   $('#failing').hidden = !failingGroups.length;
-  render($('#new-dead'), newDead ? `${plural(newDead, 'group has', 'groups have')} new dead letters from the last 24 hours` : '');
+  render($('#new-dead'), newDead ? 'jobs have died in the last 24 hours' : '');
   render($('#failing tbody'), ...failingGroups.map(failingRow));
   $('#now').hidden = empty;
   $('#details').hidden = false;
@@ -83,8 +85,9 @@ function problemRow(p) {
     return line(p.text, kind, 'fail', [el('b', {}, ...withLinks(headline, p)), ' ', ...withLinks(rest.join(' '), p)]);
   }
   const [kind, colour] = states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
+  const subject = g.group === queueGroup ? ['Queue ', queueLink(g.topic)] : ['Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic)];
   return line(g.topic + '/' + g.group, kind, colour,
-    [el('b', {}, 'Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic), sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
+    [el('b', {}, ...subject, sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
     ...(kind === 'Paused' ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
 }
 
@@ -111,12 +114,18 @@ function renderMetric(f, points) {
 
 const hasNewDead = g => now() - (g.lastDeadMs ?? 0) < DAY;
 
+// A node checks this many postponed jobs of each partition for failures.
+const checkedJobs = 256;
+
 // failingRow returns the row of a group with failed jobs. Its links open the tabs of those jobs.
-function failingRow(g) {
-  const count = (jobs, colour) => el('td', { class: 'n ' + (+g[jobs] ? colour : 'quiet') }, +g[jobs] ? el('a', { href: pageURL('/ui/group', { topic: g.topic, name: g.group, jobs }) }, int(g[jobs])) : '0');
-  const colour = hasNewDead(g) ? 'fail' : '';
-  return el('tr', { 'data-id': JSON.stringify([g.topic, g.group]) }, el('td', { class: 'name' }, groupLink(g.topic, g.group)), el('td', { class: 'name' }, topicLink(g.topic)),
-    count('retrying', 'late'), count('dead', colour), el('td', { class: 'n wide ' + colour }, +g.lastDeadMs ? formatDuration(now() - g.lastDeadMs) + ' ago' : '–'));
+function failingRow({ topic, group, retrying = 0, failed = 0, dead = 0, lastDeadMs }) {
+  const cell = (jobs, colour, counted) => el('td', { class: 'n ' + (counted.count ? colour : 'quiet') },
+    counted.count ? el('a', { href: groupURL(topic, group, { jobs }) }, formatCount(counted)) : '0');
+  const colour = hasNewDead({ lastDeadMs }) ? 'fail' : '';
+  const name = group === queueGroup ? [queueLink(topic)] : [groupLink(topic, group), ' of topic ', topicLink(topic)];
+  return el('tr', { 'data-id': JSON.stringify([topic, group]) }, el('td', { class: 'name' }, ...name),
+    cell('retrying', 'late', { count: +failed, more: +retrying > Math.max(checkedJobs, +failed) }), cell('dead', colour, { count: +dead }),
+    el('td', { class: 'n wide ' + colour }, +lastDeadMs ? formatDuration(now() - lastDeadMs) + ' ago' : '–'));
 }
 
 function topicRow(t) {

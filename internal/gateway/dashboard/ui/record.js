@@ -1,110 +1,111 @@
-// The record of a job: its steps and signals on a timeline, what it waits for, its progress and its
-// result. The pages of a topic and of a group share it.
+// Reads the record of a job, and converts its steps, waits and signals to rows with these fields:
+//
+//   kind, name, state
+//   at, end     when it began and ended; a row that has no end, and is not open, is a point in time
+//   open        it has not ended yet
+//   text        its value or its error, as printable text
+//   until       the end of a sleep, or a timeout
+//   signals     the names that it waits for
+//   children    the jobs that it has started, as { queue, event, status, text, end }
+//   attempts, start, errorType     for a step of a workflow; start is that of its last attempt
 import { call, hasLevel, Failure } from './api.js';
-import { confirmAction } from './ask.js';
-import { prettyJSON } from './events.js';
-import { el, decodeBytes, formatDuration, formatTimestamp, now, printable, toBase64 } from './words.js';
+import { childOf, historyRows } from './history.js';
+import { parsePlace, queueGroup } from './links.js';
+import { el, decodeBytes, parseJSON } from './words.js';
 
-const recordsLevel = 6, maxValueBytes = 300, maxResultBytes = 64 << 10;
+const recordsLevel = 6;
 
-const kinds = { done: 'Step', sleeping: 'Sleep', slept: 'Sleep', waiting: 'Wait', signalled: 'Wait', timed_out: 'Wait' };
+// workflowsLevel is the feature level from which a cluster has workflows, and lists succeeded jobs.
+export const workflowsLevel = 7;
 
-// currentState returns a step's state. The stored state of a sleep or a wait only changes when the
-// job next runs.
-function currentState(step, { signals = [], endedMs, nowMs }) {
-  const stored = step.state.replace('STEP_STATE_', '').toLowerCase();
-  const until = +step.untilMs || Infinity;
-  const elapsed = until <= +(endedMs ?? nowMs);
-  if (stored === 'waiting' && signals.some(s => s.name === step.name && +s.atMs <= until)) return 'signalled';
-  if (stored === 'waiting' && elapsed) return 'timed_out';
-  return stored === 'sleeping' && elapsed ? 'slept' : stored;
+// maxLoadedJobs is the limit of one call of Records/Load.
+const maxLoadedJobs = 1000;
+
+const statusOf = record => record.status.replace('JOB_STATUS_', '').toLowerCase();
+
+export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff', 'snoozed', 'retrying'].includes(status);
+
+// statusBadge shows a job's status, or a job's state in a list.
+export function statusBadge({ status, cancelling }) {
+  const name = cancelling && isUnfinished(status) ? 'cancelling' : status;
+  return el('span', { class: 'badge', 'data-state': name }, name === 'snoozed' ? 'waiting' : name);
 }
 
-// readJob returns the job of an event in a group, or null if the cluster has no records yet or the
-// group is gone. Its property stored tells whether the job has a record.
-export async function readJob(topic, group, event) {
-  if (!await hasLevel(recordsLevel)) return null;
-  let record;
+// taskChildren returns the children that a task's step has published, if it has. Each client has its
+// own format for that step.
+function taskChildren(value) {
   try {
-    ({ record } = await call('Records/Describe', { topic, group, event, steps: true }));
-  } catch (e) {
-    if (e.reason === 'not_found') return null;
-    throw e;
+    const v = parseJSON(value);
+    if (!/^[0-9a-f]{32}$/.test(v.idPrefix ?? v.prefix)) return undefined;
+    if (v.originalTopic) return v.keys.map((key, i) => childOf(v.originalTopic, v.idPrefix, i, atob(key))); // TypeScript
+    if (v.original_topic) return v.keys.map((key, i) => childOf(v.original_topic, v.prefix, i, key)); // Python
+    if (!v.topic || !(v.count <= maxLoadedJobs)) return undefined;
+    return Array.from({ length: v.count }, (_, i) => childOf(v.topic, v.prefix, i, atob(v.keys?.[i] ?? ''))); // Go
+  } catch {
+    return undefined;
   }
-  const status = record.status.replace('JOB_STATUS_', '').toLowerCase();
-  const unfinished = ['pending', 'ready', 'running', 'backoff', 'snoozed'].includes(status);
-  const steps = (record.steps ?? []).map(step => {
-    const state = currentState(step, record);
-    return { ...step, state, kind: kinds[state], open: unfinished && ['sleeping', 'waiting'].includes(state) };
-  });
-  const signals = (record.signals ?? []).map(signal => ({ ...signal, kind: 'Signal' }));
-  const entries = [...steps, ...signals].toSorted((a, b) => a.atMs - b.atMs);
-  return {
-    ...record, group, status, entries,
-    stored: entries.length > 0 || !!record.progress || status === 'succeeded',
-    takesSignals: unfinished || status === 'dead',
-  };
 }
 
-const nameOf = entry => el('bdi', { class: 'mono' }, printable(entry.name));
-
-function describeWait(wait) {
-  const left = formatDuration(wait.untilMs - now());
-  if (wait.kind === 'Sleep') return el('p', {}, 'the end of the sleep ', nameOf(wait), ', in ' + left);
-  return el('p', {}, 'the signal ', nameOf(wait), wait.untilMs ? `, for up to ${left}` : ', without a timeout');
+// taskRow derives the state of a sleep or a wait, because the stored one only changes when the job runs.
+function taskRow({ name, state, value, atMs, untilMs = 0 }, { steps, signals = [], endedMs, nowMs }) {
+  const row = { name, at: +atMs, until: +untilMs };
+  if (state === 'STEP_STATE_DONE') {
+    const children = taskChildren(value);
+    if (!children) return { ...row, kind: 'step', state: 'done', text: decodeBytes(value) };
+    const open = children.length > 0 && !steps.some(step => step.name === name + '/outcomes/0');
+    return { ...row, kind: 'children', children, open, state: open ? 'waiting' : 'done' };
+  }
+  const deadline = row.until || Infinity;
+  const isSleep = ['STEP_STATE_SLEEPING', 'STEP_STATE_SLEPT'].includes(state);
+  const signal = !isSleep && signals.find(s => s.name === name && +s.atMs <= deadline);
+  row.kind = isSleep ? 'sleep' : 'wait';
+  if (signal || state === 'STEP_STATE_SIGNALLED') return { ...row, state: 'received', end: Math.max(row.at, signal?.atMs ?? 0) };
+  if (deadline <= +(endedMs ?? nowMs)) return { ...row, state: isSleep ? 'slept' : 'timed out', end: deadline };
+  return { ...row, open: true, state: isSleep ? 'sleeping' : 'waiting', signals: isSleep ? undefined : [name] };
 }
 
-function detailOf({ kind, state, value, untilMs }) {
-  if (kind === 'Step' || kind === 'Signal') return value ? el('bdi', { class: 'mono' }, decodeBytes(value, maxValueBytes)) : '';
-  if (state === 'signalled' || !untilMs) return state;
-  return `${state === 'timed_out' ? 'timed out at' : state + ' until'} ${formatTimestamp(+untilMs)}`;
+// describe returns the response of Records/Describe, or null if the cluster has no records yet.
+const describe = async request => await hasLevel(recordsLevel) ? call('Records/Describe', request) : null;
+
+// readJob returns a JobRecord with its rows, or null if the cluster has no records yet.
+export async function readJob(topic, group, event) {
+  const { record } = await describe({ topic, group, event, steps: true }) ?? {};
+  if (!record) return null;
+  const status = statusOf(record), calls = historyRows(record);
+  const steps = calls ?? (record.steps ?? []).map(step => taskRow(step, record));
+  for (const row of steps.filter(row => row.open && !isUnfinished(status))) {
+    Object.assign(row, { open: false, state: 'unfinished', end: +record.endedMs || undefined });
+  }
+  const signals = (record.signals ?? []).map(s => ({ kind: 'signal', name: s.name, state: 'sent', at: +s.atMs, text: decodeBytes(s.value) }));
+  return { ...record, status, hasHistory: !!calls, rows: [...steps, ...signals].toSorted((a, b) => a.at - b.at) };
 }
 
-const entryItem = entry => el('li', { class: entry.open && 'open' },
-  el('p', { class: 'row' }, el('span', {}, entry.kind + ' ', nameOf(entry)), el('time', { class: 'quiet end' }, formatTimestamp(+entry.atMs))),
-  el('p', { class: 'quiet' }, detailOf(entry)));
-
-// recordView returns an element that shows a job from readJob under a heading.
-export function recordView(job, ...heading) {
-  const fact = (name, value) => value ? [el('dt', {}, name), el('dd', {}, value)] : [];
-  const waits = job.entries.filter(entry => entry.open);
-  return el('div', { class: 'record stack' },
-    el('h3', {}, ...heading),
-    el('dl', { class: 'facts' },
-      ...fact('Status', job.status),
-      ...fact('Waits for', waits.length && el('div', {}, ...waits.map(describeWait))),
-      ...fact('Progress', job.progress && el('bdi', { class: 'mono' }, decodeBytes(job.progress))),
-      ...fact('Ended', job.endedMs && formatTimestamp(+job.endedMs) + ' UTC'),
-      ...fact('Result', job.result && el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Result' }, prettyJSON(decodeBytes(job.result, maxResultBytes))))),
-    job.entries.length ? el('ol', { class: 'steps', tabindex: 0, 'aria-label': 'Steps and signals, with times in UTC' }, ...job.entries.map(entryItem)) : '');
+// findJobs returns references to the jobs with an ID, or else with a place such as 3/1797834319439-0.
+// Jobs with different ordering keys can share an ID. The first is the latest, and has a status.
+export async function findJobs(topic, group, text) {
+  const withStatus = (event, record) => ({ ...event, status: statusOf(record), cancelling: record.cancelling });
+  const { record, matches = [] } = await describe({ topic, group, event: { messageId: text }, anyOrderingKey: true }) ?? {};
+  const named = matches.map(match => ({ ...match, messageId: text }));
+  if (named.length) return named.with(0, withStatus(named[0], record));
+  const event = parsePlace(text);
+  const placed = event && await describe({ topic, group, event });
+  return placed && statusOf(placed.record) !== 'unknown' ? [withStatus(event, placed.record)] : [];
 }
 
-const valueField = 'Value (JSON, optional)';
-
-const refusals = {
-  RECORD_OUTCOME_DUPLICATE: 'the event already has a signal with this name, which keeps its value',
-  RECORD_OUTCOME_LATE: 'the event was cancelled, or all groups have finished it',
-};
-
-// confirmSignal opens the dialog that sends a signal to an event. It suggests the first signal that
-// one of the event's jobs waits for.
-export function confirmSignal({ topic, event, name, jobs, refresh }) {
-  const awaited = jobs.flatMap(job => job.entries).find(entry => entry.open && entry.kind === 'Wait');
-  confirmAction({
-    title: `Send a signal to ${name}?`, verb: 'Send signal',
-    text: 'The signal ends the waits for its name in all groups. It cannot be changed or sent again.',
-    fields: { Name: awaited?.name ?? '', [valueField]: '' },
-    async work(f) {
-      const value = f[valueField].trim();
-      try {
-        if (value) JSON.parse(value); // a value that the worker cannot decode would fail every attempt
-      } catch {
-        throw new Failure('the value must be JSON', 'write a string with its quotes, as "yes"');
-      }
-      const { outcome } = await call('Records/Signal', { topic, event, name: f.Name, value: toBase64(value) });
-      refresh();
-      if (outcome in refusals) throw new Failure(refusals[outcome]);
-      return 'Signal sent.';
-    },
-  });
+// updateChildren adds the current status and outcome to children. A child keeps those that its parent
+// has stored if it has expired, or if the user may not read its queue.
+export async function updateChildren(children) {
+  for (const [topic, list] of Map.groupBy(children.slice(-maxLoadedJobs), child => child.queue)) {
+    const request = { topic, group: queueGroup, events: list.map(child => child.event), summary: await hasLevel(workflowsLevel) };
+    const { records = [] } = await call('Records/Load', request).catch(e => {
+      if (e instanceof Failure) return {};
+      throw e;
+    });
+    for (const record of records.filter(r => !['unknown', 'finished'].includes(statusOf(r)))) {
+      const child = list[record.index ?? 0];
+      child.status = statusOf(record);
+      child.end = +record.endedMs || undefined;
+      child.text ||= decodeBytes(record.result, 200);
+    }
+  }
 }

@@ -1,14 +1,15 @@
 // The page of a topic. It shows a chart of events by due time, the events in the selected bar, the
 // state of the selected event in each consumer group, and the topic's groups and schedules.
-import { call, callStream, poll, overview, requireFound, Failure } from './api.js';
+import { call, callStream, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
 import { confirmAction, toast } from './ask.js';
+import { formatPlace, groupLink, jobURL, link, parsePlace } from './links.js';
 import { live } from './live.js';
 import { splitPage, pager } from './pages.js';
-import { confirmSignal, readJob, recordView } from './record.js';
+import { readJob } from './record.js';
 import { listSchedules } from './schedules.js';
 import { Timeline } from './timeline.js';
-import { $, el, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, groupLink, DAY } from './words.js';
+import { $, el, fact, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, DAY } from './words.js';
 
 const topic = new URLSearchParams(location.search).get('name') ?? '';
 $('#up').href = pageURL('/ui/topics');
@@ -45,8 +46,6 @@ poll(async () => {
 let chosen = null; // the event in the detail panel
 let listed = new Map(); // the listed events, by ID
 
-const id = e => `${e.partition ?? 0}/${e.handle.dueMs}-${e.handle.sequence ?? 0}`;
-
 const loadEvents = poll(requireFound(async () => {
   const requested = range, filter = requested ? { states: 'EVENT_STATES_ALL', fromMs: Math.max(1, requested[0]), toMs: requested[1] } : { states: 'EVENT_STATES_PENDING' };
   const events = (await callStream('Events/List', { topic, filter, limit: maxRows })).flatMap(part => part.events ?? []);
@@ -54,8 +53,8 @@ const loadEvents = poll(requireFound(async () => {
   render($('#when'), requested ? 'Due ' + formatInterval(...requested) : 'Next pending events');
   $('#cancel').hidden = !requested || !events.some(e => e.state === 'EVENT_STATE_PENDING') && requested[1] < now();
   render($('#many'), events.length === maxRows ? `the first ${maxRows}` : '');
-  listed = new Map(events.map(e => [id(e), e]));
-  render($('#due tbody'), ...events.map(e => el('tr', { class: 'pick', 'data-id': id(e), 'aria-current': id(e) === chosen?.id && 'true' },
+  listed = new Map(events.map(e => [formatPlace(e), e]));
+  render($('#due tbody'), ...events.map(e => el('tr', { class: 'pick', 'data-id': formatPlace(e), 'aria-current': formatPlace(e) === chosen?.id && 'true' },
     el('td', {}, (Math.floor(e.position.dueMs / DAY) === Math.floor(now() / DAY) ? '' : formatDate(+e.position.dueMs) + ' ') + formatExact(+e.position.dueMs)),
     el('td', {}, el('button', { class: 'plain mono', type: 'button' }, el('bdi', {}, eventName(e)))),
     el('td', { class: 'wide mono' }, el('bdi', {}, decodeBytes(e.orderingKey, 200))), el('td', { class: 'wide mono quiet' }, el('bdi', {}, decodeBytes(e.payload, 200))))));
@@ -65,12 +64,11 @@ const loadEvents = poll(requireFound(async () => {
 $('#due tbody').addEventListener('click', click => {
   const e = listed.get(click.target.closest('tr').dataset.id);
   if (!e) return;
-  choose({ partition: e.partition ?? 0, handle: e.handle }, id(e));
+  choose({ partition: e.partition ?? 0, handle: e.handle }, formatPlace(e));
 });
 
 function choose(event, id) {
   chosen = { event, id };
-  showRecords([]);
   loadEvents();
   loadEvent();
   if (matchMedia('(max-width: 1020px)').matches) $('#event').scrollIntoView(); // in a narrow window, the panel is below the list
@@ -80,11 +78,11 @@ function choose(event, id) {
 // it has one, or by its partition and handle, such as 3/1797834319439-0.
 $('#look').addEventListener('submit', e => {
   e.preventDefault();
-  const text = $('#find').value.trim(), [, partition, dueMs, sequence] = text.match(/^(\d+)\/(\d+)-(\d+)$/) ?? [], [messageId, key] = text.split(/\s+key:/);
-  choose(dueMs ? { partition: +partition, handle: { dueMs, sequence } } : { messageId, orderingKey: key && toBase64(key) });
+  const text = $('#find').value.trim(), [messageId, key] = text.split(/\s+key:/);
+  choose(parsePlace(text) ?? { messageId, orderingKey: key && toBase64(key) });
 });
 
-const standings = { UNSETTLED: 'waiting for delivery', ACKED: 'acked', RETRYING: 'will be retried', DEAD: 'dead-lettered', IN_FLIGHT: 'in flight' };
+const standings = { UNSETTLED: 'waiting for delivery', ACKED: 'acked', RETRYING: 'will run again', DEAD: 'dead-lettered', IN_FLIGHT: 'in flight' };
 
 const loadEvent = poll(async () => {
   if (!chosen) return;
@@ -94,21 +92,19 @@ const loadEvent = poll(async () => {
     response = await call('Events/Get', { topic, event: requested.event });
   } catch (e) {
     if (!(e instanceof Failure) || e.reason !== 'not_found') throw e;
-    // The records of an event's jobs can outlast it.
-    const { groups = [] } = await call('Groups/List', { topic, limit: maxRecords + 1 });
-    await loadRecords(requested, groups.map(g => g.name));
+    const recorded = await groupsWithRecord(requested.event);
     if (requested !== chosen) return;
-    const existed = requested.name || requested.jobs.some(job => job.stored);
     $('#change').hidden = $('#repeat').hidden = true;
-    render(side, el('p', { class: 'quiet' }, existed ? 'The event no longer exists: it was cancelled or deleted by retention.' : e.message));
+    render(side, el('p', { class: 'quiet' }, requested.name || recorded.length ? 'The event no longer exists: it was cancelled or deleted by retention.' : e.message),
+      ...recorded.map(group => el('p', {}, link(jobURL(topic, group, requested.event), 'Its job in ' + group))));
     return;
   }
   if (requested !== chosen) return;
   const { event: e, groups = [] } = response, due = +e.position.dueMs, pending = e.state === 'EVENT_STATE_PENDING';
-  Object.assign(chosen, { id: id(e), name: eventName(e), due, event: { partition: e.partition ?? 0, handle: e.handle }, stored: e, groups: groups.map(g => g.group) });
+  Object.assign(chosen, { id: formatPlace(e), name: eventName(e), due, event: { partition: e.partition ?? 0, handle: e.handle }, stored: e, groups: groups.map(g => g.group) });
   $('#change').hidden = !pending;
   $('#repeat').hidden = e.state !== 'EVENT_STATE_DUE' || !groups.length;
-  const fact = (name, ...value) => [el('dt', {}, name), el('dd', {}, ...value)], bytes = text => el('bdi', { class: 'mono' }, text);
+  const bytes = text => el('bdi', { class: 'mono' }, text);
   const outcome = g => {
     const standing = g.standing.replace('EVENT_STANDING_', '');
     if (pending) return e.onlyIf ? 'will be delivered if its guard holds' : 'will be delivered';
@@ -123,24 +119,15 @@ const loadEvent = poll(async () => {
       ...(e.headers ?? []).flatMap(h => fact(el('bdi', {}, printable(h.name)), bytes(decodeBytes(h.value, maxPayloadBytes))))) : '',
     el('pre', { dir: 'auto', tabindex: 0, 'aria-label': 'Payload' }, prettyJSON(decodeBytes(e.payload, maxPayloadBytes)) || 'no payload'),
     el('div', {}, el('h3', {}, 'State in each group'), groups.length
-      ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), outcome(g))))
+      ? el('dl', { class: 'facts' }, ...groups.flatMap(g => fact(el('bdi', {}, g.group), link(jobURL(topic, g.group, e), outcome(g)))))
       : el('p', { class: 'quiet' }, 'The topic has no groups.')));
-  await loadRecords(requested, requested.groups);
 });
 
-// Each group takes a call, so the panel shows the records of only the first maxRecords groups.
-const maxRecords = 20;
-
-async function loadRecords(requested, groups) {
-  const jobs = await Promise.all(groups.slice(0, maxRecords).map(group => readJob(topic, group, requested.event)));
-  requested.jobs = jobs.filter(Boolean);
-  if (requested === chosen) showRecords(requested.jobs, groups.length > maxRecords);
-}
-
-function showRecords(jobs, more) {
-  $('#signal').hidden = !jobs.some(job => job.takesSignals);
-  render($('#records'), ...jobs.filter(job => job.stored).map(job => recordView(job, 'Job in ', groupLink(topic, job.group))),
-    ...(more ? [el('p', { class: 'quiet' }, `Steps are shown for the first ${maxRecords} groups. almanac event get shows all.`)] : []));
+// groupsWithRecord returns those of the first groups in which a deleted event's job still has a record.
+async function groupsWithRecord(event) {
+  const { groups = [] } = await call('Groups/List', { topic, limit: groupsPerPage });
+  const jobs = await Promise.all(groups.map(g => unlessMissing(readJob(topic, g.name, event))));
+  return groups.filter((_, i) => jobs[i]?.steps || jobs[i]?.status === 'succeeded').map(g => g.name);
 }
 
 // condition formats one comparison of an event guard, such as "users/ada version = 0".
@@ -156,7 +143,7 @@ const loadGroups = poll(requireFound(async () => {
   render($('#groups tbody'), ...groups.map(g => {
     const colour = g.stalled ? ' late' : g.lag ? '' : ' quiet', n = (v, more = '') => el('td', { class: 'n' + more }, int(v));
     return el('tr', {}, el('td', {}, groupLink(topic, g.name)), el('td', { class: g.stalled ? 'late' : '' }, g.state), el('td', { class: 'n' + colour }, int(g.lag) + (g.more ? '+' : '')),
-      el('td', { class: 'n wide' + colour }, g.oldest ? formatDuration(now() - g.oldest) : '–'), n(g.inFlight, ' wide'), n(g.retrying, ' wide' + (g.retrying ? ' late' : ' quiet')), n(g.dead, g.dead ? '' : ' quiet'));
+      el('td', { class: 'n wide' + colour }, g.oldest ? formatDuration(now() - g.oldest) : '–'), n(g.inFlight, ' wide'), n(g.retrying, ' wide' + (g.retrying ? '' : ' quiet')), n(g.dead, g.dead ? '' : ' quiet'));
   }));
 }));
 
@@ -205,11 +192,6 @@ $('#take').addEventListener('click', () => {
     title: `Cancel ${name}?`, text: 'No group will receive it. This cannot be undone.', verb: 'Cancel 1 event', danger: true,
     work: async () => reportResult((await call('Events/Cancel', { topic, events: [event] })).results[0]),
   });
-});
-
-$('#signal').addEventListener('click', () => {
-  const { event, name = 'the event', jobs } = chosen;
-  confirmSignal({ topic, event, name, jobs, refresh });
 });
 
 $('#again').addEventListener('click', () => {

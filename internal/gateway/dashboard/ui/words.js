@@ -13,6 +13,9 @@ function createElement(namespace, name, attrs, children) {
 export const svg = (name, attrs, ...children) => createElement('http://www.w3.org/2000/svg', name, attrs, children);
 export const el = (name, attrs, ...children) => createElement('http://www.w3.org/1999/xhtml', name, attrs, children);
 
+// fact returns a term of a description list with its value, or nothing if there is no value.
+export const fact = (name, value) => value ? [el('dt', {}, name), el('dd', {}, value)] : [];
+
 // render makes children the content of target. It patches only the DOM nodes that differ, and
 // matches elements by their data-id attribute, so the focus and the text selection survive a
 // refresh.
@@ -58,6 +61,9 @@ export const formatExact = t => formatClock(t, true) + '.' + String(t % SECOND).
 // formatTimestamp formats a time, and includes the date unless it is today.
 export const formatTimestamp = ms => (Math.floor(ms / DAY) === Math.floor(now() / DAY) ? '' : formatDate(ms) + ' ') + formatExact(ms);
 
+// formatUTC is like formatTimestamp, but names the time zone. It returns '' for a missing time.
+export const formatUTC = ms => +ms ? formatTimestamp(+ms) + ' UTC' : '';
+
 // int formats a number as an integer with thousands separators. plural adds a noun in the matching
 // form, as in "1 event" and "2 events".
 export const int = n => Math.round(n).toLocaleString('en');
@@ -69,6 +75,12 @@ export function formatDuration(ms) {
   if (ms < HOUR) return Math.floor(ms / MINUTE) + ' min';
   if (ms < DAY) return Math.floor(ms / HOUR) + ' h ' + Math.floor(ms % HOUR / MINUTE) + ' min';
   return plural(Math.floor(ms / DAY), 'day');
+}
+
+// formatElapsed is like formatDuration, but more precise for the durations that steps usually have.
+export function formatElapsed(ms) {
+  if (ms < SECOND || ms >= 10 * MINUTE) return formatDuration(ms);
+  return (ms / SECOND).toFixed(ms < MINUTE ? 1 : 0) + ' s';
 }
 
 // parseDuration converts a duration such as 10s, 5m, 2h or 3d to milliseconds. It returns NaN for
@@ -122,6 +134,14 @@ export function decodeBytes(base64 = '', maxBytes = Infinity) {
   }
 }
 
+// parseJSON parses base64-encoded JSON. If the browser supports it, an integer that JavaScript would
+// round keeps its digits for JSON.stringify.
+export function parseJSON(base64) {
+  const text = new TextDecoder().decode(Uint8Array.from(atob(base64), c => c.charCodeAt(0)));
+  const isRounded = value => typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  return JSON.parse(text, (_, value, context) => isRounded(value) && context ? JSON.rawJSON(context.source) : value);
+}
+
 // pageURL returns the URL of a page with the given query parameters. It preserves the current
 // theme.
 export function pageURL(page, parameters = {}) {
@@ -129,7 +149,6 @@ export function pageURL(page, parameters = {}) {
   return page + (q.size ? '?' + q : '');
 }
 export const topicLink = name => el('a', { href: pageURL('/ui/topic', { name }), title: name }, el('bdi', {}, name));
-export const groupLink = (topic, name) => el('a', { href: pageURL('/ui/group', { topic, name }), title: name }, el('bdi', {}, name));
 
 // Every page has a clock in its top bar, and the "/" key moves the focus to the search box.
 const tick = () => { const t = formatClock(now(), true); if ($('#clock').textContent !== t) $('#clock').textContent = t; };
