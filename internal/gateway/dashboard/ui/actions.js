@@ -2,7 +2,7 @@
 // isWorkflow, letter, rows }, where event is an EventRef, and letter the number of its dead letter.
 import { call, callStream, Failure } from './api.js';
 import { confirmAction } from './ask.js';
-import { isUnfinished } from './record.js';
+import { isOpenWait, isUnfinished } from './record.js';
 import { el, toBase64 } from './words.js';
 
 // changeLetter redrives or purges one dead letter.
@@ -63,7 +63,7 @@ const actions = {
   },
   wake: {
     verb: 'Wake', text: 'The job will run now. That ends a snooze, but not a sleep or a wait for a signal.', work: runNow,
-    applies: job => job.status === 'snoozed' && (!job.isWorkflow || job.rows?.every(row => !['sleeping', 'waiting'].includes(row.state))),
+    applies: job => job.status === 'snoozed' && (job.rows ? !job.rows.some(isOpenWait) : !job.isWorkflow),
   },
   redrive: {
     verb: 'Retry', text: 'The job will run again with all its attempts. It keeps the steps that it has finished.', work: runNow,

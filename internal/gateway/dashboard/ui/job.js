@@ -3,7 +3,7 @@ import { actionButtons, confirmJobAction } from './actions.js';
 import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
-import { findJobs, isUnfinished, readJob, statusBadge, updateChildren } from './record.js';
+import { findJobs, isOpenWait, isUnfinished, readJob, statusBadge, updateChildren } from './record.js';
 import { stepsView, visibleChildren } from './steps.js';
 import { $, el, render, decodeBytes, fact, formatDuration, formatElapsed, formatUTC, int, now, pageURL, plural, printable, topicLink } from './words.js';
 
@@ -131,14 +131,14 @@ function showSummary() {
 
 function describeWait({ kind, name, until, children = [] }) {
   const named = el('b', {}, el('bdi', {}, printable(name)));
-  if (kind === 'children') return [`Waits for the ${plural(children.length, 'child', 'children')} of `, named, '.'];
+  if (kind === 'children') return [`Waits for ${plural(children.length, 'child', 'children')} in `, named, '.'];
   if (kind === 'sleep') return ['Sleeps in ', named, ` for another ${timeLeft(until)}, until ${formatUTC(until)}.`];
   return ['Waits for the signal ', named, until ? `, for up to ${timeLeft(until)}.` : ', without a timeout.'];
 }
 
 function showWaits() {
   const { status, cancelling, nextMs, rows = [] } = job;
-  const lines = rows.filter(row => status !== 'ready' && ['sleeping', 'waiting'].includes(row.state)).map(describeWait);
+  const lines = rows.filter(row => status !== 'ready' && isOpenWait(row)).map(describeWait);
   const next = +nextMs ? `in ${timeLeft(nextMs)}, at ${formatUTC(nextMs)}` : 'later';
   const general = {
     pending: `Runs ${next}.`,

@@ -25,6 +25,8 @@ const statusOf = record => record.status.replace('JOB_STATUS_', '').toLowerCase(
 
 export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff', 'snoozed', 'retrying'].includes(status);
 
+export const isOpenWait = row => row.state === 'sleeping' || row.state === 'waiting';
+
 // statusBadge shows a job's status, or a job's state in a list.
 export function statusBadge({ status, cancelling }) {
   const name = cancelling && isUnfinished(status) ? 'cancelling' : status;

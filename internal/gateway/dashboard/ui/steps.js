@@ -92,9 +92,9 @@ const line = (axis, row, title) => el('div', { class: 'step', 'data-state': row.
   axis.track(row),
   el('p', { class: 'took' }, row.open || row.end ? formatElapsed(axis.endOf(row) - row.at) : ''));
 
-function childLine(axis, parent, { queue, event, status = 'started', text, end }, index) {
+function childLine(axis, parent, { queue, event, status = 'enqueued', text, end }, index) {
   const open = isUnfinished(status);
-  const state = { ready: 'started', snoozed: 'waiting' }[status] ?? status; // Load does not tell ready from running.
+  const state = { ready: 'ready or running', snoozed: 'waiting' }[status] ?? status;
   const link = el('a', { class: 'child', href: jobURL(queue, queueGroup, event), title: event.messageId }, 'child ' + index);
   return line(axis, { kind: 'step', at: parent.at, state, text, end, open }, [link]);
 }
