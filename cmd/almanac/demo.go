@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/harness/demoshop"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
@@ -46,6 +47,7 @@ tour has these steps:
   6. Receive the scheduled events.
   7. Split a range (shard) in two.
   8. Replace the dead node with a new node.
+  9. Run order workflows, one of which is refunded. The dashboard shows their steps.
 
 After the tour, the cluster keeps running until you press Ctrl-C. To stop it automatically, pass
 --exit.`,
@@ -73,6 +75,8 @@ type demo struct {
 	cluster *localcluster.Cluster
 	client  *client.Client
 	step    int
+
+	stopWorker func() // set once the shop's worker runs
 }
 
 func (d *demo) run(ctx context.Context) error {
@@ -112,6 +116,7 @@ func (d *demo) run(ctx context.Context) error {
 		defer cancel()
 		d.cluster.StopAll(stop)
 	}()
+	defer d.disconnect()
 	tour, cancel := context.WithTimeout(ctx, demoTimeout)
 	defer cancel()
 	if err := d.tour(tour); err != nil {
@@ -124,6 +129,15 @@ func (d *demo) run(ctx context.Context) error {
 	d.printf("The cluster is still running. Press Ctrl-C to stop it.")
 	<-ctx.Done()
 	return nil
+}
+
+func (d *demo) disconnect() {
+	if d.stopWorker != nil {
+		d.stopWorker()
+	}
+	if d.client != nil {
+		_ = d.client.Close() // The cluster stops next.
+	}
 }
 
 // certs returns the directory with the certificates that all nodes share.
@@ -165,17 +179,16 @@ func (d *demo) showLogs() {
 func (d *demo) tour(ctx context.Context) error {
 	for _, step := range []func(context.Context) error{
 		d.form, d.writeKeys, d.schedule, d.commitFirstOrder, d.kill, d.readBack, d.watchFire, d.split, d.replace,
+		d.runWorkflows,
 	} {
 		if err := step(ctx); err != nil {
 			return err
 		}
 	}
-	if err := d.client.Close(); err != nil {
-		return err
-	}
 	if d.exit {
 		return nil
 	}
+	d.printf("\nSee the orders and their steps in the dashboard: %s", d.queueURL())
 	d.printf("\nTry it yourself, in another terminal:\n")
 	almanac := invocation(d.binary, os.TempDir())
 	d.printf("  export ALMANAC_ENDPOINTS=%s", d.cluster.Endpoints())
@@ -186,6 +199,8 @@ func (d *demo) tour(ctx context.Context) error {
 	d.printf("  %s kv get hello", almanac)
 	d.printf("  %s event publish reminders 'call back' --in 5s", almanac)
 	d.printf("  %s event subscribe reminders --group me --count 1", almanac)
+	d.printf("  %s event signal orders return --id %s", almanac, demoshop.Waiting)
+	d.printf("  %s event get orders --id %s", almanac, demoshop.Waiting)
 	return nil
 }
 

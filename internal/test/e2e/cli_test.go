@@ -665,7 +665,7 @@ func TestDemo(t *testing.T) {
 	for _, args := range [][]string{{"demo", "--exit"}, {"demo", "--exit", "--secure", "--nodes", "1"}} {
 		// The demo's nodes must not try to join the cluster that the user's environment names.
 		a := run(t, 3*time.Minute, "", "env", append([]string{"ALMANAC_JOIN=127.0.0.1:1", binary}, args...)...)
-		if a.code != 0 {
+		if a.code != 0 || !strings.Contains(a.out, "order-1002: refunded") {
 			t.Fatalf("%v: exit %d after %v\n%s%s", args, a.code, a.took, a.out, a.err)
 		}
 		t.Logf("%v took %v", args, a.took.Round(time.Millisecond))
