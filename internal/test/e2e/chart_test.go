@@ -61,7 +61,8 @@ contexts: [{name: test, context: {cluster: test, user: test, namespace: test}}]}
 	}
 	c.background("controllers", filepath.Join(filepath.Dir(needAPIServer(t)), "kube-controller-manager"),
 		"--kubeconfig="+c.kubeconfig, "--leader-elect=false", "--secure-port=0",
-		"--controllers=statefulset,job,cronjob,endpointslice,disruption,garbagecollector,serviceaccount,pvc-protection")
+		"--controllers=statefulset,deployment,replicaset,job,cronjob,endpointslice,"+
+			"disruption,garbagecollector,serviceaccount,pvc-protection")
 	return c
 }
 
@@ -268,6 +269,8 @@ func TestChartStartsUpdatesAndBacksUpWithTLS(t *testing.T) {
 		}
 		return err
 	})
+	c.helm("backup.every=5m,backup.args={--no-throttle}")
+	c.awaitLog("almanac-backup", "backup created")
 }
 
 func TestChartScalesAndReplacesVolumesWithoutTLS(t *testing.T) {

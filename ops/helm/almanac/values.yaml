@@ -73,7 +73,10 @@ serviceMonitor:
 
 backup:
   enabled: false
-  schedule: "0 3 * * *"
+  # Set this to run `almanac backup run`: see docs/operating/backup-and-restore.md.
+  every: "" # such as 5m
+  # Further flags of that command, such as [--keep-hourly=7d].
+  args: []
   # Set one of these: an S3 location, or the name of an existing PersistentVolumeClaim.
   s3: "" # such as s3://BUCKET/PREFIX
   volumeClaim: ""
@@ -84,7 +87,8 @@ backup:
   keySecret: ""
   # An existing service account, for S3 locations that end in ?credentials=machine.
   serviceAccountName: ""
-  # A backup that takes longer is stopped, so that it cannot block the following ones.
+  # Without `every`, a CronJob takes backups on this schedule, and stops one that exceeds the deadline.
+  schedule: "0 3 * * *"
   deadlineSeconds: 43200
   resources:
     requests: {cpu: 100m, memory: 256Mi}
