@@ -48,6 +48,8 @@ nfpms:
     contents:
       - {src: ops/package/almanac.yaml, dst: /etc/almanac/almanac.yaml, type: config|noreplace}
       - {src: ops/package/almanac.service, dst: /usr/lib/systemd/system/almanac.service}
+      - {src: ops/package/backup.env, dst: /etc/almanac/backup.env, type: config|noreplace, file_info: {mode: 0600}}
+      - {src: ops/package/almanac-backup.service, dst: /usr/lib/systemd/system/almanac-backup.service}
       - {src: bin/completions/almanac.bash, dst: /usr/share/bash-completion/completions/almanac}
       - {src: bin/completions/almanac.zsh, dst: /usr/share/zsh/vendor-completions/_almanac}
       - {src: bin/completions/almanac.fish, dst: /usr/share/fish/vendor_completions.d/almanac.fish}
