@@ -363,12 +363,15 @@ func (u *upgrading) upgradeAndRollBack(gated [][]string) {
 	}
 	u.works("after the upgrade of all nodes")
 	backup := t.TempDir()
-	u.mustRun("backup", "create", backup, "--no-throttle")
+	u.startBackupService(t, backup, "--no-throttle").stop()
 	id := u.idOf(second)
 	u.Kill(second, "before the rollback")
 	u.wantFailure(u.through(first, "cluster", "finalize", "--yes"), "node "+id+" is down", "still possible")
 	u.switchTo(u.old, second, first, last)
 	u.works("after the rollback of all nodes")
+	if retried(t, "the status", u.Client.Cluster.Status).GetLastBackupMs() == 0 {
+		t.Error("the last release cannot read the record of the last backup")
+	}
 	if a := run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", backup, "--no-throttle",
 		"--keyspace", "default=restored", "--topic", "t=restored"); a.code != 0 {
 		t.Errorf("the last release cannot restore a backup from before the finalization: %+v", a)
