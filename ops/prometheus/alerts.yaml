@@ -85,14 +85,25 @@ groups:
           summary: No scraped node issues timestamps, so writes and event delivery have probably stopped.
           description: Run `almanac cluster status`, and restore the quorum of the system range.
       - alert: AlmanacClockOffset
+        # The second line covers nodes of version 0.2.0, which do not report their own error.
         expr: >-
-          almanac_oracle_clocks_outside > 0
+          almanac_node_clock_error_seconds != 0
+          or on (job) almanac_oracle_clocks_outside > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: A node's wall clock is wrong.
-          description: Find the node with `almanac cluster status`, and check its time synchronization.
+          description: Check the node's time synchronization. `almanac cluster status` shows the size of the error.
+      - alert: AlmanacClusterAhead
+        expr: >-
+          max by (job) (almanac_oracle_ahead_seconds) > 5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The cluster's time is more than 5 s ahead of its nodes' clocks, so jobs with a due time run early.
+          description: Correct the clocks, and follow the advice of `almanac cluster status`.
       - alert: AlmanacEventsOverdue
         expr: >-
           almanac_events_overdue_seconds > 1
@@ -204,14 +215,20 @@ groups:
           summary: A node's certificate expires within 30 days.
           description: Replace its certificate files, which the node reloads without a restart.
       - alert: AlmanacBackupOverdue
+        # A backup may be late by one interval, within the bounds of a minute and two hours.
+        # An unknown interval counts as a day.
         expr: >-
-          0 < max by (job) (almanac_backup_last_success_timestamp_seconds) < time() - 26 * 3600
+          0 < max by (job) (almanac_backup_last_success_timestamp_seconds) < time() - (
+            max by (job) (almanac_backup_interval_seconds + clamp(almanac_backup_interval_seconds, 60, 2 * 3600)
+              and almanac_backup_interval_seconds > 0)
+            or group by (job) (almanac_backup_last_success_timestamp_seconds) * 26 * 3600
+          )
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: The last successful backup is more than 26 hours old.
-          description: Check the log of the job that runs `almanac backup create`.
+          summary: A backup is late by a whole interval, or by two hours. Without `almanac backup run`, the interval is a day.
+          description: Check the log of `almanac backup run`, or of the job that runs `almanac backup create`.
       - alert: AlmanacOutboxDelayed
         expr: >-
           max by (job, topic) (almanac_outbox_oldest_row_age_seconds) > 60

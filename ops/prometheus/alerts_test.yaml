@@ -76,6 +76,56 @@ tests:
         eval_time: 27h
         exp_samples:
           - {labels: '{alertname="AlmanacBackupOverdue",job="stopped"}', value: 1}
+  - name: the backup alert follows the interval
+    interval: 1m
+    input_series:
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="running",instance="a"}', values: 1+60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="running",instance="a"}', values: 300x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="5m",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="5m",instance="a"}', values: 300x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="1h",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="1h",instance="a"}', values: 3600x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="1d",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="1d",instance="a"}', values: 86400x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="7d",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="7d",instance="a"}', values: 604800x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="manual",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_interval_seconds{job="manual",instance="a"}', values: 0x1700}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 11m
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="AlmanacBackupOverdue",job="5m"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 25h
+        exp_samples:
+          - {labels: '{alertname="AlmanacBackupOverdue",job="5m"}', value: 1}
+          - {labels: '{alertname="AlmanacBackupOverdue",job="1h"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="AlmanacBackupOverdue",job="5m"}', value: 1}
+          - {labels: '{alertname="AlmanacBackupOverdue",job="1h"}', value: 1}
+          - {labels: '{alertname="AlmanacBackupOverdue",job="1d"}', value: 1}
+          - {labels: '{alertname="AlmanacBackupOverdue",job="manual"}', value: 1}
+  - name: alerts name each node with a wrong clock, and a cluster that is ahead
+    interval: 1m
+    input_series:
+      - {series: 'almanac_node_clock_error_seconds{job="skewed",instance="a"}', values: 0x20}
+      - {series: 'almanac_node_clock_error_seconds{job="skewed",instance="b"}', values: 86400x20}
+      - {series: 'almanac_node_clock_error_seconds{job="skewed",instance="c"}', values: -3x20}
+      - {series: 'almanac_oracle_clocks_outside{job="skewed",instance="a"}', values: 2x20}
+      - {series: 'almanac_oracle_ahead_seconds{job="skewed",instance="a"}', values: 3x20}
+      - {series: 'almanac_oracle_ahead_seconds{job="jumped",instance="a"}', values: 86399x20}
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AlmanacClockOffset",job="skewed",instance="b"}', value: 1}
+          - {labels: '{alertname="AlmanacClockOffset",job="skewed",instance="c"}', value: 1}
+          - {labels: '{alertname="AlmanacClusterAhead",job="jumped"}', value: 1}
   - name: a node is recognized in a job of any name, and other targets are ignored
     interval: 1m
     input_series:
