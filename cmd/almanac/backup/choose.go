@@ -59,7 +59,8 @@ func (c *backupChoice) read(ctx context.Context, a *cli.App, from *archive.Archi
 			WithRemedy("check the time and its zone; `almanac backup list %s` shows all backups", from.Arguments())
 	}
 	if clusters > 1 {
-		return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so --backup is required", clusters),
+		return nil, cli.Usage(
+			fmt.Errorf("the location holds backups of %d clusters, so --backup is required", clusters),
 			c.suggestNames(entries))
 	}
 	if err := checkNotSalvaged(entries); err != nil {

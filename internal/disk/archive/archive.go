@@ -157,7 +157,8 @@ type Archive struct {
 	root     files // set only with a key: the location itself, of which files is a subfolder
 	encoder  *zstd.Encoder
 	decoder  *zstd.Decoder
-	// corrupt holds the paths of the chunks that Get has found corrupt. New backups do not reuse them.
+	// corrupt holds the paths of the chunks that Get has found corrupt. New backups do not
+	// reuse them.
 	corrupt sync.Map
 }
 

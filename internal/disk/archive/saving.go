@@ -79,7 +79,7 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	return s, nil
 }
 
-// chooseBase returns the most recent of the sorted names. It judges by name, so that a backup reads
+// chooseBase returns the most recent of the sorted names. It goes by name, so that a backup reads
 // only one manifest. A poor choice merely costs a larger upload.
 func chooseBase(names []string, now time.Time) string {
 	// A backup that a wrong clock has dated in the future must not stay the base until that date.

@@ -109,7 +109,8 @@ var Methods = auth.Methods{
 
 	almanacv1.Backups_Begin_FullMethodName: auth.Recorded(needsAdmin, "without"),
 	almanacv1.Backups_Chunk_FullMethodName: auth.Recorded(needsAdmin, "id", "node_id", "range_id", "hurry"),
-	almanacv1.Backups_End_FullMethodName:   auth.Recorded(needsAdmin, "id", "node_ids", "saved_revision", "interval_ms"),
+	almanacv1.Backups_End_FullMethodName: auth.Recorded(needsAdmin,
+		"id", "node_ids", "saved_revision", "interval_ms"),
 	almanacv1.Backups_Load_FullMethodName: auth.Recorded(needsAdmin,
 		"revision", "open", "resume", "check", "abort", "cluster_id", "targets.name", "targets.id",
 		"targets.restore", "targets.revision", "targets.owner.keyspace", "targets.owner.topic", "advance_time"),
