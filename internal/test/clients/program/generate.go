@@ -1,0 +1,146 @@
+package program
+
+import (
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"time"
+)
+
+const (
+	maxDepth   = 4
+	iterations = 2
+)
+
+// Case is a program, and the requests that its job receives.
+type Case struct {
+	Main    Statement `json:"main"`
+	Signals []Signal  `json:"signals,omitempty"` // in the order in which they are sent
+	// CancelAfter is the number of effects after which the job is cancelled, or 0 if it is not.
+	CancelAfter int `json:"cancelAfter,omitempty"`
+}
+
+// Generate returns the case of a seed. Of the statements with branches, it uses only those listed.
+//
+// No result depends on timing. A step fails always, or at most in its first run, so a crash does
+// not change its outcome. A receive has either a signal and ample time, or no signal.
+func Generate(seed uint64, branches []Op) Case {
+	g := &generator{random: rand.New(rand.NewPCG(seed, 0)), branches: branches}
+	root := scope{inbox: g.name(), repeats: 1}
+	// Without the handler, most programs would end at an early failure or cancel.
+	first := Statement{Op: Catch, Body: []Statement{g.statement(root), g.call(root, Step)}}
+	c := Case{Main: Statement{Op: Sequence, Body: []Statement{first, g.statement(root)}}}
+	for _, i := range g.random.Perm(len(g.signals)) {
+		c.Signals = append(c.Signals, g.signals[i])
+	}
+	if g.oneIn(3) {
+		c.CancelAfter = 1 + g.random.IntN(10)
+	}
+	return c
+}
+
+type generator struct {
+	random   *rand.Rand
+	branches []Op
+	names    int
+	signals  []Signal
+}
+
+// scope describes the place of a statement.
+type scope struct {
+	depth   int
+	repeats int // how often the statement can run
+	// inbox is the prefix of the signals that the statement may receive, if there are any.
+	// Each branch has its own, because a name must not have two open receives.
+	inbox string
+}
+
+func pick[T any](g *generator, choices ...T) T { return choices[g.random.IntN(len(choices))] }
+
+func (g *generator) oneIn(n int) bool { return g.random.IntN(n) == 0 }
+
+func (g *generator) name() string {
+	g.names++
+	return "n" + strconv.Itoa(g.names)
+}
+
+func (g *generator) statement(in scope) Statement {
+	if in.depth == maxDepth || (in.depth > 1 && g.oneIn(5)) {
+		return g.call(in, pick(g, Step, Step, Step, Transaction, All, Sleep, Receive, Receive))
+	}
+	ops := []Op{Sequence, Sequence, Sequence, Loop, If, Catch, Catch, Saga, Finally, Finally, Added}
+	if in.depth > 1 {
+		ops = append(ops, Children)
+	}
+	s := Statement{Op: pick(g, slices.Concat(ops, g.branches, g.branches)...)}
+	in.depth++
+	switch s.Op {
+	case Loop:
+		s.Times = iterations
+		in.repeats *= iterations
+		s.Body = []Statement{g.statement(in)}
+	case Added:
+		s.Name = g.name()
+		s.Body = []Statement{g.statement(in)}
+	case Children:
+		s.Name = g.name()
+		in.inbox = ""
+		s.Body = []Statement{g.statement(in), g.statement(in)}
+	case Join, Settle, Race:
+		s.Body = []Statement{g.statement(g.branch(in)), g.statement(g.branch(in))}
+	case Select:
+		s.Body = []Statement{g.call(in, pick(g, Step, Receive)), g.call(in, pick(g, Step, Sleep))}
+		for i := range s.Body {
+			s.Body[i].Cleanup = false // A cleanup step cannot be abandoned.
+		}
+	default:
+		s.Body = []Statement{g.statement(in), g.statement(in)}
+	}
+	return s
+}
+
+func (g *generator) branch(in scope) scope {
+	if in.repeats > 1 {
+		in.inbox = "" // The branch of the previous iteration may still be waiting.
+	}
+	if in.inbox != "" {
+		in.inbox = g.name()
+	}
+	return in
+}
+
+func (g *generator) call(in scope, op Op) Statement {
+	switch {
+	case op == All:
+		return Statement{Op: All, Body: g.steps(Step, 3)}
+	case op == Step || op == Transaction:
+		return g.steps(op, 1)[0]
+	case op == Receive && in.inbox != "":
+		return g.receive(in)
+	}
+	return Statement{Op: Sleep, Name: g.name(), MS: pick[int64](g, 0, 10, 50, 200)}
+}
+
+// steps returns n steps or transactions with equal options.
+func (g *generator) steps(op Op, n int) (steps []Statement) {
+	attempts, cleanup := pick(g, 1, 2, 3), g.oneIn(5)
+	once := min(1, attempts-1)
+	for range n {
+		fails := pick(g, 0, 0, 0, 0, once, once, Always)
+		steps = append(steps, Statement{Op: op, Name: g.name(), Attempts: attempts, Cleanup: cleanup, Fails: fails})
+	}
+	return steps
+}
+
+func (g *generator) receive(in scope) Statement {
+	if g.oneIn(4) {
+		return Statement{Op: Receive, Signals: []string{in.inbox + "-never"}, MS: 50}
+	}
+	x, y := in.inbox+"-x", in.inbox+"-y"
+	names := pick(g, []string{x}, []string{y}, []string{x, y})
+	// The receive can take any of its names, and must leave enough signals for the others.
+	for _, name := range slices.Repeat(names, in.repeats) {
+		g.signals = append(g.signals, Signal{Name: name, Value: pick(g, "", g.name(), g.name())})
+	}
+	return Statement{Op: Receive, Signals: names, MS: pick(g, 0, time.Hour.Milliseconds())}
+}

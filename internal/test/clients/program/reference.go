@@ -1,0 +1,239 @@
+package program
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+// ErrCancelled is the error that a cancel throws.
+var ErrCancelled = errors.New("cancelled")
+
+// Call is a step, a transaction or a call for children that the function has made.
+type Call struct {
+	Statement
+	Input Seen
+	After []string // the names of the calls that had ended before this one was made
+	Ended bool     // false if a cancel or the function's end came first
+}
+
+// Reference runs a program once, in memory, as a worker with the deploy Guarded would. It computes
+// all results itself. Its caller only chooses which open call ends next, and when a cancel arrives.
+//
+// It is written in continuation-passing style, so that branches need no scheduler.
+type Reference struct {
+	Calls map[string]*Call // by name
+	Seen  Seen
+	Done  bool  // the function has returned Seen, or has thrown Err
+	Err   error // ErrCancelled, or the failure of a step
+
+	job         Job
+	unread      []Signal
+	childResult func(Job) string
+	open        map[string]openCall // by the call's text in a history
+	receives    map[string]int      // the number of receives for each list of names
+	ended       []string
+}
+
+// A continuation is the rest of a branch. It receives the error that the last statement has thrown.
+type continuation func(error)
+
+type openCall struct {
+	Statement
+	resume func(result string, err error)
+}
+
+// Start runs a job until it waits. The function childResult returns what a parent sees of a child.
+func Start(job Job, signals []Signal, childResult func(Job) string) *Reference {
+	r := &Reference{
+		Calls: map[string]*Call{}, job: job, unread: slices.Clone(signals), childResult: childResult,
+		open: map[string]openCall{}, receives: map[string]int{},
+	}
+	r.run(job.Main, "", func(err error) { r.Done, r.Err = true, err })
+	return r
+}
+
+// Open returns the open calls, sorted.
+func (r *Reference) Open() []string { return slices.Sorted(maps.Keys(r.open)) }
+
+// End ends a call, and runs the function until it waits again.
+func (r *Reference) End(text string) error {
+	call, isOpen := r.open[text]
+	delete(r.open, text)
+	_, name := history.SplitCall(text)
+	if made := r.Calls[name]; made != nil && !made.Ended {
+		made.Ended = true // An abandoned step is not open, but still finishes.
+		r.ended = append(r.ended, name)
+	} else if !isOpen {
+		return fmt.Errorf("%q has an outcome while the open calls are %q", text, r.Open())
+	}
+	if isOpen && !r.Done {
+		call.resume(r.outcome(call.Statement))
+	}
+	return nil
+}
+
+// Cancel makes all open calls throw ErrCancelled.
+func (r *Reference) Cancel() error {
+	texts, calls := r.Open(), r.open
+	r.open = map[string]openCall{}
+	for _, text := range texts {
+		if calls[text].Cleanup {
+			return fmt.Errorf("a cancel has ended %q, which is not cancellable", text)
+		}
+		calls[text].resume("", ErrCancelled)
+	}
+	return nil
+}
+
+func (r *Reference) outcome(s Statement) (string, error) {
+	switch s.Op {
+	case Step, Transaction:
+		if s.Fails >= s.Attempts {
+			return "", errors.New(s.Name + " failed")
+		}
+	case Receive:
+		i := slices.IndexFunc(r.unread, func(signal Signal) bool { return slices.Contains(s.Signals, signal.Name) })
+		if i < 0 {
+			return "timeout", nil
+		}
+		signal := r.unread[i]
+		r.unread = slices.Delete(r.unread, i, i+1)
+		return signal.Name + "=" + signal.Value, nil
+	case Children:
+		var results []string
+		for _, child := range r.job.Children(s.Name, s.Body) {
+			results = append(results, r.childResult(child))
+		}
+		return strings.Join(results, ","), nil
+	}
+	return s.Name, nil
+}
+
+func (r *Reference) run(s Statement, suffix string, next continuation) {
+	switch s.Op {
+	case Sequence:
+		inOrder(0, len(s.Body), func(i int, next continuation) { r.run(s.Body[i], suffix, next) }, next)
+	case Loop:
+		inOrder(0, s.Times, func(i int, next continuation) { r.run(s.Body[0], suffix+"-"+strconv.Itoa(i), next) }, next)
+	case If:
+		r.run(r.Seen.Choose(s.Body), suffix, next)
+	case Added:
+		r.run(s.Body[0], suffix, next)
+	case Catch, Saga, Finally:
+		r.try(s, suffix, next)
+	case Join, Settle, Race:
+		fork(s.Op, len(s.Body), func(i int, next continuation) { r.run(s.Body[i], suffix, next) }, next)
+	case Select:
+		r.selectCall(s.Body, suffix, next)
+	case All:
+		r.all(s.Body, suffix, next)
+	default:
+		r.call(s, suffix, func(result string, err error) { r.see(result, err, next) })
+	}
+}
+
+// call opens a call, and returns its text.
+func (r *Reference) call(s Statement, suffix string, resume func(string, error)) string {
+	s.Name += suffix
+	switch s.Op {
+	case Receive:
+		names := strings.Join(s.Signals, ",")
+		s.Name = names + " " + strconv.Itoa(r.receives[names])
+		r.receives[names]++
+	case Step, Transaction, Children:
+		r.Calls[s.Name] = &Call{Statement: s, Input: r.Seen, After: slices.Clone(r.ended)}
+	}
+	text := history.Kind(s.Op).Call(s.Name)
+	r.open[text] = openCall{s, resume}
+	return text
+}
+
+func (r *Reference) see(result string, err error, next continuation) {
+	if err == nil {
+		r.Seen.Add(result)
+	} else if err != ErrCancelled {
+		r.Seen.Add(err.Error())
+	}
+	next(err)
+}
+
+func (r *Reference) try(s Statement, suffix string, next continuation) {
+	r.run(s.Body[0], suffix, func(thrown error) {
+		switch {
+		case thrown == nil && s.Op != Finally:
+			next(nil)
+		case s.Op == Catch:
+			r.run(s.Body[1], suffix, next)
+		default:
+			r.run(s.Body[1], suffix, func(err error) { next(cmp.Or(err, thrown)) })
+		}
+	})
+}
+
+func (r *Reference) all(steps []Statement, suffix string, next continuation) {
+	results := make([]string, len(steps))
+	start := func(i int, next continuation) {
+		r.call(steps[i], suffix, func(result string, err error) {
+			results[i] = result
+			next(err)
+		})
+	}
+	fork(Settle, len(steps), start, func(err error) { r.see(strings.Join(results, ","), err, next) })
+}
+
+func (r *Reference) selectCall(calls []Statement, suffix string, next continuation) {
+	texts := make([]string, len(calls))
+	start := func(i int, next continuation) {
+		texts[i] = r.call(calls[i], suffix, func(result string, err error) { r.see(result, err, next) })
+	}
+	fork(Race, len(calls), start, func(err error) {
+		for _, text := range texts {
+			delete(r.open, text)
+		}
+		next(err)
+	})
+}
+
+// inOrder runs the parts from i up to n, until one throws.
+func inOrder(i, n int, start func(int, continuation), next continuation) {
+	if i == n {
+		next(nil)
+		return
+	}
+	start(i, func(err error) {
+		if err != nil {
+			next(err)
+			return
+		}
+		inOrder(i+1, n, start, next)
+	})
+}
+
+// fork starts n branches, and continues as a Join, a Settle or a Race does.
+func fork(op Op, n int, start func(int, continuation), next continuation) {
+	errs := make([]error, n)
+	running, continued := n, false
+	for i := range n {
+		start(i, func(err error) {
+			errs[i] = err
+			running--
+			decided := running == 0 || op == Race || (op == Join && err != nil)
+			if continued || !decided {
+				return
+			}
+			continued = true
+			if slices.Contains(errs, ErrCancelled) {
+				next(ErrCancelled)
+			} else {
+				next(cmp.Or(errs...))
+			}
+		})
+	}
+}
