@@ -11,6 +11,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import interpreter_asyncio
+import interpreter_blocking
+
 from almanac import (
     Almanac,
     AsyncAlmanac,
@@ -229,6 +232,16 @@ def priorities() -> None:
         for queue in queues:
             queue.task()(nap)
         almanac.serve(queues, concurrency=1)
+
+
+def interpret() -> None:
+    with Almanac(**options()) as almanac:
+        interpreter_blocking.serve(almanac, settings)
+
+
+async def interpret_asyncio() -> None:
+    async with AsyncAlmanac(**options()) as almanac:
+        await interpreter_asyncio.serve(almanac, settings)
 
 
 def mirror() -> None:

@@ -2,8 +2,10 @@
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Almanac } from "@almanacdb/client";
+import { declareInterpreter } from "./interpreter.mjs";
 
-const { name, endpoints, user, password, ca, cert, key, crashAt, timeoutMs } = JSON.parse(process.argv[3]);
+const settings = JSON.parse(process.argv[3]);
+const { name, endpoints, user, password, ca, cert, key, crashAt, timeoutMs } = settings;
 const pem = (path) => path && readFileSync(path);
 const tls = ca && { ca: pem(ca), cert: pem(cert), key: pem(key) };
 const almanac = new Almanac({ endpoints, user, password, tls, timeout: timeoutMs || "60s" });
@@ -159,6 +161,12 @@ const programs = {
     const queues = [almanac.queue(name), almanac.queue(`${name}-low`)];
     for (const queue of queues) queue.task("nap", nap);
     return untilTerminated(almanac.serve(queues));
+  },
+
+  interpret() {
+    const queue = almanac.queue(name);
+    declareInterpreter(queue, settings);
+    return untilTerminated(almanac.serve([queue], { concurrency: 10 }));
   },
 
   async mirror() {

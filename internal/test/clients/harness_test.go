@@ -10,12 +10,14 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -42,7 +44,34 @@ func parseDrivers(list string) map[string]string {
 
 func TestMain(m *testing.M) {
 	tier.ClearEnvironment()
-	os.Exit(m.Run())
+	tier.MostlyWaiting()
+	status := m.Run()
+	_ = os.RemoveAll(buildDir)
+	os.Exit(status)
+}
+
+// buildDir holds the binary, unless ALMANAC_BIN names one.
+var buildDir string
+
+var buildBinary = sync.OnceValue(func() (err error) {
+	if binary != "" {
+		return nil
+	}
+	buildDir, err = os.MkdirTemp("", "almanac-clients")
+	if err == nil {
+		binary, err = proctest.Build(buildDir)
+	}
+	return err
+})
+
+// needDrivers skips a test if there are no drivers. Otherwise, it makes sure that the binary exists.
+func needDrivers(t *testing.T) {
+	if len(drivers) == 0 {
+		t.Skip("set ALMANAC_DRIVERS, or run .ci/run clients")
+	}
+	if err := buildBinary(); err != nil {
+		t.Fatal(err)
+	}
 }
 
 const group = "workers"
@@ -59,6 +88,9 @@ type settings struct {
 	Key       string   `json:"key,omitempty"`
 	CrashAt   string   `json:"crashAt,omitempty"`
 	TimeoutMS int64    `json:"timeoutMs,omitempty"`
+
+	Effects string         `json:"effects,omitempty"`
+	Deploy  program.Deploy `json:"deploy,omitempty"`
 }
 
 // run is one language's part in a scenario. It has a topic and a prefix of keys, which both have
@@ -88,7 +120,6 @@ func newRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) (runs
 func newRun(t *testing.T, c *proctest.Cluster, language string) *run {
 	r := &run{t: t, client: c.Client, language: language, driver: drivers[language]}
 	r.Name = strings.ToLower(filepath.Base(t.Name())) + "-" + language
-	r.process.LogPath = filepath.Join(t.TempDir(), "output")
 	lossy := new(faults)
 	proxy := lossy.proxy
 	if r.usesGRPC() {
@@ -98,13 +129,19 @@ func newRun(t *testing.T, c *proctest.Cluster, language string) *run {
 		r.Nodes = append(r.Nodes, r.addressOf(n))
 		r.Endpoints = append(r.Endpoints, proxy(t, r.addressOf(n)))
 	}
-	t.Cleanup(func() {
+	r.captureOutput()
+	return r
+}
+
+// captureOutput kills the driver when the test ends, and prints its output after a failure.
+func (r *run) captureOutput() {
+	r.process.LogPath = filepath.Join(r.t.TempDir(), "output")
+	r.t.Cleanup(func() {
 		r.process.Kill()
-		if t.Failed() {
-			t.Logf("--- end of the output of %s in %s ---\n%s", language, r.Name, r.process.LogTail(3000))
+		if r.t.Failed() {
+			r.t.Logf("--- end of the output of %s in %s ---\n%s", r.language, r.Name, r.process.LogTail(3000))
 		}
 	})
-	return r
 }
 
 func (r *run) released() bool { return strings.HasPrefix(r.language, releasedPrefix) }

@@ -22,15 +22,7 @@ import (
 
 func TestScenarios(t *testing.T) {
 	tier.NeedProcesses(t)
-	if len(drivers) == 0 {
-		t.Skip("set ALMANAC_DRIVERS, or run .ci/run clients")
-	}
-	if binary == "" {
-		var err error
-		if binary, err = proctest.Build(t.TempDir()); err != nil {
-			t.Fatal(err)
-		}
-	}
+	needDrivers(t)
 	c := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 3})
 	c.Form()
 	enableAccessControl(t, c)

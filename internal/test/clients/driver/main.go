@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
 )
 
 type settings struct {
@@ -27,6 +28,8 @@ type settings struct {
 	CA             string
 	CrashAt        string
 	TimeoutMS      int
+	Effects        string
+	Deploy         program.Deploy
 }
 
 type driver struct {
@@ -45,6 +48,7 @@ var programs = map[string]func(*driver, context.Context) error{
 	"serve":               (*driver).serve,
 	"enqueue":             (*driver).enqueue,
 	"priorities":          (*driver).priorities,
+	"interpret":           (*driver).interpret,
 }
 
 func main() {

@@ -1,0 +1,224 @@
+package clients
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/history"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+)
+
+// comparison compares jobs with their reference runs.
+type comparison struct {
+	*queue
+	differences []string          // one for each job that differs
+	results     map[string]string // what the parent of each job must see, by path
+	keyOwners   map[string]string // the job and step of each idempotency key
+	counts      map[string]int    // how much of each kind was compared
+}
+
+func newComparison(q *queue) *comparison {
+	return &comparison{queue: q, results: map[string]string{}, keyOwners: map[string]string{}, counts: map[string]int{}}
+}
+
+// compare waits for the end of a job and its descendants, and records how they differ.
+func (c *comparison) compare(job randomJob, id string) {
+	if _, compared := c.results[job.Path]; compared {
+		return
+	}
+	record := c.awaitRecord(job.Job, id, hasEnded)
+	c.counts["jobs"]++
+	c.results[job.Path] = "failed"
+	entries := c.entries(record)
+	if job.cancelAfter > 0 && record.Status == cancelled && len(entries)+len(c.log.below(job.Path)) == 0 {
+		return // The job was cancelled before it started.
+	}
+	err := c.compareHistory(job, record, entries)
+	// A revived job can end without another entry.
+	if err != nil && c.compareHistory(job, record, append(entries, new(history.Entry))) != nil {
+		c.differences = append(c.differences, fmt.Sprintf("%s: %v\n%s", job.Path, err, c.describe(job.Job, record)))
+	}
+}
+
+func (c *comparison) compareHistory(job randomJob, record *almanacv1.JobRecord, entries []*history.Entry) error {
+	revivals := dropForgotten(entries)
+	c.counts["revivals"] += revivals
+	want := program.Start(job.Job, job.signals, func(child program.Job) string { return c.results[child.Path] })
+	if err := c.follow(want, job, entries); err != nil {
+		return err
+	}
+	if want.Err == nil {
+		c.results[job.Path] = string(want.Seen)
+	}
+	return errors.Join(compareEnd(want, record), c.compareEffects(want, job, revivals), c.compareCommits(want, job.Job))
+}
+
+// dropForgotten removes the failures that a revival has undone. A job is revived, as by a retry, if
+// its worker is killed between storing `forget` and making the job dead.
+func dropForgotten(entries []*history.Entry) (revivals int) {
+	for i, entry := range entries {
+		if len(entry.Forget) == 0 || i == len(entries)-1 {
+			continue
+		}
+		revivals++
+		for _, earlier := range entries[:i] {
+			earlier.Outcomes = slices.DeleteFunc(earlier.Outcomes, func(o history.Outcome) bool {
+				return slices.Contains(entry.Forget, o.Call)
+			})
+		}
+	}
+	return revivals
+}
+
+// follow gives the reference the order of a history's outcomes, but none of their values or errors.
+func (c *comparison) follow(want *program.Reference, job randomJob, entries []*history.Entry) error {
+	mayCancel := job.cancelAfter > 0
+	for _, entry := range entries {
+		if published := entry.Published; published != nil {
+			_, name := history.SplitCall(published.Call)
+			if !slices.Contains(want.Open(), published.Call) {
+				return fmt.Errorf("%q has published jobs, but is not open", published.Call)
+			}
+			for i, child := range job.Children(name, want.Calls[name].Body) {
+				c.compare(randomJob{Job: child, cancelAfter: job.cancelAfter, enqueued: job.enqueued}, published.ID(i))
+			}
+		}
+		for _, outcome := range entry.Outcomes {
+			var err error
+			switch {
+			case !outcome.Cancel:
+				err = want.End(outcome.Call)
+			case mayCancel:
+				mayCancel = false
+				c.counts["cancels"]++
+				err = want.Cancel()
+			default:
+				err = errors.New("the history has more cancels than were sent")
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func compareEnd(want *program.Reference, record *almanacv1.JobRecord) error {
+	switch {
+	case !want.Done:
+		return fmt.Errorf("the job has ended, but the reference waits for %q", want.Open())
+	case want.Err == nil:
+		var result program.Seen
+		if record.Status != succeeded || json.Unmarshal(record.Result, &result) != nil || result != want.Seen {
+			return fmt.Errorf("the reference returns %q", want.Seen)
+		}
+	case errors.Is(want.Err, program.ErrCancelled):
+		if record.Status != cancelled {
+			return errors.New("the reference ends as cancelled")
+		}
+	case record.Status != dead || !strings.Contains(record.Error, want.Err.Error()):
+		return fmt.Errorf("the reference throws %q", want.Err)
+	}
+	return nil
+}
+
+func (c *comparison) compareEffects(want *program.Reference, job randomJob, revivals int) error {
+	runs := map[string][]effect{}
+	ended := map[string]bool{}
+	for _, e := range c.log.where(func(e effect) bool { return e.job == job.Path }) {
+		c.counts["effects"]++
+		call := want.Calls[e.step]
+		switch {
+		case call == nil:
+			return fmt.Errorf("%s has run, but not in the reference", e.step)
+		case e.input != call.Input:
+			return fmt.Errorf("%s has run with %q, but in the reference with %q", e.step, e.input, call.Input)
+		case ended[e.step]:
+			return fmt.Errorf("%s has run again after the function had seen its outcome", e.step)
+		}
+		for _, name := range call.After {
+			ended[name] = true
+		}
+		runs[e.step] = append(runs[e.step], e)
+	}
+	var errs []error
+	for name, call := range want.Calls {
+		if call.Op != program.Children {
+			errs = append(errs, c.compareRuns(call, runs[name], c.maxLosses(job, runs[name]), revivals))
+		}
+		if call.Op == program.Step {
+			errs = append(errs, c.checkKeys(runs[name]))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// maxLosses returns how many deliveries may have been lost during the runs of a step. Besides a
+// kill, a busy machine can lose one, but that takes a whole ack deadline.
+func (c *comparison) maxLosses(job randomJob, runs []effect) int {
+	kills := map[int]bool{}
+	deadlines := 0
+	for _, e := range runs {
+		if c.killed[e.worker] {
+			kills[e.worker] = true
+		}
+		deadlines = int(e.at.Sub(job.enqueued) / randomAckDeadline)
+	}
+	if len(runs) > 0 {
+		delete(kills, runs[len(runs)-1].worker) // No run follows that kill.
+	}
+	return len(kills) + deadlines
+}
+
+// compareRuns checks how often a step has run. A lost delivery can repeat a run. The node also
+// counts it as a failure, which uses up an attempt of a step that has already failed.
+func (c *comparison) compareRuns(call *program.Call, runs []effect, losses, revivals int) error {
+	want := min(call.Fails+1, call.Attempts)
+	c.counts["repeats"] += max(len(runs)-want, 0)
+	tooFew := call.Ended && len(runs) < max(want-losses, min(want, 2))
+	// The function of a transaction also runs again after a conflict.
+	tooMany := call.Op == program.Step && len(runs) > want+losses+want*min(revivals, losses)
+	if tooFew || tooMany {
+		return fmt.Errorf("%s has run %d times with at most %d lost deliveries, but %d times in the reference",
+			call.Name, len(runs), losses, want)
+	}
+	return nil
+}
+
+// checkKeys checks that the runs of a step share an idempotency key that no other step has.
+func (c *comparison) checkKeys(runs []effect) error {
+	for _, e := range runs {
+		if e.key == "" || e.key != runs[0].key {
+			return fmt.Errorf("%s has the keys %q and %q", e.step, runs[0].key, e.key)
+		}
+		owner := e.job + ":" + e.step
+		if other, taken := c.keyOwners[e.key]; taken && other != owner {
+			return fmt.Errorf("%s has the key of %s", e.step, other)
+		}
+		c.keyOwners[e.key] = owner
+	}
+	return nil
+}
+
+// compareCommits checks that each successful transaction has committed once, and no other has.
+func (c *comparison) compareCommits(want *program.Reference, job program.Job) error {
+	wantCommits, commits := map[string]int{}, map[string]int{}
+	for name, call := range want.Calls {
+		if call.Op == program.Transaction && call.Ended && call.Fails < call.Attempts {
+			wantCommits[name] = 1
+		}
+	}
+	for name, kv := range c.keys(job.Path + ":") {
+		commits[name] = c.number(kv)
+	}
+	c.counts["commits"] += len(commits)
+	if !maps.Equal(commits, wantCommits) {
+		return fmt.Errorf("the commits are %v, but %v in the reference", commits, wantCommits)
+	}
+	return nil
+}

@@ -1,0 +1,78 @@
+package clients
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+)
+
+// maxEffectDelay lets parallel steps finish in any order, and lets kills find running steps.
+const maxEffectDelay = 20 * time.Millisecond
+
+// effect is one run of the function of a step or a transaction.
+type effect struct {
+	at     time.Time
+	worker int
+	job    string // the job's path
+	step   string
+	input  program.Seen
+	key    string // a step's idempotency key
+}
+
+// effectLog is the external service that the steps of all programs call. It outlives the workers.
+type effectLog struct {
+	server *httptest.Server
+
+	mu      sync.Mutex
+	effects []effect
+}
+
+func newEffectLog(t *testing.T) *effectLog {
+	l := new(effectLog)
+	l.server = httptest.NewServer(l)
+	t.Cleanup(l.server.Close)
+	return l
+}
+
+func (l *effectLog) urlFor(worker int) string { return l.server.URL + "/" + strconv.Itoa(worker) }
+
+// ServeHTTP records an effect, and responds with the number of its step's runs.
+func (l *effectLog) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	worker, _ := strconv.Atoi(strings.TrimPrefix(r.URL.Path, "/"))
+	e := effect{
+		at: time.Now(), worker: worker, job: r.FormValue("job"), step: r.FormValue("step"),
+		input: program.Seen(r.FormValue("input")), key: r.FormValue("key"),
+	}
+	l.mu.Lock()
+	l.effects = append(l.effects, e)
+	l.mu.Unlock()
+	runs := l.where(func(other effect) bool { return other.job == e.job && other.step == e.step })
+	proctest.Pause(r.Context(), rand.N(maxEffectDelay))
+	fmt.Fprint(w, len(runs))
+}
+
+// where returns the matching effects, the oldest first.
+func (l *effectLog) where(matches func(effect) bool) (found []effect) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, e := range l.effects {
+		if matches(e) {
+			found = append(found, e)
+		}
+	}
+	return found
+}
+
+// below returns the effects of a job and its descendants.
+func (l *effectLog) below(path string) []effect {
+	return l.where(func(e effect) bool { return e.job == path || strings.HasPrefix(e.job, path+"/") })
+}

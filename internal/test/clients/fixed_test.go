@@ -1,0 +1,183 @@
+package clients
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+// fixedScenarios check what random programs cannot, because the reference accepts any order of
+// concurrent outcomes, and knows nothing of time, deploys, retries and backups.
+var fixedScenarios = map[string]func(*fixture){
+	"CatchCompensates":           catchCompensates,
+	"RetryRunsUncaughtFailure":   retryRunsUncaughtFailure,
+	"SleepDoesNotEnterCatch":     sleepDoesNotEnterCatch,
+	"EarliestSignalWins":         earliestSignalWins,
+	"TimerBeatsLaterSignal":      timerBeatsLaterSignal,
+	"SignalsRepeatAndMayBeEmpty": signalsRepeatAndMayBeEmpty,
+	"DeployAddsNothingToThePast": deployAddsNothingToThePast,
+	"IDOutlivesAWeek":            idOutlivesAWeek,
+	"CancelCleansUpChildren":     cancelCleansUpChildren,
+	"RestoreKeepsChildrensKeys":  restoreKeepsChildrensKeys,
+	"GoldenHistoriesFinish":      goldenHistoriesFinish,
+}
+
+func TestWorkflowsInFixedScenarios(t *testing.T) {
+	t.Parallel()
+	tier.NeedProcesses(t)
+	needDrivers(t)
+	for _, in := range interpreters() {
+		t.Run(in.name, func(t *testing.T) {
+			t.Parallel()
+			// The scenarios share a worker and a clock, so they run one at a time.
+			q := newQueue(t, startDevNode(t, goldenTime.Add(day)), time.Hour)
+			q.Deploy = program.Original
+			q.startWorker(in)
+			for _, name := range slices.Sorted(maps.Keys(fixedScenarios)) {
+				t.Run(name, func(t *testing.T) {
+					q.t = t
+					fixedScenarios[name](&fixture{queue: q, interpreter: in, job: program.Job{Path: name}})
+				})
+			}
+			q.t = t
+			if lines := q.lines("unexpected"); len(lines) > 0 {
+				t.Errorf("calls have thrown %q", lines)
+			}
+		})
+	}
+}
+
+func catchCompensates(f *fixture) {
+	f.begin(step("charge"), block(program.Saga, failingStep("ship", 2), cleanupStep("refund")))
+	f.want(dead, "charge", "ship", "ship", "refund after ship failed")
+	// The step would now succeed, and ship an order that was refunded.
+	f.retry()
+	f.want(dead)
+}
+
+func retryRunsUncaughtFailure(f *fixture) {
+	f.begin(step("charge"), failingStep("ship", 4), step("notify"))
+	f.want(dead, "charge", "ship", "ship")
+	f.retry()
+	f.want(dead, "ship", "ship")
+	f.retry()
+	f.want(succeeded, "ship", "notify after ship")
+}
+
+func sleepDoesNotEnterCatch(f *fixture) {
+	f.begin(block(program.Catch, sleep("wait", 2*day), step("refund")), step("ship"))
+	f.advance(day)
+	f.want(snoozed)
+	f.advance(day)
+	f.want(succeeded, "ship after wait")
+}
+
+// approval waits a day for one of two signals, with a race if the language has branches.
+func (f *fixture) approval() program.Statement {
+	if len(f.interpreter.branches) == 0 {
+		return receive(day, "approve", "reject")
+	}
+	return block(program.Race, receive(0, "approve"), sleep("timeout", day), receive(0, "reject"))
+}
+
+// The worker finds all three waits finished. The winner must also win the replay after the sleep.
+func earliestSignalWins(f *fixture) {
+	f.begin(f.approval(), step("act"), sleep("rest", day))
+	f.pause(true)
+	f.signal("reject", "Ada")
+	f.signal("approve", "Bob")
+	f.advance(2 * day)
+	f.pause(false)
+	f.want(snoozed, "act after reject=Ada")
+	f.advance(day)
+	f.want(succeeded)
+}
+
+func timerBeatsLaterSignal(f *fixture) {
+	f.begin(f.approval(), step("act"))
+	f.pause(true)
+	f.advance(2 * day)
+	f.signal("approve", "Bob")
+	f.pause(false)
+	f.want(succeeded, "act after timeout")
+}
+
+func signalsRepeatAndMayBeEmpty(f *fixture) {
+	f.begin(loop(4, receive(day, "say"), step("reply")))
+	f.signal("say", "hi")
+	f.signal("say", "hi")
+	f.signal("say", "")
+	f.want(snoozed, "reply-0 after say=hi", "reply-1 after say=hi", "reply-2 after say=")
+	f.advance(day)
+	f.want(succeeded, "reply-3 after timeout")
+}
+
+func deployAddsNothingToThePast(f *fixture) {
+	const month = 30 * day
+	f.begin(loop(3, step("charge"), named(program.Added, "receipts", step("receipt")), sleep("month", month)))
+	f.want(snoozed, "charge-0")
+	f.advance(month)
+	f.want(snoozed, "charge-1")
+
+	f.deploy(program.Unguarded)
+	f.advance(month)
+	f.want(dead)
+	if message := f.rest().Error; !strings.Contains(message, "receipt-0") {
+		f.errorf("the error does not name the added step: %s", message)
+	}
+
+	f.deploy(program.Guarded)
+	f.retry()
+	f.want(snoozed, "charge-2", "receipt-2")
+	f.advance(month)
+	f.want(succeeded)
+}
+
+func idOutlivesAWeek(f *fixture) {
+	f.begin(block(program.Finally, loop(12, step("charge"), sleep("month", 30*day)), cleanupStep("close")))
+	f.advance(20 * day)
+	if !f.enqueue(f.job).Duplicate() {
+		f.errorf("the ID has started a second subscription")
+	}
+	f.cancel()
+	f.want(cancelled, "charge-0", "close")
+}
+
+func cancelCleansUpChildren(f *fixture) {
+	work := block(program.Sequence, step("reserve"), sleep("wait", day), step("use"))
+	child := block(program.Finally, work, cleanupStep("release"))
+	f.begin(block(program.Finally, named(program.Children, "parts", child, child), cleanupStep("close")))
+	f.want(snoozed, "reserve", "reserve")
+	f.cancel()
+	f.want(cancelled, "release", "release", "close")
+}
+
+// The backup precedes the children, so the restored parent publishes them again, in another cluster.
+func restoreKeepsChildrensKeys(f *fixture) {
+	keys := func(f *fixture) map[string]string {
+		f.signal("start", "")
+		byJob := map[string]string{}
+		for _, e := range f.want(succeeded, "charge", "charge", "report") {
+			byJob[e.job] = e.key
+		}
+		return byJob
+	}
+	f.begin(receive(0, "start"), named(program.Children, "parts", step("charge"), step("charge")), step("report"))
+	backup := f.t.TempDir()
+	f.almanac("backup", "create", backup, "--no-throttle")
+	before := keys(f)
+
+	cluster := startDevNode(f.t, time.UnixMilli(f.rest().NowMs).Add(time.Hour))
+	restored := &fixture{queue: openQueue(f.t, cluster, f.Name), job: f.job}
+	restored.almanac("restore", backup, "--topic", f.Name, "--no-throttle", "--yes")
+	restored.pause(false)
+	restored.startWorker(f.interpreter)
+	if after := keys(restored); !maps.Equal(before, after) {
+		f.errorf("the idempotency keys were %v, and are %v after the restore", before, after)
+	}
+}

@@ -1,0 +1,146 @@
+package clients
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+)
+
+const day = 24 * time.Hour
+
+// startDevNode starts a node whose time the test can advance.
+func startDevNode(t *testing.T, at time.Time) *proctest.Cluster {
+	c := proctest.NewCluster(t, localcluster.Options{Dir: t.TempDir(), Nodes: 1})
+	n := c.Nodes[0]
+	n.Command = func() (string, []string) {
+		return binary, []string{"dev", "--listen", n.Address, "--http", n.HTTP, "--at", at.Format(time.RFC3339)}
+	}
+	if err := n.Start(); err != nil {
+		t.Fatal(err)
+	}
+	c.Healthy(1)
+	return c
+}
+
+// fixture runs the job of a fixed scenario on a development node.
+type fixture struct {
+	*queue
+	interpreter interpreter
+	job         program.Job
+	handle      client.Handle[string]
+	checked     int // the number of effects that the scenario has checked
+}
+
+// begin enqueues a sequence of statements, and waits until its job rests.
+func (f *fixture) begin(body ...program.Statement) {
+	f.job.Main = block(program.Sequence, body...)
+	f.handle = f.enqueue(f.job)
+	f.rest()
+}
+
+// rest waits until the job is suspended, or has ended.
+func (f *fixture) rest() *almanacv1.JobRecord {
+	f.t.Helper()
+	return f.awaitRecord(f.job, f.job.Path, func(r *almanacv1.JobRecord) bool {
+		return hasEnded(r) || r.Status == snoozed
+	})
+}
+
+func (f *fixture) advance(d time.Duration) {
+	request := &almanacv1.DevAdvanceRequest{Target: &almanacv1.DevAdvanceRequest_ByMs{ByMs: d.Milliseconds()}}
+	_, err := almanacv1.NewDevClient(f.client.Conn()).Advance(f.context(), request)
+	f.must(err)
+}
+
+func (f *fixture) signal(name, value string) {
+	f.must(f.sendSignal(f.context(), f.job.Path, program.Signal{Name: name, Value: value}))
+}
+
+func (f *fixture) cancel() {
+	_, err := f.handle.Cancel(f.context())
+	f.must(err)
+}
+
+func (f *fixture) retry() { f.must(f.client.Jobs.Retry(f.context(), f.Name, group, f.handle.Event())) }
+
+// pause stops or resumes the deliveries to the worker.
+func (f *fixture) pause(paused bool) {
+	request := &almanacv1.GroupsAlterRequest{Topic: f.Name, Group: group, Policy: &almanacv1.GroupPolicy{Paused: &paused}}
+	_, err := f.client.Groups.Alter(f.context(), request)
+	f.must(err)
+}
+
+// deploy replaces the worker, which must have run a job.
+func (f *fixture) deploy(version program.Deploy) {
+	f.stop()
+	f.Deploy = version
+	f.startWorker(f.interpreter)
+}
+
+func (f *fixture) almanac(args ...string) {
+	command(f.t, binary, append(args, "--endpoints", f.cluster.Endpoints())...)
+}
+
+// want waits for a status, and checks the effects since its last call. Each is the name of a step,
+// which " after " and the last result before that step may follow.
+func (f *fixture) want(status almanacv1.JobStatus, effects ...string) []effect {
+	f.t.Helper()
+	unchecked := func() []effect { return f.log.below(f.job.Path)[f.checked:] }
+	// The effects come first, or the status could be that of an earlier suspension.
+	f.awaitRecord(f.job, f.job.Path, func(r *almanacv1.JobRecord) bool {
+		return hasEnded(r) || len(unchecked()) >= len(effects)
+	})
+	record := f.awaitRecord(f.job, f.job.Path, func(r *almanacv1.JobRecord) bool {
+		return hasEnded(r) || r.Status == status
+	})
+	got := unchecked()
+	matches := func(e effect, want string) bool {
+		step, last, hasLast := strings.Cut(want, " after ")
+		return e.step == step && (!hasLast || e.input.Last() == last)
+	}
+	if record.Status != status || !slices.EqualFunc(got, effects, matches) {
+		f.t.Fatalf("want %v and, after %d earlier effects, %q; got %s", status, f.checked, effects, f.describe(f.job, record))
+	}
+	f.checked += len(got)
+	return got
+}
+
+func block(op program.Op, body ...program.Statement) program.Statement {
+	return program.Statement{Op: op, Body: body}
+}
+
+func named(op program.Op, name string, body ...program.Statement) program.Statement {
+	return program.Statement{Op: op, Name: name, Body: body}
+}
+
+func loop(times int, body ...program.Statement) program.Statement {
+	return program.Statement{Op: program.Loop, Times: times, Body: []program.Statement{block(program.Sequence, body...)}}
+}
+
+func step(name string) program.Statement { return failingStep(name, 0) }
+
+// failingStep returns a step with two attempts, whose first runs fail.
+func failingStep(name string, fails int) program.Statement {
+	return program.Statement{Op: program.Step, Name: name, Attempts: 2, Fails: fails}
+}
+
+func cleanupStep(name string) program.Statement {
+	s := step(name)
+	s.Cleanup = true
+	return s
+}
+
+func sleep(name string, d time.Duration) program.Statement {
+	return program.Statement{Op: program.Sleep, Name: name, MS: d.Milliseconds()}
+}
+
+func receive(timeout time.Duration, names ...string) program.Statement {
+	return program.Statement{Op: program.Receive, Signals: names, MS: timeout.Milliseconds()}
+}

@@ -1,0 +1,137 @@
+package clients
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/history"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+)
+
+var recordRelease = flag.String("record", "", "write golden histories, and name them after this release")
+
+// goldenTime is the cluster's time at the start of each golden history.
+var goldenTime = time.Date(2030, time.January, 1, 0, 0, 0, 0, time.UTC)
+
+const goldenDir = "testdata/histories"
+
+// golden is a job that waits for the signal "finish", and then runs the step "last".
+type golden struct {
+	Job     program.Job       `json:"job"`
+	Signals []program.Signal  `json:"signals"`
+	Entries []json.RawMessage `json:"entries"`
+	Result  json.RawMessage   `json:"result"` // it depends on every outcome in the entries
+}
+
+// TestRecordGoldenHistories records a history with every kind of call, outcome and entry.
+func TestRecordGoldenHistories(t *testing.T) {
+	if *recordRelease == "" {
+		t.Skip("set -record")
+	}
+	needDrivers(t)
+	for _, in := range interpreters() {
+		t.Run(in.name, func(t *testing.T) {
+			f := &fixture{queue: newQueue(t, startDevNode(t, goldenTime), time.Hour)}
+			f.job.Path = *recordRelease + "-" + in.name
+			f.startWorker(in)
+			data, err := json.MarshalIndent(f.recordGolden(), "", "\t")
+			f.must(err)
+			f.must(os.WriteFile(filepath.Join(goldenDir, f.job.Path+".json"), append(data, '\n'), 0o644))
+		})
+	}
+}
+
+func (f *fixture) recordGolden() golden {
+	// The children's hashes must not depend on how a language escapes this name.
+	const awkward = `größe <"&"> 🐴`
+	f.begin(
+		failingStep("forgotten", 3),
+		block(program.Catch, failingStep("declined", program.Always), step("refund")),
+		block(program.All, step("left"), failingStep("right", 1)),
+		named(program.Added, "ledger", program.Statement{Op: program.Transaction, Name: "book", Attempts: 1}),
+		named(program.Children, "parts", step(awkward), failingStep("broken", program.Always)),
+		sleep("nap", time.Millisecond),
+		receive(time.Millisecond, "never"),
+		loop(2, receive(day, "ping", "say")),
+		step("ready"),
+		block(program.Catch, sleep("interrupted", day), cleanupStep("clean")),
+		receive(0, "finish"),
+		step("last"),
+	)
+	g := golden{Job: f.job, Signals: []program.Signal{{Name: "say", Value: awkward}, {Name: "ping"}}}
+	f.want(dead, "forgotten", "forgotten")
+	f.retry()
+	for _, signal := range g.Signals {
+		f.signal(signal.Name, signal.Value)
+	}
+	f.await("the step before the cancel", func() string {
+		return unless(len(f.log.where(func(e effect) bool { return e.step == "ready" })) > 0, "it has not run")
+	})
+	f.rest()
+	f.checked = len(f.log.below(f.job.Path))
+	f.cancel()
+	f.want(snoozed, "clean")
+	for _, entry := range f.rest().Steps {
+		g.Entries = append(g.Entries, entry.Value)
+	}
+	g.Result = f.finishGolden()
+	return g
+}
+
+func (f *fixture) finishGolden() (result []byte) {
+	f.signal("finish", "")
+	f.want(succeeded, "last")
+	return f.rest().Result
+}
+
+func goldenHistoriesFinish(f *fixture) {
+	paths, _ := filepath.Glob(filepath.Join(goldenDir, "*.json"))
+	if len(paths) == 0 {
+		f.t.Fatalf("%s has no histories", goldenDir)
+	}
+	q := newQueue(f.t, f.cluster, time.Hour) // It has no worker yet.
+	goldens := make([]golden, len(paths))
+	for i, path := range paths {
+		data, err := os.ReadFile(path)
+		q.must(err)
+		q.must(json.Unmarshal(data, &goldens[i]))
+		(&fixture{queue: q, job: goldens[i].Job}).install(goldens[i])
+	}
+	f.advance(day)
+	q.startWorker(f.interpreter)
+	for _, g := range goldens {
+		if result := (&fixture{queue: q, job: g.Job}).finishGolden(); string(result) != string(g.Result) {
+			f.errorf("%s has returned %s, want %s", g.Job.Path, result, g.Result)
+		}
+	}
+}
+
+// install enqueues a golden job, writes its record, and snoozes it for a day.
+func (f *fixture) install(g golden) {
+	f.handle = f.enqueue(g.Job)
+	for _, signal := range g.Signals {
+		f.signal(signal.Name, signal.Value)
+	}
+	ctx, stop := context.WithCancel(f.context())
+	options := client.WorkOptions{SubscribeOptions: client.SubscribeOptions{Topic: f.Name, Group: group}}
+	f.must(f.client.Events.Work(ctx, options, func(ctx context.Context, _ *client.Event) error {
+		defer stop()
+		for i, entry := range g.Entries {
+			value := func(context.Context) (json.RawMessage, error) { return entry, nil }
+			if _, err := client.Step(ctx, history.EntryName(i), value); err != nil {
+				return err
+			}
+		}
+		// The history has a cancel, so the record needs its flag.
+		if _, err := f.handle.Cancel(ctx); err != nil {
+			return err
+		}
+		return client.Snooze(day)
+	}))
+}

@@ -1,0 +1,160 @@
+package clients
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/history"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+)
+
+const (
+	snoozed   = almanacv1.JobStatus_JOB_STATUS_SNOOZED
+	succeeded = almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
+	dead      = almanacv1.JobStatus_JOB_STATUS_DEAD
+	cancelled = almanacv1.JobStatus_JOB_STATUS_CANCELLED
+)
+
+// interpreter is a program of a driver, which serves the workflows of package program.
+type interpreter struct {
+	name     string
+	language string
+	driver   string
+	program  string
+	branches []program.Op
+}
+
+// interpreters returns those whose drivers are present. The released drivers have none.
+func interpreters() (present []interpreter) {
+	branches := []program.Op{program.Join, program.Settle, program.Race}
+	for _, in := range []interpreter{
+		{name: "go", language: "go", program: "interpret"},
+		{name: "typescript", language: "typescript", program: "interpret", branches: branches},
+		{name: "blocking", language: "python", program: "interpret"},
+		{name: "asyncio", language: "python", program: "interpret-asyncio", branches: append(branches, program.Select)},
+	} {
+		in.driver = drivers[in.language]
+		if in.driver != "" {
+			present = append(present, in)
+		}
+	}
+	return present
+}
+
+// queue is a run whose jobs are programs. It has one worker at a time.
+type queue struct {
+	*run
+	cluster *proctest.Cluster
+	log     *effectLog
+	worker  int          // the number of the latest worker
+	killed  map[int]bool // the workers that have received SIGKILL
+}
+
+// newQueue creates a queue that is named after the test.
+func newQueue(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) *queue {
+	q := openQueue(t, c, strings.ToLower(filepath.Base(t.Name())))
+	q.createTopic(q.Name, ackDeadline)
+	return q
+}
+
+func openQueue(t *testing.T, c *proctest.Cluster, name string) *queue {
+	q := &queue{run: &run{t: t, client: c.Client}, cluster: c, log: newEffectLog(t), killed: map[int]bool{}}
+	q.Name = name
+	q.Deploy = program.Guarded
+	q.captureOutput()
+	return q
+}
+
+func (q *queue) startWorker(in interpreter) {
+	q.worker++
+	q.language, q.driver = in.language, in.driver
+	q.Nodes = []string{q.addressOf(q.cluster.Nodes[0])}
+	q.Endpoints = q.Nodes
+	q.Effects = q.log.urlFor(q.worker)
+	q.start(in.program)
+}
+
+func (q *queue) killWorker() {
+	q.killed[q.worker] = true
+	q.process.Kill()
+}
+
+// enqueue adds a job whose ID is its path.
+func (q *queue) enqueue(job program.Job) client.Handle[string] {
+	q.t.Helper()
+	declared := client.NewQueue(q.Name, client.QueueOptions{})
+	workflow := client.NewWorkflow[program.Job, string](declared, "program", client.TaskOptions{})
+	handle, err := workflow.Using(client.EnqueueOptions{ID: job.Path}).Enqueue(q.context(), q.client, job)
+	q.must(err)
+	return handle
+}
+
+func (q *queue) sendSignal(ctx context.Context, id string, signal program.Signal) error {
+	request := &almanacv1.RecordsSignalRequest{Topic: q.Name, Event: &almanacv1.EventRef{MessageId: id}, Name: signal.Name}
+	if signal.Value != "" {
+		request.Value, _ = json.Marshal(signal.Value)
+	}
+	_, err := q.client.Records.Signal(ctx, request)
+	return err
+}
+
+func (q *queue) record(id string) *almanacv1.JobRecord {
+	q.t.Helper()
+	record, err := q.client.Records.Describe(q.context(), &almanacv1.RecordsDescribeRequest{
+		Topic: q.Name, Group: group, Event: &almanacv1.EventRef{MessageId: id}, Steps: true,
+	})
+	q.must(err)
+	return record
+}
+
+func hasEnded(record *almanacv1.JobRecord) bool { return record.Status >= succeeded }
+
+// awaitRecord waits until the record of a job meets a condition.
+func (q *queue) awaitRecord(job program.Job, id string, holds func(*almanacv1.JobRecord) bool) *almanacv1.JobRecord {
+	q.t.Helper()
+	var record *almanacv1.JobRecord
+	q.await("the job "+job.Path, func() string {
+		record = q.record(id)
+		if holds(record) {
+			return ""
+		}
+		return q.describe(job, record)
+	})
+	return record
+}
+
+func (q *queue) entries(record *almanacv1.JobRecord) (entries []*history.Entry) {
+	q.t.Helper()
+	for _, step := range record.Steps {
+		entry, err := history.Decode(step.Value)
+		q.must(err)
+		entries = append(entries, entry)
+	}
+	return entries
+}
+
+// describe returns all that is needed to understand a failure.
+func (q *queue) describe(job program.Job, record *almanacv1.JobRecord) string {
+	var b strings.Builder
+	main, _ := json.Marshal(job.Main)
+	fmt.Fprintf(&b, "%v, result %s, error %q\nprogram: %s\n", record.Status, record.Result, record.Error, main)
+	for _, signal := range record.Signals {
+		fmt.Fprintf(&b, "signal %s %s\n", signal.Name, signal.Value)
+	}
+	for _, entry := range record.Steps {
+		fmt.Fprintf(&b, "%s %s\n", entry.Name, entry.Value)
+	}
+	for _, e := range q.log.below(job.Path) {
+		fmt.Fprintf(&b, "%s worker %d (killed: %t) ran %s:%s with %q and the key %q\n",
+			e.at.Format(time.StampMilli), e.worker, q.killed[e.worker], e.job, e.step, e.input, e.key)
+	}
+	return b.String()
+}
