@@ -14,6 +14,9 @@ In steps, 64 callers each start a run of three empty steps, and await its result
 caller. The worker shares the callers' process. A Restate workflow has an ID and keeps its result,
 as the runs of Almanac and DBOS do. A call of a Restate service does neither.
 
+In replay, a signal wakes a workflow that has finished up to 900 steps. The time until its function
+has the signal includes loading and replaying the history.
+
 enqueue and process-tasks are like publish and process, but use tasks. process-with-results runs
 jobs with IDs through `work`, and stores their results.
 
@@ -21,7 +24,7 @@ The table lone has the settings with which most programs start. In lone-enqueue,
 one task at a time. one-slot and ten-slots are like process-tasks with that concurrency. In
 lone-result, one caller awaits each result from a worker with ten slots in the same process.
 
-sleep puts a million jobs to sleep on a node with 512 MiB, and then watches the node. It takes
+sleep puts a million workflows to sleep on a node with 512 MiB, and then watches the node. It takes
 minutes, so only `--table sleep` runs it.
 """
 
@@ -48,6 +51,7 @@ from almanac import Almanac
 ROWS = [
     ("bullmq", "BullMQ on Redis", "node", "bullmq"),
     ("typescript", "Almanac, TypeScript", "node", "almanac"),
+    ("workflow", "Almanac, TypeScript workflow", "node", "almanac-workflow"),
     ("celery", "Celery on Redis", "python", "celery"),
     ("blocking", "Almanac, Python with threads", "python", "almanac"),
     ("asyncio", "Almanac, Python with asyncio", "python", "almanac-asyncio"),
@@ -58,7 +62,7 @@ ROWS = [
 ]
 ON_POSTGRESQL = ("pg-boss", "dbos")
 JOB_ROWS = ("bullmq", "typescript", "celery", "blocking", "asyncio")
-STEP_ROWS = ("typescript", "dbos", "restate")
+STEP_ROWS = ("typescript", "workflow", "dbos", "restate")
 TRANSACTION_PHASES = ["publish", "put", "transaction", "process", "process-in-transaction"]
 # pg-boss polls at intervals, so the rate of its workers would only reflect their settings.
 TRANSACTION_ROWS = {"typescript": TRANSACTION_PHASES, "asyncio": TRANSACTION_PHASES, "pg-boss": TRANSACTION_PHASES[:3]}
@@ -165,6 +169,11 @@ def print_steps(rows: list[Row]) -> None:
             percentiles = statistics.quantiles(run("single-run")["latency_ms"], n=100, method="inclusive")
             latencies = f"{percentiles[49]:.1f} ms | {percentiles[98]:.1f} ms"
             print(f"| {title} | {rate(run('steps'))} | {latencies} |", flush=True)
+    for name, _, run in rows:
+        if name == "workflow":
+            print("\n| replayed steps | median from a signal to the function |\n|--:|--:|")
+            for replay in run("replay"):
+                print(f"| {replay['steps']} | {statistics.median(replay['latency_ms']):.1f} ms |", flush=True)
 
 
 def print_tasks(rows: list[Row]) -> None:
@@ -189,9 +198,9 @@ def print_lone(rows: list[Row]) -> None:
 
 
 def print_sleep(rows: list[Row]) -> None:
-    print("\n| sleeping jobs | resident memory | share of a core |\n|--:|--:|--:|")
+    print("\n| sleeping workflows | resident memory | share of a core |\n|--:|--:|--:|")
     for name, _, run in rows:
-        if name == "typescript":
+        if name == "workflow":
             for use in run("sleep"):
                 print(f"| {use['jobs']:,} | {use['bytes'] / 2**20:.0f} MiB | {use['cores']:.1%} |")
 

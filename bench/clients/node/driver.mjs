@@ -79,11 +79,27 @@ const systems = {
         almanac.work("bench", "workers", handler, { concurrency, results: true });
         return async (n) => almanac.result("bench", "workers", await almanac.publish("bench", n, { id: `run-${n}` }));
       },
-      serveSleepers(count) {
-        const handler = (job) => job.sleep("rest", "30d").finally(count);
-        const worker = almanac.work("bench", "workers", handler, { concurrency: 1000 });
-        return () => worker.stop();
+      close: () => almanac.close(),
+    };
+  },
+
+  async "almanac-workflow"() {
+    const { Almanac } = await import("@almanacdb/client");
+    const almanac = new Almanac({ endpoints: [address] });
+    const queue = almanac.queue("bench", { retention: 0 });
+    const workflow = queue.workflow("run");
+    const serve = (run, slots = concurrency) => {
+      workflow.implement(run);
+      const worker = almanac.serve([queue], { concurrency: slots });
+      return () => worker.stop();
+    };
+    return {
+      serveSteps() {
+        serve((flow, n) => threeSteps((name, run) => flow.step(name, run), n));
+        return async (n) => (await workflow.enqueue(n)).result();
       },
+      serve,
+      workflow,
       close: () => almanac.close(),
     };
   },
@@ -193,6 +209,10 @@ async function until(condition) {
   while (!condition()) await sleep(2);
 }
 
+async function untilSuspended(handle) {
+  while ((await handle.state()).status !== "snoozed") await sleep(20);
+}
+
 /** Calls a function in a loop. The first second only warms up the compiler and the connections. */
 async function callConcurrently(call, callers = 64) {
   let n = 0;
@@ -280,13 +300,44 @@ const phases = {
     return { jobs, seconds: since(start) };
   },
 
-  async sleep(queue) {
+  async replay({ serve, workflow }) {
+    let resumed;
+    serve(async (flow, steps) => {
+      for (let i = 0; i < steps; i++) await flow.step(`step-${i}`, () => i);
+      for (;;) {
+        await flow.receive("wake");
+        resumed = performance.now();
+      }
+    });
+    const measure = async (steps) => {
+      const handle = await workflow.enqueue(steps);
+      await untilSuspended(handle);
+      const latencies = [];
+      for (let i = 0; i < 15; i++) {
+        const sent = performance.now();
+        await handle.sendSignal("wake");
+        await until(() => resumed > sent);
+        await untilSuspended(handle);
+        latencies.push(resumed - sent);
+      }
+      return { steps, latency_ms: latencies };
+    };
+    await measure(300); // This warms up the compiler.
+    const results = [];
+    for (const steps of [0, 100, 300, 900]) results.push(await measure(steps));
+    return results;
+  },
+
+  async sleep({ serve, workflow }) {
     const total = 1_000_000;
     let jobs = 0;
-    const stop = queue.serveSleepers(() => jobs++);
+    const stop = serve((flow) => {
+      jobs++;
+      return flow.sleep("rest", "30d");
+    }, 1000);
     const empty = await idleUse(jobs);
     for (let n = 0; n < total; n += 1000) {
-      await queue.withResults.addBulk(Array.from({ length: 1000 }, (_, i) => ({ n: n + i })));
+      await workflow.enqueueMany(Array.from({ length: 1000 }, (_, i) => [n + i]));
     }
     await until(() => jobs >= total);
     const full = await idleUse(jobs);
