@@ -680,6 +680,10 @@ const (
 	SuspensionMissesSignal
 	// E14: a transaction commits although its step exists.
 	TransactionRepeatsStep
+	// E15: a suspension overlooks a cancel that has overtaken it.
+	SuspensionMissesCancel
+	// E15: a workflow receives a resent signal again.
+	ResentSignalRepeats
 
 	bugCount // the number of bugs; must be last
 )

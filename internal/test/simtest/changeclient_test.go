@@ -46,14 +46,19 @@ func (c *changer) next() {
 		ref = timeline.Ref{Position: e.handle}
 	}
 	c.busy = true
-	w.load.events.order.changes(e)
-	w.load.restless.changes(e.id)
-	w.load.jobs.changed[e.id] = true
+	w.expectChange(e)
 	if w.chance(0.5) {
 		w.cancelEvent(c.leader, e, ref, func(error) { c.over() })
 	} else {
 		c.move(e, ref)
 	}
+}
+
+// expectChange tells the checkers that an event may be cancelled or moved from now on.
+func (w *World) expectChange(e knownEvent) {
+	w.load.events.order.changes(e)
+	w.load.restless.changes(e.id)
+	w.load.jobs.changed[e.id] = true
 }
 
 func (c *changer) over() {
@@ -86,6 +91,8 @@ func (w *World) cancelled(e knownEvent, ref timeline.Ref, res *command.Result, e
 		switch answer {
 		case timeline.ResultCancelled, timeline.ResultWithdrawn:
 			w.count.Cancelled++
+		case timeline.ResultCancelling:
+			return // The workflow must run again, and then records its own cancel.
 		case timeline.ResultDelivered:
 			late = true
 		case timeline.ResultNotFound:

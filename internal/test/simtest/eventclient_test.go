@@ -179,6 +179,7 @@ func (p *publisher) next() {
 		w.load.events.nextID++
 		e := timeline.NewEvent{MessageID: fmt.Sprintf("e%d", w.load.events.nextID), Payload: []byte("x")}
 		e.OrderingKey = orderingKey(e.MessageID)
+		e.Headers = w.chatHeaders(e.MessageID)
 		switch w.rng.IntN(4) {
 		case 0: // due now
 		case 1:
@@ -512,6 +513,8 @@ func (m *member) answer(d *wire.Delivery) {
 		m.refuse(id, d, timeline.FailureGiveUp, false)
 	case w.chance(0.05):
 		m.refuse(id, d, timeline.FailureNack, false)
+	case m.group == groups[0] && timeline.IsWorkflow(d.Event.Headers):
+		m.runChat(d)
 	case m.isWorkflow(id):
 		m.runWorkflow(d)
 	default:

@@ -294,6 +294,10 @@ var mutations = []Mutation{
 		workflows: true, bugs: []mutation.Bug{mutation.SuspensionMissesSignal}},
 	{name: "step committed twice", rule: "E14", where: "timeline/jobrecord_txn.go", caught: `has committed \d+ times`,
 		workflows: true, bugs: []mutation.Bug{mutation.TransactionRepeatsStep}},
+	{name: "cancel overlooked", rule: "E15", where: "timeline/workflow.go", caught: `did not recover: e\d+`,
+		workflows: true, bugs: []mutation.Bug{mutation.SuspensionMissesCancel}},
+	{name: "signal stored twice", rule: "E15", where: "timeline/workflow.go", caught: `has the indexes`,
+		workflows: true, bugs: []mutation.Bug{mutation.ResentSignalRepeats}},
 }
 
 // jobBug returns a mutation that takes an event from a live member.

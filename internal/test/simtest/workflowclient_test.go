@@ -36,8 +36,8 @@ func TestWorkflowsUnderFaults(t *testing.T) {
 		report(t, cfg, res)
 	}
 	t.Logf("%+v", sum)
-	if sum.Workflows == 0 || sum.Suspensions == 0 {
-		t.Error("no workflow was suspended and finished")
+	if sum.Workflows == 0 || sum.Suspensions == 0 || sum.Cleanups == 0 {
+		t.Error("no workflow was suspended and finished, or none has cleaned up")
 	}
 }
 
@@ -47,6 +47,8 @@ const chargePrefix = "way/charge of "
 type workflow struct {
 	seen     map[string]string // the value or the decision of each name
 	finished bool
+
+	awaitsCancel bool // for a chat
 }
 
 // workflowAttempt runs the handler of one delivery from its top, as a client library does.
@@ -61,12 +63,20 @@ func (m *member) isWorkflow(id string) bool {
 	return m.w.cfg.Workflows && m.group == groups[0] && crc32.ChecksumIEEE([]byte(id))%4 == 0
 }
 
+// newAttempt also reports whether the attempt is the job's first.
+func (m *member) newAttempt(d *wire.Delivery) (a *workflowAttempt, first bool) {
+	job, known := m.w.load.workflows[d.Event.MessageID]
+	if !known {
+		job = &workflow{seen: map[string]string{}}
+		m.w.load.workflows[d.Event.MessageID] = job
+	}
+	return &workflowAttempt{member: m, workflow: job, delivery: d}, !known
+}
+
 func (m *member) runWorkflow(d *wire.Delivery) {
 	w, id := m.w, d.Event.MessageID
-	a := &workflowAttempt{member: m, workflow: w.load.workflows[id], delivery: d}
-	if a.workflow == nil {
-		a.workflow = &workflow{seen: map[string]string{}}
-		w.load.workflows[id] = a.workflow
+	a, first := m.newAttempt(d)
+	if first {
 		for _, name := range []string{"approved", "approved", "raced"} {
 			w.after(w.between(0, 200*time.Millisecond), func() { a.signal(name) })
 		}
@@ -185,6 +195,20 @@ func (a *workflowAttempt) observe(name, value string) {
 
 // compare reads the job's record, and compares its values with those that other attempts have read.
 func (a *workflowAttempt) compare() {
+	a.load(func(job *timeline.JobView) {
+		if job != nil {
+			for _, e := range slices.Concat(job.Steps, job.Signals) {
+				if e.State == timeline.EntryValue {
+					a.observe("the value "+e.Name, string(e.Value))
+				}
+			}
+		}
+		a.proceed(timeline.Done)
+	})
+}
+
+// load passes the job's record to the callback, or nil if the read fails.
+func (a *workflowAttempt) load(done func(*timeline.JobView)) {
 	w, p := a.w, a.delivery.Partition
 	job := timeline.JobRef{Partition: p.Partition, Ref: timeline.Ref{Position: a.delivery.Event.Position}}
 	read := wire.EventRead{
@@ -194,14 +218,15 @@ func (a *workflowAttempt) compare() {
 	r := w.route(keys.Partition(p)).Range
 	w.ask(w.anyNode(), a.leader.pick(w, r), wire.MethodEventRead, r, read.Append(nil), func(b []byte, err error) {
 		var reply wire.EventReadReply
-		if err == nil && reply.Decode(b) == nil {
-			for _, e := range slices.Concat(reply.Records.Jobs[0].Steps, reply.Records.Jobs[0].Signals) {
-				if e.State == timeline.EntryValue {
-					a.observe("the value "+e.Name, string(e.Value))
-				}
-			}
+		if err == nil {
+			err = reply.Decode(b)
 		}
-		a.proceed(timeline.Done)
+		if err != nil {
+			a.leader.learn(r, err)
+			done(nil)
+			return
+		}
+		done(&reply.Records.Jobs[0])
 	})
 }
 

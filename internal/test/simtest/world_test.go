@@ -175,7 +175,7 @@ type Counts struct {
 	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
 	JobsAtLimit                                        int // jobs that took the last slot of a limited group
-	Workflows, Suspensions                             int
+	Workflows, Suspensions, Cleanups                   int
 	Stops, Drains                                      int // of nodes, both planned
 }
 
