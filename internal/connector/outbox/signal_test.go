@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// wantSignals checks the names and values of the signals of a job with the ordering key "k".
-func (f *fixture) wantSignals(topic, id string, want map[string]string) {
+// signals returns the signals of a job with the ordering key "k".
+func (f *fixture) signals(topic, id string) []*almanacv1.JobStep {
 	f.t.Helper()
 	subscription, err := f.client.Events.Subscribe(f.ctx, client.SubscribeOptions{Topic: topic, Group: "workers"})
 	check(f.t, err)
@@ -22,8 +22,14 @@ func (f *fixture) wantSignals(topic, id string, want map[string]string) {
 		Event: &almanacv1.EventRef{MessageId: id, OrderingKey: []byte("k")},
 	})
 	check(f.t, err)
+	return record.Signals
+}
+
+// wantSignals checks the names and values of a job's signals.
+func (f *fixture) wantSignals(topic, id string, want map[string]string) {
+	f.t.Helper()
 	got := make(map[string]string)
-	for _, signal := range record.Signals {
+	for _, signal := range f.signals(topic, id) {
 		got[signal.Name] = string(signal.Value)
 	}
 	if !maps.Equal(got, want) {
@@ -66,6 +72,27 @@ func TestSignalIsAppliedOnce(t *testing.T) {
 		t.Errorf("the frozen relay got %v", err)
 	}
 	f.wantSignals("jobs", "a", nil)
+}
+
+func TestWorkflowGetsItsSignalsOnceAndInOrderAfterARefusedReplacement(t *testing.T) {
+	f := newFixture(t)
+	for range 2 {
+		f.exec(`SELECT almanac.publish('jobs', '', id => 'a', key => 'k', replace => true,
+			headers => '{"task": "almanac.workflow/chat"}')`)
+	}
+	f.drain("jobs")
+	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'already due'", "a")
+	f.exec("SELECT almanac.signal('jobs', 'a', 'say', n::text::json, 'k') FROM generate_series(1, 3) n")
+	if err := f.interruptBatch(func() { f.drain("jobs") }); !errors.Is(err, errSuperseded) {
+		t.Errorf("the frozen relay got %v", err)
+	}
+	var got string
+	for _, signal := range f.signals("jobs", "a") {
+		got += signal.Name + string(signal.Value)
+	}
+	if got != "say1say2say3" {
+		t.Errorf("the workflow has the signals %s", got)
+	}
 }
 
 func TestRefusedSignalsBlockNothingAndCanBeResubmitted(t *testing.T) {

@@ -94,3 +94,40 @@ func TestRetryAffectsOnlyRetryingAndDeadEvents(t *testing.T) {
 		t.Errorf("the group is %+v: %v", g, err)
 	}
 }
+
+// Each command raises its range's level if all nodes support workflows, and otherwise acts as in
+// 0.2.0.
+func TestCommandsRecognizeWorkflowsOnlyFromTheirLevel(t *testing.T) {
+	for _, all := range []uint32{timeline.WorkflowLevel - 1, timeline.WorkflowLevel} {
+		f := newFailedJobs(t, KindPublish.Level(all))
+		e := timeline.NewEvent{
+			MessageID: "a", Replace: true, Headers: []timeline.Header{{Name: "task", Value: []byte("almanac.workflow/w")}},
+		}
+		published := f.apply(Header{Kind: KindPublish, Timestamp: base.TimestampAt(700)},
+			&timeline.Publish{Batches: []timeline.Batch{{Partition: jobsPartition, Events: []timeline.NewEvent{e, e}}}})
+		ref := timeline.Ref{Position: published.Published[0].Position}
+
+		f.state.FeatureLevel = KindRecords.Level(all)
+		group, _, _ := timeline.ReadGroup(f.view, jobsPartition, 1)
+		signal := timeline.RecordWrite{Partition: jobsPartition, Action: timeline.ActionSignal, Event: ref, Name: "n"}
+		step := signal
+		step.Action = timeline.ActionStep
+		step.Group, step.Generation = 1, group.Generation
+		written := f.apply(Header{Kind: KindRecords, Timed: true, Time: base.TimestampAt(800)},
+			&timeline.WriteRecords{Writes: []timeline.RecordWrite{step, signal, signal}})
+
+		f.state.FeatureLevel = KindCancel.Level(all)
+		cancelled := f.apply(Header{Kind: KindCancel},
+			&timeline.Cancel{Partition: jobsPartition, Events: []timeline.Ref{ref}})
+		for kind, recognized := range map[Kind]bool{
+			KindPublish:  published.Published[1].Outcome == timeline.OutcomeRejected,
+			KindRecords:  written.Outcomes[2] == timeline.Done,
+			KindCancel:   cancelled.Changes[0].Result == timeline.ResultCancelling,
+			KindPrewrite: KindPrewrite.Level(all) == timeline.WorkflowLevel,
+		} {
+			if recognized != (all == timeline.WorkflowLevel) {
+				t.Errorf("at level %d, %v recognizes workflows: %t", all, kind, recognized)
+			}
+		}
+	}
+}

@@ -39,6 +39,12 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 		s.wantEvents()
 	}
 	reset := func(_ *scheduled, w *waitingWorld) { w.reset(Start{Rule: StartLatest}, false) }
+	askToCancel := func(_ *scheduled, w *waitingWorld) {
+		w.workflows = true
+		w.want(Done, first, RecordWrite{Action: ActionStep, Name: "#0"})
+		w.cancel(Ref{Position: first}, false)
+	}
+	cleanUp := func(_ *scheduled, w *waitingWorld) { w.want(Done, first, RecordWrite{Action: ActionCancel}) }
 	finish, sleep := answer(0), answer(FailureSnooze)
 
 	for name, test := range map[string]struct {
@@ -54,6 +60,8 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 		"dead":                          {[]action{answer(FailureGiveUp)}, 0},
 		"cancelled":                     {[]action{cancel}, 0},
 		"cancelled in its sleep":        {[]action{sleep, expire, cancel}, 0},
+		"cancelling":                    {[]action{askToCancel}, 1},
+		"cleaned up":                    {[]action{askToCancel, cleanUp}, 0},
 		"dropped by a reset":            {[]action{reset}, 0},
 		"finished by one of two groups": {[]action{addGroup(StartEarliest), finish}, 1},
 		"without a group":               {[]action{deleteGroup}, 1},
@@ -64,7 +72,7 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWaitingWorld(t, newView(t), Policy{})
-			s := &scheduled{T: t, v: w.v, policy: w.policy, everyMS: 1000, noOverlap: true}
+			s := &scheduled{T: t, v: w.v, policy: w.policy, everyMS: 1000, noOverlap: true, headers: workflowHeaders}
 			s.change(500, PutSchedule, "a", ResultCreated)
 			s.apply(1000, s.plan(1000, 1000))
 			for _, act := range test.actions {

@@ -20,6 +20,7 @@ type scheduled struct {
 	policy    base.TopicPolicy
 	everyMS   int64
 	noOverlap bool
+	headers   []Header
 	ticks     base.Timestamp // makes the timestamps of one millisecond distinct
 }
 
@@ -33,7 +34,9 @@ func (s *scheduled) try(clockMS int64, op ScheduleOp, payload string) (Changed, 
 	s.ticks++
 	return ApplyChangeSchedule(s.v, at(clockMS), at(clockMS)+s.ticks, &s.policy, &ChangeSchedule{
 		Partition: testPartition, Name: "s", Op: op, Marked: true,
-		Definition: Definition{Rule: recur.Rule{EveryMS: s.everyMS}, Payload: []byte(payload), NoOverlap: s.noOverlap},
+		Definition: Definition{
+			Rule: recur.Rule{EveryMS: s.everyMS}, Headers: s.headers, Payload: []byte(payload), NoOverlap: s.noOverlap,
+		},
 	})
 }
 

@@ -141,18 +141,6 @@ func (w *waitingWorld) startWorkflow() base.Position {
 	return p
 }
 
-// A replica of 0.2.0 applies the same commands.
-func TestWorkflowIsAPlainJobBelowItsLevel(t *testing.T) {
-	w := newWaitingWorld(t, newView(t), Policy{})
-	p := w.startWorkflow()
-	w.want(Done, p, RecordWrite{Action: ActionSignal, Name: "go"})
-	w.want(Duplicate, p, RecordWrite{Action: ActionSignal, Name: "go"})
-	w.pass(oneDayMS)
-	if w.startWorkflow() == p || w.cancel(Ref{Position: p}, false) != ResultDelivered {
-		t.Error("the workflow has kept its expired ID, or survived its cancel")
-	}
-}
-
 func TestWorkflowHoldsItsIDUntilItEnds(t *testing.T) {
 	w := newWaitingWorld(t, newView(t), Policy{})
 	w.workflows = true
