@@ -59,8 +59,8 @@ const (
 	ResultUpdated   ChangeResult = 9  // the schedule was changed or deleted
 	ResultUnchanged ChangeResult = 10 // the schedule was already in the requested state
 
-	// ResultCancelling means that a started workflow was asked to cancel. Its event is unchanged, and
-	// its retry entries may have become ready.
+	// ResultCancelling means that a started workflow was asked to cancel. Its event is unchanged,
+	// and its retry entries may have become ready.
 	ResultCancelling ChangeResult = 11
 )
 
