@@ -11,6 +11,7 @@ from almanac._blocking.bridge import Wrapper, blocking, run
 from almanac._blocking.flow import Flow, run_workflow
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._core.callbacks import check_handler
+from almanac._core.signatures import without_flow
 from almanac._core.values import Duration
 from almanac._events.events import CancelOutcome
 from almanac._events.records import JobError, SignalOutcome
@@ -20,7 +21,6 @@ from almanac._tasks.database import DatabaseOption, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
-from almanac._tasks.signatures import without_flow
 from almanac._tasks.task import BaseTask, Call, assign_id, load_outcomes, publish
 
 if TYPE_CHECKING:

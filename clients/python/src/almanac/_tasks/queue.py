@@ -5,13 +5,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
+from almanac._core.signatures import without_flow
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
 from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.signatures import without_flow
 from almanac._tasks.task import AsyncTask, Call, assign_id, events_of, load_outcomes
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
 

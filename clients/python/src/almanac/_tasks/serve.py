@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from almanac._core.callbacks import call_async, call_blocking
+from almanac._core.signatures import check_arguments
 from almanac._core.verdicts import GiveUp, Snooze
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks.conversion import Converter
 from almanac._tasks.format import GROUP, decode_arguments
 from almanac._tasks.settings import QueueSpec
-from almanac._tasks.signatures import check_arguments
 from almanac._worker.answer import storing_result
 from almanac._worker.source import Source
 

@@ -8,6 +8,7 @@ from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac._core.options import check_options
+from almanac._core.signatures import check_arguments
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events.address import Address
 from almanac._events.events import NewEvent
@@ -19,7 +20,6 @@ from almanac._tasks.database import Connection, DatabaseOption, check_destinatio
 from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.signatures import check_arguments
 from almanac._transactions.transaction import AsyncTransaction
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from django.utils.json import normalize_json
 
 from almanac import BlockingJob, GiveUp, Job, Queue
 from almanac._blocking.flow import run_workflow
+from almanac._core.signatures import check_arguments, without_flow
 from almanac._core.verdicts import is_interruption
 from almanac._events.job import WORKFLOW_PREFIX
 from almanac._tasks.conversion import PLAIN
 from almanac._tasks.settings import CRON_OPTIONS
-from almanac._tasks.signatures import check_arguments, without_flow
 from almanac._worker.answer import HandlerFailure, storing_result, unwrap
 from almanac._worker.failures import gives_up
 from almanac._worker.worker import default_name

@@ -10,8 +10,8 @@ from django.tasks.exceptions import InvalidTask
 
 from almanac import Flow
 from almanac._core.callbacks import check_handler
+from almanac._core.signatures import without_flow
 from almanac._events.job import WORKFLOW_PREFIX
-from almanac._tasks.signatures import without_flow
 
 _Function = Callable[Concatenate[Flow, ...], object]
 
