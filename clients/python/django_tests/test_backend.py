@@ -308,6 +308,7 @@ def test_workflow_is_enqueued_and_signalled_through_the_outbox(workflows):
         default_task_backend.handle(result.id).send_signal("reply", "keep", database=connection)
         result.refresh()
     assert finished(result).return_value == ["ValueError", "keep", 18]
+    assert default_task_backend.handle(result.id).result(TIMEOUT) == ["ValueError", "keep", 18]
     assert workflows.order.get_result(result.id).args == [17]
 
 

@@ -94,7 +94,9 @@ class AlmanacBackend(BaseTaskBackend):
         job = self._address(result_id)
         if _results.parse_position(job.id):
             raise ValueError(f"{result_id!r} has no handle, because it identifies its job by position")
-        return self.client.handle(str(job))
+        handle = self.client.handle(str(job))
+        handle._async._converter = _DjangoValues()
+        return handle
 
     def run_all(self, name: str, task: Task, calls: Iterable[Sequence[object]]) -> list[Any]:
         """Run a child of the current job for each list of arguments.
