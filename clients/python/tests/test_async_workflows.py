@@ -8,9 +8,10 @@ from contextvars import ContextVar
 from functools import partial
 
 import pytest
+from test_readme import MIDDLE
 from workflows import TIMEOUT, error_of, fail, history_of, retry
 
-from almanac import AsyncAlmanac, StepError
+from almanac import AsyncAlmanac, AsyncFlow, Cancelled, StepError
 from almanac._blocking import bridge
 
 needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
@@ -122,7 +123,7 @@ def test_sleep_and_signal_arrive_while_a_step_runs(start, until):
 
 
 @needs_task_group
-def test_cancel_in_a_task_group_runs_every_cleanup(start, until, logged):
+def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_warns(start, until, logged):
     cleaned = []
 
     @start
@@ -142,7 +143,83 @@ def test_cancel_in_a_task_group_runs_every_cleanup(start, until, logged):
     assert not cleaned
     trip.cancel()
     error_of(trip, "cancelled")
-    assert (cleaned, logged()) == (["car", "hotel"], "")
+    assert cleaned == ["car", "hotel"]
+    assert 'stops a branch at "step release hotel"' in logged()
+
+
+def test_end_of_the_function_during_a_cleanup_is_reported(start, logged):
+    @start
+    async def trip(flow):
+        async def reject():
+            fail()
+
+        await asyncio.gather(flow.step("refund", int, cancellable=False), reject())
+
+    error_of(trip)
+    assert 'stops a branch at "step refund"' in logged()
+
+
+@pytest.mark.parametrize("form", ["confirm_with_gather", pytest.param("confirm_with_group", marks=needs_task_group)])
+def test_forms_of_the_readme_finish_every_cleanup(start, until, logged, form):
+    effects = []
+
+    async def note(action, item):
+        await asyncio.sleep(0.05 if item == "hotel" else 0)
+        effects.append(f"{action} {item}")
+
+    variables = {"asyncio": asyncio, "AsyncFlow": AsyncFlow, "Cancelled": Cancelled, "print": note}
+    exec(next(example for example in MIDDLE if form in example), variables)
+
+    @start
+    async def trip(flow):
+        await variables[form](flow, ["car", "hotel"])
+
+    until(lambda: trip.info().status == "snoozed")
+    trip.cancel()
+    error_of(trip, "cancelled")
+    assert sorted(effects) == ["refunding car", "refunding hotel", "releasing car", "releasing hotel"]
+    assert logged() == ""
+
+
+def test_cancel_that_only_wait_has_seen_is_reported(start, until, logged):
+    @start
+    async def approval(flow):
+        await asyncio.wait([asyncio.create_task(flow.receive("approved"))])
+        await flow.step("pay", int)
+
+    until(lambda: approval.info().status == "snoozed")
+    approval.cancel()
+    approval.result(TIMEOUT)
+    assert 'continues with "step pay" after its cancel' in logged()
+    assert "has not awaited" not in logged()
+
+
+def test_cancel_that_only_a_background_task_gets_is_named(start, until):
+    @start
+    async def chat(flow):
+        listener = asyncio.create_task(flow.receive("message"))
+        await asyncio.Queue().get()
+        await listener
+
+    until(lambda: chat.info().status == "snoozed")
+    chat.cancel()
+    assert "only the tasks that wait for a call get Cancelled" in error_of(chat)
+
+
+def test_only_an_unretrieved_error_of_a_task_is_logged(start, until, logged):
+    async def look_up(key):
+        raise KeyError(key)
+
+    @start
+    async def chat(flow):
+        tasks = [asyncio.create_task(look_up(key)) for key in ("caught", "lost")]
+        with suppress(KeyError):
+            await tasks[0]
+        await flow.receive("never")
+
+    until(lambda: chat.info().status == "snoozed")
+    assert "KeyError: 'lost'" in logged()
+    assert "KeyError: 'caught'" not in logged()
 
 
 def test_retry_continues_the_branches_around_a_failure(node, start):
@@ -184,6 +261,7 @@ MISUSES = {
     "foreign future": (lambda flow, _: bridge._loop().create_future(), "not a call of its flow"),
     "poll": (poll, "not a call of its flow"),
     "wake": (wake_from_a_step, "has woken"),
+    "arguments": (lambda flow, _: flow.step("a", asyncio.sleep, 0, timeout=30), "do not fit"),
     "nested": (lambda flow, _: flow.step("a", flow.sleep, "b", 1), "must not make calls"),
     "receives": (lambda flow, _: asyncio.gather(flow.receive("a"), flow.receive(["a", "b"])), "two calls"),
 }

@@ -1,12 +1,15 @@
 """Blocking workflows, and what both clients share. internal/test/clients runs random programs."""
 
+import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from decimal import Decimal
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 from workflows import TIMEOUT, error_of, fail, history_of, retry
@@ -84,6 +87,111 @@ def test_step_in_finally_runs_at_a_cancel_but_not_at_a_suspension(start, asleep,
     assert effects == ([] if force else ["cleaned"])
 
 
+DYING_WORKER = """
+import signal, sys
+from almanac import Almanac
+
+client = Almanac(sys.argv[1])
+queue = client.queue(sys.argv[2])
+
+@queue.workflow()
+def order(flow):
+    flow.all(dict.fromkeys(["car", "hotel"], lambda: signal.raise_signal(signal.SIGKILL)))
+
+client.serve([queue])
+"""
+
+
+def test_steps_of_a_dead_worker_run_again_before_a_cancel(almanac, node, name):
+    queue = almanac.queue(name, partitions=1, ack_deadline=1)
+    effects = set()
+
+    @queue.workflow()
+    def order(flow):
+        flow.all({item: partial(effects.add, item) for item in ("car", "hotel")}, concurrency=1)
+        try:
+            flow.step("ship", effects.add, "ship")
+        finally:
+            flow.step("refund", effects.add, "refund", cancellable=False)
+
+    handle = order.enqueue()
+    assert (
+        subprocess.call([sys.executable, "-c", DYING_WORKER, node.endpoint, name], timeout=TIMEOUT) == -signal.SIGKILL
+    )
+    handle.cancel()
+    almanac.start_serving([queue])
+    error_of(handle, "cancelled")
+    assert effects == {"car", "hotel", "refund"}
+
+
+def test_swallowed_cancel_is_reported_once_and_not_by_a_replay(start, asleep, until, logged):
+    charges = []
+
+    @start
+    def billing(flow):
+        with suppress(Exception):
+            flow.receive("never")
+        flow.step("clean up", int, cancellable=False)
+        flow.step("charge", charges.append, 1)
+        flow.receive("end")
+
+    asleep(billing)
+    billing.cancel()
+    until(lambda: charges)
+    asleep(billing)
+    billing.send_signal("end")
+    billing.result(TIMEOUT)
+    assert logged().count("after its cancel") == 1
+    assert 'continues with "step charge"' in logged()
+
+
+def test_only_an_enqueue_outside_a_step_is_reported(queue, start, logged):
+    idle = queue.reference("idle")
+
+    @start
+    def careless(flow):
+        idle.enqueue()
+        queue.enqueue_many([idle.prepare()])
+        return flow.step("next", lambda: idle.enqueue().id)
+
+    assert careless.result(TIMEOUT)
+    assert logged().count("enqueues outside a step") == 2
+
+
+@pytest.mark.parametrize("cleans_up", [False, True])
+def test_mismatch_names_the_exception_that_has_caused_it(start, asleep, cleans_up):
+    prices = {"pen": 1}
+
+    @partial(start, attempts=1)
+    def order(flow):
+        try:
+            flow.step("charge", int, prices["pen"])
+            flow.receive("end")
+        finally:
+            if cleans_up:
+                flow.step("clean up", int, cancellable=False)
+
+    asleep(order)
+    prices.clear()
+    order.send_signal("end")
+    assert "has raised KeyError in a replay" in error_of(order)
+    assert "Caused by KeyError: 'pen'" in error_of(order)
+
+
+def test_type_error_inside_a_step_is_not_misuse(start):
+    @wraps(lambda session, value: None)
+    def decorated(value):
+        return len(value)
+
+    @start
+    def order(flow):
+        for function in decorated, int:  # `int` has no signature.
+            with pytest.raises(StepError, match="TypeError"):
+                flow.step(function.__name__, function, None, attempts=1)
+
+    order.result(TIMEOUT)
+
+
 def test_only_all_uses_other_threads_which_get_the_context(start):
     tenant = ContextVar("tenant")
     barrier = threading.Barrier(2, timeout=TIMEOUT)
@@ -110,7 +218,12 @@ def call_from_another_thread(flow):
 
 
 MISUSES = {
-    "twice": lambda flow: [flow.step("a", int) for _ in range(2)],
+    "argument: 'key'": lambda flow: flow.step("a", lambda key: key),
+    "argument 'timeout'": lambda flow: flow.step("a", fail, timeout=30),
+    "step 'parallel' do not fit": lambda flow: flow.all({"parallel": lambda key: key}),
+    "step 'commit' do not fit": lambda flow: flow.transaction("commit", lambda: None),
+    "step_key exists only": lambda flow: flow.step("a", str, flow.step_key),
+    "twice; in a loop, add the item's ID": lambda flow: [flow.step("a", int) for _ in range(2)],
     "must not make calls": lambda flow: flow.step("a", flow.sleep, "b", 1),
     "own thread": call_from_another_thread,
     "allows 1 to 36": lambda flow: flow.step("a", int, attempts=37),

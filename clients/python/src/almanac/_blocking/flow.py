@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -17,6 +18,7 @@ from almanac._core.verdicts import Suspended
 from almanac._events import records
 from almanac._events.records import JobError
 from almanac._tasks.serve import current_job
+from almanac._worker.failures import calling_frame
 from almanac._worker.frameworks import Frameworks
 from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Child, Runner, Signal, StepCall
@@ -29,6 +31,11 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+logger = logging.getLogger("almanac")
+
+# Unlike the current job, this is not set in middleware, which has no steps.
+_current_workflow: contextvars.ContextVar[BlockingJob | None] = contextvars.ContextVar("almanac_workflow", default=None)
 
 
 class Flow(BaseFlow):
@@ -71,7 +78,8 @@ class Flow(BaseFlow):
         """
         with self._calling():
             check_handler(function, blocking=True, what=f"the step {name!r}")
-            call = self._new_step("step", name, lambda _: function(*args, **kwargs), attempts, cancellable)
+            invoke = partial(self._invoke, name, function, *args, **kwargs)
+            call = self._new_step("step", name, lambda _: invoke(), attempts, cancellable)
         return self._wait(call)
 
     def all(
@@ -89,7 +97,7 @@ class Flow(BaseFlow):
 
         def new_call(name: str, function: Callable[[], T]) -> Call:
             check_handler(function, blocking=True, what=f"the step {name!r}")
-            return self._new_step("step", name, lambda _: function(), attempts, cancellable)
+            return self._new_step("step", name, lambda _: self._invoke(name, function), attempts, cancellable)
 
         with self._calling():
             if not isinstance(steps, Mapping) or concurrency < 1:
@@ -109,7 +117,8 @@ class Flow(BaseFlow):
     ) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
         with self._calling():
-            call = self._new_step("transaction", name, lambda tx: function(Transaction(tx)), attempts, cancellable)
+            invoke = partial(self._invoke, name, function)
+            call = self._new_step("transaction", name, lambda tx: invoke(Transaction(tx)), attempts, cancellable)
         value: T = self._wait(call)
         return value
 
@@ -153,7 +162,7 @@ class Flow(BaseFlow):
         with self._calling():
             for call in calls:
                 self._before_call(call.name)
-                self._replay.begin(call)
+                self._attempt.begin(call)
 
     def _wait(self, call: Call) -> Any:
         """Return the result of one call. A step runs on this thread."""
@@ -197,6 +206,14 @@ class Flow(BaseFlow):
             return records.encode_step(self._job, call.name, call_blocking(call.function, argument))
 
 
+def warn_if_enqueue_repeats() -> None:
+    job = _current_workflow.get()
+    if job and not job._current_step_key():
+        logger.warning(
+            "%r enqueues outside a step, so every replay does it again; use flow.step%s", job, calling_frame()
+        )
+
+
 def run_workflow(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
     """Run one attempt of the current job. Return its result, or raise what ends the attempt."""
     job = current_job(BlockingJob)
@@ -204,10 +221,12 @@ def run_workflow(function: Callable[..., object], /, *args: object, **kwargs: ob
     attempt.raise_verdict()
     value = None
     failure = None
+    token = _current_workflow.set(job)
     try:
         value = call_blocking(lambda flow: function(flow, *args, **kwargs), Flow(attempt, job))
     except BaseException as error:
         failure = error
+    _current_workflow.reset(token)
     run(attempt.finish(failure))
     attempt.raise_verdict()
     return value

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._blocking.bridge import Wrapper, blocking, run
-from almanac._blocking.flow import Flow, run_workflow
+from almanac._blocking.flow import Flow, run_workflow, warn_if_enqueue_repeats
 from almanac._blocking.job import BlockingJob, Transaction
 from almanac._core.callbacks import check_handler
 from almanac._core.signatures import without_flow
@@ -102,6 +102,7 @@ class Task(BaseTask[P, R, Transaction]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Create a job with these arguments, which are stored as JSON."""
+        warn_if_enqueue_repeats()
         event = self._event(args, kwargs)
         job = assign_id(self._queue, event)
         duplicate = None
@@ -157,6 +158,7 @@ class Queue(Wrapper[AsyncQueue]):
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
+        warn_if_enqueue_repeats()
         return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
 
     def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:

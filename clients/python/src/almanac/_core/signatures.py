@@ -1,4 +1,4 @@
-"""Checks arguments against the parameters of a task's function."""
+"""Checks arguments against the parameters of a task's or a step's function."""
 
 import inspect
 import sys
@@ -18,6 +18,17 @@ else:
 def check_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> None:
     """Raise TypeError if the number or the names of the arguments do not fit."""
     _check_shape(function, len(args), tuple(kwargs))
+
+
+def rejects_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
+    """Report whether the arguments certainly do not fit. No cache keeps the function alive."""
+    try:
+        _signature(function, follow_wrapped=False).bind(*args, **kwargs)
+    except TypeError:
+        return True
+    except ValueError:  # Some built-in functions have no signature.
+        pass
+    return False
 
 
 def without_flow(workflow: Callable[..., object]) -> Callable[..., object]:

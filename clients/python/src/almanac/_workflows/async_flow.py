@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 from functools import partial
@@ -9,12 +10,14 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from almanac._core.callbacks import call_async, check_handler
 from almanac._core.values import Duration
+from almanac._core.verdicts import Suspended
 from almanac._events import records
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
+from almanac._worker.answer import leaves
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Child, Signal, StepCall
+from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError
 from almanac._workflows.flow import BaseFlow
 from almanac._workflows.loop import PrivateLoop
 
@@ -26,6 +29,8 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Call)
 P = ParamSpec("P")
 T = TypeVar("T")
+
+logger = logging.getLogger("almanac")
 
 
 class AsyncFlow(BaseFlow):
@@ -83,7 +88,8 @@ class AsyncFlow(BaseFlow):
 
         def new_call() -> Call:
             check_handler(function, blocking=False, what=f"the step {name!r}")
-            return self._new_step("step", name, lambda _: function(*args, **kwargs), attempts, cancellable)
+            invoke = partial(self._invoke, name, function, *args, **kwargs)
+            return self._new_step("step", name, lambda _: invoke(), attempts, cancellable)
 
         return (await self._wait(new_call)).result()
 
@@ -96,7 +102,8 @@ class AsyncFlow(BaseFlow):
         cancellable: bool = True,
     ) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
-        call = await self._wait(partial(self._new_step, "transaction", name, function, attempts, cancellable))
+        invoke = partial(self._invoke, name, function)
+        call = await self._wait(partial(self._new_step, "transaction", name, invoke, attempts, cancellable))
         value: T = call.result()
         return value
 
@@ -139,7 +146,7 @@ class AsyncFlow(BaseFlow):
             await self._loop.create_future()
         with self._calling():
             call = new_call()
-            self._replay.begin(call)
+            self._attempt.begin(call)
         self._contexts[call] = contextvars.copy_context()
         waiter = _Waiter(partial(self._withdraw, call), self._loop)
         call.on_outcome = partial(waiter.set_result, None)
@@ -148,6 +155,8 @@ class AsyncFlow(BaseFlow):
 
     def _withdraw(self, call: Call) -> bool:
         if not call.cancellable and not self._ended:
+            if self._replay.caught_up:
+                self._attempt.warn_of_cut_cleanup(call)
             return False
         self._replay.withdraw(call)
         return True
@@ -175,8 +184,15 @@ class AsyncFlow(BaseFlow):
         if self._job.lost:  # A transaction's function may have absorbed the handler's cancellation.
             self._attempt.steps.interrupt()
         value, error = self._end or (None, None)
+        self._log_background_errors()
         await self._attempt.finish(error)
         return value
+
+    def _log_background_errors(self) -> None:
+        for error in self._loop.unretrieved_errors():
+            # The worker has already logged the failure of a step, and the others are not failures.
+            if not all(isinstance(leaf, StepError | Cancelled | Suspended) for leaf in leaves(error)):
+                logger.error("%r has not awaited an asyncio task that has failed", self._job, exc_info=error)
 
 
 class _Waiter(asyncio.Future[None]):

@@ -13,7 +13,7 @@ from almanac._core.verdicts import GiveUp, Snooze, Suspended
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import waits
-from almanac._workflows.calls import Cancelled, ChildrenCall, Runner
+from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner
 from almanac._workflows.children import Children
 from almanac._workflows.history import Outcome
 from almanac._workflows.record import Record
@@ -27,6 +27,11 @@ _READ_INTERVAL_MS = 1000
 _MIN_READ_INTERVAL_MS = 10
 _MAX_CANCEL_CHECK_MS = 5000
 _PERMANENT = " (a retry does not repeat a failed step after which the workflow has made another call)"
+_STUCK = "the workflow awaits something that is not a call of its flow; move that into a step"
+_STUCK_AFTER_CANCEL = (
+    "the workflow was cancelled, but still awaits something that is not a call of its flow; "
+    "only the tasks that wait for a call get Cancelled, so await those tasks or run them in a TaskGroup"
+)
 
 
 class Attempt:
@@ -42,6 +47,8 @@ class Attempt:
         self.record = Record(job, self.replay)
         self.steps = Steps(self.record, self.replay)
         self._children = Children(self.record, self.replay)
+        self._open_after_replay: set[str] | None = None
+        self._has_warned_of_cancel = False
 
     @classmethod
     async def load(cls, job: AsyncJob) -> "Attempt":
@@ -50,8 +57,31 @@ class Attempt:
             await attempt.record.load()
         return attempt
 
+    def begin(self, call: Call) -> None:
+        """Open a call. This runs on the function's thread or loop."""
+        self.replay.begin(call)
+        ignores_cancel = self.replay.cancelled and call.cancellable and self.replay.is_new(call)
+        if ignores_cancel and not self._has_warned_of_cancel:
+            self._has_warned_of_cancel = True
+            logger.warning(
+                '%r continues with "%s" after its cancel; raise Cancelled again, also from the results of '
+                "gather or wait, and give cleanup steps cancellable=False",
+                self.job,
+                call.id,
+            )
+
+    def warn_of_cut_cleanup(self, call: Call) -> None:
+        logger.warning(
+            '%r stops a branch at "%s", which may cut its cleanup short; clean up outside the TaskGroup, '
+            "or await all branches with gather(return_exceptions=True) and then raise their errors",
+            self.job,
+            call.id,
+        )
+
     async def advance(self, run: Runner, concurrency: float = math.inf) -> None:
         """Take one action, which may give the replay new outcomes."""
+        if self._open_after_replay is None:
+            self._open_after_replay = set(self.replay.open)
         with self._deciding():
             if self.record.now_ms >= self._next_read_ms():
                 await self.record.refresh()
@@ -66,7 +96,9 @@ class Attempt:
             if self.replay.verdict is not None:
                 return
             self.job.raise_if_lost()
-            forget = self.replay.end()
+            if cleanups := [call for call in self.replay.open.values() if not call.cancellable]:
+                self.warn_of_cut_cleanup(cleanups[0])
+            forget = self.replay.end(error)
             self.steps.finished = [outcome for outcome in self.steps.finished if "error" not in outcome]
             while self.steps.finished:
                 await self.steps.store_finished()
@@ -90,25 +122,36 @@ class Attempt:
     async def _act(self, run: Runner, concurrency: float) -> None:
         self.job.raise_if_lost()
         if not self.replay.open:
-            raise GiveUp("the workflow awaits something that is not a call of its flow; move that into a step")
+            raise GiveUp(_STUCK_AFTER_CANCEL if self.replay.cancelled else _STUCK)
         if not self.record.length:  # From this entry on, a cancel lets the workflow clean up.
             await self.record.store_calls()
             return
-        may_start = not self._cancel_is_pending() and not self.job._is_stopping()
-        if may_start:
+        if self._may_start():
             self._start_steps(run, concurrency)
         if self.steps.finished:
             await self.steps.store_finished()
             return
-        if may_start and await self._commit_next(run):
+        if self._may_start() and await self._commit_next(run):
             return
         if self._cancel_is_pending():
             await self._cancel()
         elif not await self._store_first_wait():
             await self._wait_or_leave()
 
+    def _may_start(self) -> bool:
+        return not self._cancel_is_pending() and not self.job._is_stopping()
+
+    def _must_repeat_steps(self) -> bool:
+        """A worker may have died in a step, whose effect the function must see in order to undo it.
+
+        A transaction without an outcome has had no effect.
+        """
+        if not self.job.unanswered or not self._open_after_replay:
+            return False
+        return any(call.id in self._open_after_replay and not call.is_transaction for call in self.steps.unstarted())
+
     def _cancel_is_pending(self) -> bool:
-        if not self.record.cancelling or self.replay.cancelled:
+        if not self.record.cancelling or self.replay.cancelled or self._must_repeat_steps():
             return False
         return all(call.cancellable for call in self.replay.open.values())
 

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, TypeVar
 
+from almanac._core.signatures import rejects_arguments
 from almanac._core.values import Duration, delay_ms, encode_key, time_ms
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._events import records
@@ -29,7 +30,10 @@ class BaseFlow:
     @property
     def step_key(self) -> str:
         """The idempotency key of the step whose function is running. All attempts get the same."""
-        return self._job.step_key
+        if key := self._job._current_step_key():
+            return key
+        self._note_misuse("step_key exists only in the function of a step; read it there instead of passing it")
+        raise Suspended
 
     def changed(self, name: str) -> bool:
         """Guard new code. The result is false wherever older code has already passed this place."""
@@ -77,6 +81,15 @@ class BaseFlow:
             is_transaction=kind == "transaction",
             function=function,
         )
+
+    def _invoke(self, name: str, function: Callable[..., R], /, *args: object, **kwargs: object) -> R:
+        """Call a step's function. Only a TypeError pays for the inspection of its signature."""
+        try:
+            return function(*args, **kwargs)
+        except TypeError as error:
+            if rejects_arguments(function, args, kwargs):
+                self._note_misuse(f"the arguments of the step {name!r} do not fit its function: {error}")
+            raise
 
     @contextmanager
     def _inside(self, call: StepCall) -> Iterator[None]:

@@ -53,6 +53,10 @@ class PrivateLoop(_WithoutIO):
         asyncio.get_running_loop().call_soon(self._run_ready)
         await asyncio.sleep(0)
 
+    def unretrieved_errors(self) -> list[BaseException | None]:
+        """Return what asyncio would report only when it frees the tasks."""
+        return [task.exception() for task in self._tasks if task._log_traceback]
+
     async def shut_down(self) -> None:
         """Cancel all tasks. One that keeps ignoring that is abandoned."""
         self._closed = True

@@ -1,5 +1,6 @@
 """Shows a function the outcomes of its history, one at a time. It does no I/O."""
 
+import sys
 from collections import Counter, defaultdict, deque
 from typing import NoReturn
 
@@ -78,12 +79,15 @@ class Replay:
 
     def begin(self, call: Call) -> None:
         if call.id in self._made:
-            self.halt(GiveUp(f'the workflow calls "{call.id}" twice; in a loop, add the index to the name'))
+            self.halt(
+                GiveUp(f'the workflow calls "{call.id}" twice; in a loop, add the item\'s ID or number to the name')
+            )
         for name in call.names:
             if any(name in other.names for other in self.open.values()):
                 self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
         if self._is_new_in_past(call):
-            self._mismatch(f'calls "{call.id}", which its history lacks')
+            handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
+            self._mismatch(f'calls "{call.id}", which its history lacks', handled)
         if isinstance(call, ChildrenCall):
             self._check_children(call)
         self._record(call)
@@ -106,17 +110,20 @@ class Replay:
         if self._ready:
             self._deliver(self._ready.popleft())
 
-    def end(self) -> list[str]:
+    def end(self, error: BaseException | None) -> list[str]:
         """Close all calls at the function's end. Return the failures that a retry may forget."""
         self.open.clear()
         self.began.clear()  # They never started, and would put the calls of a retry into the past.
         while not self.caught_up:
-            self._enter_next()
+            self._enter_next(error)
         unseen = [outcome["call"] for outcome in self._ready if "error" in outcome]
         return self._unhandled + self._undelivered + unseen
 
+    def is_new(self, call: Call) -> bool:
+        return call.id not in self._stored
+
     def _is_new_in_past(self, call: Call) -> bool:
-        return call.id not in self._stored and self._entered < self._past
+        return self.is_new(call) and self._entered < self._past
 
     def _check_children(self, call: ChildrenCall) -> None:
         published = self.published.get(call.id)
@@ -142,12 +149,12 @@ class Replay:
             self.has_permanent_failure = True
             self._unhandled = []
 
-    def _enter_next(self) -> None:
+    def _enter_next(self, error: BaseException | None = None) -> None:
         entry = self._entries[self._entered]
         for began in entry.get("began", ()):
             call = began["call"]
             if call not in self._made and not _is_guard(began):
-                self._mismatch(f'does not call "{call}", which its history has')
+                self._mismatch(f'does not call "{call}", which its history has', error)
         for outcome in entry.get("outcomes", ()):
             forgotten = "error" in outcome and self._entered < self._forgotten_before.get(outcome["call"], 0)
             if not forgotten:
@@ -176,5 +183,9 @@ class Replay:
         if call.on_outcome:
             call.on_outcome()
 
-    def _mismatch(self, difference: str) -> NoReturn:
-        self.halt(RuntimeError(f"the workflow {difference}; {_DEPLOY_REMEDY}"))
+    def _mismatch(self, difference: str, cause: BaseException | None = None) -> NoReturn:
+        if cause is not None:
+            difference = f"has raised {type(cause).__name__} in a replay, and {difference}"
+        mismatch = RuntimeError(f"the workflow {difference}; {_DEPLOY_REMEDY}")
+        mismatch.__cause__ = cause
+        self.halt(mismatch)
