@@ -144,19 +144,50 @@ def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_warns(start, unt
     trip.cancel()
     error_of(trip, "cancelled")
     assert cleaned == ["car", "hotel"]
-    assert 'stops a branch at "step release hotel"' in logged()
+    assert 'cancels an asyncio task during "step release hotel"' in logged()
 
 
-def test_end_of_the_function_during_a_cleanup_is_reported(start, logged):
+def test_cleanup_outlasts_the_function_whose_failure_is_then_permanent(node, start):
+    stock = []
+    refunds = []
+    failed = []
+
     @start
-    async def trip(flow):
-        async def reject():
-            fail()
+    async def order(flow):
+        async def clean_up():
+            await flow.step("release", lambda: failed[0], cancellable=False)
+            await flow.step("refund", refunds.append, 1, cancellable=False)
 
-        await asyncio.gather(flow.step("refund", int, cancellable=False), reject())
+        try:
+            await asyncio.gather(clean_up(), flow.step("ship", stock.pop, attempts=1))
+        except StepError:
+            failed.append(True)
+            raise
 
-    error_of(trip)
-    assert 'stops a branch at "step refund"' in logged()
+    assert "a retry does not repeat" in error_of(order)
+    stock.append("pen")
+    retry(node.client, order)
+    assert "IndexError" in error_of(order)
+    assert (stock, refunds) == (["pen"], [1])
+
+
+def test_signal_during_a_backoff_beats_the_retried_step(node, start, until):
+    payments = []
+
+    def pay():
+        payments.append(1)
+        fail()
+
+    @partial(start, backoff=3600, max_backoff=3600)
+    async def race(flow):
+        calls = flow.step("pay", pay), flow.receive("abort")
+        await asyncio.wait(map(asyncio.create_task, calls), return_when=asyncio.FIRST_COMPLETED)
+
+    until(lambda: race.info().status == "backoff")
+    race.send_signal("abort")
+    retry(node.client, race)
+    race.result(TIMEOUT)
+    assert payments == [1]
 
 
 @pytest.mark.parametrize("form", ["confirm_with_gather", pytest.param("confirm_with_group", marks=needs_task_group)])

@@ -299,14 +299,65 @@ def test_retry_of_a_dead_job_repeats_only_an_uncompensated_step(client, start, r
 
 
 def test_step_that_the_time_limit_interrupts_can_be_compensated(client, start, until):
+    failures = []
+
     @partial(start, timeout=0.3)
     def order(flow):
         try:
             flow.step("ship", until, client.current_job().raise_if_lost, attempts=1)
         except StepError as error:
+            failures.append(client.current_job().failures)
             return error.type
 
     assert order.result(TIMEOUT) == "TimeoutError"
+    assert failures[0] == 0
+
+
+def test_cancel_just_before_a_failure_does_not_wait_for_the_backoff(client, start):
+    def ship():
+        client.handle(f"workflows/{client.current_job().id}").cancel()
+        fail()
+
+    error_of(start(lambda flow: flow.step("ship", ship), backoff=3600, max_backoff=3600), "cancelled")
+
+
+def test_each_failure_of_parallel_steps_is_logged_once(start, logged):
+    error_of(start(lambda flow: flow.all({"a": fail, "b": fail}, attempts=2)))
+    assert [logged().count(f'failed (in step "{name}")') for name in "ab"] == [2, 2]
+
+
+@pytest.mark.parametrize("retention_days", [7, 1])
+def test_result_of_a_child_is_copied_after_a_day(almanac_node, until, logged, retention_days):
+    client = almanac_node.client
+    queue = client.queue("batches", partitions=1, retention=timedelta(days=retention_days))
+    children = {}
+
+    @queue.workflow()
+    def child(flow, name):
+        children[name] = client.handle(f"batches/{client.current_job().id}")
+        flow.receive("end")
+        return name
+
+    @queue.workflow()
+    def batch(flow):
+        results = flow.run_all("all", map(child.prepare, ["slow", "quick"]))
+        return [result if isinstance(result, str) else None for result in results]
+
+    almanac_node.serve([queue])
+    handle = batch.enqueue()
+    until(lambda: len(children) == 2)
+    children["quick"].send_signal("end")
+    children["quick"].result(TIMEOUT)
+    almanac_node.advance(timedelta(days=2))
+    if retention_days == 7:
+        collected = until(lambda: history_of(client, handle)[-1].get("collected"))
+        assert collected["results"] == [{"index": 1, "status": "succeeded", "value": "quick"}]
+    almanac_node.advance(timedelta(days=6))
+    children["slow"].send_signal("end")
+    children["slow"].result(TIMEOUT)
+    until(lambda: almanac_node.advance(60) and handle.info().status == "succeeded")
+    assert handle.result(TIMEOUT) == ["slow", "quick" if retention_days == 7 else None]
+    assert ("finds no result for 1" in logged()) == (retention_days == 1)
 
 
 def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch):

@@ -45,6 +45,7 @@ class Job(HasPayload):
         self._acked = False
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit
+        self._continues_after_timeout = False  # A workflow has stored the outcome of the step.
         self._error_note = ""  # follows the first line of its stored error
 
     @property

@@ -9,7 +9,7 @@ from functools import partial
 
 from almanac import api
 from almanac._core.json import warn_about_losses
-from almanac._core.verdicts import GiveUp, JobLost, Suspended, is_snooze
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._events import records
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
@@ -21,6 +21,8 @@ logger = logging.getLogger("almanac")
 
 def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     """Return the update that ends a delivery, and log any failure."""
+    if job._continues_after_timeout:
+        return answer_error(job, Snooze(0))
     if job._timeout_error:
         return _failure(job, api.DELIVERY_ACTION_NACK, job._timeout_error)
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()

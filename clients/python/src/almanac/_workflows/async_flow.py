@@ -45,6 +45,7 @@ class AsyncFlow(BaseFlow):
         self._loop = PrivateLoop(self._note_misuse)  # type: ignore[abstract]
         self._contexts: dict[Call, contextvars.Context] = {}
         self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
+        self._closed = False  # The function has ended, and so has the cleanup of its branches.
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -134,7 +135,7 @@ class AsyncFlow(BaseFlow):
 
     @property
     def _ended(self) -> bool:
-        return super()._ended or self._end is not None
+        return super()._ended or self._closed
 
     def _check_caller(self) -> None:
         super()._check_caller()
@@ -156,7 +157,12 @@ class AsyncFlow(BaseFlow):
     def _withdraw(self, call: Call) -> bool:
         if not call.cancellable and not self._ended:
             if self._replay.caught_up:
-                self._attempt.warn_of_cut_cleanup(call)
+                logger.warning(
+                    '%r cancels an asyncio task during "%s", which skips any cleanup after that step; '
+                    "clean up outside the TaskGroup, or use gather",
+                    self._job,
+                    call.id,
+                )
             return False
         self._replay.withdraw(call)
         return True
@@ -176,17 +182,28 @@ class AsyncFlow(BaseFlow):
 
     async def _drive(self, function: Callable[["AsyncFlow"], Awaitable[object]]) -> object:
         await self._loop.settle(lambda: self._loop.create_task(self._run_function(function)))
-        while not self._ended:
-            if self._replay.has_more:
-                await self._loop.settle(self._replay.deliver_next)
-            else:
-                await self._attempt.advance(self._run_step)
+        while not self._ended and self._end is None:
+            await self._advance()
+        if self._is_cleaning_up():
+            self._replay.keep_failures()
+        while not self._ended and self._is_cleaning_up():
+            await self._advance()
+        self._closed = True
         if self._job.lost:  # A transaction's function may have absorbed the handler's cancellation.
             self._attempt.steps.interrupt()
         value, error = self._end or (None, None)
         self._log_background_errors()
         await self._attempt.finish(error)
         return value
+
+    async def _advance(self) -> None:
+        if self._replay.has_more:
+            await self._loop.settle(self._replay.deliver_next)
+        else:
+            await self._attempt.advance(self._run_step)
+
+    def _is_cleaning_up(self) -> bool:
+        return any(not call.cancellable for call in self._replay.open.values())
 
     def _log_background_errors(self) -> None:
         for error in self._loop.unretrieved_errors():

@@ -48,6 +48,7 @@ class Attempt:
         self.steps = Steps(self.record, self.replay)
         self._children = Children(self.record, self.replay)
         self._open_after_replay: set[str] | None = None
+        self._waits_go_first = False
         self._has_warned_of_cancel = False
 
     @classmethod
@@ -55,6 +56,7 @@ class Attempt:
         attempt = cls(job)
         with attempt._deciding():
             await attempt.record.load()
+        attempt._waits_go_first = attempt.record.length > 0
         return attempt
 
     def begin(self, call: Call) -> None:
@@ -70,14 +72,6 @@ class Attempt:
                 call.id,
             )
 
-    def warn_of_cut_cleanup(self, call: Call) -> None:
-        logger.warning(
-            '%r stops a branch at "%s", which may cut its cleanup short; clean up outside the TaskGroup, '
-            "or await all branches with gather(return_exceptions=True) and then raise their errors",
-            self.job,
-            call.id,
-        )
-
     async def advance(self, run: Runner, concurrency: float = math.inf) -> None:
         """Take one action, which may give the replay new outcomes."""
         if self._open_after_replay is None:
@@ -91,13 +85,12 @@ class Attempt:
         """Store the function's end. Without a verdict, the job then succeeds."""
         with self._deciding():
             await self.steps.wait_for_all()
+            self.steps.log_failures()
             if self.job._timeout_error and self.steps.have_run:
                 await self._store_interrupted_steps()
             if self.replay.verdict is not None:
                 return
             self.job.raise_if_lost()
-            if cleanups := [call for call in self.replay.open.values() if not call.cancellable]:
-                self.warn_of_cut_cleanup(cleanups[0])
             forget = self.replay.end(error)
             self.steps.finished = [outcome for outcome in self.steps.finished if "error" not in outcome]
             while self.steps.finished:
@@ -126,6 +119,10 @@ class Attempt:
         if not self.record.length:  # From this entry on, a cancel lets the workflow clean up.
             await self.record.store_calls()
             return
+        # A retried step must not overtake a deadline or a signal that came during its backoff.
+        if self._waits_go_first and not self._cancel_is_pending() and await self._store_first_wait():
+            return
+        self._waits_go_first = False
         if self._may_start():
             self._start_steps(run, concurrency)
         if self.steps.finished:
@@ -133,13 +130,16 @@ class Attempt:
             return
         if self._may_start() and await self._commit_next(run):
             return
-        if self._cancel_is_pending():
+        if self._must_cancel():
             await self._cancel()
-        elif not await self._store_first_wait():
+        elif self._cancel_is_pending() or not await self._store_first_wait():
             await self._wait_or_leave()
 
     def _may_start(self) -> bool:
-        return not self._cancel_is_pending() and not self.job._is_stopping()
+        return not self._must_cancel() and not self.job._is_stopping()
+
+    def _must_cancel(self) -> bool:
+        return self._cancel_is_pending() and not self._must_repeat_steps()
 
     def _must_repeat_steps(self) -> bool:
         """A worker may have died in a step, whose effect the function must see in order to undo it.
@@ -151,7 +151,7 @@ class Attempt:
         return any(call.id in self._open_after_replay and not call.is_transaction for call in self.steps.unstarted())
 
     def _cancel_is_pending(self) -> bool:
-        if not self.record.cancelling or self.replay.cancelled or self._must_repeat_steps():
+        if not self.record.cancelling or self.replay.cancelled:
             return False
         return all(call.cancellable for call in self.replay.open.values())
 
@@ -198,6 +198,7 @@ class Attempt:
         for call in calls:
             if call.next_check <= self.record.now_ms:
                 await self._children.check(call)
+                await self._children.copy_old_results(call)
         first = self._first_wait() if calls else None
         for call in calls:
             if first and call.last_check < first.time:  # Its children may have ended before that wait.
@@ -217,14 +218,19 @@ class Attempt:
             return
         if not self.steps.running:
             await self._leave()
+            return
         timeout_ms = min([self._next_read_ms(), *self._wake_times()]) - self.record.now_ms
         timeout = max(timeout_ms, _MIN_READ_INTERVAL_MS) / 1000
         await asyncio.wait(self.steps.running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _leave(self) -> NoReturn:
+    async def _leave(self) -> None:
+        """End the attempt, unless a new cancel would then have to wait for a backoff."""
         await self.record.store_calls()
         reason = self.steps.reason_to_retry()
         if reason is not None:
+            await self.record.refresh()
+            if self._must_cancel():
+                return
             self.replay.halt(reason)
         if self.job._is_stopping():
             self.replay.halt(Snooze(0))
@@ -244,7 +250,7 @@ class Attempt:
         while self.steps.finished:
             await self.steps.store_finished()
             # The function must see these outcomes, even if the workflow has only one attempt.
-            self.job._limits = dataclasses.replace(self.job._limits, attempts=None)
+            self.job._continues_after_timeout = True
         await self.record.store_calls()
 
     async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:

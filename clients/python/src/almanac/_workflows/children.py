@@ -1,6 +1,7 @@
 """Publishes, checks and cancels a workflow's children, and copies their results to its history."""
 
 import base64
+import logging
 from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
@@ -19,6 +20,10 @@ from almanac._workflows.history import ChildResult, Collected, Entry, Outcome, P
 from almanac._workflows.record import Record
 from almanac._workflows.replay import Replay
 from almanac._workflows.waits import Finished
+
+logger = logging.getLogger("almanac")
+
+_MAX_UNCOPIED_MS = 24 * 60 * 60 * 1000
 
 
 class Children:
@@ -85,18 +90,35 @@ class Children:
 
     async def collect(self, outcome: Outcome) -> None:
         """Store the results of a finished call, and its outcome with the last of them."""
-        call = outcome["call"]
-        ended = self._ended.pop(call)
-        results = [_encode_result(ended[index]) for index in sorted(ended)]
-        if not results:
+        if self._ended[outcome["call"]]:
+            await self._copy_results(outcome["call"], [outcome])
+        else:
             await self._record.store_outcomes([outcome])
+
+    async def copy_old_results(self, call: ChildrenCall) -> None:
+        """Keep the results from expiring while other children still run."""
+        limit = self._record.now_ms - _MAX_UNCOPIED_MS
+        has_old = any(0 < child.ended_ms < limit for child in self._ended[call.id].values())
+        if has_old and not self.finished(call):
+            await self._copy_results(call.id, [])
+
+    async def _copy_results(self, call: str, outcomes: list[Outcome]) -> None:
+        ended = self._ended.pop(call)
+        results = [_with_index(_encode_result(ended[index]), index) for index in sorted(ended)]
+        if missing := sum(result["status"] in ("finished", "unknown") for result in results):
+            logger.warning(
+                '%r finds no result for %d of "%s"; the retention of their queue may be too short',
+                self._job,
+                missing,
+                call,
+            )
         while results:
-            entry = self._record.new_entry() | Entry(collected=Collected(call=call), outcomes=[outcome])
+            entry = self._record.new_entry() | Entry(collected=Collected(call=call), outcomes=outcomes)
             chunk = history.fitting(entry, results)
             if not chunk and entry["began"]:
                 await self._record.store_calls()
                 continue
-            chunk = chunk or [ChildResult(status="too_large")]
+            chunk = chunk or [_with_index(ChildResult(status="too_large"), results[0].get("index", 0))]
             entry["collected"]["results"] = chunk
             del results[: len(chunk)]
             if results:
@@ -111,8 +133,8 @@ class Children:
         keys = published.get("keys") or [""] * len(call.events)
         return {
             index: children.ref_of(published["idPrefix"], index, base64.b64decode(keys[index]))
-            for index in range(len(self._replay.collected[call.id]), len(call.events))
-            if index not in self._ended[call.id]
+            for index in range(len(call.events))
+            if index not in self._ended[call.id] and index not in self._replay.collected[call.id]
         }
 
     def _plan_check(self, call: ChildrenCall) -> None:
@@ -123,8 +145,12 @@ class Children:
 
 def outcomes_of(call: ChildrenCall, replay: Replay) -> list[Any]:
     """Return each child's value or `JobError`, in the order of this attempt's list."""
-    outcomes = [_decode_result(result) for result in replay.collected[call.id]]
+    outcomes = [_decode_result(result) for _, result in sorted(replay.collected[call.id].items())]
     return children.pair(replay.published[call.id].get("hashes", []), outcomes, call.hashes)
+
+
+def _with_index(result: ChildResult, index: int) -> ChildResult:
+    return ChildResult(index=index) | result if index else result
 
 
 def _encode_result(record: api.JobRecord) -> ChildResult:

@@ -48,6 +48,7 @@ class Published(TypedDict, total=False):
 
 
 class ChildResult(TypedDict, total=False):
+    index: int
     status: str
     value: Any
     error: str

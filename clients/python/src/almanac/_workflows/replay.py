@@ -24,7 +24,7 @@ class Replay:
         """The calls that no entry has yet."""
         self.read_signals: set[int] = set()
         self.published: dict[str, Published] = {}
-        self.collected: defaultdict[str, list[ChildResult]] = defaultdict(list)
+        self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
         self.has_permanent_failure = False
         self.verdict: BaseException | None = None
@@ -60,7 +60,8 @@ class Replay:
         if published := entry.get("published"):
             self.published[published["call"]] = published
         if collected := entry.get("collected"):
-            self.collected[collected["call"]] += collected.get("results", ())
+            for result in collected.get("results", ()):
+                self.collected[collected["call"]][result.get("index", 0)] = result
         self.began = [began for began in self.began if began["call"] not in self._stored]
 
     def decide(self, verdict: BaseException) -> None:
@@ -91,7 +92,7 @@ class Replay:
         if isinstance(call, ChildrenCall):
             self._check_children(call)
         self._record(call)
-        self._keep_failures()
+        self.keep_failures()
         self.open[call.id] = call
 
     def changed(self, call: Call) -> bool:
@@ -119,6 +120,12 @@ class Replay:
         unseen = [outcome["call"] for outcome in self._ready if "error" in outcome]
         return self._unhandled + self._undelivered + unseen
 
+    def keep_failures(self) -> None:
+        """The function may have acted on the failures so far, so a retry must see them too."""
+        if self._unhandled:
+            self.has_permanent_failure = True
+            self._unhandled = []
+
     def is_new(self, call: Call) -> bool:
         return call.id not in self._stored
 
@@ -143,12 +150,6 @@ class Replay:
             began["names"] = call.names
         self.began.append(began)
 
-    def _keep_failures(self) -> None:
-        """The function may have acted on the failures so far, so a retry must see them too."""
-        if self._unhandled:
-            self.has_permanent_failure = True
-            self._unhandled = []
-
     def _enter_next(self, error: BaseException | None = None) -> None:
         entry = self._entries[self._entered]
         for began in entry.get("began", ()):
@@ -164,7 +165,7 @@ class Replay:
     def _deliver(self, outcome: Outcome) -> None:
         if outcome.get("cancel"):
             self.cancelled = True
-            self._keep_failures()
+            self.keep_failures()
             for cancelled in list(self.open.values()):
                 self._close(cancelled, outcome)
             return

@@ -11,7 +11,7 @@ from almanac._core.verdicts import is_give_up, is_interruption, is_snooze
 from almanac._events import records
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._worker.answer import unwrap
-from almanac._worker.failures import cut, in_step
+from almanac._worker.failures import cut, in_step, place_of
 from almanac._workflows.calls import Runner, StepCall
 from almanac._workflows.history import MAX_MESSAGE_BYTES, Entry, Error, Outcome
 from almanac._workflows.record import Record
@@ -95,6 +95,12 @@ class Steps:
         """Return the first failure of an open step, or else the longest snooze."""
         errors = [error for call, error in self._errors.items() if call in self._replay.open]
         return max(errors, key=lambda error: error.delay_ms if is_snooze(error) else math.inf, default=None)
+
+    def log_failures(self) -> None:
+        """Log the failures that are neither outcomes nor the verdict, which the worker logs."""
+        for error in self._errors.values():
+            if error is not self._replay.verdict and not is_snooze(error):
+                logger.error("%r failed%s", self._job, place_of(self._job, error), exc_info=error)
 
     async def _run(self, call: StepCall, run: Runner) -> None:
         with self._in_flight(call) as start:

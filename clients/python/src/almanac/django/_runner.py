@@ -168,5 +168,7 @@ def _parameters_of(task: Task) -> Callable[..., object]:
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
     result.errors.append(_results.describe(error))
+    if job._continues_after_timeout:
+        return
     if gives_up(job, error) or job._limits.exhausted(job.failures + 1):
         _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
