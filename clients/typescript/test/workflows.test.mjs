@@ -126,6 +126,51 @@ describe("a workflow", { concurrency: true }, () => {
     });
   }
 
+  test("dies of late misuse, and continues with corrected code", async (t) => {
+    const gate = deferred();
+    let name = "taken";
+    const handle = await fixture(t, node.client).start(async (flow) => {
+      void flow.sleep("taken", "1d");
+      await gate.promise;
+      await sleep(50);
+      await flow.sleep(name, 1);
+    }, once);
+    await awaitStatus(handle, "snoozed");
+    gate.resolve();
+    await awaitStatus(handle, "dead");
+    name = "free";
+    await retryDead(handle, /used twice.*the item's ID or number/);
+    await handle.result();
+  });
+
+  test("names the error that has ended its replay", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const handle = await start(
+      (flow) => (log.push("run") > 1 ? raise(new TypeError("bug")) : flow.receive("go")),
+      once,
+    );
+    await awaitStatus(handle, "snoozed");
+    await handle.sendSignal("go");
+    await assert.rejects(handle.result(), /does not reach "receive go 0", because it throws TypeError: bug/);
+  });
+
+  test("hands its unread signals to a successor", async (t) => {
+    const { queue, serve } = fixture(t, node.client);
+    const chat = queue.workflow("chat", async (flow, inherited) => {
+      if (inherited) return inherited;
+      const unread = [];
+      for (;;) {
+        const signal = await flow.receive("message", { timeout: 0 });
+        if (!signal) return flow.step("successor", () => chat.using({ id: "next" }).enqueue(unread));
+        unread.push(signal.value);
+      }
+    });
+    const handle = await chat.enqueue();
+    for (const value of [1, 2]) await handle.sendSignal("message", value);
+    serve();
+    assert.deepEqual(await node.client.taskHandle(await handle.result()).result(), [1, 2]);
+  });
+
   test("may await other things between its calls, and reports a step that it has not awaited", async (t) => {
     const { start, log, errors, logStep } = fixture(t, node.client);
     const handle = await start(async (flow) => {
@@ -155,11 +200,22 @@ describe("a workflow", { concurrency: true }, () => {
 
   for (const kind of ["step", "transaction"]) {
     test(`can compensate for a ${kind} that ignores the time limit`, async (t) => {
-      const { start, errors } = fixture(t, node.client);
+      const { queue, serve, log, errors } = fixture(t, node.client);
       const gate = deferred();
-      const body = (flow) => flow[kind]("hang", () => gate.promise, once).catch(({ message }) => message);
-      const handle = await start((flow) => body(flow).finally(gate.resolve), { timeout: "1s" });
-      assert.match(await handle.result(), /time limit/);
+      const compensate = ({ message }) => {
+        log.push("caught");
+        gate.resolve();
+        return message;
+      };
+      const body = (flow) => flow[kind]("hang", () => gate.promise, once).catch(compensate);
+      const workflow = queue.workflow("w", body, { timeout: "1s" });
+      const logFailures = ({ job }, next) => {
+        log.push(job.failures);
+        return next();
+      };
+      serve({ middleware: [logFailures] });
+      assert.match(await (await workflow.enqueue()).result(), /time limit/);
+      assert.equal(log[log.indexOf("caught") + 1], 0, "the step has failed, but not the job");
       assert.equal(errors[0].reason, "job_timeout");
     });
   }

@@ -5,6 +5,7 @@ import { shareAcrossCopies } from "./copies.js";
 export type Reason =
   | "already_exists"
   | "busy"
+  | "cancel_ignored"
   | "cancelled"
   | "closed"
   | "compacted"
@@ -22,6 +23,7 @@ export type Reason =
   | "permission_denied"
   | "quota_exceeded"
   | "rate_limited"
+  | "result_lost"
   | "step_skipped"
   | "too_large"
   | "unauthenticated"
@@ -30,6 +32,7 @@ export type Reason =
   | "unknown_outcome"
   | "unknown_task"
   | "worker_stuck"
+  | "workflow_stalled"
   | (string & {});
 
 /** The event operation for which the cluster rejected a transaction. */

@@ -64,11 +64,15 @@ export function childRef({ idPrefix, keys }: Batch, index: number): { messageId:
 }
 
 /** Returns the records of the children that have ended, at their indexes, and the indexes of the others. */
-export async function readBatch(job: HeldJob, batch: Batch): Promise<{ ended: JobRecord[]; unfinished: number[] }> {
+export async function readBatch(
+  job: HeldJob,
+  batch: Batch,
+  indexes = [...batch.keys.keys()],
+): Promise<{ ended: JobRecord[]; unfinished: number[] }> {
   const { topic, originalTopic, group } = batch;
   const policy = { kind: "read", patient: true, signal: job.abort.signal } as const;
   const ended: JobRecord[] = [];
-  let unfinished = [...batch.keys.keys()];
+  let unfinished = indexes;
   while (unfinished.length > 0) {
     const events = unfinished.map((i) => childRef(batch, i));
     const { records, incomplete } = await job.whileHeld(({ connection }) =>

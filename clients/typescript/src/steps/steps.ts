@@ -236,7 +236,10 @@ export class Steps {
     if (this.#job.signal.aborted) throw this.#job.signal.reason;
     checkNotNested(this, name);
     if (this.#names.has(name)) {
-      throw invalid(`the name "${name}" is used twice in one attempt`, "in a loop, add the index to the name");
+      throw invalid(
+        `the name "${name}" is used twice in one attempt`,
+        "in a loop, add the item's ID or number to the name",
+      );
     }
     this.#names.add(name);
   }

@@ -28,6 +28,7 @@ export function inHandler(): boolean {
 export class JobAttempt<T> implements Run {
   running = true;
   timeoutError?: AlmanacError;
+  timeoutExcused?: boolean;
   /** The handler, if it has ignored its time limit and is still running. */
   abandoned: Promise<unknown> | undefined;
 
@@ -72,7 +73,7 @@ export class JobAttempt<T> implements Run {
     this.onError(error);
     // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
     if (!(await settlesWithin(handler, abandonDelay))) this.abandoned = handler;
-    return this.#fail(text);
+    return this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
   }
 
   #answerTo(error: unknown): Update {

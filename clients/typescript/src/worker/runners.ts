@@ -15,6 +15,8 @@ import type { Answer } from "./updater.js";
 
 /** The state of one call of a runner. */
 export interface Run {
+  /** A workflow sets this if it has stored the timeout as the failure of a step. The job then continues. */
+  timeoutExcused?: boolean;
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;

@@ -4,12 +4,12 @@ import { Snooze } from "../core/verdicts.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
-import type { Open } from "./calls.js";
+import type { Open, StepCall } from "./calls.js";
 import { ChildRunner } from "./children.js";
 import { fatal, isCancelled, StepError } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { isInterrupted } from "./failures.js";
-import { storeLateCalls } from "./late.js";
+import { awaitFunction, storeLateCalls } from "./late.js";
 import { StepRunner } from "./steps.js";
 import { firstFinished, firstTimer } from "./waits.js";
 import type { HistoryWriter } from "./writer.js";
@@ -27,6 +27,10 @@ export interface Host {
   readonly onError: (error: unknown) => void;
   /** Makes the logs and the job's error name the step that has caused an error. */
   noteOrigin(error: unknown, step: string): void;
+  /** Makes the worker answer the exceeded time limit with a snooze, even if a step never returns. */
+  excuseTimeout(): void;
+  /** The number of earlier deliveries whose worker may have died. */
+  readonly unanswered: number;
 }
 
 /** How an attempt has ended. With `record`, the error is no failure, and that write ends the delivery. */
@@ -47,22 +51,56 @@ export class WorkflowAttempt {
     this.#writer = writer;
     this.#execution = writer.execution;
     this.#steps = new StepRunner(writer, (error, step) => this.#report(error, step));
-    this.#children = new ChildRunner(writer);
+    this.#children = new ChildRunner(writer, host.onError);
   }
 
   async run(): Promise<Verdict> {
     try {
-      if (this.#active) await this.#children.check();
-      for (let action = this.#act(); action; action = this.#act()) {
-        await action;
-        if (this.#untilRead() <= 0) await this.#read();
+      if (this.#active && !this.#writer.empty) await this.#resume();
+      await this.#advance();
+      if (this.#active && this.#writer.failures.postponed(this.#execution.open).length > 0) {
+        await this.#writer.view.refresh(); // A cancel must not wait for the backoff.
+        if (this.#cancelPending) await this.#advance();
       }
-      const { end } = this.#execution;
-      if (!end) return this.#leave();
-      return "value" in end ? this.#succeed(end.value) : await this.#die(end.error);
+      const verdict = await this.#conclude();
+      for (const [call, error] of this.#writer.failures.errors) {
+        const reportedByWorker = "error" in verdict && verdict.error === error;
+        if (!reportedByWorker) this.#report(error, call.name);
+      }
+      return verdict;
     } finally {
       await this.#steps.join(); // They keep the worker's slot.
     }
+  }
+
+  /** Handles what has happened since the previous attempt. */
+  async #resume(): Promise<void> {
+    await this.#children.check();
+    // A retried step must not overtake the waits that have ended during its backoff.
+    while (this.#active && !this.#cancelPending) {
+      const action = this.#endWait();
+      if (!action) return;
+      await action;
+    }
+    // A cancel lets running steps finish, including those whose worker has died.
+    if (this.#active && this.#host.unanswered > 0) this.#startSteps(this.#execution.calls("step"));
+  }
+
+  async #advance(): Promise<void> {
+    for (let action = this.#act(); action; action = this.#act()) {
+      await action;
+      if (this.#untilRead() <= 0) await this.#read();
+    }
+  }
+
+  async #conclude(): Promise<Verdict> {
+    const { end } = this.#execution;
+    const { signal } = this.#writer.job;
+    if (this.#steps.timedOut) this.#host.excuseTimeout();
+    if (end && "value" in end) return this.#succeed(end.value);
+    // The job will be delivered again, so forgetting its failures now would repeat their steps.
+    if (signal.aborted) return { error: signal.reason };
+    return end ? this.#die(end.error) : this.#leave();
   }
 
   /** An attempt that is no longer active only stores the outcomes of its running steps. */
@@ -73,7 +111,7 @@ export class WorkflowAttempt {
   get #cancelPending(): boolean {
     const execution = this.#execution;
     if (!this.#writer.view.cancelling || execution.cancelled || execution.open.size === 0) return false;
-    return execution.calls("step", "transaction").every(({ cancellable }) => cancellable);
+    return !execution.cleaningUp;
   }
 
   /** Begins the first action that applies. Like each action, it returns undefined if there is nothing to do. */
@@ -84,7 +122,7 @@ export class WorkflowAttempt {
     if (this.#writer.empty && this.#execution.open.size > 0) return this.#writer.append({});
     const progress = this.#cancelPending
       ? (this.#storeOutcomes() ?? this.#cancel())
-      : (this.#startCalls() ?? this.#storeOutcomes() ?? this.#endWait());
+      : (this.#startCalls() ?? this.#storeOutcomes() ?? this.#endWait() ?? this.#children.collectEarly());
     return progress ?? this.#awaitChange() ?? this.#catchUp();
   }
 
@@ -92,16 +130,19 @@ export class WorkflowAttempt {
   #startCalls(): Promise<void> | undefined {
     const calls = this.#unstarted();
     if (calls.length === 0 || this.#host.stopping.aborted) return undefined;
-    this.#writer.checkNotFull();
-    const steps = calls.filter((call) => call.kind === "step");
-    for (const call of steps) {
-      this.#started.add(call);
-      this.#steps.start(call);
-    }
+    this.#startSteps(calls.filter((call) => call.kind === "step"));
     const exclusive = calls.find((call) => call.kind !== "step");
     if (!exclusive) return this.#execution.settle(); // Quick steps end meanwhile, and so need no timer.
     this.#started.add(exclusive);
     return exclusive.kind === "children" ? this.#children.publish(exclusive) : this.#steps.transact(exclusive);
+  }
+
+  #startSteps(calls: Open<StepCall>[]): void {
+    this.#writer.checkNotFull();
+    for (const call of calls) {
+      this.#started.add(call);
+      this.#steps.start(call);
+    }
   }
 
   #unstarted(): Exclude<Open, { kind: "sleep" | "receive" }>[] {
@@ -133,8 +174,9 @@ export class WorkflowAttempt {
   /** Waits for a running step, or for a function that awaits something other than a call. */
   #awaitChange(): Promise<void> | undefined {
     const execution = this.#execution;
-    const functionBusy = !execution.end && execution.open.size === 0;
-    if (this.#steps.running === 0 && !functionBusy) return undefined;
+    const functionBusy = this.#active && execution.open.size === 0;
+    if (functionBusy) return awaitFunction(this.#writer, this.#host.onError).then(() => execution.settle());
+    if (this.#steps.running === 0) return undefined;
     return settlesWithin(execution.nextChange(), this.#untilRead()).then(() => execution.settle());
   }
 
@@ -163,11 +205,9 @@ export class WorkflowAttempt {
 
   /** Ends the attempt of a function that has not ended. */
   #leave(): Verdict {
-    const { job, view, failures, steps } = this.#writer;
-    if (job.signal.aborted) return { error: job.signal.reason };
-    const [first, ...others] = failures.postponed(this.#execution.open);
+    const { view, failures, steps } = this.#writer;
+    const [first] = failures.postponed(this.#execution.open);
     if (first && !this.#cancelPending) {
-      for (const { call, error } of others) this.#report(error, call.name);
       this.#host.noteOrigin(first.error, first.call.name);
       return { error: first.error };
     }
@@ -182,7 +222,6 @@ export class WorkflowAttempt {
   }
 
   #succeed(value: unknown): Verdict {
-    for (const { call, error } of this.#writer.failures.postponed(this.#execution.open)) this.#report(error, call.name);
     const [skipped] = this.#unstarted();
     if (skipped) {
       const message = `"${skipped.id}" has not run, because the workflow had returned`;

@@ -39,7 +39,7 @@ export interface ChildrenCall {
   readonly hashes: string[];
   /** `order` has the published index of each listed child. */
   published?: Published & { order: number[] };
-  /** The results that the history has so far, in the published order. */
+  /** The results that the history has so far, at their published indexes. */
   readonly results: ChildResult[];
 }
 
@@ -54,6 +54,10 @@ export type Open<C extends Call = Call> = C & {
   resolve(value: unknown): void;
   reject(error: unknown): void;
 };
+
+export function isCancellable(call: Call): boolean {
+  return !("cancellable" in call) || call.cancellable;
+}
 
 /** Returns or throws what the function sees of an outcome. */
 export function unwrap(call: Call, outcome: Outcome, signals: readonly JobStep[]): unknown {

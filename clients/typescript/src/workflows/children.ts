@@ -1,3 +1,4 @@
+import { AlmanacError } from "../core/errors.js";
 import { countFitting, jsonBytes } from "../core/stored.js";
 import { Events } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
@@ -8,9 +9,12 @@ import type { ChildrenCall, Open } from "./calls.js";
 import type { ChildResult, Outcome } from "./history.js";
 import type { HistoryWriter } from "./writer.js";
 
+/** How long a result may stay uncopied while other children run. */
+const maxResultAge = 86_400_000;
+
 type OpenChildren = Open<ChildrenCall>;
 
-/** What an attempt has last seen of a call's children. */
+/** What an attempt has last seen of the children whose results the history lacked. */
 interface Status {
   readonly batch: Batch;
   readonly ended: JobRecord[];
@@ -22,8 +26,10 @@ export class ChildRunner {
   readonly #writer: HistoryWriter;
   readonly #statuses = new Map<OpenChildren, Status>();
   readonly #cancelled = new Set<OpenChildren>();
+  readonly #warn: (warning: Error) => void;
 
-  constructor(writer: HistoryWriter) {
+  constructor(writer: HistoryWriter, warn: (warning: Error) => void) {
+    this.#warn = warn;
     this.#writer = writer;
   }
 
@@ -66,7 +72,7 @@ export class ChildRunner {
   endOf(call: OpenChildren): number | undefined {
     const status = this.#statuses.get(call);
     if (!status || status.unfinished.length > 0) return undefined;
-    return Math.max(call.at, ...status.ended.map(({ endedMs }) => Number(endedMs) || this.#writer.view.time));
+    return Math.max(call.at, ...status.ended.flatMap(({ endedMs }) => Number(endedMs) || this.#writer.view.time));
   }
 
   /** Returns a call whose unfinished children this attempt has not cancelled. */
@@ -87,20 +93,41 @@ export class ChildRunner {
   }
 
   /** Copies the results into the history, because the children may expire before their parent ends. */
-  async collect(call: OpenChildren, outcome: Outcome): Promise<void> {
+  async collect(call: OpenChildren, outcome?: Outcome): Promise<void> {
     const { ended } = this.#statuses.get(call) as Status;
-    const rest = ended.slice(call.results.length).map(toResult);
+    const outcomes = outcome ? [outcome] : [];
+    const rest = ended.flatMap((record, index) => (call.results[index] ? [] : toResult(record, index)));
+    if (rest.some(({ status }) => status === "finished" || status === "unknown")) {
+      const remedy = `raise the retention of the queue "${call.list.topic}"`;
+      this.#warn(
+        new AlmanacError("result_lost", `a result of "${call.id}" is missing, so its child counts as failed`, {
+          remedy,
+        }),
+      );
+    }
     do {
-      const room = this.#writer.room({ collected: { call: call.id }, outcomes: [outcome] });
-      if (jsonBytes(rest.slice(0, 1)) > room) rest[0] = { status: "too_large" };
+      const room = this.#writer.room({ collected: { call: call.id }, outcomes });
+      if (jsonBytes(rest.slice(0, 1)) > room) rest[0] = { index: rest[0]?.index, status: "too_large" };
       const collected = { call: call.id, results: rest.splice(0, countFitting(rest, room)) };
-      await this.#writer.append({ collected, outcomes: rest.length === 0 ? [outcome] : [] });
+      await this.#writer.append({ collected, outcomes: rest.length === 0 ? outcomes : [] });
     } while (rest.length > 0);
+  }
+
+  /** Copies the results of one call that could expire before its last child ends, if there is such a call. */
+  collectEarly(): Promise<void> | undefined {
+    const isOld = ({ endedMs }: JobRecord): boolean => endedMs > 0 && endedMs < this.#writer.view.time - maxResultAge;
+    for (const call of this.waiting()) {
+      const { ended } = this.#statuses.get(call) as Status;
+      if (ended.some((record, index) => isOld(record) && !call.results[index])) return this.collect(call);
+    }
+    return undefined;
   }
 
   async #check(call: OpenChildren): Promise<void> {
     const batch = batchOf(call);
-    if (batch) this.#statuses.set(call, { batch, ...(await readBatch(this.#writer.job, batch)) });
+    if (!batch) return;
+    const uncopied = [...batch.keys.keys()].filter((index) => !call.results[index]);
+    this.#statuses.set(call, { batch, ...(await readBatch(this.#writer.job, batch, uncopied)) });
   }
 }
 
@@ -110,8 +137,9 @@ function batchOf({ published, hashes, list }: ChildrenCall): Batch | undefined {
   return { topic: list.topic, group: list.group, originalTopic: queue, idPrefix, keys };
 }
 
-function toResult(record: JobRecord): ChildResult {
+function toResult(record: JobRecord, index: number): ChildResult {
   const outcome = childOutcome(record);
-  if (outcome.status === "succeeded") return { status: outcome.status, value: outcome.result };
-  return { status: outcome.status, error: record.error || undefined };
+  const common = { index: index || undefined, status: outcome.status };
+  if (outcome.status === "succeeded") return { ...common, value: outcome.result };
+  return { ...common, error: record.error || undefined };
 }

@@ -45,6 +45,11 @@ export function mismatch(
   return new AlmanacError("history_mismatch", `the workflow differs from its history: ${how}`, { remedy });
 }
 
+export function cancelIgnored(call: string): AlmanacError {
+  const remedy = "throw Cancelled again after catching it, and give cleanup steps the option cancellable: false";
+  return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });
+}
+
 /** Returns the verdict that makes a job dead because of an error. */
 export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cause.remedy : ""): GiveUp {
   const { message } = summarize(cause);

@@ -3,9 +3,11 @@ import { invalid } from "../core/errors.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
-import { type Call, type Open, unwrap } from "./calls.js";
-import { Cancelled, mismatch } from "./errors.js";
+import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
+import { Cancelled, cancelIgnored, mismatch } from "./errors.js";
 import { type Began, type Entry, type Outcome, requiredCalls } from "./history.js";
+
+type Result = { value: unknown } | { error: unknown };
 
 /**
  * One run of a workflow's function. It collects the function's calls, and ends them with the outcomes
@@ -24,26 +26,39 @@ export class Execution {
   inPast: boolean;
   /** Whether the function has seen a cancel. */
   cancelled = false;
-  end: { value: unknown } | { error: unknown } | undefined;
+  /** What the function has returned or thrown. Its other branches may still be cleaning up. */
+  result: Result | undefined;
+  /** The result, once no cleanup is open. From then on, no call begins. */
+  end: Result | undefined;
   /** Called after each call of the function, at its end, and when a step ends. It has one listener. */
   notify = (): void => {};
   readonly #stored: Map<string, Began>;
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
   #fault: Error | undefined;
+  /** It is unset after its first use. */
+  #warnOnce: ((warning: Error) => void) | undefined;
 
-  constructor(history: readonly Entry[]) {
+  constructor(history: readonly Entry[], warn: (warning: Error) => void) {
+    this.#warnOnce = warn;
     this.#stored = new Map(history.flatMap(({ began = [] }) => began).map((began) => [began.call, began]));
     this.inPast = history.some((entry) => requiredCalls(entry).length > 0);
   }
 
   async run(body: () => unknown): Promise<void> {
     try {
-      this.end = { value: await body() };
+      this.result = { value: await body() };
     } catch (error) {
-      this.end = { error };
+      this.result = { error };
     }
+    if (this.cleaningUp) this.forgettable.clear();
+    await this.#finishTurn();
     this.notify();
+  }
+
+  /** Whether a call is open that is not cancellable. It postpones both a cancel and the end. */
+  get cleaningUp(): boolean {
+    return ![...this.open.values()].every(isCancellable);
   }
 
   /** Opens a call. It throws for misuse. */
@@ -51,15 +66,21 @@ export class Execution {
     if (this.end || this.#fault) return new Promise(() => {});
     const prefix = `${call.kind} ${call.name}`;
     const id = call.kind === "receive" ? this.#number(prefix) : prefix;
-    if (this.#made.has(id)) throw invalid(`"${id}" is used twice`, "in a loop, add the index to the name");
+    if (this.#made.has(id))
+      throw invalid(`"${id}" is used twice`, "in a loop, add the item's ID or number to the name");
     this.#made.add(id);
-    this.forgettable.clear();
+    const willStart = !this.result || !isCancellable(call) || this.cleaningUp;
+    if (willStart) this.forgettable.clear();
 
     let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`));
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
+      if (this.cancelled && willStart && isCancellable(call)) {
+        this.#warnOnce?.(cancelIgnored(id));
+        this.#warnOnce = undefined;
+      }
     }
     const times = { at: began.at, until: began.until };
     const promise = new Promise((resolve, reject) => this.open.set(id, { ...call, ...times, id, resolve, reject }));
@@ -102,8 +123,14 @@ export class Execution {
 
   /** Lets the function run until it only waits. */
   async settle(): Promise<void> {
-    await nextTurn();
+    await this.#finishTurn();
     this.throwIfFailed();
+  }
+
+  /** Decides on the end only between turns, when each branch has been able to begin its next cleanup. */
+  async #finishTurn(): Promise<void> {
+    await nextTurn();
+    if (this.result && !this.cleaningUp) this.end = this.result;
   }
 
   /** Resolves at the next `notify`. */
@@ -132,7 +159,7 @@ export class Execution {
   #noteChildren({ published, collected }: Entry): void {
     const call = this.open.get((published ?? collected)?.call ?? "");
     if (call?.kind !== "children") return;
-    call.results.push(...(collected?.results ?? []));
+    for (const result of collected?.results ?? []) call.results[result.index ?? 0] = result;
     if (!published) return;
     const order = pairChildren(call.hashes, published.hashes?.join("") ?? "");
     if (!order) throw mismatch(`"${call.id}" lists other children than it has published`, "build the list in a step");

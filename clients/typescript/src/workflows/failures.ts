@@ -23,6 +23,10 @@ export class FailureCounts {
     for (const [id, count] of Object.entries(last?.retrying ?? {})) this.#counts.set(id, count + jobFailures);
   }
 
+  get errors(): ReadonlyMap<Open, unknown> {
+    return this.#errors;
+  }
+
   /** Returns the number of a step's current attempt, starting at 1. */
   attempt(id: string): number {
     return (this.#counts.get(id) ?? 0) + 1;

@@ -16,7 +16,7 @@ import type { HistoryWriter } from "./writer.js";
 export type StepOptions = Optional<{
   /** The number of failures after which the step throws a StepError. The default and the maximum are the workflow's. */
   attempts: number;
-  /** If false, a cancel waits until the step has ended. Every step that cleans up needs that. */
+  /** If false, a cancel and the workflow's end wait for the step. Every step that cleans up needs that. */
   cancellable: boolean;
 }>;
 

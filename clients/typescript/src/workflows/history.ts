@@ -25,7 +25,7 @@ export type Entry = Fields<{
   collected: { call: string; results?: ChildResult[] };
   /** The calls whose failures in earlier entries a replay skips. */
   forget: string[];
-  /** The function has ended after its job was suspended. */
+  /** The function has ended, or has made an invalid call, after its job was suspended. */
   ended: true;
 }>;
 
@@ -50,6 +50,8 @@ export type Published = { call: string; queue: string; idPrefix: string } & Fiel
 }>;
 
 export type ChildResult = { status: "succeeded" | "too_large" | FailedStatus } & Fields<{
+  /** It is omitted if 0. */
+  index: number;
   value: unknown;
   error: string;
 }>;

@@ -1,6 +1,31 @@
-import { hasReason } from "../core/errors.js";
+import { onAbort } from "../core/abort.js";
+import { settlesWithin } from "../core/clock.js";
+import { AlmanacError, hasReason } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
 import type { HistoryWriter } from "./writer.js";
+
+/** How long a function may await something outside a step before the worker suspects a fault. */
+export const lateCallTimeout = 5000;
+
+/**
+ * Waits until a function without an open call continues, or its job's signal aborts. Such a function
+ * cannot be waiting for the worker, so it gets all the time it needs.
+ */
+export async function awaitFunction(
+  { execution, job }: HistoryWriter,
+  onError: (error: unknown) => void,
+): Promise<void> {
+  const change = execution.nextChange();
+  const removeListener = onAbort(job.signal, () => execution.notify());
+  if (!(await settlesWithin(change, lateCallTimeout))) {
+    const message = `the workflow has waited outside a step for ${lateCallTimeout} ms, probably for a lock or a limiter`;
+    const remedy =
+      "take locks and do slow work inside steps, because a wait or a retry never releases a lock around a call";
+    onError(new AlmanacError("workflow_stalled", message, { remedy }));
+  }
+  await change;
+  removeListener();
+}
 
 /**
  * Watches a function whose job is suspended. One of its branches may be awaiting something outside
@@ -13,8 +38,10 @@ export async function storeLateCalls(writer: HistoryWriter, onError: (error: unk
   const { execution } = writer;
   await execution.nextChange();
   try {
-    await execution.settle();
-    await writer.append(execution.end ? { ended: true } : {});
+    // Only a delivery can make the job dead, so the next replay must run into the same misuse.
+    await execution.settle().catch(() => {});
+    if (execution.failed) await writer.markEnded();
+    else await writer.append(execution.end ? { ended: true } : {});
   } catch (error) {
     const superseded = error instanceof Snooze || hasReason(error, "job_lost");
     if (!superseded) onError(error);

@@ -1,30 +1,38 @@
 import { settlesWithin } from "../core/clock.js";
-import type { JobStep } from "../gen/almanac/v1/records_pb.js";
-import { mismatch } from "./errors.js";
+import { mismatch, summarize } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { type Entry, requiredCalls } from "./history.js";
-
-/** How long a replay waits for a branch that may be awaiting something outside a step. */
-const lateCallTimeout = 5000;
+import { awaitFunction, lateCallTimeout } from "./late.js";
+import type { HistoryWriter } from "./writer.js";
 
 /** Leads a function that has just started through its history. It throws if the two differ. */
 export async function replay(
-  execution: Execution,
+  writer: HistoryWriter,
   history: readonly Entry[],
-  signals: readonly JobStep[],
+  onError: (error: unknown) => void,
 ): Promise<void> {
+  const { execution } = writer;
+  const { signals } = writer.view;
   const present = history.findLastIndex((entry) => requiredCalls(entry).length > 0);
   await execution.settle();
   for (const [index, entry] of withoutForgotten(history).entries()) {
     for (const call of requiredCalls(entry)) {
-      if (!(await reaches(execution, () => execution.hasMade(call)))) throw mismatch(`it does not reach "${call}"`);
+      if (!(await reaches(writer, onError, () => execution.hasMade(call)))) throw missingCall(execution, call);
     }
     execution.inPast = index < present;
     await execution.apply(entry, signals);
   }
-  if (history.at(-1)?.ended && !(await reaches(execution, () => execution.end !== undefined))) {
+  if (history.at(-1)?.ended && !(await reaches(writer, onError, () => execution.end !== undefined))) {
     throw mismatch("it does not reach its end", "move slow work into steps");
   }
+}
+
+function missingCall({ result }: Execution, call: string): Error {
+  if (!result || "value" in result) return mismatch(`it does not reach "${call}"`);
+  const { type, message } = summarize(result.error);
+  const error = mismatch(`it does not reach "${call}", because it throws ${type}: ${message}`);
+  error.cause = result.error;
+  return error;
 }
 
 function withoutForgotten(history: readonly Entry[]): Entry[] {
@@ -38,11 +46,16 @@ function withoutForgotten(history: readonly Entry[]): Entry[] {
 }
 
 /** Waits until the function meets a condition, and returns false if it does not. */
-async function reaches(execution: Execution, condition: () => boolean): Promise<boolean> {
+async function reaches(
+  writer: HistoryWriter,
+  onError: (error: unknown) => void,
+  condition: () => boolean,
+): Promise<boolean> {
+  const { execution, job } = writer;
   while (!condition()) {
     if (execution.end) return false;
-    // A function without an open call cannot be waiting for the replay, so it gets all the time it needs.
-    if (execution.open.size === 0) await execution.nextChange();
+    job.signal.throwIfAborted();
+    if (execution.open.size === 0) await awaitFunction(writer, onError);
     else if (!(await settlesWithin(execution.nextChange(), lateCallTimeout))) return false;
     await execution.settle();
   }

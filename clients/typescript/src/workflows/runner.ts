@@ -56,11 +56,23 @@ async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, body:
   await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
   const view = await RecordView.load(lease);
   const history = decodeHistory(view.steps);
-  const execution = new Execution(history);
+  const execution = new Execution(history, onError);
   const writer = new HistoryWriter(lease, execution, view, keyspace, history);
 
   void execution.run(() => body(new Flow(job, writer, attempts)));
-  await replay(execution, history, view.signals);
+  try {
+    await replay(writer, history, onError);
+  } catch (error) {
+    // After late misuse, the corrected code need not end at the same place.
+    if (error instanceof GiveUp && history.at(-1)?.ended) await writer.forget([]);
+    throw error;
+  }
   const noteOrigin = (error: unknown, step: string): void => job.steps?.noteOrigin(error, step);
-  return new WorkflowAttempt({ stopping, onError, noteOrigin }, writer).run();
+  const excuseTimeout = (): void => {
+    run.timeoutExcused = true;
+  };
+  return new WorkflowAttempt(
+    { stopping, onError, noteOrigin, excuseTimeout, unanswered: job.unanswered },
+    writer,
+  ).run();
 }

@@ -23,6 +23,8 @@ type OpenStep = Open<StepCall | TransactionCall>;
 export class StepRunner {
   /** The number of steps that have started, and have neither succeeded nor failed. */
   running = 0;
+  /** Whether the time limit has ended the last attempt of a step. */
+  timedOut = false;
   readonly #functions: Promise<unknown>[] = [];
   /** The outcomes that are not stored yet, in the order in which their steps have ended. */
   #finished: Outcome[] = [];
@@ -112,6 +114,7 @@ export class StepRunner {
       failures.postpone(call, error);
       return;
     }
+    if (job.signal.aborted) this.timedOut = true;
     this.#report(error, call.name); // The history will not have its stack.
     const { type, message } = summarize(error);
     const summary = { type: truncate(type, maxNameBytes), message: truncate(message, maxMessageBytes) };

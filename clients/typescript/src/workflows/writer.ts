@@ -79,6 +79,12 @@ export class HistoryWriter {
     await this.execution.apply(draft.entry, this.view.signals);
   }
 
+  /** Stores `ended` for an execution that has failed, which `append` would refuse. */
+  async markEnded(): Promise<void> {
+    this.checkNotFull();
+    await this.#write(this.#draft({ ended: true }, []));
+  }
+
   /** Lets a retry of the dead job run these steps again, and resets the counts of all failures. */
   async forget(calls: string[]): Promise<void> {
     const { retrying = {}, ended } = this.#last ?? {};

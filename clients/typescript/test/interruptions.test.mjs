@@ -1,0 +1,152 @@
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { aborted, clientThrough, deferred, sharedNode, until } from "./support.mjs";
+import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+
+const node = sharedNode();
+const cleanup = { cancellable: false };
+const slowRetries = { backoff: "1h", maxBackoff: "1h" };
+const reasons = (errors) => errors.map(({ reason }) => reason);
+
+describe("an interrupted workflow", { concurrency: true }, () => {
+  test("finishes the cleanup of a branch after a cancel has ended its race", async (t) => {
+    const { start, log, errors, logStep } = fixture(t, node.client);
+    const order = async (flow) => {
+      try {
+        await flow.receive("never").finally(() => {}); // The race ends before this branch sees the cancel.
+      } finally {
+        await flow.step("refund", () => log.push("refund") > 1 || raise("busy"), cleanup);
+        await logStep(flow, "notify", cleanup);
+      }
+    };
+    const handle = await start((flow) => Promise.race([order(flow), flow.sleep("deadline", "30d")]));
+    await awaitStatus(handle, "snoozed");
+    await handle.cancel();
+    await assert.rejects(handle.result(), { status: "cancelled" });
+    assert.deepEqual(log, ["refund", "refund", "notify"]);
+    assert.deepEqual(errors, ["busy"]);
+  });
+
+  test("keeps the failure that has ended it during a cleanup", async (t) => {
+    const handle = await fixture(t, node.client).start((flow) => {
+      const ship = flow.step("ship", () => raise("broken"), { attempts: 1 });
+      return Promise.all([ship, flow.step("refund", () => ship.catch(() => {}), cleanup)]);
+    });
+    await assert.rejects(handle.result(), /permanent/);
+  });
+
+  test("repeats the step of a lost worker before it sees a cancel", async (t) => {
+    const options = { partitions: 1, ackDeadline: "9s" };
+    const { queue, serve, log, logStep } = fixture(t, node.client, options);
+    const client = await clientThrough(t, node, ({ forward }) => (log.length > 0 ? undefined : forward()));
+    const body = async (flow) => {
+      await logStep(flow, "charge");
+      await logStep(flow, "ship").finally(() => logStep(flow, "refund", cleanup));
+    };
+    const handle = await queue.workflow("w", body).enqueue();
+    const remote = client.queue(queue.name, options);
+    remote.workflow("w", body);
+    const lost = client.serve([remote], { concurrency: 1, onError() {} });
+    await until(() => log.length > 0);
+    await handle.cancel();
+    serve();
+    await assert.rejects(handle.result(), { status: "cancelled" });
+    assert.deepEqual(log.splice(0), ["charge", "charge", "refund"]);
+    await lost.stop({ timeout: 0 });
+  });
+
+  test("warns once if it swallows a cancel", async (t) => {
+    const { start, errors, logStep } = fixture(t, node.client);
+    const handle = await start(async (flow) => {
+      await flow.receive("never").catch(() => {});
+      await logStep(flow, "charge");
+      await flow.sleep("month", 50);
+    });
+    await awaitStatus(handle, "snoozed");
+    await handle.cancel();
+    await handle.result();
+    assert.deepEqual(reasons(errors), ["cancel_ignored"]);
+  });
+
+  test("sees a cancel before a backoff, and still reports the failure", async (t) => {
+    const { start, errors } = fixture(t, node.client, slowRetries);
+    const ship = async () => {
+      await (await enqueued).cancel();
+      raise("broken");
+    };
+    const enqueued = start((flow) => flow.step("ship", ship));
+    await awaitStatus(await enqueued, "cancelled");
+    assert.deepEqual(errors, ["broken"]);
+  });
+
+  test("dies of an uncaught timeout without repeating the step", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const hang = ({ signal }) => aborted(signal).then(() => raise(log.push("hang")));
+    const handle = await start((flow) => flow.step("hang", () => hang(flow), { attempts: 1 }), { timeout: "1s" });
+    await awaitStatus(handle, "dead");
+    assert.deepEqual(log, ["hang"]);
+  });
+
+  for (const [phase, permits] of Object.entries({ "its first run": 0, "a replay": 1 })) {
+    test(`reports a stall in ${phase}, and frees its slot after a forced cancel`, async (t) => {
+      const { queue, serve, log, errors } = fixture(t, node.client);
+      const workflow = queue.workflow("w", async (flow) => {
+        if (log.push("acquire") > permits) await deferred().promise;
+        await flow.step("call", () => raise("busy"));
+      });
+      const task = queue.task("next", () => {});
+      serve({ concurrency: 1 });
+      const handle = await workflow.enqueue();
+      await until(() => reasons(errors).includes("workflow_stalled"));
+      await handle.cancel({ force: true });
+      await awaitStatus(await task.enqueue(), "succeeded");
+    });
+  }
+});
+
+// These tests advance the node's clock, so they run one at a time.
+
+test("a retried step does not overtake a deadline that has passed during its backoff", async (t) => {
+  const { start, log } = fixture(t, node.client, slowRetries);
+  const pay = () => log.push("pay") > 1 || raise("busy");
+  const handle = await start((flow) => Promise.race([flow.step("pay", pay), flow.sleep("deadline", "10m")]));
+  await awaitStatus(handle, "backoff");
+  await node.advance("2h");
+  assert.equal(await handle.result(), undefined);
+  assert.deepEqual(log, ["pay"]);
+});
+
+for (const early of [true, false]) {
+  test(`a parent ${early ? "copies a result before it expires" : "warns of an expired result"}`, async (t) => {
+    const { queue, serve, errors, history } = fixture(t, node.client);
+    const children = {};
+    const child = queue.workflow("child", async (flow, name) => {
+      children[name] = node.client.taskHandle(`${queue.name}/${flow.id}`);
+      if (name === "slow") await flow.receive("go");
+      return name;
+    });
+    const parent = queue.workflow("parent", async (flow) => {
+      const outcomes = await flow.runAll("all", child, [["slow"], ["quick"]]);
+      return outcomes.map(({ value }) => value ?? "lost");
+    });
+    let worker = serve();
+    const handle = await parent.enqueue();
+    await until(() => children.slow && children.quick);
+    await children.quick.result();
+    await worker.stop();
+    if (early) {
+      await node.advance("25h");
+      worker = serve();
+      await until(async () => (await history(handle)).some(({ collected }) => collected));
+      await worker.stop();
+    }
+    await node.advance("8d");
+    await until(async () => (await children.quick.state()).status !== "succeeded");
+    serve();
+    await children.slow.sendSignal("go");
+    await children.slow.result();
+    await node.advanceJob(handle);
+    assert.deepEqual(await handle.result(), ["slow", early ? "quick" : "lost"]);
+    assert.equal(reasons(errors).includes("result_lost"), !early);
+  });
+}
