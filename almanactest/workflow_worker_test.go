@@ -51,6 +51,30 @@ func TestWorkflowLeavesAStoppingWorkerWithoutAFailure(t *testing.T) {
 	}
 }
 
+func TestWorkflowRepeatsTheStepOfACrashedWorkerBeforeACancel(t *testing.T) {
+	w := startWorkflows(t)
+	w.workflow = client.NewWorkflow[int, int](mail, "flow", client.TaskOptions{})
+	order := func(charge *client.ParallelStep) client.TaskHandler {
+		return w.handler(func(flow *client.Flow) error {
+			if err := flow.All(charge); err != nil {
+				return err
+			}
+			err := flow.All(w.effect("ship", nil))
+			return errors.Join(err, flow.All(w.effect("refund", nil, client.NotCancellable())))
+		})
+	}
+	h := w.start()
+	crashing := connect(t, w.Server, client.Options{})
+	crash := client.NewStep("charge", nil, func(context.Context) (int, error) {
+		equal(t, errorOf(h.Cancel(w.ctx)), nil)
+		return 0, crashing.Close()
+	})
+	_ = crashing.Serve(w.ctx, client.ServeOptions{}, order(crash))
+	w.serve(order(w.effect("charge", nil)))
+	w.await(h, cancelled)
+	w.wantEffects("charge refund")
+}
+
 func TestWorkflowCompensatesForAStepThatExceedsTheTimeout(t *testing.T) {
 	w := startWorkflows(t)
 	w.workflow = client.NewWorkflow[int, int](mail, "flow", client.TaskOptions{

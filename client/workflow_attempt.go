@@ -75,6 +75,8 @@ func (j workflowJob) Pause(ctx context.Context, n int) error {
 	return nil
 }
 
+func (j workflowJob) Unanswered() bool { return j.event.Unanswered > 0 }
+
 func (j workflowJob) Stopping() bool { return j.plan.serving.Err() != nil }
 
 func (j workflowJob) Interrupted() error { return context.Cause(j.held) }

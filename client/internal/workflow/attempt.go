@@ -22,6 +22,8 @@ type Job interface {
 	Advanced()
 	// Pause waits before the n-th retry of a transaction.
 	Pause(ctx context.Context, n int) error
+	// Unanswered reports whether an earlier delivery has ended without an answer.
+	Unanswered() bool
 	// Stopping reports whether the worker was asked to stop.
 	Stopping() bool
 	// Interrupted returns an error once the delivery is lost, or the stop timeout has expired.
@@ -48,6 +50,8 @@ type Attempt struct {
 	// retrying counts the failures of open steps in earlier attempts. It also lists the steps that
 	// have first failed in this one, with 0.
 	retrying map[string]uint32
+	// afterCrash means that a worker may have died in the steps that follow the last entry.
+	afterCrash bool
 
 	// Any goroutine may use the remaining fields.
 	owner     string                // the ID of the function's goroutine
@@ -210,6 +214,9 @@ func (a *Attempt) advance(calls []*Call) error {
 	switch c := calls[0]; {
 	case c.Kind == history.KindChildren:
 		return a.runChildren(c)
+	case c.Kind == history.KindStep && a.afterCrash:
+		// A cancel must wait, because the function can undo only the effects that it learns of.
+		return a.runSteps(calls)
 	case a.cancelPending():
 		return a.storeCancel()
 	case c.Kind == history.KindStep:

@@ -47,6 +47,7 @@ func (j *memoryJob) put(name string, entry []byte) (taken bool) {
 
 func (*memoryJob) Advanced()                        {}
 func (*memoryJob) Pause(context.Context, int) error { return nil }
+func (*memoryJob) Unanswered() bool                 { return false }
 func (*memoryJob) Stopping() bool                   { return false }
 func (*memoryJob) Interrupted() error               { return nil }
 func (*memoryJob) Classify(error) Verdict           { return Verdict{} }

@@ -51,6 +51,7 @@ func (a *Attempt) load() error {
 	if err != nil {
 		return err
 	}
+	a.afterCrash = a.job.Unanswered()
 	a.record.key = record.Key
 	a.record.update(record, sent)
 	last := new(history.Entry)

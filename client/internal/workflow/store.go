@@ -119,6 +119,7 @@ func (a *Attempt) isStored(data []byte) (bool, error) {
 // accept continues after an entry that this attempt has stored.
 func (a *Attempt) accept(e *history.Entry) error {
 	a.job.Advanced()
+	a.afterCrash = false
 	a.retrying = maps.Clone(e.Retrying)
 	a.replay.unstored = a.replay.unstored[len(e.Began):]
 	a.replay.add(e)
