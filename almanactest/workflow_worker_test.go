@@ -80,9 +80,14 @@ func TestWorkflowCompensatesForAStepThatExceedsTheTimeout(t *testing.T) {
 	w.workflow = client.NewWorkflow[int, int](mail, "flow", client.TaskOptions{
 		Timeout: 300 * time.Millisecond, Backoff: time.Millisecond,
 	})
+	var hung atomic.Bool
 	w.wantResult(w.run(func(flow *client.Flow) error {
+		if hung.Swap(false) { // A failure would end a workflow that has only one attempt.
+			equal(t, client.EventOf(flow.Context()).Failures, 0)
+		}
 		_, err := client.RunStep(flow, "hang", func(ctx context.Context) (int, error) {
 			w.log("hang")
+			hung.Store(true)
 			<-ctx.Done()
 			return 0, context.Cause(ctx)
 		}, client.StepAttempts(1))

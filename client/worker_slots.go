@@ -257,7 +257,7 @@ func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	})
 	select {
 	case err := <-returned:
-		if time.Now().Before(deadline) {
+		if time.Now().Before(deadline) || j.yielded() {
 			w.answer(j, result, err)
 			return nil
 		}

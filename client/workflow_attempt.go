@@ -54,6 +54,9 @@ func (j *job) attemptWorkflow(ctx context.Context, attempts uint32, function fun
 	return err
 }
 
+// yielded reports whether the job is a workflow that continues in a new attempt, without a failure.
+func (j *job) yielded() bool { return errors.Is(j.calls.Outcome(nil), workflow.ErrYield) }
+
 // workflowJob implements workflow.Job. Its reads and writes outlast the attempt's time limit, so
 // that the history counts the failure of a step that has exceeded it.
 type workflowJob struct{ *job }

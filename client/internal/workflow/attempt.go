@@ -194,6 +194,10 @@ func (a *Attempt) resolve(calls []*Call) error {
 		if err := a.advance(calls); err != nil {
 			return err
 		}
+		// A timeout could make the job dead before the function has seen these outcomes.
+		if a.ctx.Err() != nil {
+			return ErrYield
+		}
 	}
 	for _, c := range calls {
 		if err := a.fill(c); err != nil {
