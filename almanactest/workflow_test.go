@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
+	"regexp"
 	"runtime"
 	"strings"
 	"sync"
@@ -172,6 +174,38 @@ func TestWorkflowTreatsPanicsAsErrors(t *testing.T) {
 	wantError(t, errorOf(h.Result(w.ctx)), "the workflow panicked: outside")
 }
 
+func TestWorkflowLogsHandledFailuresAndStacks(t *testing.T) {
+	w := startWorkflows(t)
+	var log strings.Builder
+	w.c = connect(t, w.Server, client.Options{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	stop := w.serve(w.handler(func(flow *client.Flow) error {
+		_, _ = client.RunStep(flow, "a", func(context.Context) (int, error) { panic("inside") }, client.StepAttempts(1))
+		_ = flow.Sleep("replay", time.Hour)
+		panic("outside")
+	}))
+	equal(t, w.AdvanceHandle(w.start()).Status, dead)
+	stop()
+	want := `^.*a step has failed.*inside.*workflow_test.go:.*step=a.*\n.*outside.*workflow_test.go:.*\n$`
+	if !regexp.MustCompile(want).MatchString(log.String()) {
+		t.Errorf("the log is:\n%s", &log)
+	}
+}
+
+func TestWorkflowWarnsIfItIgnoresACancel(t *testing.T) {
+	w := startWorkflows(t)
+	h := w.run(func(flow *client.Flow) error {
+		_ = flow.Sleep("a", time.Hour)
+		_ = flow.All(w.effect("cleanup", nil, client.NotCancellable()))
+		_ = flow.All(w.effect("charge", nil))
+		return flow.Sleep("b", time.Hour)
+	})
+	w.await(h, snoozed)
+	must(h.Cancel(w.ctx))(t)
+	for w.AdvanceHandle(h).Status == snoozed {
+	}
+	w.wantWarnings(`continues with "step charge" after its cancel`)
+}
+
 func TestWorkflowDefersAStepUntilItsRealEnd(t *testing.T) {
 	for force, want := range map[bool]string{false: "awake release", true: "awake"} {
 		t.Run(want, func(t *testing.T) {
@@ -233,7 +267,7 @@ func TestWorkflowDiesOfMisuse(t *testing.T) {
 		want   string
 		misuse func(*client.Flow) error
 	}{
-		{"occurs twice", func(f *client.Flow) error { return errors.Join(f.Sleep("a", 0), f.Sleep("a", 0)) }},
+		{"ID or number", func(f *client.Flow) error { return errors.Join(f.Sleep("a", 0), f.Sleep("a", 0)) }},
 		{"1 to 256 bytes", func(f *client.Flow) error { return f.Sleep("", 0) }},
 		{"inside a step", func(f *client.Flow) error {
 			return inStep(f, func(context.Context) error { return f.Sleep("a", 0) })

@@ -2,7 +2,6 @@ package client_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -75,7 +74,10 @@ func runPurchase(flow *client.Flow, id string) (string, error) {
 		_, refundErr := client.RunStep(flow, "refund", func(ctx context.Context) (any, error) {
 			return nil, refund(ctx, payment)
 		}, client.NotCancellable())
-		return "", errors.Join(err, refundErr)
+		if refundErr != nil {
+			return "", refundErr // makes the job dead, so that you can retry the refund
+		}
+		return "", err
 	}
 	reply, received, err := client.Receive[any](flow, 7*24*time.Hour, "keep", "return")
 	if !received {

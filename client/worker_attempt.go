@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -120,17 +121,24 @@ func (j *job) noteFailure(err error) error {
 	if j.plan.afterFailure != nil {
 		err = j.plan.afterFailure(j.failures.Load()+1, err)
 	}
-	e := j.event
-	log := j.sub.c.logger().With("topic", e.Topic, "error", err)
-	if task := e.Task(); task != "" {
-		log = log.With("task", task)
-	}
+	log := j.failureLogger(err)
 	if step := j.calls.FailedStep(); step != "" {
 		log = log.With("step", step)
 		err = &stepError{err, step}
 	}
-	log.ErrorContext(j, "almanac: a job has failed", "job", e.name(), "attempt", e.Attempt)
+	log.ErrorContext(j, "almanac: a job has failed", "job", j.event.name(), "attempt", j.event.Attempt)
 	return err
+}
+
+func (j *job) failureLogger(err error) *slog.Logger {
+	log := j.sub.c.logger().With("topic", j.event.Topic, "error", err)
+	if task := j.event.Task(); task != "" {
+		log = log.With("task", task)
+	}
+	if p, ok := errors.AsType[*workflow.Panic](err); ok {
+		log = log.With("stack", p.Stack)
+	}
+	return log
 }
 
 // stepError adds the name of the failed step to the first line of a job's stored error.

@@ -89,6 +89,16 @@ func (workflowJob) Classify(err error) workflow.Verdict {
 	return workflow.Verdict{Type: errorType(err), GiveUp: o.GiveUp, Snooze: o.Snooze, Delay: o.Delay}
 }
 
+func (j workflowJob) LogFailure(step string, err error) {
+	j.failureLogger(err).ErrorContext(j, "almanac: a step has failed its last attempt",
+		"step", step, "job", j.event.name())
+}
+
+func (j workflowJob) Warn(message string) {
+	e := j.event
+	j.sub.c.warn(fmt.Sprintf("job %q of workflow %q in queue %q %s", e.name(), e.Task(), e.Topic, message))
+}
+
 // errorType names the outermost type in an error's chain that says something about its cause.
 func errorType(err error) string {
 	name := fmt.Sprintf("%T", err)

@@ -30,6 +30,10 @@ type Job interface {
 	Interrupted() error
 	// Classify interprets the error of a step's function.
 	Classify(err error) Verdict
+	// LogFailure logs the final failure of a step, which does not fail the job.
+	LogFailure(step string, err error)
+	// Warn reports a likely mistake. The message continues a sentence whose subject is the job.
+	Warn(message string)
 }
 
 // ErrYield ends an attempt whose job should run again at once, without counting a failure.
@@ -51,7 +55,8 @@ type Attempt struct {
 	// have first failed in this one, with 0.
 	retrying map[string]uint32
 	// afterCrash means that a worker may have died in the steps that follow the last entry.
-	afterCrash bool
+	afterCrash     bool
+	warnedOfCancel bool
 
 	// Any goroutine may use the remaining fields.
 	owner     string                // the ID of the function's goroutine
@@ -84,6 +89,9 @@ func (a *Attempt) end(err error) error {
 		return context.Cause(a.ctx)
 	}
 	if mismatch := a.replay.end(); mismatch != nil {
+		if p, ok := errors.AsType[*Panic](err); ok { // Wrapping another error could make the job dead.
+			return fmt.Errorf("%w (%w)", mismatch, p)
+		}
 		if err != nil {
 			return fmt.Errorf("%w (the function has ended with: %v)", mismatch, err)
 		}
@@ -185,6 +193,7 @@ func (a *Attempt) resolve(calls []*Call) error {
 		if err := a.replay.begin(c, a.record.now()); err != nil {
 			return err
 		}
+		a.warnIfCancelIgnored(c)
 	}
 	if err := a.replay.deliver(); err != nil {
 		return err
@@ -253,4 +262,17 @@ func (a *Attempt) cancelPending() bool { return a.record.cancelling && a.replay.
 func (a *Attempt) storeCancel() error {
 	clear(a.retrying)
 	return a.storeOutcome(history.Outcome{Cancel: true, End: a.record.now().UnixMilli()})
+}
+
+// warnIfCancelIgnored warns of the attempt's first new call after a cancel that is not a cleanup.
+func (a *Attempt) warnIfCancelIgnored(c *Call) {
+	if !a.replay.cancelled || c.NotCancellable || a.warnedOfCancel {
+		return
+	}
+	if _, replayed := a.replay.stored[c.id()]; replayed {
+		return
+	}
+	a.warnedOfCancel = true
+	a.job.Warn(fmt.Sprintf("continues with %q after its cancel; "+
+		"return ErrCancelled, or mark a cleanup step as NotCancellable", c.id()))
 }

@@ -48,6 +48,8 @@ func (j *memoryJob) put(name string, entry []byte) (taken bool) {
 func (*memoryJob) Advanced()                        {}
 func (*memoryJob) Pause(context.Context, int) error { return nil }
 func (*memoryJob) Unanswered() bool                 { return false }
+func (*memoryJob) LogFailure(string, error)         {}
+func (*memoryJob) Warn(string)                      {}
 func (*memoryJob) Stopping() bool                   { return false }
 func (*memoryJob) Interrupted() error               { return nil }
 func (*memoryJob) Classify(error) Verdict           { return Verdict{} }

@@ -3,6 +3,7 @@ package workflow
 import (
 	"fmt"
 	"runtime"
+	"runtime/debug"
 	"strings"
 )
 
@@ -14,6 +15,12 @@ func goroutineID() string {
 	return strings.Fields(string(trace[:n]))[1]
 }
 
+// Panic is the error of a function that has panicked. Its stack is for the log, and is not stored.
+type Panic struct {
+	error
+	Stack string
+}
+
 // spawn runs the application's code in a new goroutine, and calls `done` there, however it ends.
 func spawn(what string, f func() error, done func(error)) {
 	go func() {
@@ -21,7 +28,7 @@ func spawn(what string, f func() error, done func(error)) {
 		returned := false
 		defer func() {
 			if p := recover(); p != nil {
-				err = fmt.Errorf("%s panicked: %v", what, p)
+				err = &Panic{fmt.Errorf("%s panicked: %v", what, p), string(debug.Stack())}
 			} else if !returned {
 				err = fmt.Errorf("%s ended its goroutine", what)
 			}

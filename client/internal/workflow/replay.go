@@ -83,7 +83,8 @@ func (r *replay) begin(c *Call, now time.Time) error {
 		return err
 	}
 	if r.made[began.Call] {
-		return Misuse("the %s %q occurs twice; each needs its own name, so add a counter in a loop", c.Kind, c.Name)
+		return Misuse("the %s %q occurs twice; each needs its own name, so add the item's ID or number",
+			c.Kind, c.Name)
 	}
 	switch stored, ok := r.stored[began.Call]; {
 	case ok:

@@ -123,6 +123,7 @@ func (a *Attempt) conclude(run *stepRun) (_ history.Outcome, final bool) {
 		a.retrying[o.Call] = failures // The nack adds this failure.
 		return o, false
 	}
+	a.job.LogFailure(run.call.Name, run.err)
 	message := strings.ToValidUTF8(run.err.Error(), "\uFFFD")
 	message = strings.ToValidUTF8(message[:min(len(message), maxMessageBytes)], "")
 	o.Error = &history.Failure{Type: verdict.Type, Message: message}
