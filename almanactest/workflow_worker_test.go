@@ -214,6 +214,50 @@ func TestWorkflowPairsLargeResultsWithReorderedChildren(t *testing.T) {
 	}, child), 1)
 }
 
+func TestWorkflowCopiesResultsBeforeTheyExpire(t *testing.T) {
+	const day = 24 * time.Hour
+	for name, c := range map[string]struct {
+		firstCheck time.Duration
+		want       int
+		warnings   []string
+	}{
+		"in time":  {2 * day, 7, nil},
+		"too late": {20 * day, 0, []string{"retention"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := startWorkflows(t)
+			child := client.NewWorkflow[int, int](mail, "child", client.TaskOptions{})
+			end := w.Now().Add(30 * day)
+			quick := make(chan bool, 9)
+			handlers := []client.TaskHandler{
+				w.workflow.Handler(func(flow *client.Flow, _ int) (int, error) {
+					results, _ := child.RunChildren(flow, "a", []int{0, 7})
+					return results[1].Value, results[0].Err
+				}),
+				child.Handler(func(flow *client.Flow, n int) (int, error) {
+					if n == 0 {
+						return 0, flow.SleepUntil("slow", end)
+					}
+					quick <- true
+					return n, nil
+				}),
+			}
+			h := w.start()
+			stop := w.serve(handlers...)
+			<-quick
+			stop() // This waits for the quick child's result.
+			w.Advance(c.firstCheck)
+			w.serve(handlers...)
+			w.AdvanceHandle(h)
+			w.Advance(30 * day)
+			for w.AdvanceHandle(h).Status == snoozed {
+			}
+			w.wantResult(h, c.want)
+			w.wantWarnings(c.warnings...)
+		})
+	}
+}
+
 func TestWorkflowCleansUpAfterItsCancelledChildren(t *testing.T) {
 	w := startWorkflows(t)
 	started := make(chan bool, 1)

@@ -85,23 +85,23 @@ func (c *flowChildren) Prepare() (*history.Published, workflow.CommitFunc) {
 	}
 }
 
-func (c *flowChildren) Check(ctx context.Context, p *history.Published) (_ []history.Result, endMS int64, _ error) {
+func (c *flowChildren) Check(ctx context.Context, p *history.Published) ([]workflow.ChildState, error) {
 	batch := childBatch{
 		Topic: p.Queue, Prefix: p.IDPrefix, Keys: maps.Collect(slices.All(p.Keys)),
 		group: results.Group{Topic: c.queue.name, Name: QueueGroup},
 	}
 	records := make([]*almanacv1.JobRecord, len(p.Hashes))
 	if _, err := batch.collect(ctx, c.flow.job.sub.c, records); err != nil {
-		return nil, 0, err
+		return nil, err
 	}
-	found := make([]history.Result, len(records))
+	found := make([]workflow.ChildState, len(records))
 	for i, record := range records {
 		if record != nil {
-			found[i] = childResult(record)
-			endMS = max(endMS, record.EndedMs)
+			found[i] = workflow.ChildState{Result: childResult(record), EndMS: record.EndedMs}
 		}
+		found[i].Index = i
 	}
-	return found, endMS, nil
+	return found, nil
 }
 
 func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/steps"
@@ -13,15 +14,24 @@ import (
 // maxCancelDelay limits the time between two checks of children that were asked to cancel.
 const maxCancelDelay = 5 * time.Second
 
+// maxResultAge is how long a result may stay uncopied while other children run. Copying each one at
+// once would fill the history.
+const maxResultAge = 24 * time.Hour
+
+// ChildState is the state of a published child. An unfinished child has no status.
+type ChildState struct {
+	history.Result
+	EndMS int64 // 0 if unknown
+}
+
 // Children are the child jobs of a call, as the function lists them in this attempt.
 type Children interface {
 	// Hashes identifies each child.
 	Hashes() []string
 	// Prepare assigns the children's IDs, and returns the transaction that publishes them.
 	Prepare() (*history.Published, CommitFunc)
-	// Check returns the result of each published child, and the time of the last end. An unfinished
-	// child has no status.
-	Check(ctx context.Context, p *history.Published) (results []history.Result, endMS int64, err error)
+	// Check returns the state of each published child.
+	Check(ctx context.Context, p *history.Published) ([]ChildState, error)
 	// Cancel cancels the published children with these indexes.
 	Cancel(ctx context.Context, p *history.Published, indexes []int) error
 }
@@ -39,16 +49,26 @@ func (a *Attempt) runChildren(c *Call) error {
 	if _, err := a.pair(c); err != nil {
 		return err
 	}
-	results, endMS, err := a.checkChildren(c)
-	switch {
-	case err != nil:
+	children, err := a.checkChildren(c)
+	if err != nil {
 		return err
-	case len(unfinishedAmong(results)) > 0:
-		return a.suspend(a.nextCheck(c).UnixMilli())
-	case a.cancelPending():
-		return a.storeCancel()
 	}
-	return a.collect(c, results, max(endMS, c.began.At))
+	allEnded := len(unfinishedAmong(children)) == 0
+	switch {
+	case allEnded && a.cancelPending():
+		return a.storeCancel()
+	case allEnded:
+		return a.collect(c, children)
+	case slices.ContainsFunc(children, a.mayExpire):
+		if err := a.collect(c, children); err != nil {
+			return err
+		}
+	}
+	return a.suspend(a.nextCheck(c).UnixMilli())
+}
+
+func (a *Attempt) mayExpire(child ChildState) bool {
+	return child.EndMS != 0 && a.record.now().Sub(time.UnixMilli(child.EndMS)) > maxResultAge
 }
 
 func (a *Attempt) publish(c *Call) error {
@@ -61,24 +81,32 @@ func (a *Attempt) publish(c *Call) error {
 	return err
 }
 
-// checkChildren is like Children.Check, but first passes a pending cancel on.
-func (a *Attempt) checkChildren(c *Call) ([]history.Result, int64, error) {
-	published := a.replay.published[c.id()]
-	results, endMS, err := c.Children.Check(a.ctx, published)
-	unfinished := unfinishedAmong(results)
+// checkChildren is like uncollected, but first passes a pending cancel on.
+func (a *Attempt) checkChildren(c *Call) ([]ChildState, error) {
+	children, err := a.uncollected(c)
+	unfinished := unfinishedAmong(children)
 	if err != nil || len(unfinished) == 0 || !a.cancelPending() {
-		return results, endMS, err
+		return children, err
 	}
-	if err := c.Children.Cancel(a.ctx, published, unfinished); err != nil {
-		return nil, 0, err
+	if err := c.Children.Cancel(a.ctx, a.replay.published[c.id()], unfinished); err != nil {
+		return nil, err
 	}
-	return c.Children.Check(a.ctx, published)
+	return a.uncollected(c)
 }
 
-func unfinishedAmong(results []history.Result) (indexes []int) {
-	for i, r := range results {
-		if r.Status == "" {
-			indexes = append(indexes, i)
+// uncollected returns the states of the children whose results the history lacks.
+func (a *Attempt) uncollected(c *Call) ([]ChildState, error) {
+	children, err := c.Children.Check(a.ctx, a.replay.published[c.id()])
+	return slices.DeleteFunc(children, func(child ChildState) bool {
+		_, stored := a.replay.collected[childRef{c.id(), child.Index}]
+		return stored
+	}), err
+}
+
+func unfinishedAmong(children []ChildState) (indexes []int) {
+	for _, child := range children {
+		if child.Status == "" {
+			indexes = append(indexes, child.Index)
 		}
 	}
 	return indexes
@@ -93,22 +121,37 @@ func (a *Attempt) nextCheck(c *Call) time.Time {
 	return now.Add(delay)
 }
 
-// collect copies the results that the history lacks, because the children's records will expire.
-func (a *Attempt) collect(c *Call, results []history.Result, endMS int64) error {
-	stored := len(a.replay.collected[c.id()])
-	results = results[min(stored, len(results)):]
-	for c.Outcome == nil {
+// collect copies the available results, because the children's records will expire. It ends the
+// call if no child is unfinished.
+func (a *Attempt) collect(c *Call, children []ChildState) error {
+	var results []history.Result
+	endMS := c.began.At
+	for _, child := range children {
+		if child.Status != "" {
+			results = append(results, child.Result)
+			endMS = max(endMS, child.EndMS)
+		}
+	}
+	if slices.ContainsFunc(results, isLost) {
+		a.job.Warn(fmt.Sprintf("finds no result for a child of %q; "+
+			"the retention of the child's queue may be too short", c.Name))
+	}
+	allEnded := len(results) == len(children)
+	for {
 		batch := batchOf(results, a.batchBytes())
 		results = results[len(batch):]
 		e := &history.Entry{Collected: &history.Collected{Call: c.id(), Results: batch}}
-		if len(results) == 0 {
+		if allEnded && len(results) == 0 {
 			e.Outcomes = []history.Outcome{{Call: c.id(), End: endMS}}
 		}
-		if err := a.store(e); err != nil {
+		if err := a.store(e); err != nil || len(results) == 0 {
 			return err
 		}
 	}
-	return nil
+}
+
+func isLost(r history.Result) bool {
+	return r.Status == history.StatusFinished || r.Status == history.StatusUnknown
 }
 
 // pair returns the index of each of a call's children among the published ones.
@@ -127,13 +170,13 @@ func (a *Attempt) resultsOf(c *Call) ([]history.Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	stored := a.replay.collected[c.id()]
-	if len(stored) != len(indexes) {
-		return nil, fmt.Errorf("the history has %d results for %d children of %q", len(stored), len(indexes), c.Name)
-	}
 	results := make([]history.Result, len(indexes))
 	for i, index := range indexes {
-		results[i] = stored[index]
+		result, stored := a.replay.collected[childRef{c.id(), index}]
+		if !stored {
+			return nil, fmt.Errorf("the history lacks the result of child %d of %q", index, c.Name)
+		}
+		results[i] = result
 	}
 	return results, nil
 }

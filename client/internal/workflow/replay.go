@@ -18,7 +18,7 @@ type replay struct {
 	stored    map[string]history.Began
 	forgotten map[string]int // the last entry that forgets the call's failures
 	published map[string]*history.Published
-	collected map[string][]history.Result
+	collected map[childRef]history.Result
 
 	past    int               // the function is in the past until it has passed so many entries
 	passed  int               // number of entries whose calls were checked
@@ -35,12 +35,18 @@ type replay struct {
 	permanent   int      // how many of those were followed by a call or a cancel
 }
 
+// childRef identifies one of the published children of a call.
+type childRef struct {
+	call  string
+	index int
+}
+
 func newReplay() *replay {
 	return &replay{
 		stored:      map[string]history.Began{},
 		forgotten:   map[string]int{},
 		published:   map[string]*history.Published{},
-		collected:   map[string][]history.Result{},
+		collected:   map[childRef]history.Result{},
 		made:        map[string]bool{},
 		counters:    map[string]int{},
 		open:        map[string]*Call{},
@@ -65,7 +71,9 @@ func (r *replay) add(e *history.Entry) {
 		r.published[p.Call] = p
 	}
 	if c := e.Collected; c != nil {
-		r.collected[c.Call] = append(r.collected[c.Call], c.Results...)
+		for _, result := range c.Results {
+			r.collected[childRef{c.Call, result.Index}] = result
+		}
 	}
 }
 

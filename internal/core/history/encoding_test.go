@@ -12,7 +12,7 @@ var examples = []string{
 	`{"version":1,"outcomes":[{"call":"step a","value":"<b>","start":1,"end":2}],"retrying":{"step b":0}}`,
 	`{"version":1,"outcomes":[{"call":"step a","error":{"type":"T","message":"m"},"attempts":2,"end":2}]}`,
 	`{"version":1,"published":{"call":"children a","queue":"q","idPrefix":"p","hashes":["h"],"keys":["aw=="]}}`,
-	`{"version":1,"collected":{"call":"children a","results":[{"status":"succeeded","value":null}]}}`,
+	`{"version":1,"collected":{"call":"children a","results":[{"index":1,"status":"succeeded","value":null}]}}`,
 	`{"version":1,"forget":["step a"]}`,
 }
 

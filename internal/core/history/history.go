@@ -104,7 +104,7 @@ func (p *Published) Key(i int) []byte {
 	return p.Keys[i]
 }
 
-// Collected continues the results of a call's children.
+// Collected holds the results of some of a call's children.
 type Collected struct {
 	Call    string   `json:"call"`
 	Results []Result `json:"results,omitempty"`
@@ -112,6 +112,7 @@ type Collected struct {
 
 // Result says how a child has ended.
 type Result struct {
+	Index  int             `json:"index,omitempty"` // among the published children
 	Status Status          `json:"status"`
 	Value  json.RawMessage `json:"value,omitempty"`
 	Error  string          `json:"error,omitempty"`
