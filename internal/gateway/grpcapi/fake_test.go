@@ -139,6 +139,8 @@ func (r *routes) Topic(_ context.Context, name string) (catalogue.Topic, error) 
 	return catalogue.Topic{}, catalogue.UnknownTopic(name)
 }
 
+func (r *routes) TopicsWithGroup(context.Context, string) ([]catalogue.Topic, error) { return nil, nil }
+
 func (r *routes) Topics(context.Context) ([]catalogue.Topic, error) { return r.topics, r.broken }
 
 func (r *routes) CreateTopic(_ context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {
