@@ -119,7 +119,7 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	})
 }
 
-// isCancelling reports whether an event is known to be a workflow that has not finished its cleanup.
+// isCancelling reports whether an event is known to be a workflow that is still cleaning up.
 func isCancelling(ctx context.Context, c *client.Client, topic string, ref client.EventRef) bool {
 	if belowLevel(ctx, c, recordsLevel) {
 		return false

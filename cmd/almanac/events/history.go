@@ -59,7 +59,7 @@ func (h *historyReader) read(entry *history.Entry, atMS int64) {
 	}
 }
 
-// row returns the row of an open call. A step that runs again after its job was dead gets a new one.
+// row returns the row of an open call. A step that a retry of a dead job repeats gets a new one.
 func (h *historyReader) row(call string, atMS int64) *timelineRow {
 	if row := h.open[call]; row != nil {
 		return row

@@ -35,7 +35,7 @@ func (p *polled) wantSucceeded(s *almanacv1.JobSelector, want []string) {
 	}
 }
 
-// The jobs are in two ranges, their payloads exceed a page, and several end in the same millisecond.
+// The jobs are in two ranges, their payloads exceed a page, and some end in the same millisecond.
 func TestJobsListReturnsSucceededNewestFirst(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 44, 80<<10, &almanacv1.GroupPolicy{})

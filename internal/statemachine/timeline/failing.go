@@ -9,7 +9,7 @@ import (
 // maxFailureProbes limits the entries of a retry list that a survey reads in search of failures.
 const maxFailureProbes = 256
 
-// unfailed returns the length of a group's retry list, less the jobs that wait because of a failure.
+// unfailed returns the length of a group's retry list, less the jobs that wait after a failure.
 // Of a long list, it checks only the jobs that run next, because a backoff is usually shorter than
 // a snooze.
 func (p *partition) unfailed(r storage.Reader, g *Group) (uint64, error) {
