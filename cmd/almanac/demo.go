@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -160,6 +161,7 @@ func (d *demo) makeCerts() error {
 // dial opens a client. It presents root's certificate if the cluster uses TLS.
 func (d *demo) dial(ctx context.Context, o client.Options) (*client.Client, error) {
 	o.Certs = d.Certs
+	o.Logger = slog.New(slog.DiscardHandler) // One of the sample orders is meant to fail.
 	return d.Dial(ctx, o)
 }
 

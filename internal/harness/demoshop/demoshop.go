@@ -128,7 +128,7 @@ func pack(ctx context.Context, item string) (string, error) {
 func (o order) ship(ctx context.Context) (string, error) {
 	receipt, err := service(200*time.Millisecond, "sent to "+o.City)(ctx)
 	if err == nil && o.City == unknownCity {
-		return "", fmt.Errorf("no carrier delivers to %s", o.City)
+		return "", fmt.Errorf("no carrier serves %s", o.City)
 	}
 	return receipt, err
 }
