@@ -68,7 +68,7 @@ func TestJobRecord(t *testing.T) {
 	w.rows(1)
 
 	w.press("#list a")
-	w.shows("#waits", "the signal confirmed, for up to 6 days")
+	w.shows("#waits", "the signal confirmed. The timeout is in 6 days")
 	w.shows("#summary", "<b>half")
 	w.shows(".steps", shownText)
 	w.until(`document.querySelector("main b:not(#waits p > b), main script") === null`)

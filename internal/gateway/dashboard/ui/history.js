@@ -49,10 +49,10 @@ class HistoryReader {
   }
 
   collect({ children = [] }, results) {
-    const remaining = children.filter(child => !child.status);
-    for (const [i, { status, value, error }] of results.entries()) {
-      remaining[i].status = status === 'too_large' ? 'succeeded' : String(status);
-      remaining[i].text = error ? printable(error) : valueText(value);
+    for (const { index = 0, status, value, error } of results) {
+      const child = children.at(index);
+      child.status = status === 'too_large' ? 'succeeded' : String(status);
+      child.text = error ? printable(error) : valueText(value);
     }
   }
 

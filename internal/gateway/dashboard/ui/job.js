@@ -118,7 +118,7 @@ function showSummary() {
   const task = taskName(stored), parent = headerText(stored, 'almanac-parent');
   const elapsed = (isUnfinished(status) ? now() : +endedMs) - dueMs();
   const facts = [
-    fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { search: `task:"${task}"` }), task)),
+    fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { jobs: status, search: `task:"${task}"` }), task)),
     fact('Parent', parent && parentLink(parent)),
     fact('Due', formatUTC(dueMs())),
     fact('Ended', formatUTC(endedMs)),
@@ -133,7 +133,7 @@ function describeWait({ kind, name, until, children = [] }) {
   const named = el('b', {}, el('bdi', {}, printable(name)));
   if (kind === 'children') return [`Waits for ${plural(children.length, 'child', 'children')} in `, named, '.'];
   if (kind === 'sleep') return ['Sleeps in ', named, ` for another ${timeLeft(until)}, until ${formatUTC(until)}.`];
-  return ['Waits for the signal ', named, until ? `, for up to ${timeLeft(until)}.` : ', without a timeout.'];
+  return ['Waits for the signal ', named, until ? `. The timeout is in ${timeLeft(until)}, at ${formatUTC(until)}.` : ', without a timeout.'];
 }
 
 function showWaits() {
@@ -147,7 +147,7 @@ function showWaits() {
     snoozed: !lines.length && `A worker has postponed the job. It runs again ${next}.`,
   }[status];
   if (general) lines.push([general]);
-  if (cancelling && isUnfinished(status)) lines.unshift(['The workflow was asked to cancel, and ends after its cleanup.']);
+  if (cancelling && isUnfinished(status)) lines.unshift(['The workflow was asked to cancel, and can clean up before it ends.']);
   $('#waits').hidden = !lines.length;
   render($('#waits'), ...lines.map(line => el('p', {}, ...line)));
 }
@@ -162,7 +162,7 @@ const deadReasons = {
 // failures of other steps.
 function failedStep(error) {
   const row = job.rows?.findLast(row => row.state === 'failed' && row.text && error.includes(row.text));
-  return error.match(/ \(in step "(.*)"\)$/m)?.[1] ?? (row && printable(row.name));
+  return error.match(/ \(in step "(.*?)"\)/)?.[1] ?? (row && printable(row.name));
 }
 
 function showError() {
@@ -201,7 +201,7 @@ function showDetails() {
     ...fact('Topic', topicLink(topic)),
     ...fact('Position', event.handle && mono(formatPlace(event))),
     ...fact('Ordering key', mono(decodeBytes(stored.orderingKey))),
-    ...fact('Attempt', attempt.attempt && int(attempt.attempt)),
+    ...fact('Deliveries', attempt.attempt && int(attempt.attempt)),
     ...fact('Failures', failures && int(failures)),
     ...fact('Running since', formatUTC(attempt.sinceMs)),
     ...fact('Headers', stored.headers && el('div', {}, ...stored.headers.map(h => el('p', {}, mono(`${printable(h.name)}: ${decodeBytes(h.value)}`))))));

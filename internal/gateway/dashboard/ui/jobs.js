@@ -8,7 +8,7 @@ import { changeJobs, countJobs } from './bulk.js';
 import { argumentsText, eventName, isWorkflow, taskName } from './events.js';
 import { formatPlace, groupOfPage, jobURL, link } from './links.js';
 import { pager } from './pages.js';
-import { findJobs, statusBadge, workflowsLevel } from './record.js';
+import { findJobs, stateName, statusBadge, workflowsLevel } from './record.js';
 import { parseSearch } from './search.js';
 import { $, $$, el, render, int, plural, formatDuration, formatElapsed, formatUTC, printable, now } from './words.js';
 
@@ -22,6 +22,9 @@ const fromNow = ms => +ms > now() ? 'in ' + formatDuration(ms - now()) : 'now';
 const ago = ms => formatDuration(now() - ms) + ' ago';
 const mono = text => el('bdi', { class: text ? 'mono' : 'quiet' }, text || '–');
 const stateOf = j => j.state.replace('JOB_STATE_', '').toLowerCase();
+
+// shortName abbreviates a generated ID in its middle, because siblings differ only at the end.
+const shortName = event => eventName(event).replace(/^([0-9a-f]{8})[0-9a-f]{18}([0-9a-f]{6})/, '$1…$2');
 
 // A column is [heading, function that returns the cell, classes].
 const taskColumn = ['Task', j => mono(taskName(j.event)), 'task wide'];
@@ -70,7 +73,7 @@ const selection = (states, errorPattern) => ({
 });
 
 function describeSelection(states) {
-  const parts = ['State: ' + states.join(', ')];
+  const parts = ['State: ' + states.map(stateName).join(', ')];
   if (search()) parts.push('Search: ' + search());
   if (pattern !== null) parts.push('Last error: ' + (pattern || 'none reported'));
   return printable(parts.join('. ') + '.');
@@ -169,7 +172,9 @@ function navigate(name) {
 
 $('#tabs').addEventListener('click', e => {
   const name = e.target.closest('button')?.dataset.tab;
-  if (name) navigate(name);
+  if (!name) return;
+  navigate(name);
+  reloadCounts(); // The tab's number should agree with its new list.
 });
 
 // Every edit applies at once, so that a change never covers more jobs than the field describes.
@@ -188,7 +193,7 @@ function subjectOf(j) {
 
 function showList() {
   const columns = [
-    ['Job', j => link(jobURL(topic, group, j.event), eventName(j.event)), 'event'],
+    ['Job', j => link(jobURL(topic, group, j.event), shortName(j.event)), 'event'],
     ['State', j => statusBadge(subjectOf(j)), 'status wide'],
     ...([...listed.values()].some(j => taskName(j.event)) ? [taskColumn] : []),
     ...tabs[tab].columns,
@@ -279,12 +284,14 @@ function showErrors({ count, errors, complete }) {
   ];
   render($('#counted'), notes.filter(Boolean).join(' '));
   render($('#choice'), describeSelection(statesOfTab()));
+  render($('#matched'), pattern === null ? plural(count, 'job') + (complete ? '' : ' so far') : '');
   $('#by-error').hidden = pattern === null && (tab === 'snoozed' || !errors.some(e => e.pattern));
   $('#matches').hidden = !count && pattern === null;
 }
 
 $('#errors').addEventListener('change', e => {
   pattern = patternOf(e.target);
+  render($('#matched'));
   render($('#choice'), describeSelection(statesOfTab()));
   pages.restart();
   load();

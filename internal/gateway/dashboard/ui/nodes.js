@@ -4,7 +4,7 @@
 import { call, poll, overview, Failure } from './api.js';
 import { splitPage, listKeyspaces, pager, pageSize } from './pages.js';
 import { meter } from './timeline.js';
-import { $, el, render, int, plural, now, formatBytes, formatDuration, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
+import { $, el, render, describeBackup, int, plural, now, formatBytes, formatDuration, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
 
 // topN is the number of largest ranges, and of placement operators, that the page lists.
 const topN = 10;
@@ -28,12 +28,6 @@ function describeUpgrade(u) {
   if (u.state === 'finalizing') return ' The upgrade is being finalized, which waits until all nodes run the new release.';
   const left = u.finalizeAtMs - now();
   return ' The upgrade is not finalized, so a rollback is possible' + (left > 0 ? ` for another ${formatDuration(left)}.` : '.');
-}
-
-// describeBackup returns a sentence about the last backup, or nothing if its time is unknown.
-function describeBackup(ms) {
-  if (ms === undefined) return '';
-  return +ms ? ` The last backup was ${formatDuration(now() - ms)} ago.` : ' No backup has been recorded.';
 }
 
 let oracleNodeID; // the node that runs the timestamp oracle

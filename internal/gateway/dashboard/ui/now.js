@@ -7,7 +7,7 @@ import { formatCount } from './backlog.js';
 import { toBar } from './events.js';
 import { groupLink, groupURL, queueGroup, queueLink } from './links.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
-import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, DAY } from './words.js';
+import { $, $$, el, render, describeBackup, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, DAY } from './words.js';
 
 let latest = {}; // the latest Overview response
 
@@ -57,7 +57,7 @@ const load = poll(async () => {
   render($('#all'), latest.topicsTotal === 1 ? 'Topic list' : `All ${int(latest.topicsTotal ?? 0)} topics`);
   render($('#up'), `${up} of ${nodes.length} up`);
   render($('#nodes tbody'), ...nodes.toSorted((a, b) => !!a.node.alive - !!b.node.alive).map(nodeRow));
-  render($('#missing'), missing.map(sentence).join(' '));
+  render($('#missing'), missing.map(sentence).join(' ') + describeBackup(latest.status.lastBackupMs));
 });
 
 const involvesDownNode = p => p.nodeIds?.some(id => latest.nodes?.some(n => n.node.nodeId === id && !n.node.alive));
@@ -84,7 +84,8 @@ function problemRow(p) {
     const kind = involvesDownNode(p) ? 'Down' : p.nodeIds ? 'Node' : p.rangeIds ? 'Data' : 'Cluster';
     return line(p.text, kind, 'fail', [el('b', {}, ...withLinks(headline, p)), ' ', ...withLinks(rest.join(' '), p)]);
   }
-  const [kind, colour] = states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
+  const isIdle = g.state === 'GROUP_STATE_NO_MEMBERS' && +g.readySinceMs > now(); // All its jobs are postponed.
+  const [kind, colour] = isIdle ? ['Idle', 'quiet'] : states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
   const subject = g.group === queueGroup ? ['Queue ', queueLink(g.topic)] : ['Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic)];
   return line(g.topic + '/' + g.group, kind, colour,
     [el('b', {}, ...subject, sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],

@@ -11,7 +11,7 @@
 import { call, hasLevel, Failure } from './api.js';
 import { childOf, historyRows } from './history.js';
 import { parsePlace, queueGroup } from './links.js';
-import { el, decodeBytes, parseJSON } from './words.js';
+import { el, decodeBytes, parseJSON, printable } from './words.js';
 
 const recordsLevel = 6;
 
@@ -27,10 +27,13 @@ export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff',
 
 export const isOpenWait = row => row.state === 'sleeping' || row.state === 'waiting';
 
+// stateName returns the dashboard's word for a state of the API.
+export const stateName = state => state === 'snoozed' ? 'waiting' : state;
+
 // statusBadge shows a job's status, or a job's state in a list.
 export function statusBadge({ status, cancelling }) {
   const name = cancelling && isUnfinished(status) ? 'cancelling' : status;
-  return el('span', { class: 'badge', 'data-state': name }, name === 'snoozed' ? 'waiting' : name);
+  return el('span', { class: 'badge', 'data-state': name }, stateName(name));
 }
 
 // taskChildren returns the children that a task's step has published, if it has. Each client has its
@@ -107,7 +110,7 @@ export async function updateChildren(children) {
       const child = list[record.index ?? 0];
       child.status = statusOf(record);
       child.end = +record.endedMs || undefined;
-      child.text ||= decodeBytes(record.result, 200);
+      child.text = ['dead', 'backoff'].includes(child.status) ? printable(record.error ?? '') : decodeBytes(record.result, 200);
     }
   }
 }

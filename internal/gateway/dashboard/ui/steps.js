@@ -1,7 +1,7 @@
 // Draws the rows of a job, which record.js describes, on a time axis.
 import { prettyJSON } from './events.js';
 import { jobURL, queueGroup } from './links.js';
-import { isUnfinished } from './record.js';
+import { isUnfinished, stateName } from './record.js';
 import { el, svg, fact, formatElapsed, formatUTC, int, now, plural, printable, SECOND } from './words.js';
 
 // A row shows foldedChildren of its children until the user expands it.
@@ -68,8 +68,9 @@ class Axis {
 
   ruler() {
     const anchors = { 0: 'start', 100: 'end' };
-    const label = percent => svg('text', { x: percent + '%', y: 10, 'text-anchor': anchors[percent] ?? 'middle' },
-      percent ? formatElapsed(this.elapsedAt(percent)) : '0');
+    const texts = tickPercents.map(percent => percent ? formatElapsed(this.elapsedAt(percent)) : '0');
+    const label = (percent, i) => svg('text', { x: percent + '%', y: 10, 'text-anchor': anchors[percent] ?? 'middle' },
+      texts[i] === texts[i - 1] ? '' : texts[i]);
     return svg('svg', { class: 'track', 'aria-hidden': 'true' }, ...tickPercents.map(label),
       ...tickPercents.map(percent => svg('line', { class: 'tick', x1: percent + '%', x2: percent + '%', y1: 16, y2: 26 })),
       ...this.shortened.map(p => svg('line', { class: 'shortened', x1: p.x + '%', x2: p.x + p.width + '%', y1: 22, y2: 22 })));
@@ -81,7 +82,9 @@ const rowID = row => `${row.at} ${row.kind} ${row.name}`;
 
 export const visibleChildren = (row, expanded) => (row.children ?? []).slice(0, expanded.has(rowID(row)) ? Infinity : foldedChildren);
 
-function stateText({ state, attempts }) {
+function stateText({ state, attempts, children = [] }) {
+  const dead = children.filter(child => child.status === 'dead').length;
+  if (dead) return `${state}, with ${plural(dead, 'dead child', 'dead children')}`;
   if (state === 'retrying' && attempts) return `retrying after ${plural(attempts, 'failure')}`;
   return attempts > 1 ? `${state} after ${int(attempts)} attempts` : state;
 }
@@ -94,7 +97,7 @@ const line = (axis, row, title) => el('div', { class: 'step', 'data-state': row.
 
 function childLine(axis, parent, { queue, event, status = 'enqueued', text, end }, index) {
   const open = isUnfinished(status);
-  const state = { ready: 'ready or running', snoozed: 'waiting' }[status] ?? status;
+  const state = status === 'ready' ? 'ready or running' : stateName(status);
   const link = el('a', { class: 'child', href: jobURL(queue, queueGroup, event), title: event.messageId }, 'child ' + index);
   return line(axis, { kind: 'step', at: parent.at, state, text, end, open }, [link]);
 }

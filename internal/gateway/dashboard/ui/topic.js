@@ -3,7 +3,7 @@
 import { call, callStream, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
 import { confirmAction, toast } from './ask.js';
-import { formatPlace, groupLink, jobURL, link, parsePlace } from './links.js';
+import { formatPlace, groupLink, groupURL, jobURL, link, parsePlace, queueGroup } from './links.js';
 import { live } from './live.js';
 import { splitPage, pager } from './pages.js';
 import { readJob } from './record.js';
@@ -13,6 +13,7 @@ import { $, el, fact, render, int, plural, formatDuration, parseDuration, format
 
 const topic = new URLSearchParams(location.search).get('name') ?? '';
 $('#up').href = pageURL('/ui/topics');
+$('#queue').href = groupURL(topic, queueGroup);
 document.title = printable(topic) + ' · Almanac';
 $('#name').textContent = printable(topic);
 
@@ -139,6 +140,7 @@ const loadGroups = poll(requireFound(async () => {
   const [groups, next] = splitPage(await groupsOf(topic, groupPager.from, groupsPerPage + 1), g => g.name, groupsPerPage);
   groupPager.show(next);
   render($('#whom'), groups.length ? 'consumer groups that receive these events' : 'No group receives these events yet. Subscribe: almanac event subscribe TOPIC --group me');
+  $('#queue').hidden = !groups.some(g => g.name === queueGroup);
   $('#groups').hidden = !groups.length;
   render($('#groups tbody'), ...groups.map(g => {
     const colour = g.stalled ? ' late' : g.lag ? '' : ' quiet', n = (v, more = '') => el('td', { class: 'n' + more }, int(v));

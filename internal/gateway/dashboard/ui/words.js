@@ -113,6 +113,12 @@ export function formatBytes(bytes) {
   return (unit && n < 10 ? n.toFixed(1) : int(n)) + ' ' + ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit];
 }
 
+// describeBackup returns a sentence about the last backup, or nothing if its time is unknown.
+export function describeBackup(ms) {
+  if (ms === undefined) return '';
+  return +ms ? ` The last backup was ${formatDuration(now() - ms)} ago.` : ' No backup has been recorded.';
+}
+
 // sentence capitalizes a message and adds a full stop. Messages from nodes have neither.
 export const sentence = text => text && text[0].toUpperCase() + text.slice(1) + (/[.:!?]$/.test(text) ? '' : '.');
 
