@@ -52,8 +52,17 @@ type window struct {
 	faults []string // errors that the browser has reported
 }
 
+// binaryDir is the same for all tests, so that only the first build links the binary.
+var binaryDir string
+
 func TestMain(m *testing.M) {
 	tier.ClearEnvironment()
+	var err error
+	binaryDir, err = os.MkdirTemp("", "almanac-browser-")
+	if err != nil {
+		panic(err)
+	}
+	defer os.RemoveAll(binaryDir)
 	m.Run()
 }
 
@@ -387,7 +396,7 @@ func (w *window) again(api *client.Client) {
 func cluster(t *testing.T) *proctest.Cluster {
 	t.Helper()
 	dir := t.TempDir()
-	binary := filepath.Join(dir, "almanac")
+	binary := filepath.Join(binaryDir, "almanac")
 	if out, err := exec.CommandContext(t.Context(), "env", "CGO_ENABLED=0", "go", "build", "-C", "../..", "-trimpath",
 		"-o", binary, "./cmd/almanac").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)

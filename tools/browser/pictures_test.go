@@ -20,6 +20,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/demoshop"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -39,7 +40,7 @@ var kinds = []struct {
 }
 
 // pictureHeight is the maximum height of a screenshot, in pixels.
-const pictureHeight = 960
+const pictureHeight = 848
 
 // small crops a screenshot to pictureHeight and reduces it to 256 colours.
 func small(t *testing.T, whole []byte) []byte {
@@ -168,4 +169,18 @@ func TestPictures(t *testing.T) {
 		}
 	}
 	w.checkNoBrowserErrors()
+}
+
+// TestPicturesOfWorkflow takes the README's screenshot, workflow-light-1280.
+func TestPicturesOfWorkflow(t *testing.T) {
+	if *work == 0 {
+		t.Skip("the flag -workload is not set")
+	}
+	browser, c := installed(t), cluster(t)
+	w, api := open(t, browser, c.Nodes[0]), c.NewClient(client.Options{})
+	serveShop(t, api)
+	w.check(nil, demoshop.PlaceOrders(poll.Context(t, time.Minute), api, func(_, _ string) {}))
+	w.goTo(orderPath(demoshop.Refunded))
+	w.shows("#output", "refunded")
+	w.pictures("workflow")
 }
