@@ -72,6 +72,7 @@ func featuresByLevel(t *testing.T) map[int][][]string {
 		7: {
 			{"schedule", "put", "other", "alone", "--every", "1s", "--no-overlap"},
 			{"restore", withNoOverlap, "--topic", "t=without-overlap", "--no-throttle"},
+			{"event", "list", "other", "--group", "snoozed", "--state", "succeeded"},
 		},
 	}
 }
