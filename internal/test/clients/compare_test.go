@@ -53,7 +53,7 @@ func (c *comparison) compareHistory(job randomJob, record *almanacv1.JobRecord, 
 		return err
 	}
 	if want.Err == nil {
-		c.results[job.Path] = string(want.Seen)
+		c.results[job.Path] = string(want.Result)
 	}
 	return errors.Join(compareEnd(want, record), c.compareEffects(want, job, revivals), c.compareCommits(want, job.Job))
 }
@@ -110,12 +110,12 @@ func (c *comparison) follow(want *program.Reference, job randomJob, entries []*h
 
 func compareEnd(want *program.Reference, record *almanacv1.JobRecord) error {
 	switch {
-	case !want.Done:
+	case !want.Done():
 		return fmt.Errorf("the job has ended, but the reference waits for %q", want.Open())
 	case want.Err == nil:
 		var result program.Seen
-		if record.Status != succeeded || json.Unmarshal(record.Result, &result) != nil || result != want.Seen {
-			return fmt.Errorf("the reference returns %q", want.Seen)
+		if record.Status != succeeded || json.Unmarshal(record.Result, &result) != nil || result != want.Result {
+			return fmt.Errorf("the reference returns %q", want.Result)
 		}
 	case errors.Is(want.Err, program.ErrCancelled):
 		if record.Status != cancelled {

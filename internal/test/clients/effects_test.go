@@ -18,6 +18,9 @@ import (
 // maxEffectDelay lets parallel steps finish in any order, and lets kills find running steps.
 const maxEffectDelay = 20 * time.Millisecond
 
+// hangingStep is the name of a step whose first run gets no response.
+const hangingStep = "hang"
+
 // effect is one run of the function of a step or a transaction.
 type effect struct {
 	at     time.Time
@@ -56,6 +59,9 @@ func (l *effectLog) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	l.effects = append(l.effects, e)
 	l.mu.Unlock()
 	runs := l.where(func(other effect) bool { return other.job == e.job && other.step == e.step })
+	if e.step == hangingStep && len(runs) == 1 {
+		<-r.Context().Done()
+	}
 	proctest.Pause(r.Context(), rand.N(maxEffectDelay))
 	fmt.Fprint(w, len(runs))
 }

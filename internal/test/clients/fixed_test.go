@@ -19,10 +19,14 @@ var fixedScenarios = map[string]func(*fixture){
 	"SleepDoesNotEnterCatch":     sleepDoesNotEnterCatch,
 	"EarliestSignalWins":         earliestSignalWins,
 	"TimerBeatsLaterSignal":      timerBeatsLaterSignal,
+	"TimerBeatsRetriedStep":      timerBeatsRetriedStep,
 	"SignalsRepeatAndMayBeEmpty": signalsRepeatAndMayBeEmpty,
 	"DeployAddsNothingToThePast": deployAddsNothingToThePast,
 	"IDOutlivesAWeek":            idOutlivesAWeek,
 	"CancelCleansUpChildren":     cancelCleansUpChildren,
+	"CancelCleansUpBranch":       cancelCleansUpBranch,
+	"CancelAfterCrashRefunds":    cancelAfterCrashRefunds,
+	"ResultOutlivesItsChild":     resultOutlivesItsChild,
 	"RestoreKeepsChildrensKeys":  restoreKeepsChildrensKeys,
 	"GoldenHistoriesFinish":      goldenHistoriesFinish,
 }
@@ -107,6 +111,16 @@ func timerBeatsLaterSignal(f *fixture) {
 	f.want(succeeded, "act after timeout")
 }
 
+func timerBeatsRetriedStep(f *fixture) {
+	f.needBranches()
+	f.setBackoff(time.Hour)
+	defer f.setBackoff(10 * time.Millisecond)
+	f.submit(block(program.Race, failingStep("pay", 1), sleep("deadline", 10*time.Minute)))
+	f.want(backoff, "pay")
+	f.advance(day)
+	f.want(succeeded)
+}
+
 func signalsRepeatAndMayBeEmpty(f *fixture) {
 	f.begin(loop(4, receive(day, "say"), step("reply")))
 	f.signal("say", "hi")
@@ -155,6 +169,45 @@ func cancelCleansUpChildren(f *fixture) {
 	f.want(snoozed, "reserve", "reserve")
 	f.cancel()
 	f.want(cancelled, "release", "release", "close")
+}
+
+// The cancel ends the race, and with it the function, before the other branch has cleaned up.
+func cancelCleansUpBranch(f *fixture) {
+	f.needBranches()
+	cleanup := block(program.Sequence, cleanupStep("refund"), cleanupStep("notify"))
+	order := block(program.Sequence, step("charge"), block(program.Saga, receive(0, "shipped"), cleanup))
+	f.begin(block(program.Race, sleep("deadline", day), order))
+	f.cancel()
+	f.want(cancelled, "charge", "refund", "notify")
+}
+
+// The step has had its effect, so the function must see it finish before it sees the cancel.
+func cancelAfterCrashRefunds(f *fixture) {
+	f.queue = newQueue(f.t, f.cluster, 2*time.Second)
+	f.startWorker(f.interpreter)
+	f.submit(step(hangingStep), block(program.Saga, sleep("ship", day), cleanupStep("refund")))
+	f.await("the step", func() string { return unless(f.hasRun(hangingStep), "it has not run") })
+	f.killWorker()
+	f.cancel()
+	f.startWorker(f.interpreter)
+	if record := f.awaitRecord(f.job, f.job.Path, hasEnded); record.Status != cancelled || !f.hasRun("refund") {
+		f.errorf("want a refund and a cancelled job; got %s", f.describe(f.job, record))
+	}
+}
+
+// The first child expires long before the second one ends.
+func resultOutlivesItsChild(f *fixture) {
+	f.almanac("topic", "alter", f.Name, "--retention", "168h")
+	f.begin(named(program.Children, "parts", step("quick"), sleep("slow", 20*day)), step("report"))
+	f.want(snoozed, "quick")
+	f.await("the parent's end", func() string {
+		f.advance(2 * day)
+		return unless(hasEnded(f.rest()), "it waits")
+	})
+	var quick, slow program.Seen
+	quick.Add("quick")
+	slow.Add("slow")
+	f.want(succeeded, "report after "+string(quick+","+slow))
 }
 
 // The backup precedes the children, so the restored parent publishes them again, in another cluster.

@@ -38,10 +38,21 @@ type fixture struct {
 	checked     int // the number of effects that the scenario has checked
 }
 
-// begin enqueues a sequence of statements, and waits until its job rests.
-func (f *fixture) begin(body ...program.Statement) {
+func (f *fixture) needBranches() {
+	if len(f.interpreter.branches) == 0 {
+		f.t.Skip("this language has no branches")
+	}
+}
+
+// submit enqueues a sequence of statements.
+func (f *fixture) submit(body ...program.Statement) {
 	f.job.Main = block(program.Sequence, body...)
 	f.handle = f.enqueue(f.job)
+}
+
+// begin is like submit, but also waits until the job rests.
+func (f *fixture) begin(body ...program.Statement) {
+	f.submit(body...)
 	f.rest()
 }
 
@@ -71,8 +82,14 @@ func (f *fixture) cancel() {
 func (f *fixture) retry() { f.must(f.client.Jobs.Retry(f.context(), f.Name, group, f.handle.Event())) }
 
 // pause stops or resumes the deliveries to the worker.
-func (f *fixture) pause(paused bool) {
-	request := &almanacv1.GroupsAlterRequest{Topic: f.Name, Group: group, Policy: &almanacv1.GroupPolicy{Paused: &paused}}
+func (f *fixture) pause(paused bool) { f.alter(&almanacv1.GroupPolicy{Paused: &paused}) }
+
+func (f *fixture) setBackoff(d time.Duration) {
+	f.alter(&almanacv1.GroupPolicy{BackoffMs: new(d.Milliseconds()), BackoffMaxMs: new(d.Milliseconds())})
+}
+
+func (f *fixture) alter(policy *almanacv1.GroupPolicy) {
+	request := &almanacv1.GroupsAlterRequest{Topic: f.Name, Group: group, Policy: policy}
 	_, err := f.client.Groups.Alter(f.context(), request)
 	f.must(err)
 }
@@ -86,6 +103,10 @@ func (f *fixture) deploy(version program.Deploy) {
 
 func (f *fixture) almanac(args ...string) {
 	command(f.t, binary, append(args, "--endpoints", f.cluster.Endpoints())...)
+}
+
+func (f *fixture) hasRun(step string) bool {
+	return slices.ContainsFunc(f.log.below(f.job.Path), func(e effect) bool { return e.step == step })
 }
 
 // want waits for a status, and checks the effects since its last call. Each is the name of a step,

@@ -70,9 +70,7 @@ func (f *fixture) recordGolden() golden {
 	for _, signal := range g.Signals {
 		f.signal(signal.Name, signal.Value)
 	}
-	f.await("the step before the cancel", func() string {
-		return unless(len(f.log.where(func(e effect) bool { return e.step == "ready" })) > 0, "it has not run")
-	})
+	f.await("the step before the cancel", func() string { return unless(f.hasRun("ready"), "it has not run") })
 	f.rest()
 	f.checked = len(f.log.below(f.job.Path))
 	f.cancel()

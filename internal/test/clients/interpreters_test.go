@@ -17,6 +17,7 @@ import (
 )
 
 const (
+	backoff   = almanacv1.JobStatus_JOB_STATUS_BACKOFF
 	snoozed   = almanacv1.JobStatus_JOB_STATUS_SNOOZED
 	succeeded = almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
 	dead      = almanacv1.JobStatus_JOB_STATUS_DEAD

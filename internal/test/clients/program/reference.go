@@ -30,9 +30,11 @@ type Call struct {
 type Reference struct {
 	Calls map[string]*Call // by name
 	Seen  Seen
-	Done  bool  // the function has returned Seen, or has thrown Err
-	Err   error // ErrCancelled, or the failure of a step
+	// Result or Err is set once the function itself has returned.
+	Result Seen
+	Err    error // ErrCancelled, or the failure of a step
 
+	returned    bool
 	job         Job
 	unread      []Signal
 	childResult func(Job) string
@@ -55,8 +57,21 @@ func Start(job Job, signals []Signal, childResult func(Job) string) *Reference {
 		Calls: map[string]*Call{}, job: job, unread: slices.Clone(signals), childResult: childResult,
 		open: map[string]openCall{}, receives: map[string]int{},
 	}
-	r.run(job.Main, "", func(err error) { r.Done, r.Err = true, err })
+	r.run(job.Main, "", func(err error) {
+		r.returned = true
+		r.Result, r.Err = r.Seen, err
+	})
 	return r
+}
+
+// Done reports whether the workflow has ended. Branches outlive the function while one cleans up.
+func (r *Reference) Done() bool {
+	for _, call := range r.open {
+		if call.Cleanup {
+			return false
+		}
+	}
+	return r.returned
 }
 
 // Open returns the open calls, sorted.
@@ -64,6 +79,7 @@ func (r *Reference) Open() []string { return slices.Sorted(maps.Keys(r.open)) }
 
 // End ends a call, and runs the function until it waits again.
 func (r *Reference) End(text string) error {
+	done := r.Done()
 	call, isOpen := r.open[text]
 	delete(r.open, text)
 	_, name := history.SplitCall(text)
@@ -73,7 +89,7 @@ func (r *Reference) End(text string) error {
 	} else if !isOpen {
 		return fmt.Errorf("%q has an outcome while the open calls are %q", text, r.Open())
 	}
-	if isOpen && !r.Done {
+	if isOpen && !done {
 		call.resume(r.outcome(call.Statement))
 	}
 	return nil

@@ -17,7 +17,7 @@ func TestGeneratedProgramsEndInAnyOrder(t *testing.T) {
 		}
 		random := rand.New(rand.NewPCG(seed, 0))
 		r := Start(Job{Main: c.Main}, c.Signals, func(Job) string { return "" })
-		for !r.Done {
+		for !r.Done() {
 			open := r.Open()
 			if len(open) == 0 || receivesANameTwice(r) {
 				t.Fatalf("seed %d waits for %q", seed, open)
