@@ -290,17 +290,13 @@ almanac group alter reminders --group mail --rate-events 100 --max-in-flight 20`
 // alterGroup changes a group. The argument `done` is the verb for the confirmation message, such as
 // "paused".
 func alterGroup(cmd *cobra.Command, a *cli.App, done string, r *almanacv1.GroupsAlterRequest) error {
-	return a.With(cmd.Context(), func(c *client.Client) error { return alterAndPrint(cmd.Context(), a, c, done, r) })
-}
-
-func alterAndPrint(
-	ctx context.Context, a *cli.App, c *client.Client, done string, r *almanacv1.GroupsAlterRequest,
-) error {
-	g, err := c.Groups.Alter(ctx, r)
-	if err != nil {
-		return err
-	}
-	return a.Changed([]*cli.Record{groupRecord(r.Topic, g)}, "%s group %s of topic %s", done, r.Group, r.Topic)
+	return a.With(cmd.Context(), func(c *client.Client) error {
+		g, err := c.Groups.Alter(cmd.Context(), r)
+		if err != nil {
+			return err
+		}
+		return a.Changed([]*cli.Record{groupRecord(r.Topic, g)}, "%s group %s of topic %s", done, r.Group, r.Topic)
+	})
 }
 
 func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {

@@ -43,10 +43,10 @@ func resumeAll(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	}
 	var failures []error
-	total := 0
+	var records []*cli.Record
 	for _, topic := range topics {
-		resumed, err := resumeTopic(ctx, a, c, topic.Name)
-		total += resumed
+		resumed, err := resumeTopic(ctx, c, topic.Name)
+		records = append(records, resumed...)
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
@@ -54,20 +54,23 @@ func resumeAll(ctx context.Context, a *cli.App, c *client.Client) error {
 			failures = append(failures, fmt.Errorf("topic %q: %w", topic.Name, err))
 		}
 	}
+	if err := a.List(records); err != nil {
+		return err
+	}
 	if len(failures) > 0 {
 		return cli.Partial(errors.Join(failures...), "to resume the remaining groups, run the command again")
 	}
-	if total == 0 {
+	if len(records) == 0 {
 		a.Note("no group is paused")
 	}
 	return nil
 }
 
-// resumeTopic resumes and prints the paused groups of a topic.
-func resumeTopic(ctx context.Context, a *cli.App, c *client.Client, topic string) (resumed int, _ error) {
+// resumeTopic resumes the paused groups of a topic, and returns a record for each.
+func resumeTopic(ctx context.Context, c *client.Client, topic string) (resumed []*cli.Record, _ error) {
 	groups, err := c.Groups.List(ctx, topic)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	for _, g := range groups {
 		if !g.GetPolicy().GetPaused() {
@@ -76,10 +79,11 @@ func resumeTopic(ctx context.Context, a *cli.App, c *client.Client, topic string
 		request := &almanacv1.GroupsAlterRequest{
 			Topic: topic, Group: g.GetName(), Policy: &almanacv1.GroupPolicy{Paused: new(false)},
 		}
-		if err := alterAndPrint(ctx, a, c, "resumed", request); err != nil {
+		altered, err := c.Groups.Alter(ctx, request)
+		if err != nil {
 			return resumed, err
 		}
-		resumed++
+		resumed = append(resumed, groupRecord(topic, altered))
 	}
 	return resumed, nil
 }
