@@ -13,7 +13,7 @@ from almanac import AsyncAlmanac, AsyncFlow, AsyncTask, AsyncTransaction, Cancel
 async def serve(almanac: AsyncAlmanac, settings: dict[str, Any]) -> None:
     queue = almanac.queue(settings["name"])
 
-    @queue.workflow(attempts=5)
+    @queue.workflow(attempts=settings.get("attempts", 5))
     async def program(flow: AsyncFlow, job: dict[str, Any]) -> str:
         state = State(settings, job["path"])
         await Interpreter(program, flow, state).run(job["main"], "")

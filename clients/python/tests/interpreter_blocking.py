@@ -12,7 +12,7 @@ from almanac import Almanac, Flow, Task, Transaction
 def serve(almanac: Almanac, settings: dict[str, Any]) -> None:
     queue = almanac.queue(settings["name"])
 
-    @queue.workflow(attempts=5)
+    @queue.workflow(attempts=settings.get("attempts", 5))
     def program(flow: Flow, job: dict[str, Any]) -> str:
         state = State(settings, job["path"])
         Interpreter(program, flow, state).run(job["main"], "")

@@ -23,10 +23,11 @@ interface Settings {
   name: string;
   effects: string;
   deploy: string;
+  attempts?: number;
 }
 
 export function declareInterpreter(queue: Queue, settings: Settings): void {
-  const workflow = queue.workflow<[Job], string>("program", { attempts: 5 });
+  const workflow = queue.workflow<[Job], string>("program", { attempts: settings.attempts ?? 5 });
   workflow.implement(async (flow, job) => {
     const interpreter = new Interpreter(settings, workflow, flow, job.path);
     await interpreter.run(job.main, "");

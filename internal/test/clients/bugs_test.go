@@ -89,7 +89,7 @@ func TestReferenceDetectsInjectedBugs(t *testing.T) {
 			t.Run(b.name+"-"+in.name, func(t *testing.T) {
 				in.driver = b.inject(t, in)
 				t.Parallel()
-				differences := runRandomPrograms(t, c, []interpreter{in}, seeds)
+				differences := runRandomPrograms(newQueue(t, c, randomAckDeadline), []interpreter{in}, seeds)
 				if len(differences) == 0 {
 					t.Fatal("no job differs from its reference")
 				}

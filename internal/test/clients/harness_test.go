@@ -89,8 +89,9 @@ type settings struct {
 	CrashAt   string   `json:"crashAt,omitempty"`
 	TimeoutMS int64    `json:"timeoutMs,omitempty"`
 
-	Effects string         `json:"effects,omitempty"`
-	Deploy  program.Deploy `json:"deploy,omitempty"`
+	Effects  string         `json:"effects,omitempty"`
+	Deploy   program.Deploy `json:"deploy,omitempty"`
+	Attempts int            `json:"attempts,omitempty"`
 }
 
 // run is one language's part in a scenario. It has a topic and a prefix of keys, which both have

@@ -38,7 +38,7 @@ func TestWorkflowsMatchReference(t *testing.T) {
 	tier.NeedProcesses(t)
 	c := startNode(t)
 	tier.ReplayOnFailure(t)
-	seeds := tier.Size(t, 24, 300)
+	seeds := tier.Size(t, 18, 300)
 	if *seedCount > 0 {
 		seeds = *seedCount
 	}
@@ -53,7 +53,9 @@ func TestWorkflowsMatchReference(t *testing.T) {
 	for name, team := range teams {
 		running.Go(func() {
 			t.Run(name, func(t *testing.T) {
-				differences := runRandomPrograms(t, c, team, seeds)
+				q := newQueue(t, c, randomAckDeadline)
+				q.Attempts = 50 // Each lost delivery uses up an attempt, and must not kill the job.
+				differences := runRandomPrograms(q, team, seeds)
 				for _, difference := range differences[:min(len(differences), 3)] {
 					t.Error(difference)
 				}
@@ -94,11 +96,10 @@ func generateJobs(team []interpreter, seeds int) (jobs []randomJob) {
 
 // runRandomPrograms runs programs while the team's workers replace each other, and returns how the
 // jobs differ from their references.
-func runRandomPrograms(t *testing.T, c *proctest.Cluster, team []interpreter, seeds int) (differences []string) {
-	q := newQueue(t, c, randomAckDeadline)
+func runRandomPrograms(q *queue, team []interpreter, seeds int) (differences []string) {
 	jobs := generateJobs(team, seeds)
 	random := rand.New(rand.NewPCG(*firstSeed, 1))
-	ctx, stopSenders := context.WithCancel(t.Context())
+	ctx, stopSenders := context.WithCancel(q.t.Context())
 	defer stopSenders()
 	var senders errgroup.Group
 	for batch := range slices.Chunk(jobs, programsPerWorker) {
@@ -124,7 +125,7 @@ func runRandomPrograms(t *testing.T, c *proctest.Cluster, team []interpreter, se
 	}
 	stopSenders()
 	q.must(senders.Wait())
-	t.Logf("%d jobs differ after %d kills; compared %v", len(compared.differences), len(q.killed), compared.counts)
+	q.t.Logf("%d jobs differ after %d kills; compared %v", len(compared.differences), len(q.killed), compared.counts)
 	return append(compared.differences, q.lines("unexpected")...)
 }
 

@@ -18,7 +18,7 @@ import (
 
 func (d *driver) interpret(ctx context.Context) error {
 	queue := client.NewQueue(d.Name, client.QueueOptions{})
-	workflow := client.NewWorkflow[program.Job, string](queue, "program", client.TaskOptions{Attempts: 5})
+	workflow := client.NewWorkflow[program.Job, string](queue, "program", client.TaskOptions{Attempts: d.Attempts})
 	return d.c.Serve(ctx, client.ServeOptions{Concurrency: concurrency},
 		workflow.Handler(func(flow *client.Flow, job program.Job) (string, error) {
 			in := &interpreter{driver: d, self: workflow, flow: flow, job: job}

@@ -30,6 +30,7 @@ type settings struct {
 	TimeoutMS      int
 	Effects        string
 	Deploy         program.Deploy
+	Attempts       uint32
 }
 
 type driver struct {
@@ -62,7 +63,7 @@ func run(args []string) (err error) {
 	if len(args) != 2 || programs[args[0]] == nil {
 		return fmt.Errorf("the arguments must be a program and its settings, not %q", args)
 	}
-	d := &driver{settings: settings{TimeoutMS: 60_000}}
+	d := &driver{settings: settings{TimeoutMS: 60_000, Attempts: 5}}
 	if err := json.Unmarshal([]byte(args[1]), &d.settings); err != nil {
 		return err
 	}
