@@ -188,6 +188,9 @@ const BackupIntervalLevel = 7
 // RestoreWaitLevel is the feature level that introduced clusters that wait for a restore.
 const RestoreWaitLevel = 7
 
+// MedianClockLevel is the feature level that introduced wire.HeartbeatReply.Clock.
+const MedianClockLevel = 7
+
 // SucceededLevel is the feature level that introduced wire.EventRead.Succeeded.
 const SucceededLevel = 7
 
