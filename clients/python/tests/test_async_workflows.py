@@ -171,6 +171,86 @@ def test_cleanup_outlasts_the_function_whose_failure_is_then_permanent(node, sta
     assert (stock, refunds) == (["pen"], [1])
 
 
+async def run_in_group(*branches):
+    async with asyncio.TaskGroup() as group:
+        for branch in branches:
+            group.create_task(branch)
+
+
+each_join = pytest.mark.parametrize("join", [asyncio.gather, pytest.param(run_in_group, marks=needs_task_group)])
+
+
+@each_join
+def test_failed_cleanup_of_a_branch_makes_a_cancelled_job_dead_until_a_retry(node, start, until, join):
+    funds = []
+
+    @start
+    async def trip(flow):
+        async def book():
+            try:
+                await flow.receive("car")
+            finally:
+                await flow.step("refund", funds.pop, attempts=2, cancellable=False)
+
+        await join(flow.receive("without cleanup"), book())
+
+    until(lambda: trip.info().status == "snoozed")
+    trip.cancel()
+    assert 'the step "refund" has failed' in error_of(trip)
+    funds.append(1)
+    retry(node.client, trip)
+    error_of(trip, "cancelled")
+    assert not funds
+
+
+@each_join
+def test_retry_repeats_every_failed_step_of_a_parallel_cleanup(node, start, join):
+    funds = []
+
+    @start
+    async def trip(flow):
+        await join(*(flow.step(item, funds.pop, attempts=2, cancellable=False) for item in ("car", "hotel")))
+
+    assert "a retry does not repeat" not in error_of(trip)
+    funds.extend([1, 2])
+    retry(node.client, trip)
+    trip.result(TIMEOUT)
+    assert not funds
+
+
+@each_join
+def test_skipped_cleanup_of_a_branch_is_reported(start, until, logged, join):
+    @start
+    async def trip(flow):
+        async def book():
+            try:
+                await flow.receive("car")
+            finally:
+                await flow.step("look up", int)
+
+        await join(flow.receive("without cleanup"), book())
+
+    until(lambda: trip.info().status == "snoozed")
+    trip.cancel()
+    error_of(trip, "cancelled")
+    assert logged().count('does not wait for "step look up"') == 1
+    assert "continues with" not in logged()
+
+
+@pytest.mark.parametrize("rival", ["sleep", "children"])
+def test_loop_of_transactions_starves_no_wait(start, rival):
+    @start
+    async def batch(flow):
+        wait = asyncio.create_task(flow.sleep("a", 0.01) if rival == "sleep" else flow.run_all("a", []))
+        for index in range(100):
+            await flow.transaction(str(index), lambda _: asyncio.sleep(0.02))
+            if wait.done():
+                break
+        return wait.done()
+
+    assert batch.result(TIMEOUT)
+
+
 def test_signal_during_a_backoff_beats_the_retried_step(node, start, until):
     payments = []
 

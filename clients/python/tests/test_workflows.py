@@ -426,7 +426,7 @@ def test_large_outcomes_take_several_entries(queue, start):
     assert large.result(TIMEOUT) == [200_000] * 4 + ["succeeded", "dead", 200_000]
 
 
-def test_cancel_waits_for_the_cleanup_of_children(queue, start, until):
+def test_cancel_waits_for_the_cleanup_of_children(queue, start, until, logged):
     effects = []
 
     @queue.workflow()
@@ -446,6 +446,27 @@ def test_cancel_waits_for_the_cleanup_of_children(queue, start, until):
     until(lambda: effects)
     parent.cancel()
     assert parent.result(TIMEOUT) == ["started", "child"]
+    assert "may still run" not in logged()
+
+
+def test_cancel_warns_of_a_running_child_task(queue, start, logged):
+    started = threading.Event()
+    released = threading.Event()
+
+    @queue.task()
+    def book_slowly():
+        started.set()
+        released.wait(TIMEOUT)
+
+    @start
+    def parent(flow):
+        flow.run_all("bookings", [book_slowly.prepare()])
+
+    assert started.wait(TIMEOUT)
+    parent.cancel()
+    error_of(parent, "cancelled")
+    released.set()
+    assert 'tasks of "children bookings" that may still run' in logged()
 
 
 def test_stopping_worker_stores_its_step_although_middleware_drops_the_error(almanac, name):

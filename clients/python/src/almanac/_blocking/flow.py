@@ -162,7 +162,7 @@ class Flow(BaseFlow):
         with self._calling():
             for call in calls:
                 self._before_call(call.name)
-                self._attempt.begin(call)
+                self._replay.begin(call)
 
     def _wait(self, call: Call) -> Any:
         """Return the result of one call. A step runs on this thread."""

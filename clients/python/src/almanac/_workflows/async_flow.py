@@ -46,6 +46,7 @@ class AsyncFlow(BaseFlow):
         self._contexts: dict[Call, contextvars.Context] = {}
         self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
         self._closed = False  # The function has ended, and so has the cleanup of its branches.
+        self._cleanup_failure: StepError | None = None
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -147,12 +148,23 @@ class AsyncFlow(BaseFlow):
             await self._loop.create_future()
         with self._calling():
             call = new_call()
-            self._attempt.begin(call)
+            self._replay.begin(call)
         self._contexts[call] = contextvars.copy_context()
         waiter = _Waiter(partial(self._withdraw, call), self._loop)
         call.on_outcome = partial(waiter.set_result, None)
-        await waiter
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            self._note_unseen_outcome(call)
+            raise
+        if self._end is not None:
+            self._note_unseen_outcome(call)
         return call
+
+    def _note_unseen_outcome(self, call: Call) -> None:
+        """Keep the first failure of a cleanup step that can no longer reach the function."""
+        if self._replay.cancelled and not call.cancellable and self._cleanup_failure is None:
+            self._cleanup_failure = call.failure()
 
     def _withdraw(self, call: Call) -> bool:
         if not call.cancellable and not self._ended:
@@ -164,6 +176,8 @@ class AsyncFlow(BaseFlow):
                     call.id,
                 )
             return False
+        if self._replay.cancelled and self._replay.is_new(call) and not self._ended:
+            self._attempt.warn_of_skipped_cleanup(call)
         self._replay.withdraw(call)
         return True
 
@@ -184,7 +198,8 @@ class AsyncFlow(BaseFlow):
         await self._loop.settle(lambda: self._loop.create_task(self._run_function(function)))
         while not self._ended and self._end is None:
             await self._advance()
-        if self._is_cleaning_up():
+        # Later calls put this entry into the past, where a retry could not take another path.
+        if self._is_cleaning_up() and self._replay.has_later_calls:
             self._replay.keep_failures()
         while not self._ended and self._is_cleaning_up():
             await self._advance()
@@ -192,6 +207,8 @@ class AsyncFlow(BaseFlow):
         if self._job.lost:  # A transaction's function may have absorbed the handler's cancellation.
             self._attempt.steps.interrupt()
         value, error = self._end or (None, None)
+        if self._cleanup_failure and any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
+            error = self._cleanup_failure
         self._log_background_errors()
         await self._attempt.finish(error)
         return value

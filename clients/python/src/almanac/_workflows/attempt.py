@@ -13,7 +13,7 @@ from almanac._core.verdicts import GiveUp, Snooze, Suspended
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import waits
-from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner
+from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall
 from almanac._workflows.children import Children
 from almanac._workflows.history import Outcome
 from almanac._workflows.record import Record
@@ -59,23 +59,19 @@ class Attempt:
         attempt._waits_go_first = attempt.record.length > 0
         return attempt
 
-    def begin(self, call: Call) -> None:
-        """Open a call. This runs on the function's thread or loop."""
-        self.replay.begin(call)
-        ignores_cancel = self.replay.cancelled and call.cancellable and self.replay.is_new(call)
-        if ignores_cancel and not self._has_warned_of_cancel:
-            self._has_warned_of_cancel = True
-            logger.warning(
-                '%r continues with "%s" after its cancel; raise Cancelled again, also from the results of '
-                "gather or wait, and give cleanup steps cancellable=False",
-                self.job,
-                call.id,
-            )
+    def warn_of_skipped_cleanup(self, call: Call) -> None:
+        logger.warning(
+            '%r does not wait for "%s" after its cancel, and skips the rest of that branch; '
+            "await all branches with gather(..., return_exceptions=True), and then raise their errors",
+            self.job,
+            call.id,
+        )
 
     async def advance(self, run: Runner, concurrency: float = math.inf) -> None:
         """Take one action, which may give the replay new outcomes."""
         if self._open_after_replay is None:
             self._open_after_replay = set(self.replay.open)
+        self._warn_of_ignored_cancel()
         with self._deciding():
             if self.record.now_ms >= self._next_read_ms():
                 await self.record.refresh()
@@ -91,6 +87,9 @@ class Attempt:
             if self.replay.verdict is not None:
                 return
             self.job.raise_if_lost()
+            if self.replay.cancelled and error is not None:
+                for call in self.replay.open.values():
+                    self.warn_of_skipped_cleanup(call)
             forget = self.replay.end(error)
             self.steps.finished = [outcome for outcome in self.steps.finished if "error" not in outcome]
             while self.steps.finished:
@@ -111,6 +110,18 @@ class Attempt:
             yield
         except (Exception, Suspended) as error:
             self.replay.decide(error)
+
+    def _warn_of_ignored_cancel(self) -> None:
+        if not self.replay.cancelled or self._has_warned_of_cancel:
+            return
+        if calls := [call for call in self.replay.open.values() if call.cancellable and self.replay.is_new(call)]:
+            self._has_warned_of_cancel = True
+            logger.warning(
+                '%r continues with "%s" after its cancel; raise Cancelled again, also from the results of '
+                "gather or wait, and give cleanup steps cancellable=False",
+                self.job,
+                calls[0].id,
+            )
 
     async def _act(self, run: Runner, concurrency: float) -> None:
         self.job.raise_if_lost()
@@ -161,13 +172,19 @@ class Attempt:
                 self.steps.start(call, run)
 
     async def _commit_next(self, run: Runner) -> bool:
-        """Run one of the calls that commit their own entries, and report whether there was one."""
-        if transactions := [call for call in self.steps.unstarted() if call.is_transaction]:
-            await self.steps.commit(transactions[0], run)
-            return True
-        if unpublished := self._children.open_calls(published=False):
-            await self._children.publish(unpublished[0])
-            return True
+        """Advance the first call that commits its own entry, and report whether there is one."""
+        unstarted = {*self.steps.unstarted(), *self._children.open_calls(published=False)}
+        for call in self.replay.open.values():
+            if call not in unstarted:
+                continue
+            if isinstance(call, ChildrenCall):
+                await self._children.publish(call)
+                return True
+            if isinstance(call, StepCall) and call.is_transaction:
+                # Finished waits go first, or a loop of transactions would starve them.
+                if self._cancel_is_pending() or not await self._store_first_wait():
+                    await self.steps.commit(call, run)
+                return True
         return False
 
     async def _cancel(self) -> None:

@@ -81,12 +81,17 @@ class Call:
         if self.outcome and self.outcome.get("cancel"):
             raise Cancelled("the workflow was cancelled")
 
+    def failure(self) -> StepError | None:
+        if not self.outcome or "error" not in self.outcome:
+            return None
+        error = self.outcome["error"]
+        return StepError(self.name, error.get("type", ""), error.get("message", ""))
+
     def result(self) -> Any:
         assert self.outcome
         self.check_cancel()
-        if "error" in self.outcome:
-            error = self.outcome["error"]
-            raise StepError(self.name, error.get("type", ""), error.get("message", ""))
+        if failure := self.failure():
+            raise failure
         return self.outcome.get("value")
 
 

@@ -10,6 +10,7 @@ from typing import Any, cast
 from almanac import api
 from almanac._core.values import encode_key
 from almanac._events import records
+from almanac._events.job import WORKFLOW_PREFIX
 from almanac._events.records import JobError, JobStatus
 from almanac._steps import children
 from almanac._transactions.transaction import AsyncTransaction
@@ -80,12 +81,19 @@ class Children:
         await self.check(call)  # A dead child stays dead.
         if self.finished(call):
             return
-
-        async def send() -> None:
-            request = api.EventsCancelRequest(topic=self._topic_of(call), events=self._unfinished(call).values())
-            await self._job._session.call(api.Events.Cancel, request, Effect.IDEMPOTENT_WRITE)
-
-        await self._record.io.persist(send)
+        unfinished = self._unfinished(call)
+        request = api.EventsCancelRequest(topic=self._topic_of(call), events=unfinished.values())
+        send = partial(self._job._session.call, api.Events.Cancel, request, Effect.IDEMPOTENT_WRITE)
+        response = await self._record.io.persist(send)
+        results = zip(unfinished, response.results, strict=True)
+        handed_out = [index for index, result in results if result.answer == api.EVENT_ANSWER_HANDED_OUT]
+        if any(self._is_task(call, index) for index in handed_out):
+            logger.warning(
+                '%r has cancelled tasks of "%s" that may still run during its cleanup; '
+                "make the children workflows, so that it waits for them",
+                self._job,
+                call.id,
+            )
         await self.check(call)
 
     async def collect(self, outcome: Outcome) -> None:
@@ -124,6 +132,12 @@ class Children:
             if results:
                 del entry["outcomes"]
             await self._record.append(entry)
+
+    def _is_task(self, call: ChildrenCall, index: int) -> bool:
+        """The index refers to the published list, whose order may differ from this attempt's."""
+        child_hash = self._replay.published[call.id]["hashes"][index]
+        headers = call.events[call.hashes.index(child_hash)].headers or {}
+        return not str(headers["task"]).startswith(WORKFLOW_PREFIX)
 
     def _topic_of(self, call: ChildrenCall) -> str:
         return call.queue.name if call.queue else self._job.topic

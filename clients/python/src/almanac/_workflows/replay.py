@@ -48,6 +48,11 @@ class Replay:
     def has_more(self) -> bool:
         return bool(self._ready) or not self.caught_up
 
+    @property
+    def has_later_calls(self) -> bool:
+        """Whether an entry after the current one begins a call, or will once `began` is stored."""
+        return self._entered < self._past or not all(map(_is_guard, self.began))
+
     def add(self, entry: Entry) -> None:
         """Take the next stored entry."""
         for call in entry.get("forget", ()):
