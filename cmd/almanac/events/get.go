@@ -127,11 +127,15 @@ func printWithRecords(a *cli.App, event *cli.Record, records []jobRecord) error 
 // groupStatus formats the delivery state of an event in one consumer group, as text and as a record
 // for JSON.
 func groupStatus(g *client.EventGroup) (text string, r *cli.Record) {
-	text = cli.Printable([]byte(g.Group)) + " " + g.State
+	state, nextLabel := g.State, "again"
+	if state == "retrying" && g.Failures == 0 { // The job waits, or was redriven.
+		state, nextLabel = "will run again", "at the latest"
+	}
+	text = cli.Printable([]byte(g.Group)) + " " + state
 	times := []struct {
 		name, label string
 		at          time.Time
-	}{{"since_ms", "since", g.Since}, {"until_ms", "until", g.Until}, {"next_ms", "again", g.Next}}
+	}{{"since_ms", "since", g.Since}, {"until_ms", "until", g.Until}, {"next_ms", nextLabel, g.Next}}
 	r = (&cli.Record{}).Str("group", g.Group).Str("state", g.State).Num("failures", int64(g.Failures))
 	if g.Failures > 0 {
 		text += fmt.Sprintf(" failures=%d", g.Failures)

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,6 +30,10 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 	if f.isPlainList(cmd) {
 		r.State, r.Selector = s.States[0], nil // this form also works before an upgrade is finalized
 	}
+	if omitsDeletedEvents(s) {
+		a.Note("--task, --key and --header omit the succeeded jobs whose events retention has deleted; " +
+			"to include them, filter by --id-prefix or by time instead")
+	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		out, n := bufio.NewWriter(a.Out), 0
 		for j, err := range c.Jobs.List(cmd.Context(), r) {
@@ -42,6 +47,12 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 		}
 		return out.Flush()
 	})
+}
+
+// omitsDeletedEvents reports whether a selector filters by fields that a listed job may have lost.
+func omitsDeletedEvents(s *almanacv1.JobSelector) bool {
+	needsEvent := len(s.Headers) > 0 || s.OrderingKey != nil
+	return needsEvent && slices.Contains(s.States, almanacv1.JobState_JOB_STATE_SUCCEEDED)
 }
 
 // countJobs implements `almanac event count --group`.
@@ -122,7 +133,11 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 		if j.GetNextAttemptMs() > time.Now().UnixMilli() {
 			next = cli.ClockText(j.GetNextAttemptMs(), zone)
 		}
-		text += " next attempt " + next
+		if j.GetState() == almanacv1.JobState_JOB_STATE_SNOOZED {
+			text += " waiting, wakes at the latest " + next
+		} else {
+			text += " next attempt " + next
+		}
 	case almanacv1.JobState_JOB_STATE_DEAD:
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))

@@ -174,7 +174,7 @@ With --group, the command lists that consumer group's jobs in the given states, 
   ready     the job waits only for a member, a limit, or an earlier event with its key
   running   a member is processing the event; shows the member, the start and the ack deadline
   backoff   the job has failed; shows the time of its next attempt
-  snoozed   the job sleeps, waits or was postponed; shows the time of its next attempt
+  snoozed   the job sleeps, waits or was postponed; shows when it wakes at the latest
   dead      the event is in the dead-letter queue; shows its number there
   retrying  the job waits for another attempt, for any reason; cannot be combined with others
 
