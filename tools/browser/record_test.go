@@ -68,7 +68,7 @@ func TestJobRecord(t *testing.T) {
 	w.rows(1)
 
 	w.press("#list a")
-	w.shows("#waits", "the signal confirmed. The timeout is in 6 days")
+	w.shows("#waits", "the signal confirmed. The timeout is in 6.9 days")
 	w.shows("#summary", "<b>half")
 	w.shows(".steps", shownText)
 	w.until(`document.querySelector("main b:not(#waits p > b), main script") === null`)
@@ -109,7 +109,7 @@ func TestJobRecord(t *testing.T) {
 		fetch = (url, o) => send(url, url.endsWith("/Get") ? { ...o, body: o.body.replace("signups", "gone") } : o);
 		true }`
 	w.until(loseEvent)
-	w.refreshUntil("#input", "deleted")
+	w.refreshUntil("#input", "Retention has deleted")
 	w.shows("#output", `"id": 42`)
 	w.goTo(topicPath(topic))
 	w.shows("#groups", group)

@@ -51,7 +51,7 @@ func TestWorkflows(t *testing.T) {
 	w.pictures("workflow-waiting")
 
 	// Beside a dead job, the waiting workflow does not count as failed.
-	w.goTo("/")
+	w.goTo("/ui/")
 	w.refreshUntil("#failing tbody", "orders\t0\t1")
 	w.shows("#nodes", "No backup has been recorded")
 	w.pictures("now-queue")
@@ -70,6 +70,8 @@ func TestWorkflows(t *testing.T) {
 	w.pictures("queue-succeeded")
 	w.enter("#search", "task:order")
 	w.rows(2)
+	w.shows("#deleted-events:not([hidden])", "filters by task, key or header omit it")
+	w.pictures("queue-filtered")
 
 	w.enter("#search", demoshop.Refunded)
 	w.press("#search")
@@ -107,42 +109,117 @@ func TestWorkflows(t *testing.T) {
 	w.press(`[data-action="force"]`)
 	w.press("dialog .main")
 	w.shows("#status", "Cancelled")
+	w.shows(`#summary a[href*="jobs=all"]`, "order")
 
+	// A purged job must not look as if it had succeeded.
+	w.goTo(orderPath("broken"))
+	w.press(`[data-action="purge"]`)
+	w.press("dialog .main")
+	w.refreshUntil("#waits", "dead and then purged")
+	w.shows("#status", "Outcome Unknown")
+	w.pictures("task-purged")
+
+	w.fanOut(api)
+	w.lostRace(api)
 	w.histories(api)
 	w.checkNoBrowserErrors()
 }
 
+// showHistory starts a workflow with these entries, and opens its page.
+func (w *window) showHistory(api *client.Client, id string, entries ...string) (deliveryID string) {
+	w.check(api.Events.Publish(poll.Context(w.t, time.Minute), "orders", client.NewEvent{
+		MessageID: id, OrderingKey: []byte{0xff},
+		Headers: []client.Header{{Name: "task", Value: []byte("almanac.workflow/<i>")}},
+	}))
+	var writes []*almanacv1.RecordWrite
+	for n, entry := range entries {
+		writes = append(writes, &almanacv1.RecordWrite{
+			Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: fmt.Sprint("#", n), Value: []byte(entry),
+		})
+	}
+	deliveryID = w.attempt(api, "orders", client.QueueGroup, writes)
+	w.goTo(orderPath(id))
+	return deliveryID
+}
+
+func (w *window) giveUp(api *client.Client, queue, deliveryID, reason string) {
+	ctx := poll.Context(w.t, time.Minute)
+	w.check(almanacv1.NewEventsClient(api.Conn()).UpdateDeliveries(ctx, &almanacv1.UpdateDeliveriesRequest{
+		Topic: queue, Group: client.QueueGroup, Updates: []*almanacv1.DeliveryUpdate{
+			{Id: deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP, Error: reason},
+		},
+	}))
+}
+
+// suspend lets a workflow with one entry wait without a timeout.
+func (w *window) suspend(api *client.Client, deliveryID string) {
+	ctx := poll.Context(w.t, time.Minute)
+	w.check(almanacv1.NewRecordsClient(api.Conn()).Write(ctx, &almanacv1.RecordsWriteRequest{
+		Topic: "orders", Group: client.QueueGroup, Writes: []*almanacv1.RecordWrite{{
+			DeliveryId: deliveryID, Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND,
+			Suspension: &almanacv1.WorkflowSuspension{Steps: 1},
+		}},
+	}))
+}
+
+// fanOut tests a parent whose first five children have succeeded. The sixth is dead.
+func (w *window) fanOut(api *client.Client) {
+	const queue = "parts"
+	ctx := poll.Context(w.t, time.Minute)
+	w.check(api.Events.CreateTopic(ctx, queue, client.TopicOptions{Partitions: 1}))
+	w.check(api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{Topic: queue, Group: client.QueueGroup}))
+	for i := range 7 {
+		w.check(api.Events.Publish(ctx, queue, client.NewEvent{MessageID: fmt.Sprint("f-", i)}))
+		if i < 5 {
+			w.attempt(api, queue, client.QueueGroup,
+				[]*almanacv1.RecordWrite{{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("1")}})
+		} else if i == 5 {
+			w.giveUp(api, queue, w.attempt(api, queue, client.QueueGroup, nil), "torn")
+		}
+	}
+	w.suspend(api, w.showHistory(api, "fan", `{"version":1,"began":[{"call":"children c","at":1000}],
+		"published":{"call":"children c","queue":"parts","idPrefix":"f","hashes":["a","b","c","d","e","f","g"]}}`))
+	w.refreshUntil("#status", "Waiting")
+	w.refreshUntil("#waits", "Waits for 1 of 7 children in c; 1 is dead.")
+	w.shows(`.step[data-state="dead"]`, "with 1 dead child")
+	w.until(`[...document.querySelectorAll("a.child")].map(a => a.text.at(-1)).join("") === "56012"`)
+	w.until(`document.querySelector(".shortened") === null`)
+	w.pictures("workflow-children")
+
+	w.check(api.Groups.Alter(ctx, &almanacv1.GroupsAlterRequest{
+		Topic: queue, Group: client.QueueGroup, Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+	}))
+	w.press(`a.child[title="f-6"]`)
+	w.shows("#waits", "The queue is paused")
+}
+
+// lostRace tests a workflow that has abandoned its wait for x, and now waits for y.
+func (w *window) lostRace(api *client.Client) {
+	w.suspend(api, w.showHistory(api, "race", `{"version":1,"began":[
+		{"call":"receive x 0","at":1000,"names":["x"]},{"call":"receive y 0","at":2000,"names":["y"]}]}`))
+	w.press(`[data-action="signal"]`)
+	w.shows("dialog", "waits for y or x")
+	w.until(`document.querySelector("dialog [name=Name]").value === "y"`)
+	w.goTo("/ui/queue?name=orders&jobs=snoozed&search=id:race")
+	w.shows("#list", "no timeout")
+}
+
 // histories tests the pages of histories that the demo does not write.
 func (w *window) histories(api *client.Client) {
-	ctx := poll.Context(w.t, time.Minute)
-	show := func(id string, entries ...string) (deliveryID string) {
-		w.check(api.Events.Publish(ctx, "orders", client.NewEvent{
-			MessageID: id, OrderingKey: []byte{0xff},
-			Headers: []client.Header{{Name: "task", Value: []byte("almanac.workflow/<i>")}},
-		}))
-		var writes []*almanacv1.RecordWrite
-		for n, entry := range entries {
-			writes = append(writes, &almanacv1.RecordWrite{
-				Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: fmt.Sprint("#", n), Value: []byte(entry),
-			})
-		}
-		deliveryID = w.attempt(api, "orders", client.QueueGroup, writes)
-		w.goTo(orderPath(id))
-		return deliveryID
-	}
 	for id, entry := range map[string]string{"newer": `{"version":2}`, "invalid": `{"version":1,"began":[7]}`} {
-		show(id, entry)
+		w.showHistory(api, id, entry)
 		w.shows("#steps-note", "raw entries")
 		w.shows(".steps", entry)
 	}
 
 	// The history has the outcomes of children that no longer exist.
-	show("parent", `{"version":1,"published":{"call":"children c","queue":"q","idPrefix":"p","hashes":["a","b"]}}`,
+	w.showHistory(api, "parent",
+		`{"version":1,"published":{"call":"children c","queue":"q","idPrefix":"p","hashes":["a","b"]}}`,
 		`{"version":1,"collected":{"call":"children c","results":[{"index":1,"status":"dead","error":"torn"}]}}`)
 	w.shows(`.step:has([title="p-1"])`, "dead torn")
 
 	// Short steps stay visible beside a sleep of a week.
-	delivery := show("week",
+	delivery := w.showHistory(api, "week",
 		`{"version":1,"began":[{"call":"step <i>","at":1000}]}`,
 		`{"version":1,"outcomes":[{"call":"step <i>","value":9007199254740993,"start":1000,"end":1300}]}`,
 		`{"version":1,"began":[{"call":"sleep trial","at":1300,"until":604801300}]}`,
@@ -150,17 +227,17 @@ func (w *window) histories(api *client.Client) {
 		`{"version":1,"began":[{"call":"step bill","at":604801400}],"outcomes":[{"call":"step bill",
 			"start":604801400,"end":604801900,"error":{"type":"Error","message":"<i>declined"}}]}`)
 	w.shows(".steps", "9007199254740993")
-	w.until(`[...document.querySelectorAll(".steps .bar")].every(bar => bar.getBoundingClientRect().width > 50)`)
-	w.check(almanacv1.NewEventsClient(api.Conn()).UpdateDeliveries(ctx, &almanacv1.UpdateDeliveriesRequest{
-		Topic: "orders", Group: client.QueueGroup, Updates: []*almanacv1.DeliveryUpdate{
-			{Id: delivery, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP, Error: "StepError: <i>declined"},
-		},
-	}))
+	w.shows(`.step[data-state="running"]:has(.bar)`, "running after bill")
+	w.pictures("workflow-running")
+	w.giveUp(api, "orders", delivery, "StepError: <i>declined; the workflow has continued after it")
 	w.refreshUntil("#error h2", "Error in step bill")
+	w.until(`document.querySelector(".step[data-state=running]") === null`)
+	w.until(`[...document.querySelectorAll(".steps .bar")].every(bar => bar.getBoundingClientRect().width > 50)`)
 	w.shows("#error", "without another retry")
 	w.until(`document.querySelector("main i") === null`)
 	w.pictures("workflow-dead")
 	w.press(`[data-action="redrive"]`)
+	w.shows("dialog", "does not repeat that step")
 	w.press("dialog .main")
 	w.shows("#status", "Ready")
 }

@@ -38,6 +38,7 @@ var mediaTypes = map[string]string{
 func New() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /{$}", page("now"))
+	mux.Handle("GET /ui/{$}", http.RedirectHandler("/", http.StatusFound))
 	mux.HandleFunc("GET /ui/queues", page("queues"))
 	mux.HandleFunc("GET /ui/queue", page("group"))
 	mux.HandleFunc("GET /ui/job", page("job"))

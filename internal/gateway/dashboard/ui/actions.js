@@ -1,9 +1,9 @@
 // The dialogs that change one job. The job is given as { topic, group, event, name, status, cancelling,
-// isWorkflow, letter, rows }, where event is an EventRef, and letter the number of its dead letter.
+// isWorkflow, letter, rows, error }, where event is an EventRef, and letter the number of its dead letter.
 import { call, callStream, Failure } from './api.js';
 import { confirmAction } from './ask.js';
 import { isOpenWait, isUnfinished } from './record.js';
-import { el, toBase64 } from './words.js';
+import { el, printable, toBase64 } from './words.js';
 
 // changeLetter redrives or purges one dead letter.
 async function changeLetter(method, { topic, group, event, letter }) {
@@ -51,11 +51,28 @@ async function signal({ topic, event }, values) {
   return 'Signal sent.';
 }
 
+// awaitedSignals lists the newest wait first, because an older one may have lost a race.
+const awaitedSignals = job => [...new Set(job.rows.toReversed().filter(row => row.open).flatMap(row => row.signals ?? []))];
+
+function describeSignal(job) {
+  const names = awaitedSignals(job);
+  const choices = names.length > 1 ? `The job waits for ${printable(names.join(' or '))}. ` : '';
+  return choices + 'A signal cannot be changed or taken back.';
+}
+
+// Only a replay can tell that a failure is permanent, so describeRedrive relies on the worker's error.
+function describeRedrive({ isWorkflow, error = '' }) {
+  if (isWorkflow && /the workflow has (continued after it|made another call)/.test(error)) {
+    return 'The workflow has continued after a failed step, so a retry does not repeat that step, and will probably fail again. Enqueue a new job instead.';
+  }
+  return 'The job will run again with all its attempts. It keeps the steps that it has finished.';
+}
+
 const actions = {
   signal: {
-    verb: 'Signal', text: 'A signal cannot be changed or taken back.', work: signal,
+    verb: 'Signal', text: describeSignal, work: signal,
     applies: job => job.rows && (isUnfinished(job.status) || job.status === 'dead'),
-    fields: job => ({ Name: job.rows.find(row => row.open && row.signals)?.signals[0] ?? '', [valueField]: '' }),
+    fields: job => ({ Name: awaitedSignals(job)[0] ?? '', [valueField]: '' }),
   },
   retry: {
     verb: 'Retry', text: 'The job will run now, instead of after its backoff.', work: runNow,
@@ -66,7 +83,7 @@ const actions = {
     applies: job => job.status === 'snoozed' && (job.rows ? !job.rows.some(isOpenWait) : !job.isWorkflow),
   },
   redrive: {
-    verb: 'Retry', text: 'The job will run again with all its attempts. It keeps the steps that it has finished.', work: runNow,
+    verb: 'Retry', text: describeRedrive, work: runNow,
     applies: job => job.status === 'dead',
   },
   cancel: {
@@ -95,7 +112,8 @@ export const actionButtons = job => Object.entries(actions).filter(([, action]) 
 export function confirmJobAction(name, job, refresh) {
   const { verb, danger, text, fields, work } = actions[name];
   confirmAction({
-    title: `${verb} ${job.name}?`, text, verb: verb + ' 1 job', danger, fields: fields?.(job),
+    title: `${verb} ${job.name}?`, verb: verb + ' 1 job', danger, fields: fields?.(job),
+    text: typeof text === 'function' ? text(job) : text,
     work: values => work(job, values).finally(refresh),
   });
 }

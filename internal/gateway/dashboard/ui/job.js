@@ -3,8 +3,8 @@ import { actionButtons, confirmJobAction } from './actions.js';
 import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
-import { findJobs, isOpenWait, isUnfinished, readJob, statusBadge, updateChildren } from './record.js';
-import { stepsView, visibleChildren } from './steps.js';
+import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
+import { countDead, stepsView, visibleChildren } from './steps.js';
 import { $, el, render, decodeBytes, fact, formatDuration, formatElapsed, formatUTC, int, now, pageURL, plural, printable, topicLink } from './words.js';
 
 const { topic, group } = groupOfPage();
@@ -24,6 +24,7 @@ let reference = place; // Once the job is found, this is its position, so the pa
 let namesakes = 0;
 let job; // the result of readJob, with the fields that actions.js needs, and its event as `stored`
 let attempt = {}; // the job's entry in Jobs/List
+let paused; // undefined until loadPaused has asked
 const expanded = new Set();
 
 async function locate() {
@@ -51,6 +52,12 @@ async function statusOfDeleted(event) {
   throw new Failure('there is no such job', 'it may have been cancelled, have expired, or still be in an outbox', 'not_found');
 }
 
+// childrenToLoad omits the folded children whose success the parent has stored.
+function childrenToLoad(row) {
+  const visible = new Set(visibleChildren(row, expanded));
+  return (row.children ?? []).filter(child => child.status !== 'succeeded' || visible.has(child));
+}
+
 const load = poll(requireFound(async () => {
   if (!id && !place) throw new Failure('the address must name a job', 'add its ID, as in &id=order-17', 'invalid_argument');
   const wanted = reference ?? await locate();
@@ -63,7 +70,7 @@ const load = poll(requireFound(async () => {
     render($('#status'));
     record.status = await statusOfDeleted(event);
   }
-  await updateChildren((record.rows ?? []).flatMap(row => visibleChildren(row, expanded)));
+  await updateChildren((record.rows ?? []).flatMap(childrenToLoad));
   job = {
     ...record, topic, group, event, stored, listedState: listedStates[standing],
     name: printable((stored ? stored.messageId : id) || formatPlace(event)),
@@ -72,6 +79,7 @@ const load = poll(requireFound(async () => {
   if (attempt.version !== attemptVersion()) attempt = {};
   show();
   loadAttempt();
+  if (paused === undefined) loadPaused();
 }));
 
 const attemptVersion = () => [job.listedState, job.status, job.failures, job.endedMs].join();
@@ -89,6 +97,14 @@ const loadAttempt = poll(async () => {
   if (version !== attemptVersion()) return;
   attempt = { ...listed, version, letter, reason: found?.letter?.reason };
   show();
+});
+
+// loadPaused asks every partition, so it has its own loop, which cannot delay the job.
+const loadPaused = poll(async () => {
+  if (job?.status !== 'ready') return;
+  const described = await unlessMissing(call('Groups/Describe', { topic, group }));
+  paused = !!described?.group.policy.paused;
+  showWaits();
 });
 
 const mono = text => text && el('bdi', { class: 'mono' }, text);
@@ -117,8 +133,9 @@ function showSummary() {
   const { stored = {}, status, endedMs, progress } = job;
   const task = taskName(stored), parent = headerText(stored, 'almanac-parent');
   const elapsed = (isUnfinished(status) ? now() : +endedMs) - dueMs();
+  const tab = ['cancelled', 'finished'].includes(status) ? 'all' : status;
   const facts = [
-    fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { jobs: status, search: `task:"${task}"` }), task)),
+    fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { jobs: tab, search: `task:"${task}"` }), task)),
     fact('Parent', parent && parentLink(parent)),
     fact('Due', formatUTC(dueMs())),
     fact('Ended', formatUTC(endedMs)),
@@ -129,9 +146,17 @@ function showSummary() {
   render($('#summary'), ...facts.filter(pair => pair.length).map(pair => el('div', {}, ...pair)));
 }
 
+function describeChildren(children, named) {
+  const unfinished = children.filter(child => isUnfinished(child.status)).length;
+  const unknown = children.filter(child => !child.status).length;
+  const count = unknown ? `up to ${int(unfinished + unknown)}` : int(unfinished);
+  const dead = countDead(children);
+  return [`Waits for ${count} of ${plural(children.length, 'child', 'children')} in `, named, dead ? `; ${plural(dead, 'is', 'are')} dead.` : '.'];
+}
+
 function describeWait({ kind, name, until, children = [] }) {
   const named = el('b', {}, el('bdi', {}, printable(name)));
-  if (kind === 'children') return [`Waits for ${plural(children.length, 'child', 'children')} in `, named, '.'];
+  if (kind === 'children') return describeChildren(children, named);
   if (kind === 'sleep') return ['Sleeps in ', named, ` for another ${timeLeft(until)}, until ${formatUTC(until)}.`];
   return ['Waits for the signal ', named, until ? `. The timeout is in ${timeLeft(until)}, at ${formatUTC(until)}.` : ', without a timeout.'];
 }
@@ -142,9 +167,11 @@ function showWaits() {
   const next = +nextMs ? `in ${timeLeft(nextMs)}, at ${formatUTC(nextMs)}` : 'later';
   const general = {
     pending: `Runs ${next}.`,
-    ready: 'Waits for a free worker, a limit, or an earlier job with its key.',
+    ready: paused ? `The ${group === queueGroup ? 'queue' : 'group'} is paused. The job waits until you resume it.`
+      : 'Waits for a free worker, a limit, or an earlier job with its key.',
     backoff: `The next attempt starts ${next}.`,
     snoozed: !lines.length && `A worker has postponed the job. It runs again ${next}.`,
+    finished: 'The job has ended, but its outcome is not stored. Either a worker acked it, or it was skipped, or it was dead and then purged.',
   }[status];
   if (general) lines.push([general]);
   if (cancelling && isUnfinished(status)) lines.unshift(['The workflow was asked to cancel, and can clean up before it ends.']);
@@ -175,23 +202,38 @@ function showError() {
     block('Error', error || 'no error reported'), attempt.reason ? el('p', { class: 'foot' }, deadReasons[attempt.reason] ?? '') : '');
 }
 
+// withRunningStep adds a row for the step that a workflow is running, because the history usually
+// names a step only together with its outcome.
+function withRunningStep(rows = []) {
+  if (job.status !== 'running' || !job.hasHistory || rows.some(row => row.open && isWork(row))) return rows;
+  const previous = rows.filter(row => row.end).toSorted((a, b) => a.end - b.end).at(-1);
+  const at = Math.max(job.steps.at(-1).atMs, attempt.sinceMs ?? 0);
+  return [...rows, { kind: 'step', name: '(current)', state: 'running', open: true, at, text: previous && `after ${printable(previous.name)}` }];
+}
+
 function showSteps() {
-  const { rows = [], steps, hasHistory, status } = job;
+  const { steps, hasHistory, status } = job;
+  const rows = withRunningStep(job.rows);
   const notes = [
     job.isWorkflow && steps && !hasHistory && 'This node does not know the format of the history, so it shows the raw entries.',
     !job.isWorkflow && steps && 'A point marks when a step ended.',
-    status === 'running' && 'A running step may appear only when it ends.',
+    status === 'running' && 'The name of a running step may appear only when it ends.',
   ];
   $('#timeline').hidden = !rows.length;
   render($('#steps-note'), notes.filter(Boolean).join(' '));
   if (rows.length) render($('#steps'), ...stepsView(rows, hasHistory || status === 'pending' ? undefined : dueMs(), expanded));
 }
 
+function describeDeletion() {
+  if (job.status === 'cancelled') return 'They were deleted together with the job\'s event.';
+  return 'Retention has deleted the job\'s event, which had its name, arguments, key and parent. Filters by task, key or header omit this job.';
+}
+
 function showData() {
   const { stored, result, status } = job;
   const section = (name, text, none) => [heading(name), text ? block(name, prettyJSON(text)) : el('p', { class: 'quiet' }, none)];
   const input = stored && !taskName(stored) ? 'Payload' : 'Arguments';
-  render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : 'They were deleted together with the job\'s event.'));
+  render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : describeDeletion()));
   render($('#output'), ...section('Result', decodeBytes(result), isUnfinished(status) ? 'The job has not ended yet.' : 'No result is stored.'));
 }
 

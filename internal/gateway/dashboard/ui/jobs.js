@@ -10,6 +10,7 @@ import { formatPlace, groupOfPage, jobURL, link } from './links.js';
 import { pager } from './pages.js';
 import { findJobs, stateName, statusBadge, workflowsLevel } from './record.js';
 import { parseSearch } from './search.js';
+import { markEndlessWaits } from './timeouts.js';
 import { $, $$, el, render, int, plural, formatDuration, formatElapsed, formatUTC, printable, now } from './words.js';
 
 const parameters = new URLSearchParams(location.search);
@@ -43,7 +44,7 @@ const tabs = {
     none: 'No job is running.', changes: ['cancel'],
     columns: [argumentsColumn, ['Worker', j => mono(printable(j.member ?? ''))], ['Running for', j => formatDuration(now() - j.sinceMs)]],
   },
-  snoozed: { none: 'No job sleeps, waits or is snoozed.', changes: ['wake', 'cancel'], columns: [argumentsColumn, ['Wakes at the latest', j => fromNow(j.nextAttemptMs)]] },
+  snoozed: { none: 'No job sleeps, waits or is snoozed.', changes: ['wake', 'cancel'], columns: [argumentsColumn, ['Wakes at the latest', j => j.isEndless ? 'no timeout' : fromNow(j.nextAttemptMs)]] },
   backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', changes: ['retry', 'cancel'], columns: retryColumns },
   retrying: { none: 'No job is waiting for another attempt.', changes: [], columns: retryColumns },
   dead: { none: 'No job is dead.', changes: ['retry', 'purge'], columns: [errorColumn, failuresColumn, ['Died', j => ago(j.diedMs)]] },
@@ -94,6 +95,7 @@ async function readPage(isWanted) {
       jobs.push(...page.jobs ?? []);
       token = page.token;
     } while (token && jobs.length < pageRows && isWanted());
+    if (tab === 'snoozed') await markEndlessWaits(topic, group, jobs);
     return { jobs, token };
   } catch (e) {
     if (!isRejection(e)) throw e;
@@ -182,9 +184,9 @@ $('#search').addEventListener('input', () => navigate(tab ?? 'all'));
 
 // subjectOf converts a listed job to the form that actions.js takes.
 function subjectOf(j) {
-  const { event, cancelling } = j, state = stateOf(j);
+  const { event, cancelling, error } = j, state = stateOf(j);
   return {
-    topic, group, cancelling, name: eventName(event), isWorkflow: isWorkflow(event),
+    topic, group, cancelling, error, name: eventName(event), isWorkflow: isWorkflow(event),
     event: { partition: event.partition ?? 0, handle: event.position },
     status: event.state === 'EVENT_STATE_CANCELLED' && state !== 'succeeded' ? 'cancelled' : state,
     letter: state === 'dead' ? j.number ?? 0 : undefined,
@@ -199,6 +201,8 @@ function showList() {
     ...tabs[tab].columns,
     ...(tab === 'succeeded' ? [] : [[el('span', { class: 'vh' }, 'Actions'), j => el('div', {}, ...actionButtons(subjectOf(j))), 'actions']]),
   ].map(([heading, cell, classes = 'n wide fact']) => ({ heading, cell, classes }));
+  const mayLackEvents = search() || [...listed.values()].some(j => !j.event.payload && !j.event.headers);
+  $('#deleted-events').hidden = tab !== 'succeeded' || !mayLackEvents;
   $('#list').hidden = !listed.size;
   render($('#list thead tr'), ...columns.map(c => el('th', { class: c.classes }, c.heading)));
   render($('#list tbody'), ...[...listed].map(([id, j]) => el('tr', { class: 'pick', 'data-id': id },

@@ -27,8 +27,12 @@ export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff',
 
 export const isOpenWait = row => row.state === 'sleeping' || row.state === 'waiting';
 
+export const isWork = row => row.kind === 'step' || row.kind === 'transaction';
+
+const stateNames = { snoozed: 'waiting', finished: 'outcome unknown' };
+
 // stateName returns the dashboard's word for a state of the API.
-export const stateName = state => state === 'snoozed' ? 'waiting' : state;
+export const stateName = state => stateNames[state] ?? state;
 
 // statusBadge shows a job's status, or a job's state in a list.
 export function statusBadge({ status, cancelling }) {
@@ -97,20 +101,28 @@ export async function findJobs(topic, group, text) {
   return placed && statusOf(placed.record) !== 'unknown' ? [withStatus(event, placed.record)] : [];
 }
 
+// succeededChildren keeps a page from loading the results of a large fan-out at every refresh.
+const succeededChildren = new Map();
+const childKey = child => `${child.queue} ${child.event.messageId}`;
+
 // updateChildren adds the current status and outcome to children. A child keeps those that its parent
 // has stored if it has expired, or if the user may not read its queue.
 export async function updateChildren(children) {
-  for (const [topic, list] of Map.groupBy(children.slice(-maxLoadedJobs), child => child.queue)) {
+  for (const child of children) Object.assign(child, succeededChildren.get(childKey(child)));
+  const others = children.filter(child => !succeededChildren.has(childKey(child)));
+  for (const [topic, list] of Map.groupBy(others.slice(-maxLoadedJobs), child => child.queue)) {
     const request = { topic, group: queueGroup, events: list.map(child => child.event), summary: await hasLevel(workflowsLevel) };
     const { records = [] } = await call('Records/Load', request).catch(e => {
       if (e instanceof Failure) return {};
       throw e;
     });
-    for (const record of records.filter(r => !['unknown', 'finished'].includes(statusOf(r)))) {
+    for (const record of records.filter(r => statusOf(r) !== 'unknown')) {
       const child = list[record.index ?? 0];
+      if (child.status && statusOf(record) === 'finished') continue;
       child.status = statusOf(record);
       child.end = +record.endedMs || undefined;
       child.text = ['dead', 'backoff'].includes(child.status) ? printable(record.error ?? '') : decodeBytes(record.result, 200);
+      if (child.status === 'succeeded') succeededChildren.set(childKey(child), child);
     }
   }
 }

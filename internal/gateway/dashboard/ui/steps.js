@@ -1,7 +1,7 @@
 // Draws the rows of a job, which record.js describes, on a time axis.
 import { prettyJSON } from './events.js';
 import { jobURL, queueGroup } from './links.js';
-import { isUnfinished, stateName } from './record.js';
+import { isUnfinished, isWork, stateName } from './record.js';
 import { el, svg, fact, formatElapsed, formatUTC, int, now, plural, printable, SECOND } from './words.js';
 
 // A row shows foldedChildren of its children until the user expands it.
@@ -11,7 +11,6 @@ const minShortenedMs = 10 * SECOND;
 const tickPercents = [0, 25, 50, 75, 100];
 
 const sum = numbers => numbers.reduce((a, b) => a + b, 0);
-const isWork = row => row.kind === 'step' || row.kind === 'transaction';
 
 // Axis maps times to percentages of a track. It shortens long periods in which no step ran, because
 // a sleep of a week would make all steps invisible.
@@ -25,7 +24,8 @@ class Axis {
 
     const work = rows.filter(row => isWork(row) && row.start);
     const longMs = Math.max(minShortenedMs, sum(work.map(row => row.end - row.start)));
-    const isIdle = period => !work.some(row => row.start < period.to && row.end > period.from);
+    const runningSince = Math.min(...rows.filter(row => ['started', 'running'].includes(row.state)).map(row => row.at));
+    const isIdle = period => period.to <= runningSince && !work.some(row => row.start < period.to && row.end > period.from);
     const shortened = new Set(this.periods.filter(period => period.ms > longMs && isIdle(period)));
     const restMs = sum(this.periods.filter(period => !shortened.has(period)).map(period => period.ms));
     const weightOf = period => shortened.has(period) ? Math.min(period.ms, Math.max(restMs, 1) / Math.max(3, shortened.size)) : period.ms;
@@ -36,7 +36,7 @@ class Axis {
       period.width = 100 * weightOf(period) / total;
       x += period.width;
     }
-    this.shortened = [...shortened];
+    this.shortened = [...shortened].filter(period => this.periods.length > 1 && weightOf(period) < period.ms);
   }
 
   endOf(row) { return Math.max(row.at, row.open ? this.nowMs : row.end ?? 0); }
@@ -80,16 +80,28 @@ class Axis {
 // rowID stays the same while a job advances.
 const rowID = row => `${row.at} ${row.kind} ${row.name}`;
 
-export const visibleChildren = (row, expanded) => (row.children ?? []).slice(0, expanded.has(rowID(row)) ? Infinity : foldedChildren);
+// childRank puts the children first that an operator looks for.
+function childRank({ status }) {
+  if (status === 'dead') return 0;
+  if (isUnfinished(status)) return 1;
+  return status === 'succeeded' ? 3 : 2;
+}
 
-function stateText({ state, attempts, children = [] }) {
-  const dead = children.filter(child => child.status === 'dead').length;
+export function visibleChildren(row, expanded) {
+  const sorted = (row.children ?? []).toSorted((a, b) => childRank(a) - childRank(b));
+  return expanded.has(rowID(row)) ? sorted : sorted.slice(0, foldedChildren);
+}
+
+export const countDead = (children = []) => children.filter(child => child.status === 'dead').length;
+
+function stateText({ state, attempts, children }) {
+  const dead = countDead(children);
   if (dead) return `${state}, with ${plural(dead, 'dead child', 'dead children')}`;
   if (state === 'retrying' && attempts) return `retrying after ${plural(attempts, 'failure')}`;
   return attempts > 1 ? `${state} after ${int(attempts)} attempts` : state;
 }
 
-const line = (axis, row, title) => el('div', { class: 'step', 'data-state': row.state },
+const line = (axis, row, title) => el('div', { class: 'step', 'data-state': countDead(row.children) ? 'dead' : row.state },
   el('p', { class: 'title' }, ...title),
   el('p', { class: 'outcome' }, el('span', {}, stateText(row)), ' ', el('bdi', { class: 'mono quiet' }, (row.text ?? '').slice(0, maxPreviewLength))),
   axis.track(row),
@@ -118,7 +130,7 @@ function item(axis, row, expanded) {
   return el('li', { 'data-id': id },
     line(axis, row, [toggle(el('bdi', {}, printable(row.name))), el('span', { class: 'quiet' }, row.kind)]),
     expanded.has(id) ? details(row) : '',
-    ...children.map((child, i) => childLine(axis, row, child, i)),
+    ...children.map(child => childLine(axis, row, child, row.children.indexOf(child))),
     hasMore ? el('p', { class: 'more' }, toggle(`Show all ${int(row.children.length)} children`)) : '');
 }
 

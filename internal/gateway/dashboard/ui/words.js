@@ -74,7 +74,8 @@ export function formatDuration(ms) {
   if (ms < MINUTE) return Math.floor(ms / SECOND) + ' s';
   if (ms < HOUR) return Math.floor(ms / MINUTE) + ' min';
   if (ms < DAY) return Math.floor(ms / HOUR) + ' h ' + Math.floor(ms % HOUR / MINUTE) + ' min';
-  return plural(Math.floor(ms / DAY), 'day');
+  const count = +(ms / DAY).toFixed(ms < 10 * DAY ? 1 : 0);
+  return count.toLocaleString('en') + (count === 1 ? ' day' : ' days');
 }
 
 // formatElapsed is like formatDuration, but more precise for the durations that steps usually have.
