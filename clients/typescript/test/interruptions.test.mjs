@@ -27,14 +27,6 @@ describe("an interrupted workflow", { concurrency: true }, () => {
     assert.deepEqual(errors, ["busy"]);
   });
 
-  test("keeps the failure that has ended it during a cleanup", async (t) => {
-    const handle = await fixture(t, node.client).start((flow) => {
-      const ship = flow.step("ship", () => raise("broken"), { attempts: 1 });
-      return Promise.all([ship, flow.step("refund", () => ship.catch(() => {}), cleanup)]);
-    });
-    await assert.rejects(handle.result(), /permanent/);
-  });
-
   test("repeats the step of a lost worker before it sees a cancel", async (t) => {
     const options = { partitions: 1, ackDeadline: "9s" };
     const { queue, serve, log, logStep } = fixture(t, node.client, options);

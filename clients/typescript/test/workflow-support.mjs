@@ -1,3 +1,5 @@
+import assert from "node:assert/strict";
+import { JobAction, JobState, Jobs } from "@almanacdb/client/api/jobs";
 import { Records } from "@almanacdb/client/api/records";
 import { until } from "./support.mjs";
 
@@ -28,6 +30,17 @@ export function fixture(t, client, options) {
 }
 
 export const awaitStatus = (handle, want) => until(async () => (await handle.state()).status === want);
+
+export async function retryDeadJob(client, handle, message) {
+  await assert.rejects(handle.result(), { status: "dead", message });
+  const selector = { states: [JobState.DEAD] };
+  await client.call(Jobs.method.change, {
+    topic: handle.queue,
+    group: "workers",
+    selector,
+    action: JobAction.RETRY,
+  });
+}
 
 export function raise(error) {
   throw error;

@@ -2,23 +2,13 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { GiveUp, Snooze } from "@almanacdb/client";
-import { JobAction, JobState, Jobs } from "@almanacdb/client/api/jobs";
 import { aborted, deferred, sharedNode, until } from "./support.mjs";
-import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+import { awaitStatus, fixture, raise, retryDeadJob } from "./workflow-support.mjs";
 
 const node = sharedNode();
 const once = { attempts: 1 };
 
-async function retryDead(handle, message) {
-  await assert.rejects(handle.result(), { status: "dead", message });
-  const selector = { states: [JobState.DEAD] };
-  await node.client.call(Jobs.method.change, {
-    topic: handle.queue,
-    group: "workers",
-    selector,
-    action: JobAction.RETRY,
-  });
-}
+const retryDead = (handle, message) => retryDeadJob(node.client, handle, message);
 
 describe("a workflow", { concurrency: true }, () => {
   test("counts the failures of each step in one entry, and catches the last", async (t) => {
@@ -78,6 +68,52 @@ describe("a workflow", { concurrency: true }, () => {
     await assert.rejects(handle.result(), /permanent/);
     assert.deepEqual(log, ["ship", "refund"]);
   });
+
+  test("dies with the type of the original error", async (t) => {
+    class OutOfStock extends Error {}
+    const reserve = () => raise(new OutOfStock("none left"));
+    const inStep = await fixture(t, node.client).start((flow) => flow.step("reserve", reserve, once));
+    await assert.rejects(inStep.result(), /^.*OutOfStock: none left \(in step "reserve"\)/);
+    const outside = await fixture(t, node.client).start(reserve);
+    await assert.rejects(outside.result(), /^.*OutOfStock: none left\n +at .*reserve/);
+  });
+
+  test("sleeps until a date that a step has returned, but guesses no other text", async (t) => {
+    const { start, history } = fixture(t, node.client);
+    const date = new Date("2200-01-01");
+    const handle = await start(async (flow) => flow.sleepUntil("due", await flow.step("date", () => date)));
+    await until(async () => (await history(handle))[2]?.began[0].until === date.getTime());
+    const vague = await fixture(t, node.client).start((flow) => flow.sleepUntil("due", "5"));
+    await assert.rejects(vague.result(), /new Date/);
+  });
+
+  for (const method of ["enqueue", "enqueueMany"]) {
+    test(`warns once of ${method} outside a step`, async (t) => {
+      const { queue, start, errors } = fixture(t, node.client);
+      const [inside, outside] = ["inside", "outside"].map((name) => queue.task(name, () => {}));
+      const handle = await start(async (flow) => {
+        await flow.step("mail", () => inside[method]([[]]));
+        await Promise.all([outside[method]([[]]), outside[method]([[]])]);
+      });
+      await handle.result();
+      assert.equal(errors.length, 1);
+      assert.match(errors[0].message, /enqueues "outside" outside a step/);
+    });
+  }
+
+  const rivals = { timer: (flow) => flow.sleep("stop", 50), step: (flow) => flow.step("stop", () => {}) };
+  for (const [kind, rival] of Object.entries(rivals)) {
+    test(`sees the end of a ${kind} during a loop of transactions`, async (t) => {
+      const handle = await fixture(t, node.client).start((flow) => {
+        const work = async () => {
+          for (let i = 0; i < 100; i++) await flow.transaction(`part ${i}`, () => sleep(50));
+          return "work";
+        };
+        return Promise.race([work(), rival(flow).then(() => "stop")]);
+      });
+      assert.equal(await handle.result(), "stop");
+    });
+  }
 
   test("fails after an unguarded deploy, and continues after a guarded one", async (t) => {
     const { start, log, logStep } = fixture(t, node.client);

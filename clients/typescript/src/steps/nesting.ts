@@ -1,11 +1,37 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
-import { invalid } from "../core/errors.js";
+import { AlmanacError, invalid } from "../core/errors.js";
 
 // A call inside a step is an error: a sleep there would wait for that step, and a replay would skip it.
 // The owner is the attempt, because a step may run the jobs of another worker.
 
-const enclosingStep = new AsyncLocalStorage<{ owner: object; name: string; running: boolean }>();
+interface StepScope {
+  readonly owner: object;
+  readonly name: string;
+  running: boolean;
+}
+
+/** A workflow's function outside its steps. */
+interface WorkflowScope {
+  warnOnce: ((warning: Error) => void) | undefined;
+}
+
+const scopes = new AsyncLocalStorage<Partial<StepScope & WorkflowScope>>();
+
+/** Runs a workflow's function, so that an enqueue outside its steps can be detected. */
+export function watchEnqueues(body: () => unknown, warn: (warning: Error) => void): unknown {
+  return scopes.run({ warnOnce: warn }, body);
+}
+
+/** Warns if a workflow's function is enqueuing a task outside a step. */
+export function noteEnqueue(task: string): void {
+  const scope = scopes.getStore();
+  const warn = scope?.warnOnce;
+  if (!warn) return;
+  scope.warnOnce = undefined; // The listener may itself enqueue a job.
+  const message = `the workflow enqueues "${task}" outside a step, so every replay does it again`;
+  warn(new AlmanacError("enqueue_outside_step", message, { remedy: "move the call into flow.step" }));
+}
 
 /** Wraps a step's function, so that the calls inside it can be detected. */
 export function enclose<A>(
@@ -17,7 +43,7 @@ export function enclose<A>(
   return async (argument) => {
     const step = { owner, name, running: true };
     try {
-      return checkResult(await enclosingStep.run(step, run, argument));
+      return checkResult(await scopes.run(step, run, argument));
     } finally {
       step.running = false;
     }
@@ -26,7 +52,7 @@ export function enclose<A>(
 
 /** Returns the name of the owner's step whose function is making the current call, if any is. */
 export function currentStep(owner: object): string | undefined {
-  const step = enclosingStep.getStore();
+  const step = scopes.getStore();
   return step?.owner === owner && step.running ? step.name : undefined;
 }
 

@@ -10,8 +10,10 @@ import {
   encodeHeaders,
   type Published,
   taskHeader,
+  workflowPrefix,
 } from "../events/events.js";
 import type { Child } from "../steps/batch.js";
+import { noteEnqueue } from "../steps/nesting.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { Job } from "../worker/job.js";
 import type { ChildList } from "../workflows/calls.js";
@@ -79,6 +81,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   async enqueue(...args: Sendable<Args>): Promise<TaskHandle<Stored<Result>>> {
     const { tx, database } = this.#transaction;
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
+    noteEnqueue(this.name);
     const payload = encodeArgs(args);
     const id = this.#nextId();
     const { queue } = this;
@@ -88,6 +91,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   /** Enqueues one job for each array of arguments. Outside a transaction, it fails like `publishMany`. */
   async enqueueMany(calls: Iterable<Sendable<Args>>): Promise<TaskHandle<Stored<Result>>[]> {
+    noteEnqueue(this.name);
     const { queue } = this;
     const { tx, database } = this.#transaction;
     const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId() }));
@@ -130,6 +134,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
       group,
       events: this.#encode(calls),
       ordered: queue.options.ordered ?? false,
+      areWorkflows: this.#definition.header.startsWith(workflowPrefix),
       prepare: () => queue.create(),
       noteFailure: queue.noteFailure,
     };

@@ -6,7 +6,7 @@ import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
 import type { Open, StepCall } from "./calls.js";
 import { ChildRunner } from "./children.js";
-import { fatal, isCancelled, StepError } from "./errors.js";
+import { cleanupSkipped, fatal, isCancelled, StepError } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
@@ -133,6 +133,9 @@ export class WorkflowAttempt {
     this.#startSteps(calls.filter((call) => call.kind === "step"));
     const exclusive = calls.find((call) => call.kind !== "step");
     if (!exclusive) return this.#execution.settle(); // Quick steps end meanwhile, and so need no timer.
+    // A loop of transactions must not starve the other branches.
+    const earlier = exclusive.kind === "transaction" && (this.#storeOutcomes() ?? this.#endWait());
+    if (earlier) return earlier;
     this.#started.add(exclusive);
     return exclusive.kind === "children" ? this.#children.publish(exclusive) : this.#steps.transact(exclusive);
   }
@@ -230,9 +233,15 @@ export class WorkflowAttempt {
     return { value };
   }
 
+  #acceptCancel(error: unknown): Verdict {
+    const [abandoned] = this.#execution.open.keys();
+    if (abandoned) this.#host.onError(cleanupSkipped(abandoned));
+    return { error, record: { action: RecordAction.CANCEL } };
+  }
+
   async #die(error: unknown): Promise<Verdict> {
     const { cancelled, forgettable } = this.#execution;
-    if (cancelled && isCancelled(error)) return { error, record: { action: RecordAction.CANCEL } };
+    if (cancelled && isCancelled(error)) return this.#acceptCancel(error);
     await this.#writer.forget([...forgettable]);
     if (!(error instanceof StepError)) return { error: fatal(error) };
     this.#host.noteOrigin(error, error.step);

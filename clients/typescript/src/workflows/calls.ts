@@ -29,6 +29,7 @@ export interface ChildList extends Required<Children> {
   readonly events: Child[];
   /** Whether their queue runs one job of a key at a time. */
   readonly ordered: boolean;
+  readonly areWorkflows: boolean;
   readonly noteFailure: (error: unknown) => void;
 }
 

@@ -1,11 +1,12 @@
 import { AlmanacError } from "../core/errors.js";
 import { countFitting, jsonBytes } from "../core/stored.js";
-import { Events } from "../gen/almanac/v1/events_pb.js";
+import { EventAnswer, Events } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import { type Batch, checkDelay, childOutcome, childRef, publishBatch, readBatch } from "../steps/batch.js";
 import { withLineage } from "../steps/lineage.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { ChildrenCall, Open } from "./calls.js";
+import { childRunning } from "./errors.js";
 import type { ChildResult, Outcome } from "./history.js";
 import type { HistoryWriter } from "./writer.js";
 
@@ -85,9 +86,11 @@ export class ChildRunner {
     const { batch, unfinished } = this.#statuses.get(call) as Status;
     const events = unfinished.map((index) => childRef(batch, index));
     const policy = { kind: "write", signal: job.abort.signal } as const;
-    await job.whileHeld(({ connection }) =>
+    const { results } = await job.whileHeld(({ connection }) =>
       connection.call(Events.method.cancel, { topic: batch.topic, events }, policy),
     );
+    const handedOut = results.some(({ answer }) => answer === EventAnswer.HANDED_OUT);
+    if (handedOut && !call.list.areWorkflows) this.#warn(childRunning(call.id));
     this.#cancelled.add(call);
     await this.#check(call);
   }

@@ -50,10 +50,26 @@ export function cancelIgnored(call: string): AlmanacError {
   return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });
 }
 
-/** Returns the verdict that makes a job dead because of an error. */
+export function cleanupSkipped(call: string): AlmanacError {
+  const message = `the cancelled workflow has ended without waiting for "${call}", so the rest of that branch is skipped`;
+  return new AlmanacError("step_skipped", message, { remedy: "wait for all branches with Promise.allSettled" });
+}
+
+export function childRunning(call: string): AlmanacError {
+  const message = `a cancelled task of "${call}" may still be running while the workflow cleans up`;
+  return new AlmanacError("child_running", message, { remedy: "make the children workflows, which a parent awaits" });
+}
+
+/** Returns the verdict that makes a job dead because of an error. It prints with that error's type and frames. */
 export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cause.remedy : ""): GiveUp {
-  const { message } = summarize(cause);
-  return new GiveUp(note ? `${message}; ${note}` : message, { cause });
+  const { type, message } = cause instanceof StepError ? cause : summarize(cause);
+  const verdict = new GiveUp(note ? `${message}; ${note}` : message, { cause });
+  verdict.stack = `${type}: ${verdict.message}${framesOf(cause) ?? framesOf(verdict) ?? ""}`;
+  return verdict;
+}
+
+function framesOf(thrown: unknown): string | undefined {
+  return print(Object(thrown).stack).match(/\n {4}at .*/s)?.[0];
 }
 
 export function summarize(thrown: unknown): { type: string; message: string } {

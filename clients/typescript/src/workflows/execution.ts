@@ -4,7 +4,7 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
-import { Cancelled, cancelIgnored, mismatch } from "./errors.js";
+import { Cancelled, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, type Outcome, requiredCalls } from "./history.js";
 
 type Result = { value: unknown } | { error: unknown };
@@ -51,7 +51,6 @@ export class Execution {
     } catch (error) {
       this.result = { error };
     }
-    if (this.cleaningUp) this.forgettable.clear();
     await this.#finishTurn();
     this.notify();
   }
@@ -77,10 +76,6 @@ export class Execution {
       if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`));
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
-      if (this.cancelled && willStart && isCancellable(call)) {
-        this.#warnOnce?.(cancelIgnored(id));
-        this.#warnOnce = undefined;
-      }
     }
     const times = { at: began.at, until: began.until };
     const promise = new Promise((resolve, reject) => this.open.set(id, { ...call, ...times, id, resolve, reject }));
@@ -131,6 +126,14 @@ export class Execution {
   async #finishTurn(): Promise<void> {
     await nextTurn();
     if (this.result && !this.cleaningUp) this.end = this.result;
+    if (this.cancelled && !this.end) this.#warnIfCancelIgnored();
+  }
+
+  #warnIfCancelIgnored(): void {
+    const call = this.unstored.flatMap((began) => this.open.get(began.call) ?? []).find(isCancellable);
+    if (!call) return;
+    this.#warnOnce?.(cancelIgnored(call.id));
+    this.#warnOnce = undefined;
   }
 
   /** Resolves at the next `notify`. */
@@ -143,6 +146,8 @@ export class Execution {
   /** Shows a stored entry to the function, and lets it run after each outcome. */
   async apply(entry: Entry, signals: readonly JobStep[]): Promise<void> {
     this.#noteChildren(entry);
+    // These calls put the earlier failures into the past, where a retry could take no other path.
+    if (this.result && requiredCalls(entry).length > 0) this.forgettable.clear();
     for (const outcome of entry.outcomes ?? []) {
       this.throwIfFailed();
       if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
@@ -174,8 +179,14 @@ export class Execution {
     try {
       call.resolve(unwrap(call, outcome, signals));
     } catch (error) {
+      // The function can no longer throw this error, but a failed cleanup must make the job dead.
+      if (this.#threwCancelled && !isCancellable(call)) this.result = { error };
       call.reject(markHandled(error));
     }
+  }
+
+  get #threwCancelled(): boolean {
+    return this.result !== undefined && "error" in this.result && isCancelled(this.result.error);
   }
 
   #cancel(): void {

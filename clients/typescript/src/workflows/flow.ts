@@ -118,10 +118,11 @@ export class Flow {
     return this.#begin((now) => ({ kind: "sleep", name: checkName(name), until: after(now, duration) }));
   }
 
-  sleepUntil(name: string, time: Date): Promise<void> {
+  /** Also accepts the text that a Date becomes when a step returns it. */
+  sleepUntil(name: string, time: Date | string): Promise<void> {
     return this.#begin((now) => {
       if (time === undefined) throw invalid("sleepUntil needs a name and a Date");
-      return { kind: "sleep", name: checkName(name), until: Math.max(Number(timeField(time)), now) };
+      return { kind: "sleep", name: checkName(name), until: Math.max(Number(timeField(reviveDate(time))), now) };
     });
   }
 
@@ -227,6 +228,14 @@ export class Flow {
     if (!ordered || topic !== this.#writer.job.receipt.topic) return false;
     return events.some(({ key }) => key && Buffer.compare(encodeKey(key), this.#job.keyBytes) === 0);
   }
+}
+
+/** Rejects other text, which `Date` would interpret by guessing. */
+function reviveDate(time: Date | string): Date {
+  if (typeof time !== "string") return time;
+  const date = new Date(time);
+  if (date.toJSON() !== time) throw invalid(`"${time}" is not a Date`, "convert it with new Date(value)");
+  return date;
 }
 
 function after(now: number, duration: Duration): number {

@@ -1,5 +1,6 @@
 import { hasReason } from "../core/errors.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
+import { watchEnqueues } from "../steps/nesting.js";
 import { requireFeature, workflows } from "../transport/level.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import type { Job } from "../worker/job.js";
@@ -59,7 +60,8 @@ async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, body:
   const execution = new Execution(history, onError);
   const writer = new HistoryWriter(lease, execution, view, keyspace, history);
 
-  void execution.run(() => body(new Flow(job, writer, attempts)));
+  const flow = new Flow(job, writer, attempts);
+  void execution.run(() => watchEnqueues(() => body(flow), onError));
   try {
     await replay(writer, history, onError);
   } catch (error) {
