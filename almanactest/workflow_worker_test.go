@@ -263,18 +263,41 @@ func TestWorkflowCleansUpAfterItsCancelledChildren(t *testing.T) {
 	started := make(chan bool, 1)
 	child := client.NewWorkflow[int, int](mail, "child", client.TaskOptions{})
 	h := w.run(func(flow *client.Flow) error {
-		return errors.Join(errorOf(child.RunChildren(flow, "a", []int{0})), flow.All(w.effect("parent", nil)))
+		return errors.Join(errorOf(child.RunChildren(flow, "a", []int{0})),
+			flow.All(w.effect("parent", nil, client.NotCancellable())))
 	}, child.Handler(func(flow *client.Flow, _ int) (int, error) {
 		_, _ = client.RunStep(flow, "start", func(context.Context) (int, error) {
 			started <- true
 			return 0, nil
 		})
-		return 0, errors.Join(flow.Sleep("a", time.Hour), flow.All(w.effect("child", nil)))
+		return 0, errors.Join(flow.Sleep("a", time.Hour), flow.All(w.effect("child", nil, client.NotCancellable())))
 	}))
 	<-started
 	must(h.Cancel(w.ctx))(t)
 	wantJobError(t, errorOf(h.Result(w.ctx)), cancelled)
 	w.wantEffects("child parent")
+	w.wantWarnings()
+}
+
+func TestWorkflowWarnsIfACancelledChildTaskMayBeRunning(t *testing.T) {
+	w := startWorkflows(t)
+	started, release := make(chan bool, 1), make(chan bool)
+	defer close(release)
+	child := client.NewTask[int, int](mail, "child", client.TaskOptions{})
+	parent := w.handler(func(flow *client.Flow) error { return errorOf(child.RunChildren(flow, "a", []int{0})) })
+	blocked := child.Handler(func(context.Context, int) (int, error) {
+		started <- true
+		<-release
+		return 0, nil
+	})
+	background(t, func(ctx context.Context) error {
+		return w.c.Serve(ctx, client.ServeOptions{Concurrency: 2}, parent, blocked)
+	})
+	h := w.start()
+	<-started
+	must(h.Cancel(w.ctx))(t)
+	wantJobError(t, errorOf(h.Result(w.ctx)), cancelled)
+	w.wantWarnings(`a cancelled task of "children a" may still be running`)
 }
 
 func TestWorkflowRejectsAChildThatItWouldBlock(t *testing.T) {

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -20,8 +21,10 @@ import (
 // until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
 // last end within a minute. The outcomes count against the workflow's limit of 4 MiB.
 //
-// The only error is [ErrCancelled], for which RunChildren first cancels the children and waits for
-// them. A replay must pass the same arguments, but may do so in another order.
+// The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits for
+// those that are workflows, but a cancelled task may still be running.
+//
+// A replay must pass the same arguments, but may do so in another order.
 func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {
 	events, err := t.childEvents(flow.job.sub.c, arguments)
 	if err == nil {
@@ -30,7 +33,9 @@ func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]Child
 	if err != nil {
 		return nil, flow.attempt.Halt(steps.Unstorable(&stepError{err, name}))
 	}
-	children := &flowChildren{flow: flow, queue: t.queue, events: events, hashes: hashChildren(events)}
+	children := &flowChildren{
+		flow: flow, queue: t.queue, events: events, hashes: hashChildren(events), areWorkflows: t.workflow,
+	}
 	call := &workflow.Call{Kind: history.KindChildren, Name: name, Children: children}
 	if err := flow.await(call); err != nil {
 		return nil, err
@@ -55,10 +60,11 @@ func (f *Flow) checkChildren(q *Queue, children []NewEvent) error {
 
 // flowChildren implements workflow.Children.
 type flowChildren struct {
-	flow   *Flow
-	queue  *Queue
-	events []NewEvent
-	hashes []string
+	flow         *Flow
+	queue        *Queue
+	events       []NewEvent
+	hashes       []string
+	areWorkflows bool
 }
 
 func (c *flowChildren) Hashes() []string { return c.hashes }
@@ -109,9 +115,14 @@ func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes
 	for _, i := range indexes {
 		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i)})
 	}
-	_, err := c.flow.job.sub.c.Events.Cancel(ctx, c.queue.name, refs...)
+	changes, err := c.flow.job.sub.c.Events.Cancel(ctx, c.queue.name, refs...)
 	if retry.ClusterDown(err) { // The next check cancels them again.
 		return nil
+	}
+	handedOut := func(change EventChange) bool { return change.Answer == AnswerHandedOut }
+	if !c.areWorkflows && slices.ContainsFunc(changes, handedOut) {
+		workflowJob{c.flow.job}.Warn(fmt.Sprintf("cleans up while a cancelled task of %q may still be running; "+
+			"make the children workflows, which a parent awaits", p.Call))
 	}
 	return err
 }
