@@ -25,6 +25,7 @@ var fixedScenarios = map[string]func(*fixture){
 	"IDOutlivesAWeek":            idOutlivesAWeek,
 	"CancelCleansUpChildren":     cancelCleansUpChildren,
 	"CancelCleansUpBranch":       cancelCleansUpBranch,
+	"FailedCleanupIsRetried":     failedCleanupIsRetried,
 	"CancelAfterCrashRefunds":    cancelAfterCrashRefunds,
 	"ResultOutlivesItsChild":     resultOutlivesItsChild,
 	"RestoreKeepsChildrensKeys":  restoreKeepsChildrensKeys,
@@ -179,6 +180,19 @@ func cancelCleansUpBranch(f *fixture) {
 	f.begin(block(program.Race, sleep("deadline", day), order))
 	f.cancel()
 	f.want(cancelled, "charge", "refund", "notify")
+}
+
+// The refund fails after the function has thrown its cancel.
+func failedCleanupIsRetried(f *fixture) {
+	f.needBranches()
+	refund := failingStep("refund", 2)
+	refund.Cleanup = true
+	order := block(program.Sequence, step("charge"), block(program.Saga, receive(0, "shipped"), refund))
+	f.begin(block(program.Race, sleep("deadline", day), order))
+	f.cancel()
+	f.want(dead, "charge", "refund", "refund")
+	f.retry()
+	f.want(cancelled, "refund")
 }
 
 // The step has had its effect, so the function must see it finish before it sees the cancel.

@@ -89,9 +89,14 @@ func (r *Reference) End(text string) error {
 	} else if !isOpen {
 		return fmt.Errorf("%q has an outcome while the open calls are %q", text, r.Open())
 	}
-	if isOpen && !done {
-		call.resume(r.outcome(call.Statement))
+	if !isOpen || done {
+		return nil
 	}
+	result, err := r.outcome(call.Statement)
+	if err != nil && call.Cleanup && r.Err == ErrCancelled {
+		r.Err = err // A failed cleanup makes the job dead.
+	}
+	call.resume(result, err)
 	return nil
 }
 
