@@ -90,6 +90,7 @@ func readPlanStep(r *codec.Reader, s *timeline.PlanStep) {
 
 func applyPlan(a application, plan *timeline.Plan) (Result, error) {
 	plan.Marked = a.state.Locks > 0
+	plan.Seeded = a.state.FeatureLevel >= timeline.WorkflowLevel
 	planned, err := timeline.ApplyPlan(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, plan)
 	if err == nil && a.Effects != nil {
 		a.Effects.planned(&planned, a.state.Clock.Millis())

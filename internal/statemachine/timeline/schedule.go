@@ -3,6 +3,7 @@ package timeline
 import (
 	"bytes"
 	"encoding/binary"
+	"fmt"
 	"slices"
 	"strconv"
 
@@ -104,6 +105,21 @@ func (s *Schedule) run(runMS int64) NewEvent {
 	name := []byte(s.Name)
 	return NewEvent{OrderingKey: name, Payload: s.Payload, DueMS: runMS, Headers: append(slices.Clip(s.Headers),
 		Header{HeaderSchedule, name}, Header{HeaderRun, strconv.AppendInt(nil, runMS, 10)})}
+}
+
+// seed returns the header that gives a run the same idempotency keys if a restored cluster
+// publishes it again. The version tells clusters apart, as the revision of any other event does.
+func (s *Schedule) seed(runMS int64) Header {
+	return Header{HeaderSeed, fmt.Appendf(nil, "%d/%d/%s", uint64(s.Version), runMS, s.Name)}
+}
+
+// automaticHeaders returns the headers that a Plan has appended to those of a run's definition.
+func automaticHeaders(headers []Header) []Header {
+	n := 2 // HeaderSchedule and HeaderRun
+	if len(headers) > 0 && headers[len(headers)-1].Name == HeaderSeed {
+		n++
+	}
+	return headers[max(0, len(headers)-n):]
 }
 
 // RunWeight estimates the size of the event of one run, in bytes.

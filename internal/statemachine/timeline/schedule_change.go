@@ -184,10 +184,9 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 	if !pending || s.sameEvent(&old.Definition) {
 		return false, nil
 	}
-	// The run stays where it is, and gets the new payload and headers. Its last two headers hold
-	// the schedule's name and the scheduled time.
+	// The run stays where it is, and gets the new payload and headers.
 	ev.Revision, ev.Payload = s.Version, s.Payload
-	ev.Headers = slices.Concat(s.Headers, ev.Headers[max(0, len(ev.Headers)-2):])
+	ev.Headers = slices.Concat(s.Headers, automaticHeaders(ev.Headers))
 	e.value = appendEvent(e.value[:0], &ev)
 	e.meta.sub(e.sum(&ev, size))
 	e.meta.add(e.sum(&ev, len(e.value)))

@@ -18,6 +18,8 @@ type Plan struct {
 	Batches []PlanBatch
 	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
 	Marked bool
+	// Seeded gives each run a HeaderSeed. It depends on the range's feature level, and is not encoded.
+	Seeded bool
 }
 
 // PlanBatch holds the part of a Plan that belongs to one partition.
@@ -60,7 +62,10 @@ const maxPlanAgeMS = 10_000
 // ApplyPlan applies a Plan. The runs are exempt from the topic's quota, rate limit and maximum
 // scheduling delay. The argument `revision` is the command's timestamp. Every error is fatal.
 func ApplyPlan(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Plan) (Planned, error) {
-	a := planner{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision, locks: p.Marked}
+	a := planner{
+		editor:   editor{v: v, policy: policy, clockMS: clock.Millis()},
+		revision: revision, locks: p.Marked, seeded: p.Seeded,
+	}
 	if a.clockMS-p.ClockMS > maxPlanAgeMS {
 		return Planned{}, nil
 	}
@@ -85,6 +90,7 @@ type planner struct {
 	editor
 	revision base.Timestamp
 	locks    bool // see Plan.Marked
+	seeded   bool // see Plan.Seeded
 	result   Planned
 }
 
@@ -134,6 +140,9 @@ func (a *planner) step(step *PlanStep) error {
 // publish adds the event of a run, and returns its handle.
 func (a *planner) publish(s *Schedule, runMS int64) (base.Position, error) {
 	run := s.run(runMS)
+	if a.seeded {
+		run.Headers = append(run.Headers, s.seed(runMS))
+	}
 	ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
 	if err := a.add(dueMS(a.clockMS, &run), &ev); err != nil {
 		return base.Position{}, err

@@ -321,3 +321,39 @@ func TestCheckRecordAcceptsSchedules(t *testing.T) {
 		t.Errorf("a schedule has %d records", n)
 	}
 }
+
+func TestRepublishedRunKeepsItsSeed(t *testing.T) {
+	// publish returns the seed that a new run has after a change of the schedule's payload.
+	publish := func(s *scheduled, clockMS, runMS int64, seeded bool) string {
+		p := s.plan(clockMS, runMS)
+		p.Seeded = seeded
+		s.apply(clockMS, p)
+		s.change(clockMS, PutSchedule, "changed", ResultUpdated)
+		events, err := newPartition(testPartition).events(s.v, base.Position{}, endOf(math.MaxInt64))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer events.Close()
+		value, _ := events.value()
+		e, err := decodeEvent(events.at, value)
+		if err != nil || string(headerValue(e.Headers, HeaderSchedule)) != "s" {
+			t.Fatalf("%+v, %v", e, err)
+		}
+		return string(headerValue(e.Headers, HeaderSeed))
+	}
+	seed := publish(newScheduled(t), 500, 1000, true)
+	if late := publish(newScheduled(t), 1700, 1000, true); late != seed || seed == "" {
+		t.Errorf("the run has the seed %q on time, and %q when it is late", seed, late)
+	}
+	if publish(newScheduled(t), 500, 2000, true) == seed {
+		t.Error("two runs share a seed")
+	}
+	unrelated := &scheduled{T: t, v: newView(t), policy: keyIndexed, everyMS: 1000}
+	unrelated.change(499, PutSchedule, "a", ResultCreated)
+	if publish(unrelated, 500, 1000, true) == seed {
+		t.Error("the schedules of two clusters share a seed")
+	}
+	if got := publish(newScheduled(t), 500, 1000, false); got != "" {
+		t.Errorf("a run has the seed %q at an earlier feature level", got)
+	}
+}
