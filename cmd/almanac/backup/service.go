@@ -128,7 +128,9 @@ func (s *service) prune(ctx context.Context) error {
 	if err != nil || len(names) == 0 { // An empty location is normal until the first backup succeeds.
 		return err
 	}
-	pruned, err := s.to.Thin(ctx, s.policy, time.Now())
+	policy := s.policy
+	policy.Interval = s.interval
+	pruned, err := s.to.Thin(ctx, policy, time.Now())
 	if err != nil {
 		return err
 	}

@@ -6,12 +6,15 @@ import (
 	"time"
 )
 
-// Retention is a grandfather-father-son policy for scheduled backups. Each field is an age. Hours
-// and days are those of UTC.
+// Retention is a grandfather-father-son policy for scheduled backups. Hours and days are those of
+// UTC.
 type Retention struct {
 	All    time.Duration // up to this age, every backup is kept
 	Hourly time.Duration // up to this age, the last backup of each hour is kept
 	Daily  time.Duration // up to this age, the last backup of each day is kept; it overrides the others
+
+	// Interval is the normal time between two backups.
+	Interval time.Duration
 }
 
 // Thin deletes the scheduled backups that the policy does not keep. In all other respects it works
@@ -28,7 +31,15 @@ func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 	}
 	expired := make(map[string]bool)
 	next := make(map[string]time.Time) // the time of the following scheduled backup, by cluster ID
+	// A longer gap is an outage or a jump of the cluster's time, and does not count as age. Thinning
+	// itself leaves gaps of up to two days.
+	maxGap := r.Interval + min(48*time.Hour, r.Daily)
+	later := now
 	for _, e := range slices.Backward(entries) {
+		if gap := later.Sub(e.Manifest.Time()); gap > maxGap {
+			now = now.Add(-gap)
+		}
+		later = e.Manifest.Time()
 		if m := e.Manifest; m.Scheduled {
 			expired[e.Name] = !r.keeps(m, next[m.Cluster], now)
 			next[m.Cluster] = m.Time()

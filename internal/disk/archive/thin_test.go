@@ -40,8 +40,33 @@ func TestRetentionKeepsEachTier(t *testing.T) {
 	}
 }
 
+func TestRetentionDoesNotCountLongGaps(t *testing.T) {
+	at := time.Date(2027, 3, 1, 12, 0, 0, 0, time.UTC)
+	var entries []Entry
+	backUpAfter := func(gap time.Duration) {
+		at = at.Add(gap)
+		entries = append(entries, Entry{Name: Name(at, 0), Manifest: new(scheduledAt(at))})
+		expired := usualRetention.expired(entries, at)
+		entries = slices.DeleteFunc(entries, func(e Entry) bool { return expired[e.Name] })
+	}
+	for i, gap := range []time.Duration{0, day, day, time.Minute, 50 * day, time.Minute, 29 * day} {
+		backUpAfter(gap)
+		if len(entries) != i+1 {
+			t.Fatalf("%d of %d backups remain after a gap of %v", len(entries), i+1, gap)
+		}
+	}
+	for range 31 {
+		backUpAfter(day)
+	}
+	if age := at.Sub(entries[0].Manifest.Time()); age != 30*day {
+		t.Errorf("a month after the gaps, the oldest backup has the age %v", age)
+	}
+}
+
 func TestThinKeepsSafeguards(t *testing.T) {
 	now := time.Now()
+	policy := usualRetention
+	policy.Interval = 40 * day
 	for name, test := range map[string]struct {
 		change  func(old, later *Manifest)
 		corrupt bool
@@ -65,11 +90,11 @@ func TestThinKeepsSafeguards(t *testing.T) {
 			if test.corrupt {
 				must(t, os.Truncate(filepath.Join(path, chunk.path()), 3))
 			}
-			done, err := a.Thin(t.Context(), usualRetention, now.Add(6*day))
+			done, err := a.Thin(t.Context(), policy, now.Add(6*day))
 			if err != nil || len(done.Backups) != test.deleted || done.Bytes != 0 {
 				t.Errorf("within the grace period: %+v, %v", done, err)
 			}
-			_, err = a.Thin(t.Context(), usualRetention, now.Add(8*day))
+			_, err = a.Thin(t.Context(), policy, now.Add(8*day))
 			if left := chunkFiles(t, path); err != nil || len(left) != 2-test.deleted {
 				t.Errorf("after the grace period: %q, %v", left, err)
 			}
