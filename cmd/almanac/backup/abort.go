@@ -48,7 +48,7 @@ func abortRestores(ctx context.Context, a *cli.App, c *client.Client, confirmed 
 		list = append(list, (&cli.Record{}).Str("kind", kind).Str("discarded", o.GetKeyspace()+o.GetTopic()))
 	}
 	if awaited {
-		fmt.Fprintln(a.Err, "the cluster no longer waits for a restore, and now serves applications")
+		fmt.Fprintln(a.Err, waitEnded)
 	} else if len(list) == 0 {
 		fmt.Fprintln(a.Err, "there is no unfinished restore")
 	}

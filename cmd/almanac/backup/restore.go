@@ -154,6 +154,9 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 		if len(r.keyspaces)+len(r.topics) == 0 {
 			w.warnOmitted()
 		}
+		if err := w.confirmIncomplete(r.yes || r.dry); err != nil {
+			return err
+		}
 		if err := w.confirmAdvance(r.yes || r.dry); err != nil {
 			return err
 		}
@@ -164,9 +167,10 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 			err := w.run(ctx)
 			w.meter.Clear()
 			if err != nil {
-				return cli.Partial(err,
-					"to continue the restore, run the command again with --resume, and select the same backup with "+
-						"--backup "+m.Name+"; to abandon it, run `almanac restore --abort`")
+				return cli.Partial(err, w.failureRemedy())
+			}
+			if w.awaited {
+				a.Note(waitEnded + "; to start their work, run `almanac group resume --all`")
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {
@@ -177,6 +181,17 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 		}
 		return w.showPausedGroups(ctx)
 	})
+}
+
+// failureRemedy tells the user how to proceed after the restore has failed partway.
+func (w *restoreRun) failureRemedy() string {
+	resume := "to continue the restore, run the command again with --resume, and select the same backup with " +
+		"--backup " + w.backup.Name
+	if !w.awaited {
+		return resume + "; to abandon it, run `almanac restore --abort`"
+	}
+	return resume + "; or restore another backup, and only then discard the leftovers with " +
+		"`almanac restore --abort`, because that command opens the cluster to applications"
 }
 
 // target is a keyspace or topic to restore. It also refers to the backup's ranges for that keyspace

@@ -282,9 +282,6 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 	if len(list) == 0 {
 		return nil
 	}
-	if w.awaited {
-		w.app.Note("the cluster now serves applications; to start their work, run `almanac group resume --all`")
-	}
 	return w.app.List(list)
 }
 

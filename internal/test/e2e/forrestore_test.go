@@ -94,3 +94,20 @@ func TestRestoreFencesDeliveriesOfLostCluster(t *testing.T) {
 	used.mustRun("topic", "create", "t")
 	used.wantFailure("an application has used it before the restore", "restore", dir)
 }
+
+func TestForRestoreConfirmsIncompleteRestore(t *testing.T) {
+	t.Parallel()
+	lost, dir := start(t, 1), t.TempDir()
+	lost.mustRun("topic", "create", "t", "--partitions", "1")
+	lost.mustRun("user", "add", "ann", "view")
+	lost.mustRun("backup", "create", dir)
+
+	c := startForRestore(t)
+	c.wantFailure("add --users", "restore", dir)
+	c.wantFailure("omit --keyspace and --topic", "restore", dir, "--users", "--topic", "t")
+	c.mustRun("restore", dir, "--dry-run")
+	c.wantFailure("waits for a restore", "cluster", "status", "--check")
+	if a := c.cli("restore", dir, "--topic", "t", "--yes"); a.code != 0 || !strings.Contains(a.err, "no longer waits") {
+		t.Errorf("the confirmed restore exited with %d:\n%s", a.code, a.err)
+	}
+}
