@@ -143,6 +143,8 @@ type Status struct {
 	Latest  base.Timestamp // see Oracle.Latest
 	Clocks  []VoterClock   // sorted by node ID
 	Counted Counters
+	// Disputed is set if no majority of the sampled clocks agrees with the median, which may then be wrong.
+	Disputed bool
 
 	at          clock.Mono
 	sampleDelay time.Duration
@@ -163,6 +165,7 @@ func (o *Oracle) Status(now clock.Mono) Status {
 		_, corrected := o.time.elapsed(o.now)
 		s.TimeMS, s.Ahead = o.time.ms(o.now), o.time.offset-corrected
 		s.at, s.sampleDelay = o.now, o.round.maxDelay
+		s.Disputed = o.medianDisputed()
 	}
 	if o.ready {
 		s.Bound = o.bound
@@ -174,4 +177,18 @@ func (o *Oracle) Status(now clock.Mono) Status {
 		})
 	}
 	return s
+}
+
+func (o *Oracle) medianDisputed() bool {
+	var agree, disagree int
+	for _, c := range o.round.clocks {
+		switch {
+		case !c.known:
+		case c.ahead.Abs() > o.maxOffset()+o.round.maxDelay:
+			disagree++
+		default:
+			agree++
+		}
+	}
+	return disagree > 0 && disagree >= agree
 }

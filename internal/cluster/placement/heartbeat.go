@@ -67,7 +67,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	}
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
 		reply.Level = v.Level
-		if v.Level >= command.MedianClockLevel && v.Oracle != nil && v.Oracle.TimeMS != 0 {
+		if v.Level >= command.MedianClockLevel && v.Oracle != nil && v.Oracle.TimeMS != 0 && !v.Oracle.Disputed {
 			earliest, latest := v.Oracle.MedianClock(t.opts.Store.Clock().Mono())
 			reply.Clock = &wire.MedianClock{EarliestMS: earliest, LatestMS: latest}
 		}

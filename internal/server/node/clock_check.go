@@ -2,8 +2,10 @@ package node
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
@@ -53,11 +55,29 @@ func (m *member) clockProblems() (list []string) {
 			"the clock of node %d is %v %s the other clocks; check its time synchronization",
 			m.store.Node(), offset.Abs().Round(10*time.Millisecond), direction))
 	}
-	if v := m.store.Replica(base.SystemRange); v != nil && v.Oracle != nil && v.Oracle.Ahead > maxOracleLead {
+	switch v := m.store.Replica(base.SystemRange); {
+	case v == nil || v.Oracle == nil:
+	case v.Oracle.Disputed:
+		list = append(list, disputeText(v.Oracle.Clocks))
+	case v.Oracle.Ahead > maxOracleLead:
 		list = append(list, fmt.Sprintf(
 			"the cluster's time is %v ahead of its clocks, so events that are scheduled for a certain time fall "+
 				"due early; correct the clocks if they are behind, and otherwise stop all nodes for that long",
 			v.Oracle.Ahead.Round(time.Second)))
 	}
 	return list
+}
+
+// disputeText names all sampled clocks, because any of them may be the wrong one.
+func disputeText(clocks []oracle.VoterClock) string {
+	var nodes []string
+	var earliest, latest time.Duration
+	for _, c := range clocks {
+		if c.Known {
+			nodes = append(nodes, fmt.Sprintf("node %d", c.Node))
+			earliest, latest = min(earliest, c.Ahead), max(latest, c.Ahead)
+		}
+	}
+	return fmt.Sprintf("the clocks of %s disagree by %v; check the time synchronization of each",
+		strings.Join(nodes, " and "), (latest - earliest).Round(10*time.Millisecond))
 }

@@ -47,6 +47,22 @@ func TestStatusNamesNodeWithWrongClock(t *testing.T) {
 	awaitProblems(t, nodes[0], "^$")
 }
 
+func TestStatusBlamesNoClockWithoutMajority(t *testing.T) {
+	t.Parallel()
+	nodes := startAll(t, joined(t, 3))
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
+		t.Fatal(err)
+	}
+	members(t, nodes)
+	stop(nodes[2])
+	skewClock(nodes[1], -90*time.Minute)
+	awaitProblems(t, nodes[0], `the clocks of node 1 and node 2 disagree by 1h`)
+	status, err := connect(t, nodes[0]).Cluster.Status(t.Context())
+	if problems := strings.Join(status.GetProblems(), "\n"); err != nil || strings.Contains(problems, "ahead of") {
+		t.Errorf("the problems are %q: %v", problems, err)
+	}
+}
+
 func TestStatusReportsClusterAheadOfItsClocks(t *testing.T) {
 	t.Parallel()
 	const ahead = `^the cluster's time is 1h\S+ ahead of its clocks.*$`
