@@ -216,12 +216,15 @@ groups:
           description: Replace its certificate files, which the node reloads without a restart.
       - alert: AlmanacBackupOverdue
         # A backup may be late by one interval, within the bounds of a minute and two hours.
-        # An unknown interval counts as a day.
+        # An unknown interval counts as a day. The timestamp is in the cluster's time, which can be ahead.
         expr: >-
           0 < max by (job) (almanac_backup_last_success_timestamp_seconds) < time() - (
             max by (job) (almanac_backup_interval_seconds + clamp(almanac_backup_interval_seconds, 60, 2 * 3600)
               and almanac_backup_interval_seconds > 0)
             or group by (job) (almanac_backup_last_success_timestamp_seconds) * 26 * 3600
+          ) + (
+            max by (job) (almanac_oracle_ahead_seconds)
+            or group by (job) (almanac_backup_last_success_timestamp_seconds) * 0
           )
         for: 10m
         labels:

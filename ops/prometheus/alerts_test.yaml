@@ -110,6 +110,19 @@ tests:
           - {labels: '{alertname="AlmanacBackupOverdue",job="1h"}', value: 1}
           - {labels: '{alertname="AlmanacBackupOverdue",job="1d"}', value: 1}
           - {labels: '{alertname="AlmanacBackupOverdue",job="manual"}', value: 1}
+  - name: the backup alert measures the age in the cluster's time
+    interval: 1m
+    input_series:
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="ahead",instance="a"}', values: 86460x30}
+      - {series: 'almanac_backup_interval_seconds{job="ahead",instance="a"}', values: 300x30}
+      - {series: 'almanac_oracle_ahead_seconds{job="ahead",instance="a"}', values: 86400x30}
+    promql_expr_test:
+      - expr: ALERTS{alertname="AlmanacBackupOverdue"}
+        eval_time: 11m
+      - expr: count by (job) (ALERTS{alertname="AlmanacBackupOverdue",alertstate="firing"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{job="ahead"}', value: 1}
   - name: alerts name each node with a wrong clock, and a cluster that is ahead
     interval: 1m
     input_series:

@@ -55,6 +55,9 @@ func newStatusCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				if note := clockNote(s, time.Now()); note != "" {
+					a.Note(note)
+				}
 				if err := a.Details(statusRecord(s)); err != nil || !check || len(s.GetProblems()) == 0 {
 					return err
 				}
@@ -86,7 +89,7 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	case ms == 0:
 		r.Num("last_backup_ms", 0).As("last backup", "none")
 	default:
-		r.Num("last_backup_ms", ms).As("last backup", lastBackupText(ms, time.Now()))
+		r.Num("last_backup_ms", ms).As("last backup", lastBackupText(ms, clusterTime(s, time.Now())))
 	}
 	addUpgrade(r, s.GetUpgrade())
 	n := s.GetNode()
