@@ -3,6 +3,7 @@ package main
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -55,4 +56,47 @@ func TestCancellingWorkflowSurvivesARestoreAndWakesWithTheClock(t *testing.T) {
 	if r := loaded.Records[0]; r.NowMs < untilMS || !r.Cancelling || len(r.Signals) != 2 {
 		t.Errorf("after %d, the record is %v", untilMS, r)
 	}
+}
+
+// No worker writes to either topic, so only the runs themselves can raise its feature level.
+func TestCronRunsKeepTheirKeysAfterARestore(t *testing.T) {
+	s := newShell(t)
+	start := time.Date(2030, time.January, 1, 0, 0, 1, 0, time.UTC)
+	node := almanactest.StartAt(t, start)
+	s.node = func() *almanactest.Server { return node }
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "g")
+	s.ok("schedule", "put", "t", "hourly", "--every", "1h", "--catch-up", "all")
+	dir := t.TempDir()
+	s.ok("backup", "create", dir, "--no-throttle")
+	end := node.Advance(3 * time.Hour)
+	want := keysOfDueJobs(t, node)
+
+	node = almanactest.StartAt(t, end)
+	s.ok("restore", dir, "--topic", "t", "--no-throttle")
+	node.Advance(time.Minute)
+	if got := keysOfDueJobs(t, node); len(got) != 3 || !slices.Equal(got, want) {
+		t.Errorf("the restored runs have the keys %q, want the three keys %q", got, want)
+	}
+}
+
+func keysOfDueJobs(t *testing.T, node *almanactest.Server) (keys []string) {
+	t.Helper()
+	conn := node.Client().Conn()
+	ready := &almanacv1.JobSelector{States: []almanacv1.JobState{almanacv1.JobState_JOB_STATE_READY}}
+	list, err := almanacv1.NewJobsClient(conn).List(t.Context(),
+		&almanacv1.JobsListRequest{Topic: "t", Group: "g", Selector: ready})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, job := range list.Jobs {
+		events := []*almanacv1.EventRef{{Handle: job.Event.Position}}
+		loaded, err := almanacv1.NewRecordsClient(conn).Load(t.Context(),
+			&almanacv1.RecordsLoadRequest{Topic: "t", Group: "g", Events: events})
+		if err != nil {
+			t.Fatal(err)
+		}
+		keys = append(keys, loaded.Records[0].Key)
+	}
+	return keys
 }

@@ -175,6 +175,7 @@ var kinds = [...]kind{
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,
+		changedAt: levels{timeline.WorkflowLevel},
 	}, encodePlan, decodePlan, applyPlan),
 	// Commands on key leases bypass admission control, so that an overload cannot make leases
 	// expire.
