@@ -26,7 +26,8 @@ func (a *Archive) Thin(ctx context.Context, policy Retention, now time.Time) (Pr
 func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 	// Backups age only while new ones arrive. Neither the loss of the cluster nor a jump of this
 	// machine's clock then deletes the backups that an operator is about to need.
-	if newest := entries[len(entries)-1].Manifest.Time(); newest.Before(now) {
+	newest := entries[len(entries)-1].Manifest.Time()
+	if newest.Before(now) {
 		now = newest
 	}
 	expired := make(map[string]bool)
@@ -34,14 +35,18 @@ func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 	// A longer gap is an outage or a jump of the cluster's time, and does not count as age. Thinning
 	// itself leaves gaps of up to two days.
 	maxGap := r.Interval + min(48*time.Hour, r.Daily)
-	later := now
+	var gaps time.Duration
+	later := newest
 	for _, e := range slices.Backward(entries) {
-		if gap := later.Sub(e.Manifest.Time()); gap > maxGap {
-			now = now.Add(-gap)
+		m := e.Manifest
+		if gap := later.Sub(m.Time()); gap > maxGap {
+			gaps += gap
 		}
-		later = e.Manifest.Time()
-		if m := e.Manifest; m.Scheduled {
-			expired[e.Name] = !r.keeps(m, next[m.Cluster], now)
+		later = m.Time()
+		if m.Scheduled {
+			// A backup must be old by this machine's clock, and by the cluster's, which may be ahead.
+			age := min(now.Sub(m.Made), newest.Sub(m.Time())) - gaps
+			expired[e.Name] = !r.keeps(m, age, next[m.Cluster])
 			next[m.Cluster] = m.Time()
 		}
 	}
@@ -49,14 +54,14 @@ func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 }
 
 // keeps reports whether the policy keeps a backup whose successor was taken at the time `next`.
-func (r Retention) keeps(m *Manifest, next, now time.Time) bool {
+func (r Retention) keeps(m *Manifest, age time.Duration, next time.Time) bool {
 	lastOf := func(period time.Duration) bool { return !m.Time().Truncate(period).Equal(next.Truncate(period)) }
 	switch {
-	case m.olderThan(now.Add(-r.Daily)):
+	case age > r.Daily:
 		return false
-	case !m.olderThan(now.Add(-r.All)):
+	case age <= r.All:
 		return true
-	case !m.olderThan(now.Add(-r.Hourly)):
+	case age <= r.Hourly:
 		return lastOf(time.Hour)
 	default:
 		return lastOf(24 * time.Hour)

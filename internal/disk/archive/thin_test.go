@@ -63,6 +63,21 @@ func TestRetentionDoesNotCountLongGaps(t *testing.T) {
 	}
 }
 
+func TestRetentionThinsClusterThatIsAhead(t *testing.T) {
+	now := time.Date(2027, 3, 1, 12, 30, 0, 0, time.UTC)
+	var entries []Entry
+	for _, age := range []time.Duration{185 * time.Minute, 180 * time.Minute, 5 * time.Minute, 0} {
+		m := scheduledAt(now.Add(365*day - age))
+		m.Made = now.Add(-age)
+		entries = append(entries, Entry{Name: age.String(), Manifest: &m})
+	}
+	for name, expired := range usualRetention.expired(entries, now) {
+		if expired != (name == entries[0].Name) {
+			t.Errorf("the backup with the age %s has expired: %v", name, expired)
+		}
+	}
+}
+
 func TestThinKeepsSafeguards(t *testing.T) {
 	now := time.Now()
 	policy := usualRetention
