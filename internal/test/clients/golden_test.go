@@ -6,6 +6,7 @@ import (
 	"flag"
 	"os"
 	"path/filepath"
+	"regexp"
 	"testing"
 	"time"
 
@@ -20,6 +21,9 @@ var recordRelease = flag.String("record", "", "write golden histories, and name 
 var goldenTime = time.Date(2030, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 const goldenDir = "testdata/histories"
+
+// stackTrace matches the later lines of an error in JSON, which have the recording machine's paths.
+var stackTrace = regexp.MustCompile(`\\n(\\.|[^"\\])*`)
 
 // golden is a job that waits for the signal "finish", and then runs the step "last".
 type golden struct {
@@ -76,7 +80,7 @@ func (f *fixture) recordGolden() golden {
 	f.cancel()
 	f.want(snoozed, "clean")
 	for _, entry := range f.rest().Steps {
-		g.Entries = append(g.Entries, entry.Value)
+		g.Entries = append(g.Entries, stackTrace.ReplaceAll(entry.Value, nil))
 	}
 	g.Result = f.finishGolden()
 	return g
