@@ -14,6 +14,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
+// Every release that has these enum fields rejects the values that it does not know.
+var rejectsUnknownValues = map[protoreflect.FullName]bool{
+	"almanac.v1.JobsListRequest.state": true,
+	"almanac.v1.JobSelector.states":    true,
+	"almanac.v1.RecordWrite.action":    true,
+}
+
 // A node of the last release accepts a request with a field that it does not know, and ignores the
 // field. Clients prevent that for the fields that have the option `level`.
 func TestNewRequestFieldsHaveALevel(t *testing.T) {
@@ -50,8 +57,8 @@ func TestNewRequestFieldsHaveALevel(t *testing.T) {
 				continue
 			}
 			check(f.Message())
-			if f.FullName() == "almanac.v1.JobsListRequest.state" {
-				continue // Every release rejects all states but the first three in this field.
+			if rejectsUnknownValues[f.FullName()] {
+				continue
 			}
 			for j := 0; f.Enum() != nil && j < f.Enum().Values().Len(); j++ {
 				if value := f.Enum().Values().Get(j); !isReleased(value) {
