@@ -483,8 +483,8 @@ type JobsListRequest struct {
 	// The jobs to list, instead of `state` and `error`. With a selector, a page ends after about a
 	// second, so it can be empty although it has a token.
 	Selector *JobSelector `protobuf:"bytes,8,opt,name=selector,proto3" json:"selector,omitempty"`
-	// Sort the jobs of all partitions by their time of death, the newest first. Only dead jobs may
-	// be selected.
+	// Sort the jobs of all partitions by the time of their end, the newest first. Only dead jobs, or
+	// only succeeded ones, may be selected.
 	NewestFirst   bool `protobuf:"varint,9,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -288,8 +288,8 @@ export type JobsListRequest = Message<"almanac.v1.JobsListRequest"> & {
   selector?: JobSelector | undefined;
 
   /**
-   * Sort the jobs of all partitions by their time of death, the newest first. Only dead jobs may
-   * be selected.
+   * Sort the jobs of all partitions by the time of their end, the newest first. Only dead jobs, or
+   * only succeeded ones, may be selected.
    *
    * @generated from field: bool newest_first = 9;
    */
