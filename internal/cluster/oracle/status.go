@@ -143,7 +143,7 @@ type Status struct {
 	Latest  base.Timestamp // see Oracle.Latest
 	Clocks  []VoterClock   // sorted by node ID
 	Counted Counters
-	// Disputed is set if no majority of the sampled clocks agrees with the median, which may then be wrong.
+	// Disputed is set if no majority of the sampled clocks agrees with the median.
 	Disputed bool
 
 	at          clock.Mono

@@ -32,8 +32,8 @@ func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 	}
 	expired := make(map[string]bool)
 	next := make(map[string]time.Time) // the time of the following scheduled backup, by cluster ID
-	// A longer gap is an outage or a jump of the cluster's time, and does not count as age. Thinning
-	// itself leaves gaps of up to two days.
+	// A longer gap is an outage or a jump of the cluster's time, and does not count as age.
+	// Thinning itself leaves gaps of up to two days.
 	maxGap := r.Interval + min(48*time.Hour, r.Daily)
 	var gaps time.Duration
 	later := newest
@@ -44,7 +44,7 @@ func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
 		}
 		later = m.Time()
 		if m.Scheduled {
-			// A backup must be old by this machine's clock, and by the cluster's, which may be ahead.
+			// A backup must be old by both clocks, and the cluster's may be far ahead.
 			age := min(now.Sub(m.Made), newest.Sub(m.Time())) - gaps
 			expired[e.Name] = !r.keeps(m, age, next[m.Cluster])
 			next[m.Cluster] = m.Time()

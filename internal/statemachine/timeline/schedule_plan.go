@@ -18,7 +18,7 @@ type Plan struct {
 	Batches []PlanBatch
 	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
 	Marked bool
-	// Seeded gives each run a HeaderSeed. It depends on the range's feature level, and is not encoded.
+	// Seeded gives each run a HeaderSeed. It depends on the feature level, and is not encoded.
 	Seeded bool
 }
 
