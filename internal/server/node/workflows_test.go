@@ -172,8 +172,10 @@ func TestWorkflowsAreCancelledInBulkAndByForce(t *testing.T) {
 		}
 	}
 	cancel(false, "1 changed, 3 cancelling: true true true")
-	if p.receive(20_000) == nil || p.receive(20_000) == nil {
-		t.Fatal("the cancel has not ended the backoff")
+	for range 2 { // the jobs "backoff" and "ready"
+		if p.receive(20_000) == nil {
+			t.Fatal("the cancel has not ended the backoff")
+		}
 	}
 
 	body := `{"topic": "t", "events": [{"messageId": "running", "orderingKey": "aw=="}], "force": true}`
