@@ -95,6 +95,8 @@ def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, top
     async def main():
         async with AsyncAlmanac(proxy.endpoint) as client:
             client.start_worker(topic, "g", lambda job: job.attempt, results=True)
+            # That worker must have created its group before the suspect blocks the event loop.
+            await asyncio.to_thread(until, lambda: proxy.bodies("ReceiveAny"))
             client.start_worker(suspects, "g", block, concurrency=2, results=True)
             ref = next(almanac.list_events(suspects, state="due")).ref
             await client.result(suspects, "g", ref, timeout=TIMEOUT)
