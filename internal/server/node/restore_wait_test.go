@@ -75,7 +75,7 @@ func TestRestoreWaitRejectsApplicationsOnEveryAPI(t *testing.T) {
 	wantPostUnavailable(t, n.HTTPAddress(), almanacv1.Access_Login_FullMethodName, `{"user":"shop","password":"x"}`)
 
 	ctx := poll.Context(t, 20*time.Second)
-	c, err := client.Open(ctx, client.Options{Endpoints: []string{n.Address()}, RetryFor: time.Millisecond})
+	c, err := client.Open(ctx, client.Options{Endpoints: []string{n.Address()}, RetryFor: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
