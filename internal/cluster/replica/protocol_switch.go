@@ -183,8 +183,8 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 }
 
 // hardState returns the hard state with which the new replication protocol starts. Its term is the
-// new epoch number minus one. This never lowers the term, because all terms of the old protocol are
-// below the new epoch number.
+// new epoch number minus one. That is at least the term of every applied entry. It can be below the
+// term of an election that the old protocol has held after the seal.
 func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }

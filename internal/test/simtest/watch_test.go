@@ -99,6 +99,9 @@ func (o *watcher) replica(n *node, v *replica.Visible) {
 	if was := p.visible; was != nil && v.Old < was.Old && v.Descriptor == was.Descriptor {
 		o.w.count.Collected++
 	}
+	if was := p.visible; was != nil && was.Descriptor.Protocol != v.Descriptor.Protocol {
+		p.term = was.Applied.Term // Elections after the seal do not bind the next protocol (C7).
+	}
 	p.visible = v
 	if v.IsLeader {
 		o.leader(n, r, v.Term)
