@@ -48,7 +48,7 @@ func (c *changer) next() {
 	c.busy = true
 	w.expectChange(e)
 	if w.chance(0.5) {
-		w.cancelEvent(c.leader, e, ref, func(error) { c.over() })
+		w.cancelEvent(c.leader, e, ref, func(bool, error) { c.over() })
 	} else {
 		c.move(e, ref)
 	}
@@ -66,8 +66,9 @@ func (c *changer) over() {
 	c.w.after(c.w.eventPace()*c.w.between(5*time.Millisecond, 200*time.Millisecond), c.next)
 }
 
-// cancelEvent cancels an event, and records the outcome.
-func (w *World) cancelEvent(l leaders, e knownEvent, ref timeline.Ref, done func(error)) {
+// cancelEvent cancels an event, and records the outcome. If `cleansUp` is set, the event is a
+// workflow that is not cancelled yet.
+func (w *World) cancelEvent(l leaders, e knownEvent, ref timeline.Ref, done func(cleansUp bool, err error)) {
 	id := partition(e.partition)
 	body := &timeline.Cancel{Partition: id, Events: []timeline.Ref{ref}}
 	w.load.events.cancelling[e.id]++
@@ -75,7 +76,7 @@ func (w *World) cancelEvent(l leaders, e knownEvent, ref timeline.Ref, done func
 		func(res *command.Result, err error) {
 			w.load.events.cancelling[e.id]--
 			w.cancelled(e, ref, res, err)
-			done(err)
+			done(err == nil && res.Changes[0].Result == timeline.ResultCancelling, err)
 		})
 }
 

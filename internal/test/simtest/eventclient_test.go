@@ -30,6 +30,8 @@ type eventBook struct {
 	// although no client knows it.
 	cancelling map[string]int
 	nextID     int
+	// waived has the cancelled events. A workflow can be cancelled before its publisher has an answer.
+	waived map[string]bool
 
 	started bool // every group exists in every partition
 	known   []knownEvent
@@ -57,6 +59,7 @@ func (b *eventBook) init(l *load) {
 	b.dead, b.answered = make(map[eventFor]int), make(map[eventFor]bool)
 	b.moved, b.handles = make(map[string]base.Position), make(map[string]base.Position)
 	b.moves, b.cancelling = make(map[string]*moveHistory), make(map[string]int)
+	b.waived = make(map[string]bool)
 	b.order = orderBook{w: l.w, lines: make(map[string][]*inLine)}
 }
 
@@ -73,7 +76,7 @@ func (b *eventBook) lately(p base.Partition) *knownEvent {
 
 // published records an acknowledged publish. Every group must get the event.
 func (b *eventBook) published(id string) {
-	if b.l.guards.skipped(id) {
+	if b.l.guards.skipped(id) || b.waived[id] {
 		return
 	}
 	for _, g := range groups {
@@ -85,6 +88,7 @@ func (b *eventBook) published(id string) {
 
 // cancelled records that groups need not get the event any more.
 func (b *eventBook) cancelled(id string) {
+	b.waived[id] = true
 	for _, g := range groups {
 		delete(b.owed, eventFor{id, g})
 	}

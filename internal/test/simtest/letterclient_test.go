@@ -72,8 +72,8 @@ func (c *letterClient) cancel(k eventFor, e knownEvent) {
 	}
 	w.load.events.order.changes(e)
 	w.load.restless.changes(e.id)
-	w.cancelEvent(c.leader, e, ref, func(err error) {
-		if err != nil {
+	w.cancelEvent(c.leader, e, ref, func(cleansUp bool, err error) {
+		if cleansUp || err != nil {
 			w.after(w.backoff(), func() { c.cancel(k, e) })
 			return
 		}

@@ -83,7 +83,7 @@ func (a *workflowAttempt) cancelChat() {
 	w, event := a.w, &a.delivery.Event
 	e := knownEvent{id: event.MessageID, partition: a.delivery.Partition.Partition, handle: event.Handle}
 	w.expectChange(e)
-	w.cancelEvent(a.leader, e, timeline.Ref{Position: event.Position}, func(err error) {
+	w.cancelEvent(a.leader, e, timeline.Ref{Position: event.Position}, func(_ bool, err error) {
 		if err != nil {
 			w.after(w.backoff(), a.cancelChat)
 		}
