@@ -38,6 +38,13 @@ func (c *comparison) compare(job randomJob, id string) {
 	if job.cancelAfter > 0 && record.Status == cancelled && len(entries)+len(c.log.below(job.Path)) == 0 {
 		return // The job was cancelled before it started.
 	}
+	if job.cancelAfter > 0 && record.Status == cancelled {
+		// A cancel that arrives just after the job's death replaces that status.
+		if letter := c.deadLetter(id); letter != nil {
+			record.Status = dead
+			record.Error = letter.Error
+		}
+	}
 	err := c.compareHistory(job, record, entries)
 	// A revived job can end without another entry.
 	if err != nil && c.compareHistory(job, record, append(entries, new(history.Entry))) != nil {

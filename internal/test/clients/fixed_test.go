@@ -29,6 +29,7 @@ var fixedScenarios = map[string]func(*fixture){
 	"CancelAfterCrashRefunds":    cancelAfterCrashRefunds,
 	"ResultOutlivesItsChild":     resultOutlivesItsChild,
 	"RestoreKeepsChildrensKeys":  restoreKeepsChildrensKeys,
+	"CancelKeepsDeadLetter":      cancelKeepsDeadLetter,
 	"GoldenHistoriesFinish":      goldenHistoriesFinish,
 }
 
@@ -63,6 +64,16 @@ func catchCompensates(f *fixture) {
 	// The step would now succeed, and ship an order that was refunded.
 	f.retry()
 	f.want(dead)
+}
+
+func cancelKeepsDeadLetter(f *fixture) {
+	f.begin(failingStep("refund", 2))
+	f.want(dead, "refund", "refund")
+	f.cancel()
+	f.want(cancelled)
+	if letter := f.deadLetter(f.job.Path); !strings.Contains(letter.GetError(), "refund failed") {
+		f.t.Errorf("the dead letter is %v", letter)
+	}
 }
 
 func retryRunsUncaughtFailure(f *fixture) {

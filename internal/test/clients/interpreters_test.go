@@ -116,6 +116,18 @@ func (q *queue) record(id string) *almanacv1.JobRecord {
 	return record
 }
 
+// deadLetter returns the dead letter of a job, or nil.
+func (q *queue) deadLetter(id string) *almanacv1.DeadLetter {
+	all := &almanacv1.DeadLetterSelection{Topic: q.Name, Group: group}
+	for letter, err := range q.client.DeadLetters.List(q.context(), all, 0) {
+		q.must(err)
+		if letter.Event.MessageId == id {
+			return letter
+		}
+	}
+	return nil
+}
+
 func hasEnded(record *almanacv1.JobRecord) bool { return record.Status >= succeeded }
 
 // awaitRecord waits until the record of a job meets a condition.
