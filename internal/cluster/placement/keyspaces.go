@@ -18,7 +18,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	if err := req.Check(); err != nil {
 		return err
 	}
-	all := &t.view.Catalogue.Keyspaces
+	all := t.view.Catalogue.Keyspaces
 	if known := all.Get(catalogue.KeyspaceKey(req.Name)); known != nil {
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Keyspace: known.ID}) {
 			return errBeingDeleted("keyspace", req.Name)

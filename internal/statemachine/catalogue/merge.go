@@ -51,7 +51,7 @@ func (m *Memory) MergeOf(id base.RangeID) *Merge {
 	if m.Merges.Len() == 0 {
 		return nil
 	}
-	for x := range m.Merges.In(m.Merges.span) {
+	for x := range m.Merges.In(tableSpan(tableMerge)) {
 		if x.Left == id || x.Right == id {
 			return x
 		}
