@@ -11,12 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
-// TimeParser is the signature of ParseWhen, ParsePast and ParseDue.
+// TimeParser is the signature of ParseWhen, ParseBound, ParsePast and ParseDue.
 type TimeParser func(s string, now time.Time, zone *time.Location) (time.Time, error)
 
 // ParseWhen is timetext.ParseWhen with usage errors.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return withUsage(timetext.ParseWhen, s, now, zone)
+}
+
+// ParseBound is timetext.ParseBound with usage errors.
+func ParseBound(s string, now time.Time, zone *time.Location) (time.Time, error) {
+	return withUsage(timetext.ParseBound, s, now, zone)
 }
 
 // ParsePast is timetext.ParsePast with usage errors.
@@ -43,13 +48,8 @@ func withUsage(parse TimeParser, s string, now time.Time, zone *time.Location) (
 	return t, nil
 }
 
-// ParseEarlier is like ParsePast, but uses the local time zone. Unlike ParsePast, it accepts a time
-// of day that has already passed today.
-func ParseEarlier(s string) (time.Time, error) {
-	zone := LocalZone()
-	y, m, d := time.Now().In(zone).Date()
-	return ParsePast(s, time.Date(y, m, d, 0, 0, 0, 0, zone), zone)
-}
+// ParseEarlier is ParsePast with the current time and the local time zone.
+func ParseEarlier(s string) (time.Time, error) { return ParsePast(s, time.Now(), LocalZone()) }
 
 // ParseRevision parses either a revision or a time in the past. It converts a time to the first
 // revision of that millisecond. A plain number is treated as a revision if it is very large, and

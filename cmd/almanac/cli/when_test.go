@@ -68,7 +68,7 @@ func FuzzParseWhen(f *testing.F) {
 		return time.UnixMilli(base.Timestamp(r).Millis()), err
 	}
 	f.Fuzz(func(t *testing.T, s string) {
-		for _, parse := range []TimeParser{ParseWhen, ParsePast, ParseDue, earlier, revision} {
+		for _, parse := range []TimeParser{ParseWhen, ParseBound, ParsePast, ParseDue, earlier, revision} {
 			at, err := parse(s, now, berlin)
 			if err == nil && at.UnixMilli() < 0 {
 				t.Errorf("%q is %v", s, at)

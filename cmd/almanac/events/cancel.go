@@ -156,7 +156,7 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		return cli.Usage(errors.New("--force is for started workflows, but only pending events are selected"),
 			"pass --id, or select jobs with --group and --state")
 	}
-	filter, _, err := f.filter(cli.ParseWhen)
+	filter, _, err := f.filter(cli.ParseBound)
 	if err != nil {
 		return err
 	}

@@ -76,7 +76,7 @@ func parserForState(state string) cli.TimeParser {
 	if state == "due" {
 		return cli.ParsePast
 	}
-	return cli.ParseWhen
+	return cli.ParseBound
 }
 
 // filterState restricts f to the events in the state that --state specifies.

@@ -119,16 +119,14 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 		return filter, nil, err
 	}
 	filter = client.EventFilter{IDPrefix: f.idPrefix, OrderingKey: []byte(f.key)}
-	// Parse relative to today's midnight instead of the current time, so that a time of day that
-	// has already passed is still accepted.
-	today := midnight(zone)
+	now := time.Now()
 	if f.from != "" {
-		if filter.From, err = parse(f.from, today, zone); err != nil {
+		if filter.From, err = parse(f.from, now, zone); err != nil {
 			return filter, nil, err
 		}
 	}
 	if f.to != "" {
-		if filter.To, err = parse(f.to, today, zone); err != nil {
+		if filter.To, err = parse(f.to, now, zone); err != nil {
 			return filter, nil, err
 		}
 		if !filter.To.After(filter.From) {

@@ -202,7 +202,7 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 // parseJobDueTime rejects a recurring day such as "monday". Jobs are due both in the past and in
 // the future, and a time must not change its meaning with --state.
 func parseJobDueTime(text string, now time.Time, zone *time.Location) (time.Time, error) {
-	next, err := cli.ParseWhen(text, now, zone)
+	next, err := cli.ParseBound(text, now, zone)
 	if err != nil {
 		return next, err
 	}
@@ -219,12 +219,6 @@ func failureTime(text string, zone *time.Location) (*int64, error) {
 	if text == "" {
 		return nil, nil
 	}
-	t, err := cli.ParsePast(text, midnight(zone), zone)
+	t, err := cli.ParsePast(text, time.Now(), zone)
 	return new(t.UnixMilli()), err
-}
-
-// midnight returns the start of today.
-func midnight(zone *time.Location) time.Time {
-	y, m, d := time.Now().In(zone).Date()
-	return time.Date(y, m, d, 0, 0, 0, 0, zone)
 }

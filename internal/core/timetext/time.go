@@ -34,15 +34,30 @@ var ErrNoZone = errors.New("it has no UTC offset")
 //     default output of most programs. Otherwise the time is local to `zone`, which may be nil.
 //
 // A recurring day, such as "monday", means its next occurrence. ParseWhen rejects a time that is
-// ambiguous or does not exist.
+// ambiguous or does not exist, and a time of day that has already passed today.
+//
+// Pass the actual current time as `now`. The text can state its own zone, and `now` determines
+// which day it is there.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, 1}.time(s)
+	return calendar{now: now, zone: zone, direction: 1, upcoming: true}.time(s)
 }
 
-// ParsePast is like ParseWhen, but a recurring day, such as "monday", means its previous
+// ParseBound parses one end of an interval. It is like ParseWhen, but accepts any time of today.
+func ParseBound(s string, now time.Time, zone *time.Location) (time.Time, error) {
+	return calendar{now: now, zone: zone, direction: 1}.time(s)
+}
+
+// ParsePast is like ParseBound, but a recurring day, such as "monday", means its previous
 // occurrence.
 func ParsePast(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, -1}.time(s)
+	return calendar{now: now, zone: zone, direction: -1}.time(s)
+}
+
+// IsTimeOfDay reports whether a text is a time of day that names no other day than "today".
+func IsTimeOfDay(s string) bool {
+	parts := splitTime(s)
+	day := strings.Join(parts.day, " ")
+	return parts.hasClock && (day == "" || day == "today")
 }
 
 // ParseInstant is like ParseWhen, but accepts only times whose meaning depends neither on the
@@ -83,11 +98,12 @@ func since1970(s string, t time.Time) (time.Time, error) {
 
 // calendar parses times relative to the current time and a time zone.
 type calendar struct {
-	now  time.Time // the current time; a time of day without a date is rejected if it has already passed
+	now  time.Time
 	zone *time.Location
 	// direction is 1 if "monday" means the next Monday, -1 if it means the previous one, and 0 if
 	// only full dates are valid.
 	direction int
+	upcoming  bool // reject a time of day that has already passed today
 }
 
 func (c calendar) time(s string) (time.Time, error) {
@@ -143,6 +159,7 @@ func (c calendar) remedy() string {
 // checkedDay returns the day of a time, and checks its time of day. Without a day it means today.
 func (c calendar) checkedDay(s string, parts timeParts) (time.Time, error) {
 	day, err := c.day(parts.day)
+	meansToday := day.Equal(c.now) && day.Day() == c.now.Day()
 	switch {
 	case err != nil:
 		return day, err
@@ -154,7 +171,7 @@ func (c calendar) checkedDay(s string, parts timeParts) (time.Time, error) {
 			remedy = fmt.Sprintf("write %q, or an RFC 3339 time", strings.Join(parts.day, " ")+" 09:00")
 		}
 		return day, invalid(fmt.Sprintf("time %q has a day but no time of day", s), remedy)
-	case day.Equal(c.now) && parts.clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
+	case c.upcoming && meansToday && parts.clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
 		return day, invalid(
 			fmt.Sprintf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),
 			fmt.Sprintf("did you mean \"tomorrow %s\"?", parts.clock.Format("15:04")))
@@ -192,9 +209,9 @@ func (c calendar) day(words []string) (time.Time, error) {
 	case "", "today":
 		return c.now, nil
 	case "yesterday":
-		return c.now.AddDate(0, 0, -1), nil
+		return c.today().AddDate(0, 0, -1), nil
 	case "tomorrow":
-		return c.now.AddDate(0, 0, 1), nil
+		return c.today().AddDate(0, 0, 1), nil
 	}
 	if name, ok := weekday(text); ok {
 		return c.weekday(text, name)
@@ -207,10 +224,16 @@ func (c calendar) day(words []string) (time.Time, error) {
 	return dayOrMonthFirst(text)
 }
 
+// today returns the current date as a time in UTC, where adding days never meets a clock change.
+func (c calendar) today() time.Time {
+	y, m, d := c.now.Date()
+	return time.Date(y, m, d, 0, 0, 0, 0, time.UTC)
+}
+
 // weekday returns the next date that falls on the given weekday, or the previous such date if
 // c.direction is -1. It rejects today's weekday as ambiguous.
 func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
-	week := c.now.AddDate(0, 0, 7*c.direction)
+	week := c.today().AddDate(0, 0, 7*c.direction)
 	if c.now.Weekday() == name {
 		other := "in a week"
 		if c.direction < 0 {
@@ -228,8 +251,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 // yearOf adds a year to a date that has only a month and a day. It chooses the next occurrence of
 // the date if c.direction is 1, and the previous one if c.direction is -1.
 func (c calendar) yearOf(date time.Time) time.Time {
-	y, m, d := c.now.Date()
-	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)
+	today := c.today()
+	y := today.Year()
 	if this := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); this.Equal(today) {
 		return c.now
 	} else if this.Compare(today) == -c.direction {

@@ -290,7 +290,7 @@ func FuzzParseWhen(f *testing.F) {
 	now := time.Date(2026, 11, 28, 13, 0, 0, 0, berlin)
 	f.Fuzz(func(t *testing.T, s string) {
 		for _, parse := range []func(string, time.Time, *time.Location) (time.Time, error){
-			ParseWhen, ParsePast, ParseDue,
+			ParseWhen, ParseBound, ParsePast, ParseDue,
 		} {
 			for _, zone := range []*time.Location{berlin, nil} {
 				if at, err := parse(s, now, zone); err == nil && at.UnixMilli() < 0 ||
@@ -300,4 +300,25 @@ func FuzzParseWhen(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestRelativeDaysFollowTheStatedZone(t *testing.T) {
+	for _, c := range []struct{ now, text, want string }{
+		{"2027-01-02T12:00:00Z", "tomorrow 10:00 UTC", "2027-01-03T10:00:00Z"},
+		{"2027-01-02T12:00:00Z", "tomorrow 10:00 Pacific/Auckland", "2027-01-04T10:00:00+13:00"},
+		{"2027-01-02T00:00:00Z", "tomorrow 10:00 America/New_York", "2027-01-02T10:00:00-05:00"},
+		{"2027-01-02T00:00:00Z", "yesterday 10:00 -05:00", "2026-12-31T10:00:00-05:00"},
+		// Tomorrow's clock change skips the current time of day.
+		{"2026-09-05T00:30:00-04:00", "tomorrow 10:00 America/Santiago", "2026-09-06T10:00:00-03:00"},
+	} {
+		now, _ := time.Parse(time.RFC3339, c.now)
+		for i, parse := range []func(string, time.Time, *time.Location) (time.Time, error){
+			ParseWhen, ParseBound, ParsePast,
+		} {
+			got, err := parse(c.text, now, time.FixedZone("", 3600))
+			if err != nil || got.Format(time.RFC3339) != c.want {
+				t.Errorf("at %s, parser %d reads %q as %v, %v; want %s", c.now, i, c.text, got, err, c.want)
+			}
+		}
+	}
 }
