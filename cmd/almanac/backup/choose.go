@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/disk/archive"
@@ -76,9 +78,16 @@ func (c *backupChoice) read(ctx context.Context, a *cli.App, from *archive.Archi
 // announce shows how the time of --before was understood, and which backup it has selected.
 func (c *backupChoice) announce(a *cli.App, m *archive.Manifest) {
 	a.Note(fmt.Sprintf("the newest backup before %s is %s, taken %s", &c.before, m.Name, localTime(m.Time())))
-	if c.before.at.After(time.Now()) {
-		a.Note("the time of --before is in the future; check its date and its zone")
+}
+
+// confirmFuture warns if the time of --before is still to come, and asks on a terminal. Such a time
+// selects the latest backup, which may already contain the damage that the user wants to undo.
+func (c *backupChoice) confirmFuture(a *cli.App, yes bool) error {
+	if !c.before.at.After(time.Now()) {
+		return nil
 	}
+	a.Note("the time of --before is in the future; check its date and its zone")
+	return a.Confirm(yes, false, "restoring that backup")
 }
 
 // suggestNames returns a remedy that names the newest candidate of each cluster.
@@ -127,12 +136,32 @@ func (p *pastTime) Set(text string) (err error) {
 	p.given = true
 	span, relative := strings.CutSuffix(strings.TrimSpace(text), " ago")
 	if !relative {
-		p.at, err = cli.ParseEarlier(text)
+		p.at, err = parseBefore(text)
 		return err
 	}
 	age, err := timetext.ParseSpan(span)
 	p.at = time.Now().Add(-age.Abs())
 	return err
+}
+
+// parseBefore rejects the two mistakes that would select the latest backup: a revision, and a time
+// of last night that is typed after midnight.
+func parseBefore(text string) (time.Time, error) {
+	text = strings.TrimSpace(text)
+	number, err := strconv.ParseUint(text, 10, 64)
+	if err == nil && number > uint64(base.MaxTimestamp.Millis()) {
+		return time.Time{}, fault.New(fault.Invalid, "the number is too large for milliseconds since 1970").
+			WithRemedy("pass a time; to restore keyspaces as of a revision, use --at")
+	}
+	at, err := cli.ParseEarlier(text)
+	if err != nil {
+		return at, err
+	}
+	if timetext.IsTimeOfDay(text) && at.After(time.Now()) {
+		return at, fault.New(fault.Invalid, "it means %s, which is still to come", localTime(at)).
+			WithRemedy("if you mean yesterday, write --before %s", at.AddDate(0, 0, -1).Format(time.RFC3339))
+	}
+	return at, nil
 }
 
 // String implements pflag.Value.
