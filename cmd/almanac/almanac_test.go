@@ -163,6 +163,7 @@ func TestUsage(t *testing.T) {
 		"kv get a --consistency bounded=0s", "kv get a --consistency bounded=-1s", "kv get a --consistency bounded=2h",
 		"kv get a --consistency versions=0", "kv get a --consistency versions=-1",
 		"kv get a --consistency versions=1001", "kv get a --consistency at=0", "kv get a --from x",
+		"kv get a --raw", "kv get a --raw --prefix",
 		"kv get a --keys-only --value-only", "kv put k v --if-absent --if-rev 1",
 		"kv get a -o yaml", "topic create", "topic create t --partitions 0", "topic create t --retention 1y",
 		"topic list x",

@@ -30,7 +30,7 @@ func NewCommand(a *cli.App) *cobra.Command {
 }
 
 func newGetCommand(a *cli.App) *cobra.Command {
-	var prefix, keysOnly, valueOnly bool
+	var prefix, keysOnly, valueOnly, raw bool
 	var read readFlags
 	var limit int64
 	cmd := &cobra.Command{
@@ -47,6 +47,7 @@ interval runs from KEY (inclusive) to END (exclusive).
   local         read a replica's local data, however stale, without contacting other nodes`,
 		Example: `almanac kv get users/ada
 almanac kv get users/ --prefix
+almanac kv get users/ada/photo --raw >ada.png
 almanac kv get users/ada --consistency bounded=5s --explain`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -56,12 +57,17 @@ almanac kv get users/ada --consistency bounded=5s --explain`,
 				return err
 			case keysOnly && valueOnly:
 				return cli.Usagef("--keys-only and --value-only cannot be combined")
+			case raw && !single:
+				return cli.Usagef("--raw writes one value, so it cannot be combined with END or --prefix")
 			case limit < 0:
 				return cli.Usagef("--limit must not be negative")
 			}
 			options, info, err := read.options(cmd.Flags())
 			if err != nil {
 				return err
+			}
+			if raw && (keysOnly || info != nil || a.JSON()) {
+				return cli.Usagef("--raw cannot be combined with --keys-only, --explain or JSON output")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				var kvs []client.KeyValue
@@ -81,6 +87,9 @@ almanac kv get users/ada --consistency bounded=5s --explain`,
 					}
 					kvs = result.KVs
 				}
+				if raw {
+					return printRaw(a, args[0], kvs)
+				}
 				if single && len(kvs) == 0 && a.StderrIsTerminal() {
 					fmt.Fprintf(a.Err, "there is no key %s\n", cli.Printable([]byte(args[0])))
 				}
@@ -93,7 +102,9 @@ almanac kv get users/ada --consistency bounded=5s --explain`,
 	read.add(flags)
 	flags.Int64Var(&limit, "limit", 0, "maximum number of keys to return; 0 means all")
 	flags.BoolVar(&keysOnly, "keys-only", false, "omit the values")
-	flags.BoolVar(&valueOnly, "value-only", false, "print only the values")
+	flags.BoolVar(&valueOnly, "value-only", false, "print only the values, each followed by a newline")
+	flags.BoolVar(&raw, "raw", false,
+		"write the exact bytes of one value to a file or a pipe, and fail if the key does not exist")
 	return cmd
 }
 
@@ -154,6 +165,20 @@ func printKV(out io.Writer, a *cli.App, kv *client.KeyValue, keysOnly bool) erro
 		line = append(append(line, '\t'), kv.Value...)
 	}
 	_, err := out.Write(append(line, '\n'))
+	return err
+}
+
+// printRaw writes the value of a single key. A missing key is an error, because empty output would
+// pass for an empty value.
+func printRaw(a *cli.App, key string, found []client.KeyValue) error {
+	if len(found) == 0 {
+		return &client.Error{
+			Reason:  client.ReasonNotFound,
+			Message: "there is no key " + cli.Printable([]byte(key)),
+			Remedy:  "check the key and its keyspace; for a deleted key, pass an earlier revision with --rev",
+		}
+	}
+	_, err := a.Out.Write(found[0].Value)
 	return err
 }
 
