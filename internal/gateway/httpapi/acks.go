@@ -71,6 +71,10 @@ func (x *exchange) settle(topic, group string) error {
 	if err != nil {
 		return err
 	}
+	// The decoder copies each value twice, and one value can fill the body.
+	if err := x.memory.Hold(2 * len(body)); err != nil {
+		return err
+	}
 	q := &almanacv1.UpdateDeliveriesRequest{Topic: topic, Group: group}
 	var items []ackItem
 	for item := range parseAcks(body) {
@@ -82,7 +86,7 @@ func (x *exchange) settle(topic, group string) error {
 			q.Updates = append(q.Updates, item.update())
 		}
 	}
-	reply, err := x.call(almanacv1.Events_UpdateDeliveries_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.Events_UpdateDeliveries_FullMethodName, q)
 	if err != nil {
 		return err
 	}

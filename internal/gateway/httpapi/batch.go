@@ -33,9 +33,6 @@ func (x *exchange) serveBatch(fill func(proto.Message) error) error {
 	if err := fill(&request); err != nil {
 		return err
 	}
-	if err := x.memory.Received(&request); err != nil {
-		return err
-	}
 	if len(request.Calls) == 0 {
 		return fault.New(fault.Invalid, "a batch must have at least one call")
 	}

@@ -33,6 +33,11 @@ func (x *exchange) body() ([]byte, error) {
 	})
 }
 
+// invalidBody shortens a decoder's error, which can quote a value that is as large as the request.
+func invalidBody(expected string, cause error) *fault.Error {
+	return fault.New(fault.Invalid, "the body is not a valid %s: %.200s", expected, cause.Error())
+}
+
 // content reads an HTTP body that holds a raw value or an event payload. It fails if the body is
 // larger than `limit` bytes. The argument `kind` is "value" or "payload", and appears in error
 // messages.

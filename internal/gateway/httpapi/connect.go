@@ -15,16 +15,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/protodecode"
 )
 
 // codecs maps each supported media type to its message encoding.
 var codecs = map[string]struct {
 	marshal   func(proto.Message) ([]byte, error)
+	admit     func(*admission.Call, []byte, proto.Message) error
 	unmarshal func([]byte, proto.Message) error
 }{
-	"application/json":  {marshalLine, unmarshalJSON},
-	"application/proto": {proto.Marshal, protodecode.Unmarshal},
+	"application/json":  {marshalLine, admitJSON, unmarshalJSON},
+	"application/proto": {proto.Marshal, (*admission.Call).Admit, protodecode.Unmarshal},
 }
 
 // marshalLine encodes a message as JSON with a trailing newline, so that it prints well in a
@@ -33,6 +35,8 @@ func marshalLine(m proto.Message) ([]byte, error) {
 	b, err := protojson.Marshal(m)
 	return append(b, '\n'), err
 }
+
+func admitJSON(c *admission.Call, b []byte, _ proto.Message) error { return c.AdmitJSON(b) }
 
 // unmarshalJSON decodes a message, and ignores a byte-order mark before it.
 func unmarshalJSON(b []byte, m proto.Message) error {
@@ -86,9 +90,11 @@ func (x *exchange) connect() error {
 		if err != nil {
 			return err
 		}
+		if err := codec.admit(x.memory, body, to); err != nil {
+			return err
+		}
 		if err := codec.unmarshal(body, to); err != nil {
-			return fault.Wrap(fault.Invalid, err, "the body is not a valid %s",
-				to.ProtoReflect().Descriptor().FullName()).
+			return invalidBody(string(to.ProtoReflect().Descriptor().FullName()), err).
 				WithRemedy("see the .proto files in api/almanac/v1; in JSON, bytes are in base64")
 		}
 		return nil
@@ -106,7 +112,7 @@ func (x *exchange) connect() error {
 		}
 		defer release()
 	}
-	reply, err := x.call(method, fill)
+	reply, err := x.invoke(method, fill)
 	if err != nil {
 		return err
 	}

@@ -187,12 +187,12 @@ func (g *EtcdGateway) call(x *exchange, method string) error {
 	if s, ok := x.streams[method]; ok {
 		return g.stream(x, method, s)
 	}
-	reply, err := x.call(method, func(to proto.Message) error {
+	reply, err := x.invoke(method, func(to proto.Message) error {
 		body, err := x.etcdBody()
 		if err != nil || len(body) == 0 {
 			return err
 		}
-		if err := x.memory.HoldMessages(bytes.Count(body, []byte("{"))); err != nil { // base64 has no braces
+		if err := x.memory.AdmitJSON(body); err != nil {
 			return err
 		}
 		return unmarshalEtcd(body, to)
@@ -218,9 +218,8 @@ func (x *exchange) etcdBody() ([]byte, error) {
 
 func unmarshalEtcd(b []byte, to proto.Message) error {
 	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, to); err != nil {
-		// The decoder quotes the offending value, which can be as large as the request.
-		return fault.New(fault.Invalid, "the body is not a valid %s: %.200s", to.ProtoReflect().Descriptor().Name(),
-			err.Error()).WithRemedy("send one JSON object, with keys and values in base64")
+		return invalidBody(string(to.ProtoReflect().Descriptor().Name()), err).
+			WithRemedy("send one JSON object, with keys and values in base64")
 	}
 	return nil
 }

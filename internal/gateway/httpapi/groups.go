@@ -43,7 +43,7 @@ func (x *exchange) receive(topic, group string) error {
 		return err
 	}
 	defer release()
-	reply, err := x.call(almanacv1.Events_Receive_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.Events_Receive_FullMethodName, q)
 	if err != nil {
 		return err
 	}

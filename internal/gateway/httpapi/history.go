@@ -28,7 +28,7 @@ func (x *exchange) history(keyspace string, name []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_History_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.KV_History_FullMethodName, q)
 	if err != nil {
 		return err
 	}

@@ -174,7 +174,7 @@ func (x *exchange) overview() error {
 	if err := x.allow(http.MethodGet, http.MethodHead); err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.Cluster_Overview_FullMethodName, func(proto.Message) error { return nil })
+	reply, err := x.invoke(almanacv1.Cluster_Overview_FullMethodName, func(proto.Message) error { return nil })
 	if err != nil {
 		return err
 	}
@@ -279,17 +279,20 @@ func (x *exchange) checkOriginAndHost() error {
 		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
-// call invokes a unary method. The callback `fill` populates the request message.
-func (x *exchange) call(method string, fill func(proto.Message) error) (proto.Message, error) {
+// call invokes a unary method with a request that this package has built.
+func (x *exchange) call(method string, request proto.Message) (proto.Message, error) {
+	if err := x.memory.Received(request); err != nil {
+		return nil, err
+	}
+	return x.invoke(method, copyRequest(request))
+}
+
+// invoke invokes a unary method. The callback `fill` reserves the memory for the request message,
+// and then populates it.
+func (x *exchange) invoke(method string, fill func(proto.Message) error) (proto.Message, error) {
 	x.isWrite = writeMethods[method]
 	c, ctx := x.calls[method], admission.With(x.r.Context(), x.memory)
-	reply, err := c.handle(c.service, ctx, func(to any) error {
-		m := to.(proto.Message)
-		if err := fill(m); err != nil {
-			return err
-		}
-		return x.memory.Received(m)
-	}, x.opts.Unary)
+	reply, err := c.handle(c.service, ctx, func(to any) error { return fill(to.(proto.Message)) }, x.opts.Unary)
 	if err != nil {
 		return nil, err
 	}

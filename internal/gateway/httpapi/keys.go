@@ -63,7 +63,7 @@ func (x *exchange) get(keyspace string, key []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Get_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.KV_Get_FullMethodName, q)
 	if err != nil {
 		return err
 	}
@@ -125,7 +125,7 @@ func (x *exchange) put(keyspace string, key []byte) error {
 	if q.Value, err = x.content("value", x.opts.RequestBytes); err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Put_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.KV_Put_FullMethodName, q)
 	if err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func (x *exchange) delete(keyspace string, key []byte) error {
 	if err != nil {
 		return err
 	}
-	reply, err := x.call(almanacv1.KV_Txn_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.KV_Txn_FullMethodName, q)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
@@ -33,13 +32,16 @@ func (x *exchange) login() error {
 		if err != nil {
 			return err
 		}
+		if err := x.memory.AdmitJSON(body); err != nil {
+			return err
+		}
 		credentials := &almanacv1.LoginRequest{}
 		if err := protojson.Unmarshal(body, credentials); err != nil {
-			return fault.Wrap(fault.Invalid, err, "the body is not a valid login request").
+			return invalidBody("login request", err).
 				WithRemedy(`send {"user":"…","password":"…"}`)
 		}
 		credentials.LastsMs = sessionDuration.Milliseconds()
-		reply, err := x.call(almanacv1.Access_Login_FullMethodName, copyRequest(credentials))
+		reply, err := x.call(almanacv1.Access_Login_FullMethodName, credentials)
 		if err != nil {
 			return err
 		}

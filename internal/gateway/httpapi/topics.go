@@ -77,7 +77,7 @@ func (x *exchange) publish(topic string) error {
 		return err
 	}
 	reply, err := x.call(almanacv1.Events_Publish_FullMethodName,
-		copyRequest(&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}}))
+		&almanacv1.PublishRequest{Topic: topic, Events: []*almanacv1.NewEvent{e}})
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,9 @@
 package admission
 
 import (
+	"bytes"
+	"encoding/base64"
+
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -16,6 +19,10 @@ import (
 const (
 	minMessageBytes     = 2
 	decodedMessageBytes = 192
+	// jsonElementBytes covers an element of a growing list, or an entry of a map.
+	jsonElementBytes = 48
+	// numbersPerMessage is how many decoded numbers take as much memory as a message.
+	numbersPerMessage = decodedMessageBytes / 8
 	// uncountedRequestBytes is the size up to which counting would cost more than it protects.
 	uncountedRequestBytes = 64 << 10
 	// maxCountedDepth exceeds the nesting of any valid request.
@@ -25,26 +32,33 @@ const (
 	minStreamDecodeBytes = 32 << 20
 )
 
-// HoldMessages reserves the memory for decoding n messages. It returns the same errors as Hold.
-func (c *Call) HoldMessages(n int) error { return c.Hold(n * decodedMessageBytes) }
+// AdmitJSON is like Admit for a request in JSON. It overestimates a request whose strings contain
+// punctuation, which base64 does not.
+func (c *Call) AdmitJSON(request []byte) error {
+	binaryBytes := base64.RawStdEncoding.DecodedLen(len(request))
+	objects := bytes.Count(request, []byte("{"))
+	elements := bytes.Count(request, []byte(","))
+	return c.Hold(2*binaryBytes + objects*decodedMessageBytes + elements*jsonElementBytes)
+}
 
-// admit reserves the memory for an encoded request, and for the command that will be built from it.
-func (c *Call) admit(request []byte, m proto.Message) error {
+// Admit reserves the memory for decoding a request into m, and for the command that will be built
+// from it. It returns the same errors as Hold.
+func (c *Call) Admit(request []byte, m proto.Message) error {
 	if err := c.Hold(2 * len(request)); err != nil {
 		return err
 	}
 	if len(request) <= uncountedRequestBytes {
 		return nil
 	}
-	return c.HoldMessages(countMessages(request, m.ProtoReflect().Descriptor(), 0))
+	return c.Hold(decodedMessageBytes * countMessages(request, m.ProtoReflect().Descriptor(), 0))
 }
 
 // streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a
 // rejection ends the whole stream, and a temporary shortage of memory must not do that.
 type streamLimit struct{ pool *Pool }
 
-// admit returns a TooLarge error if an encoded request has too many nested messages.
-func (l streamLimit) admit(request []byte, m proto.Message) error {
+// Admit returns a TooLarge error if an encoded request has too many nested messages.
+func (l streamLimit) Admit(request []byte, m proto.Message) error {
 	if l.pool == nil {
 		return nil
 	}
@@ -61,7 +75,7 @@ func (l streamLimit) admit(request []byte, m proto.Message) error {
 
 // admitter decides whether a request may be decoded into the message m.
 type admitter interface {
-	admit(request []byte, m proto.Message) error
+	Admit(request []byte, m proto.Message) error
 }
 
 // incoming is a request that the codec decodes only if there is memory for it.
@@ -95,7 +109,7 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	}
 	whole := data.MaterializeToBuffer(joinBuffers)
 	defer whole.Free()
-	in.rejected = in.memory.admit(whole.ReadOnlyData(), in.message)
+	in.rejected = in.memory.Admit(whole.ReadOnlyData(), in.message)
 	if in.rejected != nil {
 		return nil // gRPC would report an error of the codec as an internal one
 	}
@@ -103,7 +117,8 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 }
 
 // countMessages returns the number of messages that are nested in an encoded message, or an upper
-// bound. It stops at malformed data, as the decoder does.
+// bound. The elements of other lists count too, because they also grow when they are decoded. It
+// stops at malformed data, as the decoder does.
 func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count int) {
 	if depth == maxCountedDepth {
 		return len(b) / minMessageBytes
@@ -113,10 +128,16 @@ func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count
 		if n < 0 {
 			break
 		}
-		if f := fields.ByNumber(number); kind == protowire.BytesType && f != nil && f.Message() != nil {
+		switch f := fields.ByNumber(number); {
+		case f == nil:
+		case kind == protowire.BytesType && f.Message() != nil:
 			_, _, tag := protowire.ConsumeTag(b)
 			nested, _ := protowire.ConsumeBytes(b[tag:])
 			count += 1 + countMessages(nested, f.Message(), depth+1)
+		case f.IsPacked():
+			count += 1 + n/numbersPerMessage
+		case f.IsList():
+			count++
 		}
 		b = b[n:]
 	}

@@ -44,3 +44,16 @@ func TestCodecRefusesRequestBeforeDecodingIt(t *testing.T) {
 		t.Errorf("decoded %d bytes, with the error %v and the rejection %v", len(request.Value), err, in.rejected)
 	}
 }
+
+func TestAdmitCountsTheElementsOfLists(t *testing.T) {
+	for _, request := range []proto.Message{
+		&almanacv1.KeyspacesCreateRequest{SplitAt: make([][]byte, 100_000)},
+		&almanacv1.JobSelector{States: make([]almanacv1.JobState, 200_000)},
+	} {
+		limiter := &MemoryLimiter{Bytes: NewPool(1 << 20)}
+		encoded, _ := proto.Marshal(request)
+		if limiter.Begin().Admit(encoded, request) == nil {
+			t.Errorf("a %T was admitted with %d bytes", request, limiter.Bytes.Used())
+		}
+	}
+}
