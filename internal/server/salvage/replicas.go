@@ -21,7 +21,7 @@ import (
 type candidate struct {
 	source *Source
 	state  *command.State
-	end    base.LogMark // the last entry of its log, or of its state if the log is obsolete
+	end    base.LogMark // the last entry of its log, or of its state if the log is obsolete or sealed
 	commit uint64       // the highest index that it knows to be committed
 	// borrowed is the log of a damaged replica, from which this one takes its further entries.
 	borrowed *logstore.Log
@@ -30,6 +30,8 @@ type candidate struct {
 func (r *candidate) id() base.RangeID { return r.state.Descriptor.Range }
 
 func (r *candidate) log() *logstore.Log { return cmp.Or(r.borrowed, r.source.Log.Log(r.id())) }
+
+func (r *candidate) sealed() bool { return r.state.Next != 0 }
 
 func compareMarks(a, b base.LogMark) int {
 	return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Index, b.Index))
@@ -151,12 +153,19 @@ func (c *candidates) replayAll(ctx context.Context) error {
 	})
 	for i := 0; i < len(c.replicas); i++ {
 		r := c.replicas[i]
-		if err := c.replay(ctx, r, compareMarks(r.end, ends[r.id()]) >= 0); err != nil {
+		err := c.replay(ctx, r, compareMarks(r.end, ends[r.id()]) >= 0)
+		switch {
+		case err != nil:
 			if err := c.drop(r, err); err != nil {
 				return err
 			}
 			ends, i = c.mostAdvanced(), -1
-		} else if c.borrowLog(r) {
+		case r.sealed() && r.end != r.state.Applied:
+			// The entries after a seal never apply, and their terms can exceed those of the next
+			// protocol (C7). Without them, another replica may be the most advanced one.
+			r.end = r.state.Applied
+			ends, i = c.mostAdvanced(), -1
+		case !r.sealed() && c.borrowLog(r):
 			i--
 		}
 	}
@@ -170,7 +179,7 @@ const replayBytes = 1 << 20
 // stops at a split that may never have been committed. Such a split would raise the span epoch of
 // stale data above that of the true data. The same holds for a merge.
 func (c *candidates) replay(ctx context.Context, r *candidate, mostAdvanced bool) error {
-	for r.state.Next == 0 && r.state.Applied.Index < r.end.Index {
+	for !r.sealed() && r.state.Applied.Index < r.end.Index {
 		if err := ctx.Err(); err != nil {
 			return err
 		}

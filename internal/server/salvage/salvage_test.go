@@ -290,3 +290,36 @@ func TestSalvageResolvesTransactions(t *testing.T) {
 		})
 	}
 }
+
+// sealed ends a Raft log with a switch to a chain, and adds the entry of a later election.
+func (d disk) sealed(id base.RangeID, laterTerm uint64) disk {
+	log, batch := d.Log.Log(id), d.Log.NewBatch()
+	last := log.LastMark()
+	seal := replication.Seal{To: base.ProtocolChain, SpanEpoch: 1, ConfigEpoch: 1}
+	batch.Append(log, []base.Entry{
+		{Index: last.Index + 1, Term: last.Term, Type: base.EntryProtocolSwitch, Data: seal.Append(nil)},
+		{Index: last.Index + 2, Term: laterTerm, Type: base.EntryNoop},
+	})
+	batch.SetHardState(log, replication.HardState{Term: laterTerm, Commit: last.Index + 1})
+	must(d.t, batch.Commit(true))
+	return d
+}
+
+func TestSalvageIgnoresTermsAfterASeal(t *testing.T) {
+	old := put(2, 1, key("a"), "old")
+	for name, steps := range map[string][]step{
+		"a write": {old, put(3, 1, key("a"), "new")},
+		// Only the most advanced replica may apply a split that it does not know to be committed.
+		"a split": {old, split, put(3, 2, key("a"), "new")},
+	} {
+		for first := range 2 {
+			disks := []disk{
+				newDisk(t, "sealed").with(2, whole, 6, old).sealed(2, 8),
+				newDisk(t, "chain").withCatalogue().with(2, whole, 7, steps...),
+			}
+			if _, got := salvaged(t, disks[first], disks[1-first]); got != "a=new" {
+				t.Errorf("after %s, with %s first, salvaged %q", name, disks[first].Name, got)
+			}
+		}
+	}
+}
