@@ -111,10 +111,11 @@ func (s etcdStatus) firstReplica() *replica.Visible {
 	return s.store.ReplicaOf(keys.KeyspaceSpan(base.DefaultKeyspace).Start)
 }
 
-// Term implements etcd.Node.
+// Term implements etcd.Node. It is the term of the last applied entry, because clients reject a
+// term that falls, and the replica's current term can fall at a switch of protocols (C7).
 func (s etcdStatus) Term() uint64 {
 	if v := s.firstReplica(); v != nil {
-		return v.Term
+		return v.Applied.Term
 	}
 	return 0
 }
@@ -124,7 +125,7 @@ func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	st := etcd.Status{Version: s.node.opts.Version, AlsoFull: s.othersFull(ctx)}
 	if v := s.firstReplica(); v != nil {
 		st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastTimestamp
-		st.Commit = base.LogMark{Index: v.Commit, Term: v.Term}
+		st.Commit = base.LogMark{Index: v.Commit, Term: v.Applied.Term}
 	} else {
 		st.Leader, st.Revision = s.remoteLeader(ctx)
 	}
