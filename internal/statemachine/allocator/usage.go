@@ -85,8 +85,9 @@ func (u usage) update(id base.RangeID, reports []report) {
 	r, ok := u.ranges[id]
 	var best *report
 	for i := 0; ok && i < len(reports); i++ {
-		if x := &reports[i]; !x.Uncounted && x.SpanEpoch == r.spanEpoch &&
-			(best == nil || cmp.Or(cmp.Compare(x.Term, best.Term), cmp.Compare(x.Applied, best.Applied)) > 0) {
+		x := &reports[i]
+		counted := !x.Uncounted && x.SpanEpoch == r.spanEpoch
+		if counted && (best == nil || x.newerThan(best)) {
 			best = x
 		}
 	}
@@ -99,6 +100,13 @@ func (u usage) update(id base.RangeID, reports []report) {
 	}
 	r.live, r.counted = best.Live, true
 	u.ranges[id] = r
+}
+
+// newerThan reports whether a replica has a later state than another. Terms cannot tell, because
+// they can fall at a switch of protocols (C7). Nor can indexes alone, which fall when an operator
+// recovers a chain from a stale replica.
+func (r *report) newerThan(other *report) bool {
+	return cmp.Or(cmp.Compare(r.ConfigEpoch, other.ConfigEpoch), cmp.Compare(r.Applied, other.Applied)) > 0
 }
 
 // endRound ends the current round if all ranges have been counted. It must not run between the

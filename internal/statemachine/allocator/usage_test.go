@@ -51,6 +51,22 @@ func TestLiveBytesSurviveASplitWhoseHalfIsCountedEarly(t *testing.T) {
 	}
 }
 
+func TestLiveBytesIgnoreTheLastReportOfADeadReplica(t *testing.T) {
+	for name, dead := range map[string]Replica{
+		"sealed, with a later election": {Range: 2, SpanEpoch: 1, ConfigEpoch: 1, Term: 8, Applied: 20},
+		"ahead of a recovered chain":    {Range: 2, SpanEpoch: 1, ConfigEpoch: 6, Term: 6, Applied: 90},
+		"lagging":                       {Range: 2, SpanEpoch: 1, ConfigEpoch: 7, Term: 7, Applied: 29},
+	} {
+		v := NewView(0, 1)
+		storeRange(t, v, 2, keys.KeyspaceSpan(base.DefaultKeyspace), 1)
+		v.Report(2, false, []Replica{dead}, nil)
+		v.Report(1, false, []Replica{{Range: 2, SpanEpoch: 1, ConfigEpoch: 7, Term: 7, Applied: 30, Live: 100}}, nil)
+		if live, _ := v.Live(base.DefaultKeyspace); live != 100 {
+			t.Errorf("beside a replica that is %s, the keyspace has %d live bytes, want 100", name, live)
+		}
+	}
+}
+
 // storeRange writes the record of a range of the default keyspace to the catalogue.
 func storeRange(t *testing.T, v *View, id base.RangeID, span base.Span, epoch uint64) {
 	t.Helper()
