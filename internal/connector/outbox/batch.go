@@ -70,3 +70,17 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	}
 	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
 }
+
+// markDuplicates changes the result of each row whose event the commit has dropped.
+func (b batch) markDuplicates(commit client.CommitResult) {
+	outcomes := commit.Publishes
+	for _, r := range b.calls {
+		if r.operation != opPublish && r.operation != opReplace {
+			continue
+		}
+		if outcomes[0] == client.PublishDuplicate {
+			r.result = duplicate
+		}
+		outcomes = outcomes[1:]
+	}
+}

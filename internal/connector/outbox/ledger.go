@@ -167,6 +167,7 @@ func (l ledger) commit(ctx context.Context, topic string, from head, b batch) (*
 				return err
 			}
 		}
+		tx.OnCommit(b.markDuplicates)
 		if err := putRecord(tx, l.receiptKey(topic, r.Position.Batch), r); err != nil {
 			return err
 		}

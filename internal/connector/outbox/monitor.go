@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"golang.org/x/time/rate"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
@@ -26,7 +27,7 @@ func newCounters() counters {
 		Name: "almanac_outbox_rows_total", Help: "Rows that this relay has finished.",
 	}, []string{"result"})
 	// An alert can see the first increase only if the series starts at zero.
-	for _, r := range []result{applied, skipped, failed} {
+	for _, r := range []result{applied, skipped, duplicate, failed} {
 		rows.WithLabelValues(string(r))
 	}
 	errors := prometheus.NewCounter(prometheus.CounterOpts{
@@ -38,10 +39,30 @@ func newCounters() counters {
 func (r *Relay) reportBatch(topic string, b batch) {
 	for _, row := range b.rows {
 		r.counters.rows.WithLabelValues(string(row.result)).Inc()
-		if row.result == failed {
+		switch row.result {
+		case failed:
 			r.opts.Log.Warn("a row has failed", "topic", topic, "row_id", row.rowID, "error", row.failure)
+		case duplicate:
+			r.logDuplicate(topic, row)
 		}
 	}
+}
+
+// Some applications publish duplicates on purpose, so each topic has a token bucket for its lines.
+const (
+	duplicateLogBurst    = 10
+	duplicateLogInterval = time.Minute
+)
+
+// logDuplicate reports a dropped event, of which the application that published it cannot learn.
+func (r *Relay) logDuplicate(topic string, row *row) {
+	unused := rate.NewLimiter(rate.Every(duplicateLogInterval), duplicateLogBurst)
+	limiter, _ := r.duplicateLogs.LoadOrStore(topic, unused)
+	if !limiter.(*rate.Limiter).AllowN(r.now(), 1) {
+		return
+	}
+	r.opts.Log.Warn("a job or event was dropped, because its ID is taken", "topic", topic, "id", row.event.MessageID,
+		"remedy", "to reuse the ID of a finished or cancelled job, enqueue with the option `replace`")
 }
 
 func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {

@@ -43,6 +43,8 @@ type Relay struct {
 	inFlight *semaphore.Weighted
 	counters counters
 	now      func() time.Time
+
+	duplicateLogs sync.Map // a *rate.Limiter for each topic that has dropped an event
 }
 
 // NewRelay returns a relay that is not running yet. The client should have a short RetryFor, or

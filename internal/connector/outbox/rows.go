@@ -26,9 +26,10 @@ const (
 type result string
 
 const (
-	applied result = "applied"
-	skipped result = "skipped" // the event to change was not pending
-	failed  result = "failed"
+	applied   result = "applied"
+	skipped   result = "skipped"   // the event to change was not pending
+	duplicate result = "duplicate" // the topic dropped the event, because its message ID was taken
+	failed    result = "failed"
 )
 
 // row is one call of a SQL function.
