@@ -145,8 +145,6 @@ func (r *run) captureOutput() {
 	})
 }
 
-func (r *run) released() bool { return strings.HasPrefix(r.language, releasedPrefix) }
-
 func (r *run) usesGRPC() bool { return strings.TrimPrefix(r.language, releasedPrefix) == "go" }
 
 // addressOf returns the address at which a node speaks the driver's protocol.

@@ -33,7 +33,7 @@ type interpreter struct {
 	branches []program.Op
 }
 
-// interpreters returns those whose drivers are present. The released drivers have none.
+// interpreters returns those of the current clients whose drivers are present.
 func interpreters() (present []interpreter) {
 	branches := []program.Op{program.Join, program.Settle, program.Race}
 	for _, in := range []interpreter{
@@ -42,6 +42,19 @@ func interpreters() (present []interpreter) {
 		{name: "blocking", language: "python", program: "interpret"},
 		{name: "asyncio", language: "python", program: "interpret-asyncio", branches: append(branches, program.Select)},
 	} {
+		in.driver = drivers[in.language]
+		if in.driver != "" {
+			present = append(present, in)
+		}
+	}
+	return present
+}
+
+// releasedInterpreters returns those of the last release whose drivers are present.
+func releasedInterpreters() (present []interpreter) {
+	for _, in := range interpreters() {
+		in.name = releasedPrefix + in.name
+		in.language = releasedPrefix + in.language
 		in.driver = drivers[in.language]
 		if in.driver != "" {
 			present = append(present, in)

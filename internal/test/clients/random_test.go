@@ -47,7 +47,7 @@ func TestWorkflowsMatchReference(t *testing.T) {
 		teams[in.name] = []interpreter{in}
 	}
 	if len(teams) > 1 {
-		teams["mixed"] = interpreters()
+		teams["mixed"] = append(interpreters(), releasedInterpreters()...)
 	}
 	var running sync.WaitGroup
 	for name, team := range teams {

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-// newTaskRuns omits the drivers of 0.2.0, which have no programs for tasks.
+// newTaskRuns returns runs whose users may create their queues.
 func newTaskRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) []*run {
-	runs := slices.DeleteFunc(newRuns(t, c, ackDeadline), (*run).released)
+	runs := newRuns(t, c, ackDeadline)
 	for _, r := range runs {
 		r.grant("manage:" + r.Name)
 	}

@@ -44,9 +44,9 @@ type upgrading struct {
 	runs         *runReceiver
 	etcd         *clientv3.Client
 	lease        clientv3.LeaseID
-	leased       int                   // the number of keys that carry the lease
-	hasWorkflows bool                  // the cluster has at least feature level 6
-	waiting      client.Handle[string] // the job that the last call of passWorkflowOn has left
+	leased       int                     // the number of keys that carry the lease
+	hasWorkflows bool                    // the cluster has at least feature level 7
+	waiting      []client.Handle[string] // the jobs that the last call of passJobsOn has left
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
 }
@@ -157,7 +157,7 @@ func (u *upgrading) works(when string) {
 	committed := u.bank.Committed()
 	u.useChangedFeatures()
 	if u.hasWorkflows {
-		u.passWorkflowOn(when)
+		u.passJobsOn(when)
 		u.awaitResults(when)
 	}
 	u.progress(u.keys, 100)
@@ -179,42 +179,52 @@ func (u *upgrading) works(when string) {
 	}
 }
 
-// passWorkflowOn finishes the job that its last call has left waiting, and leaves another one. Each
-// job is therefore started and finished by different versions of the nodes.
-func (u *upgrading) passWorkflowOn(when string) {
+// passJobsOn finishes the task and the workflow that its last call has left waiting, and leaves two
+// others. Each job is therefore started and finished by different versions of the nodes.
+func (u *upgrading) passJobsOn(when string) {
 	t := u.t
 	queue := client.NewQueue("workflows", client.QueueOptions{})
-	task := client.NewTask[struct{}, string](queue, "wait", client.TaskOptions{})
-	handler := task.Handler(func(ctx context.Context, _ struct{}) (string, error) {
-		started, err := client.Step(ctx, "start", func(context.Context) (string, error) { return when, nil })
+	task := client.NewTask[struct{}, string](queue, "task", client.TaskOptions{})
+	workflow := client.NewWorkflow[struct{}, string](queue, "workflow", client.TaskOptions{})
+	start := func(context.Context) (string, error) { return when, nil }
+	stop := u.serve(task.Handler(func(ctx context.Context, _ struct{}) (string, error) {
+		started, err := client.Step(ctx, "start", start)
 		if err != nil {
 			return "", err
 		}
 		_, _, err = client.WaitFor[bool](ctx, "finish", 0)
-		return started, err
-	})
-	stop := u.serve(handler)
+		return "task " + started, err
+	}), workflow.Handler(func(flow *client.Flow, _ struct{}) (string, error) {
+		started, err := client.RunStep(flow, "start", start)
+		if err != nil {
+			return "", err
+		}
+		_, _, err = client.Receive[bool](flow, 0, "finish")
+		return "workflow " + started, err
+	}))
 	defer stop()
 	ctx := poll.Context(t, time.Minute)
-	if id := u.waiting.Event().MessageID; id != "" {
-		if _, err := u.waiting.SendSignal(ctx, "finish", true); err != nil {
+	for _, job := range u.waiting {
+		if _, err := job.SendSignal(ctx, "finish", true); err != nil {
 			t.Fatal(err)
 		}
-		if started, err := u.waiting.Result(ctx); err != nil || started != id {
-			t.Errorf("%s, the job %q returns %q, %v", when, id, started, err)
+		if started, err := job.Result(ctx); err != nil || started != job.Event().MessageID {
+			t.Errorf("%s, the job %s returns %q, %v", when, job, started, err)
 		}
 	}
-	var err error
-	u.waiting, err = task.Using(client.EnqueueOptions{ID: when}).Enqueue(ctx, u.Client, struct{}{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	poll.True(t, "the job's step and wait", func() bool {
-		record, _ := u.Client.Records.Describe(ctx, &almanacv1.RecordsDescribeRequest{
-			Topic: queue.Name(), Group: client.QueueGroup, Event: &almanacv1.EventRef{MessageId: when}, Steps: true,
+	u.waiting = nil
+	leaveWaiting := func(job client.Handle[string], err error) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		poll.True(t, "the job's step and wait", func() bool {
+			record, _ := job.Describe(ctx)
+			return record.GetStatus() == almanacv1.JobStatus_JOB_STATUS_SNOOZED
 		})
-		return len(record.GetSteps()) == 2
-	})
+		u.waiting = append(u.waiting, job)
+	}
+	leaveWaiting(task.Using(client.EnqueueOptions{ID: "task " + when}).Enqueue(ctx, u.Client, struct{}{}))
+	leaveWaiting(workflow.Using(client.EnqueueOptions{ID: "workflow " + when}).Enqueue(ctx, u.Client, struct{}{}))
 }
 
 // awaitResults waits through each node for two jobs that end only later.
@@ -242,10 +252,10 @@ func (u *upgrading) awaitResults(when string) {
 }
 
 // serve starts a worker.
-func (u *upgrading) serve(handler client.TaskHandler) (stop func()) {
+func (u *upgrading) serve(handlers ...client.TaskHandler) (stop func()) {
 	ctx, cancel := context.WithCancel(u.t.Context())
 	done := make(chan error)
-	go func() { done <- u.Client.Serve(ctx, client.ServeOptions{}, handler) }()
+	go func() { done <- u.Client.Serve(ctx, client.ServeOptions{}, handlers...) }()
 	return func() {
 		cancel()
 		if err := <-done; err != nil {
@@ -310,10 +320,10 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	u.hasWorkflows = true
 	u.startLoad()
 	features := featuresByLevel(t)
-	for _, command := range slices.Concat(features[5], features[6]) {
+	for _, command := range slices.Concat(features[5], features[6], features[7]) {
 		u.mustRun(command...)
 	}
-	u.upgradeAndRollBack(features[7])
+	u.upgradeAndRollBack(features[8])
 }
 
 // The cluster runs the last release, but is still at the feature level of a much earlier one.
@@ -326,7 +336,7 @@ func TestUpgradeOfAClusterThatWasNeverFinalized(t *testing.T) {
 	features := featuresByLevel(t)
 	u.startLoad()
 	u.switchTo(u.old, u.Nodes...)
-	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7]))
+	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7], features[8]))
 }
 
 // upgradeAndRollBack follows docs/operating/upgrades.md in both directions, under load. The gated
@@ -401,7 +411,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 	u.t.Helper()
 	before := filesIn(u.t, n.Dir)
 	_, args := n.Command()
-	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 13")
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 14")
 	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
 		u.t.Errorf("the last release has changed the files in %s", n.Dir)
 	}

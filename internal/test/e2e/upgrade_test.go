@@ -17,7 +17,7 @@ import (
 const (
 	// release is the commit of the last release, from which every cluster can be upgraded.
 	// .ci/run reads this line.
-	release = "df54e383"
+	release = "ff9d1a3f"
 	// level4 is the commit of the last release with feature level 4.
 	level4 = "d69513a0"
 	// level3 is the commit of the last release with feature level 3.
