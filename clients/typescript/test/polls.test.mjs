@@ -103,3 +103,28 @@ test("a worker waits for a cluster that is down at its start", async (t) => {
   assert.equal(await run(node.client.queue("late", { partitions: 1 }).task("a")), "late");
   await worker.stop();
 });
+
+test("unstored results pause the polls of their queue only if they are large", async (t) => {
+  const jobs = 20; // Too few for the limits on the number of results.
+  const stored = deferred();
+  let runs = 0;
+  let polled;
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    if (method === "ReceiveAny") polled = fromBinary(ReceiveAnyRequestSchema, body).sources.map(({ topic }) => topic);
+    return method === "Write" ? stored.promise.then(forward) : forward();
+  });
+  const { tasks } = serve(client, ["small", "large"], { concurrency: 15 }, (_, bytes) => {
+    runs++;
+    return "x".repeat(bytes);
+  });
+  try {
+    await tasks[0].enqueueMany(Array(jobs).fill([10]));
+    await until(() => runs === jobs);
+    await tasks[1].enqueueMany(Array(jobs).fill([250_000]));
+    await until(() => runs > jobs && polled.join() === "small");
+  } finally {
+    stored.resolve();
+  }
+  assert.equal(await (await tasks[1].enqueue(1)).result(), "x");
+  await client.close();
+});

@@ -9,6 +9,8 @@ import type { Updater } from "./updater.js";
 export class Feed<T> {
   /** When each report of a job's result began, oldest first. */
   readonly reporting = new Map<Lease, number>();
+  /** The total size of the results in those reports. */
+  unstoredBytes = 0;
   /** Once this is set, no poll may create the group, which would undo a deletion. */
   groupExists: boolean;
   /** Polls omit the source until this time. */

@@ -16,7 +16,7 @@ const maxStopMargin = 1000;
 /** A larger result may itself be why its report has failed, on a slow link. */
 const maxOverdueBytes = 64 * 1024;
 
-const resultBytes = (answer: Answer): number => ("record" in answer ? (answer.record.value?.length ?? 0) : 0);
+export const resultBytes = (answer: Answer): number => ("record" in answer ? (answer.record.value?.length ?? 0) : 0);
 
 /** Keeps a delivery by extending its ack deadline, and retries its ack or other answer. */
 export class Lease implements HeldJob {

@@ -12,7 +12,7 @@ import { inHandler, JobAttempt, jobTimeout, release } from "./attempt.js";
 import { logError } from "./failures.js";
 import { Feed } from "./feed.js";
 import { Job } from "./job.js";
-import { Lease } from "./lease.js";
+import { Lease, resultBytes } from "./lease.js";
 import { maxPollEvents, Poller, pollWait } from "./poller.js";
 import { rangePatience, type Source, setUp } from "./source.js";
 import { type Arrival, admit, expectsSuspects, pollPause } from "./suspects.js";
@@ -58,6 +58,8 @@ export interface Worker extends AsyncDisposable {
 // ones have a bound for each source, so that they neither pile up nor stop the other sources.
 const maxHeldPerSlot = 3;
 const maxLatePerSlot = 6;
+/** Results in flight occupy the node's memory, so a source that has this much of them gets no polls. */
+const maxUnstoredBytes = 4 * 1024 * 1024;
 
 /** Keeps one poll open for its free slots, so every job that arrives has a slot. */
 export class PollingWorker<T> implements Worker {
@@ -156,7 +158,8 @@ export class PollingWorker<T> implements Worker {
   }
 
   #mayPoll(feed: Feed<T>, time: number): boolean {
-    return feed.pausedUntil <= time && feed.lateReports < maxLatePerSlot * this.#concurrency;
+    const backlogged = feed.lateReports >= maxLatePerSlot * this.#concurrency || feed.unstoredBytes >= maxUnstoredBytes;
+    return feed.pausedUntil <= time && !backlogged;
   }
 
   /** Returns the number of jobs for which a poll may ask. */
@@ -226,6 +229,7 @@ export class PollingWorker<T> implements Worker {
   async #report(feed: Feed<T>, { lease, onError }: JobAttempt<T>, answer: Answer): Promise<void> {
     const stopping = this.#stopping.signal;
     feed.reporting.set(lease, now());
+    feed.unstoredBytes += resultBytes(answer);
     try {
       await lease.report(answer, stopping);
       lease.end();
@@ -235,6 +239,7 @@ export class PollingWorker<T> implements Worker {
       else lease.end();
     }
     feed.reporting.delete(lease);
+    feed.unstoredBytes -= resultBytes(answer);
   }
 
   /** Keeps a handler's slot until it ends, but lets the worker stop without it. */
