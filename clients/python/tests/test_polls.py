@@ -137,3 +137,28 @@ def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, na
     proxy.faults = {"Receive": lambda *_: None}
     for task in tasks:
         assert task.enqueue().result(TIMEOUT) == 7
+
+
+def test_unstored_results_pause_the_polls_of_their_queue_only_if_they_are_large(proxy, proxied, name, until):
+    jobs = 20  # too few for the limits on the number of results
+    runs = []
+    stored = threading.Event()
+    proxy.faults["Write"] = lambda _, forward: stored.wait(TIMEOUT) and forward()
+
+    def produce(size):
+        runs.append(size)
+        return "x" * size
+
+    queues = [proxied.queue(f"{name}-{rank}") for rank in range(2)]
+    small, large = (queue.task(name="t")(produce) for queue in queues)
+    proxied.start_serving(queues, concurrency=15)
+    try:
+        for _ in range(jobs):
+            small.enqueue(10)
+        until(lambda: len(runs) == jobs)
+        for _ in range(jobs):
+            large.enqueue(250_000)
+        until(lambda: len(runs) > jobs and [source.topic for source in polls(proxy)[-1].sources] == [queues[0].name])
+    finally:
+        stored.set()
+    assert large.enqueue(1).result(TIMEOUT) == "x"

@@ -40,6 +40,8 @@ class Consumer:
         self.running: dict[AsyncJob, asyncio.Task[bytes | None]] = {}
         self.held: dict[AsyncJob, asyncio.Task[None]] = {}
         """The jobs that are running, or whose results are being reported."""
+        self.unstored_bytes = 0
+        """The total size of those results."""
         self._session = session
         self._keyspace = keyspace
         self._source = source
@@ -174,6 +176,8 @@ class Consumer:
             lease.end()
 
     async def _report(self, job: AsyncJob, lease: Lease, update: Update) -> None:
+        result_bytes = len(update.value) if isinstance(update, api.RecordWrite) else 0
+        self.unstored_bytes += result_bytes
         try:
             await lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
         except AlmanacError as error:
@@ -183,6 +187,8 @@ class Consumer:
             logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
             if is_outage(error):
                 self._spawn(lease.report_overdue(update))
+        finally:
+            self.unstored_bytes -= result_bytes
 
     async def _wait_for_handler(self, job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
         """Wait until the handler has ended, or has been abandoned after its time limit."""

@@ -28,6 +28,8 @@ logger = logging.getLogger("almanac")
 # ones have a bound for each source, so that they neither pile up nor stop the other sources.
 _MAX_HELD_PER_SLOT = 4
 _MAX_LATE_PER_SLOT = 8
+# Results in flight occupy the node's memory, so a source that has this much of them gets no polls.
+_MAX_UNSTORED_BYTES = 4 * 1024 * 1024
 _PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
 
 
@@ -163,12 +165,17 @@ class AsyncWorker:
         late = {feed: consumer.late_reports for feed, consumer in self._consumers.items()}
         held = sum(len(consumer.held) - late[feed] for feed, consumer in self._consumers.items())
         room = min(slots.free, _MAX_HELD_PER_SLOT * slots.size - held, MAX_EVENTS)
-        feeds = [feed for feed in late if feed.paused_until <= now and late[feed] < _MAX_LATE_PER_SLOT * slots.size]
+        feeds = [feed for feed in late if feed.paused_until <= now and not self._is_backlogged(feed)]
         if room > 0 and feeds:
             await self._poll(feeds, room)
         else:
             pauses = [feed.paused_until - now for feed in self._consumers if feed.paused_until > now]
             await slots.wait_for_change(min([POLL_WAIT, *pauses]))  # A report may also become late.
+
+    def _is_backlogged(self, feed: Feed) -> bool:
+        consumer = self._consumers[feed]
+        max_late = _MAX_LATE_PER_SLOT * self._slots.size
+        return consumer.late_reports >= max_late or consumer.unstored_bytes >= _MAX_UNSTORED_BYTES
 
     async def _poll(self, feeds: Sequence[Feed], count: int) -> None:
         registration = self._suspects.open_poll()
