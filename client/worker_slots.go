@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/almanacdb/almanac/client/internal/retry"
 )
 
@@ -19,6 +21,9 @@ const abandonDelay = 5 * time.Second
 // on a slow link.
 const maxLateFactor = 6
 
+// maxLateBytes limits the results in those answers, which occupy the node's memory.
+const maxLateBytes = 4 << 20
+
 // worker runs the handlers of one call of Work or Serve. Each unit of its concurrency is a slot.
 type worker struct {
 	concurrency int
@@ -28,8 +33,8 @@ type worker struct {
 
 	source      *eventSource
 	stopTaking  context.CancelCauseFunc
-	running     sync.WaitGroup // the slots, and the answers that write to records
-	lateAnswers chan struct{}  // has an element for each answer that has left its slot
+	running     sync.WaitGroup      // the slots, and the answers that write to records
+	lateAnswers *semaphore.Weighted // limits the answers that have left their slots
 
 	mu    sync.Mutex
 	stuck int // number of slots that wait for an abandoned handler
@@ -127,7 +132,7 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 	for _, s := range subs {
 		context.AfterFunc(s.life, func() { failed <- s.failure() })
 	}
-	w.lateAnswers = make(chan struct{}, maxLateFactor*w.concurrency)
+	w.lateAnswers = semaphore.NewWeighted(maxLateBytes)
 	for range w.concurrency {
 		w.running.Go(func() { w.runSlot(taking, running) })
 	}
@@ -235,12 +240,14 @@ func (w *worker) answer(j *job, result []byte, err error) {
 		return
 	case <-time.After(confirmationTimeout):
 	}
-	select {
-	case <-pending.Done():
-	case w.lateAnswers <- struct{}{}:
-		context.AfterFunc(pending, func() { <-w.lateAnswers })
-		j.sub.prefetch.freeCredit(j.event)
+	// The minimum weight makes one semaphore limit both the bytes and the number of answers.
+	minWeight := maxLateBytes / (maxLateFactor * w.concurrency)
+	weight := int64(max(len(result), minWeight))
+	if err := w.lateAnswers.Acquire(pending, weight); err != nil {
+		return // The answer has finished meanwhile.
 	}
+	context.AfterFunc(pending, func() { w.lateAnswers.Release(weight) })
+	j.sub.prefetch.freeCredit(j.event)
 }
 
 // callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.

@@ -135,3 +135,29 @@ func TestEventCountsUnansweredDeliveries(t *testing.T) {
 		}
 	})
 }
+
+func TestWorkerLimitsLateAnswersByNumberAndBytes(t *testing.T) {
+	const slots = 4
+	for size, wantLate := range map[int]int32{10: 24, 256 << 10: 16} {
+		synctest.Test(t, func(t *testing.T) {
+			_, c := start(t)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			o := timeLimited(t, c, 40)
+			o.Concurrency = slots
+			var started atomic.Int32
+			run := func(j *job) ([]byte, error) {
+				if ctx.Err() == nil {
+					started.Add(1)
+				}
+				stall := func([]byte) { <-ctx.Done() } // The answer waits for this write.
+				return make([]byte, size), j.progress.Set(nil, stall)
+			}
+			w := newWorker(&o, false, func(*Event) jobPlan { return jobPlan{run: run} })
+			err := w.serve(ctx, c, o.SubscribeOptions)
+			if late := started.Load() - slots; err != nil || late != wantLate {
+				t.Errorf("%d results of %d bytes left their slots, want %d; error: %v", late, size, wantLate, err)
+			}
+		})
+	}
+}
