@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 )
 
@@ -24,11 +25,16 @@ const (
 	rereadIntervalPerJob = 20 * time.Millisecond
 	// minKeepAliveInterval is the shortest silence after which a stream sends an empty message.
 	minKeepAliveInterval = time.Second
+	// These bound the exponential backoff after a page was refused as busy. The longest delay is
+	// below the time after which a leader closes an unused watch.
+	minBusyDelay = 20 * time.Millisecond
+	maxBusyDelay = replica.AwaitPeriod / 2
 )
 
 // StreamEndedJobs sends each job of a query once it has ended, until all have or the wait is over.
 // The query must have OnlyEnded set. While leaders respond but no job ends, it sends an empty list
 // every few seconds. Calls of `send` do not overlap, and each has memory reserved until it returns.
+// A page that is refused as busy is retried until the wait is over.
 func (g *Gateway) StreamEndedJobs(
 	ctx context.Context, q *RecordQuery, memory *admission.MemoryLimiter, send func(Records) error,
 ) error {
@@ -83,18 +89,25 @@ func (s *endedStream) follow(ctx, waiting context.Context, jobs []*queriedJob, b
 
 // followRange alternates between reading all unsent jobs of a range, and watching them.
 func (s *endedStream) followRange(ctx, waiting context.Context, jobs []*queriedJob, bytes int) error {
-	for {
-		if err := s.sendEnded(ctx, unsent(jobs), bytes); err != nil {
-			return err
-		}
+	// A stream that ends without an error must have read each job at least once.
+	err := s.sendEnded(ctx, waiting, unsent(jobs), bytes)
+	if err != nil {
+		return err
+	}
+	for err == nil && waiting.Err() == nil {
 		jobs = unsent(jobs)
-		if len(jobs) == 0 || waiting.Err() != nil {
+		if len(jobs) == 0 {
 			return nil
 		}
-		if err := s.watch(ctx, waiting, jobs, bytes); err != nil || waiting.Err() != nil {
-			return err
+		err = s.watch(ctx, waiting, jobs, bytes)
+		if err == nil && waiting.Err() == nil {
+			err = s.sendEnded(ctx, waiting, unsent(jobs), bytes)
 		}
 	}
+	if waiting.Err() != nil && fault.KindOf(err) == fault.Busy {
+		return nil // The caller's next wait gets the refused page.
+	}
+	return err
 }
 
 // watch sends the jobs that their leader names, until it is time to read all of them again.
@@ -116,7 +129,7 @@ func (s *endedStream) watch(ctx, waiting context.Context, jobs []*queriedJob, by
 		for _, i := range slices.Sorted(slices.Values(hint.Indexes)) {
 			named = append(named, jobs[i])
 		}
-		if err := s.sendEnded(ctx, named, bytes); err != nil {
+		if err := s.sendEnded(ctx, waiting, named, bytes); err != nil {
 			return err
 		}
 		// The leader names a job only once, so one that is still unfinished needs a new watch.
@@ -128,9 +141,9 @@ func (s *endedStream) watch(ctx, waiting context.Context, jobs []*queriedJob, by
 }
 
 // sendEnded reads jobs of one range, and sends those that have ended.
-func (s *endedStream) sendEnded(ctx context.Context, jobs []*queriedJob, bytes int) (err error) {
+func (s *endedStream) sendEnded(ctx, waiting context.Context, jobs []*queriedJob, bytes int) (err error) {
 	for len(jobs) > 0 {
-		jobs, err = s.sendPage(ctx, jobs, bytes)
+		jobs, err = s.sendPage(ctx, waiting, jobs, bytes)
 		if err != nil {
 			return err
 		}
@@ -138,10 +151,12 @@ func (s *endedStream) sendEnded(ctx context.Context, jobs []*queriedJob, bytes i
 	return s.keepAlive()
 }
 
-func (s *endedStream) sendPage(ctx context.Context, jobs []*queriedJob, bytes int) (unread []*queriedJob, err error) {
+func (s *endedStream) sendPage(
+	ctx, waiting context.Context, jobs []*queriedJob, bytes int,
+) (unread []*queriedJob, err error) {
 	page := s.memory.Begin()
 	defer page.Leave()
-	found, unread, err := s.readRange(admission.With(ctx, page), jobs, bytes)
+	found, unread, err := s.readPage(admission.With(ctx, page), waiting, jobs, bytes)
 	if err != nil {
 		return nil, err
 	}
@@ -149,6 +164,29 @@ func (s *endedStream) sendPage(ctx context.Context, jobs []*queriedJob, bytes in
 		s.jobs[found[i].Index].sent = true
 	}
 	return unread, s.sendList(found)
+}
+
+// readPage retries a read that is refused as busy, until the wait is over. If the stream ended
+// instead, its client would open another, and make the overloaded node read all jobs again.
+func (s *endedStream) readPage(
+	ctx, waiting context.Context, jobs []*queriedJob, bytes int,
+) (found []Record, unread []*queriedJob, err error) {
+	_, releaseMemory := admission.Checkpoint(ctx)
+	for delay := minBusyDelay; ; delay = min(2*delay, maxBusyDelay) {
+		found, unread, err = s.readRange(ctx, jobs, bytes)
+		if fault.KindOf(err) != fault.Busy {
+			return found, unread, err
+		}
+		releaseMemory()
+		if err := s.keepAlive(); err != nil {
+			return nil, nil, err
+		}
+		select {
+		case <-waiting.Done():
+			return nil, nil, err
+		case <-time.After(delay/2 + rand.N(delay/2)):
+		}
+	}
 }
 
 func (s *endedStream) sendList(list []Record) error {

@@ -196,3 +196,57 @@ func TestStreamEndedJobsEndsWithItsWait(t *testing.T) {
 		}
 	})
 }
+
+// cancelWithoutMemory ends the first job while other requests hold all memory.
+func (a *awaiting) cancelWithoutMemory() (release func()) {
+	all := int(a.memory.Limit())
+	if !a.memory.Take(all) {
+		a.t.Fatal("the idle stream holds memory")
+	}
+	_, err := a.gateway.Cancel(a.t.Context(), base.RequestID{}, "t", a.query.Events[:1])
+	must(err)
+	return func() { a.memory.Put(all) }
+}
+
+func TestStreamEndedJobsOutlastsARefusedPage(t *testing.T) {
+	inWorld(t, 4, 1, func(t *testing.T, w *world) {
+		const jobs = 100
+		a := newAwaiting(t, w, jobs)
+		a.query.Wait = 15 * time.Second
+		a.createGroup()
+		a.stream()
+		a.named.Store(0)
+		release := a.cancelWithoutMemory()
+		time.Sleep(9 * time.Second)
+		if len(a.ended) > 0 || a.messages.Load() < 3 || a.named.Load() >= jobs {
+			t.Errorf("without memory, the stream sent %d jobs in %d messages, and read %d",
+				len(a.ended), a.messages.Load(), a.named.Load())
+		}
+		release()
+		if _, open := <-a.ended; !open {
+			t.Fatalf("the stream has ended: %v", a.err)
+		}
+		a.cancel(1, time.Second)
+		if err := a.wait(); err != nil || a.memory.Used() != 0 {
+			t.Errorf("the stream ended with %v, and %d bytes remain", err, a.memory.Used())
+		}
+	})
+}
+
+func TestStreamEndedJobsIsBusyOnlyIfItNeverReadItsJobs(t *testing.T) {
+	inWorld(t, 4, 1, func(t *testing.T, w *world) {
+		a := newAwaiting(t, w, 2)
+		a.query.Wait = 3 * time.Second
+		a.createGroup()
+		a.stream()
+		a.cancelWithoutMemory()
+		if err := a.wait(); err != nil {
+			t.Errorf("the stream that had read its jobs ended with %v", err)
+		}
+		a.ended = make(chan int, 2)
+		a.stream()
+		if err := a.wait(); fault.KindOf(err) != fault.Busy {
+			t.Errorf("the stream that could not read its jobs ended with %v", err)
+		}
+	})
+}
