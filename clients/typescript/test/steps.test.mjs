@@ -147,6 +147,53 @@ test("mistakes in steps get clear errors", async () => {
   await assert.rejects(result("tx"), { status: "dead", error: /neither steps/ });
 });
 
+const repeatName = (job) => job.step("a", Date.now).then(() => job.step("a", Date.now));
+
+const misuses = [
+  [/used twice/, repeatName],
+  [/wrapped/, (job) => repeatName(job).catch((cause) => Promise.reject(new Error("wrapped", { cause })))],
+  [/inside the step/, (job) => job.step("a", () => job.step("b", Date.now))],
+  [/needs a function/, (job) => job.transaction("a", 1)],
+  [/generator/, (job) => job.step("a", function* () {})],
+  [/soon/, (job) => job.sleep("a", "soon")],
+  [/must be an object/, (job) => job.waitFor("a", "1d")],
+  [/needs a payload/, (job) => job.runAll("a", "t", "g", [{}])],
+  [/must have no id/, (job) => job.runAll("a", "t", "g", [{ payload: 1, id: "x" }])],
+  [/array of arguments/, (job) => node.client.queue("children").task("t").runAll(job, "a", [1])],
+  [/neither steps/, repeatName, "workInTransaction"],
+];
+
+for (const [i, [error, misuse, work = "work"]] of misuses.entries()) {
+  test(`misuse that escapes makes the job dead at once: ${error.source}`, async (t) => {
+    const handler = t.mock.fn(misuse);
+    await prepare(`misuse${i}`);
+    node.client[work](`misuse${i}`, "g", handler, { onError() {} });
+    await assert.rejects(result(`misuse${i}`), { status: "dead", error });
+    assert.equal(handler.mock.callCount(), 1);
+  });
+}
+
+test("a failure after caught misuse, and a mismatch with a stored step, are retried", async () => {
+  const queue = node.client.queue("caught-misuse", { backoff: 1 });
+  const task = queue.task("t", async (job) => {
+    if (job.attempt === 2) await job.sleep("a", 0);
+    await assert.rejects(repeatName(job), { reason: "invalid_argument" });
+    if (job.attempt === 1) throw new Error("temporary");
+    return job.attempt;
+  });
+  node.client.serve([queue], { onError() {} });
+  assert.equal(await (await task.enqueue()).result(), 3);
+});
+
+test("a workflow can compensate for a failed step that would be misuse in a task", async () => {
+  const queue = node.client.queue("compensated", { backoff: 1 });
+  const workflow = queue.workflow("w", (flow) =>
+    flow.step("a", function* () {}, { attempts: 2 }).catch(() => "undone"),
+  );
+  node.client.serve([queue], { onError() {} });
+  assert.equal(await (await workflow.enqueue()).result(), "undone");
+});
+
 test("progress is throttled, and its last value is stored", async (t) => {
   let writes = 0;
   const client = await clientThrough(t, node, ({ method, forward }) => {

@@ -19,7 +19,7 @@ import {
 import type { HeldJob } from "./held-job.js";
 import { withLineage } from "./lineage.js";
 import { hashChild, pairChildren } from "./pairing.js";
-import { markPermanent } from "./permanent.js";
+import { checkUsage, markPermanent } from "./permanent.js";
 import { type StepStore, Waiting } from "./step-store.js";
 
 /** What a task stores about its children. */
@@ -46,17 +46,22 @@ export async function runAll<T>(
     throw markPermanent(invalid(`the name of runAll must have at most ${nameLimit} bytes`));
   }
   let events = [...children.events]; // The transaction may run again.
-  if (events.some(({ payload }) => payload === undefined)) {
-    throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
-  }
-  const listed = events.map(hashChild);
+  const listed = checkUsage(() => hashChildren(events));
   const { topic, group } = children;
   if (children.prepare) await job.whileHeld(children.prepare);
   if (!record.has(name) && (await supportsLineage(job))) {
     events = withLineage(job, record.idempotencyKey(name), events, listed);
   }
-  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, topic, events, listed)));
+  const stored = await record.transaction(name, (tx) => checkUsage(() => publish(tx, topic, events, listed)));
+  const manifest = decodeStored<Manifest>(stored);
   return collect(job, record, name, { ...manifest, topic, group, listed });
+}
+
+function hashChildren(events: Child[]): string[] {
+  if (events.some(({ payload }) => payload === undefined)) {
+    throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
+  }
+  return events.map(hashChild);
 }
 
 function supportsLineage(job: HeldJob): Promise<boolean> {

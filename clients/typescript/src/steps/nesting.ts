@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
+import { checkUsage, markMisuse } from "./permanent.js";
 
 // A call inside a step is an error: a sleep there would wait for that step, and a replay would skip it.
 // The owner is the attempt, because a step may run the jobs of another worker.
@@ -39,11 +40,12 @@ export function enclose<A>(
   name: string,
   run: (argument: A) => unknown,
 ): (argument: A) => Promise<unknown> {
-  if (typeof run !== "function") throw invalid(`the step "${name}" needs a function`);
+  if (typeof run !== "function") throw markMisuse(invalid(`the step "${name}" needs a function`));
   return async (argument) => {
     const step = { owner, name, running: true };
     try {
-      return checkResult(await scopes.run(step, run, argument));
+      const result = await scopes.run(step, run, argument);
+      return checkUsage(() => checkResult(result));
     } finally {
       step.running = false;
     }

@@ -10,7 +10,7 @@ import type { Children } from "./batch.js";
 import { runAll } from "./children.js";
 import type { HeldJob, RecordChange } from "./held-job.js";
 import { checkNotNested, enclose } from "./nesting.js";
-import { checkLimit, isPermanent, markPermanent } from "./permanent.js";
+import { checkLimit, checkUsage, isPermanent, markMisuse, markPermanent, withCauses } from "./permanent.js";
 import { ProgressWriter } from "./progress.js";
 import { markHandled } from "./rejections.js";
 import { StepStore, Waiting } from "./step-store.js";
@@ -84,7 +84,7 @@ export class Steps {
 
   waitFor<T>(name: string, options: Optional<{ timeout: Duration }>): Promise<T> {
     const wait = (record: StepStore) => {
-      rejectUnknown("waitFor", options);
+      checkUsage(() => rejectUnknown("waitFor", options));
       return record.wait(name, options.timeout === undefined ? undefined : sleepField(options.timeout));
     };
     return this.#call(name, wait, decodeStored<T>);
@@ -234,24 +234,13 @@ export class Steps {
   #claim(name: string): void {
     checkLimit(() => checkName(name));
     if (this.#job.signal.aborted) throw this.#job.signal.reason;
-    checkNotNested(this, name);
+    checkUsage(() => checkNotNested(this, name));
     if (this.#names.has(name)) {
-      throw invalid(
-        `the name "${name}" is used twice in one attempt`,
-        "in a loop, add the item's ID or number to the name",
-      );
+      const remedy = "in a loop, add the item's ID or number to the name";
+      throw markMisuse(invalid(`the name "${name}" is used twice in one attempt`, remedy));
     }
     this.#names.add(name);
   }
-}
-
-function withCauses(error: unknown): unknown[] {
-  const chain = new Set([error]); // Causes can form a cycle.
-  for (const link of chain) {
-    // Reading the property could run a getter of the application, which may throw.
-    chain.add(Object.getOwnPropertyDescriptor(Object(link), "cause")?.value);
-  }
-  return [...chain];
 }
 
 function haltError(name: string, halt: Halt): object {
@@ -261,7 +250,7 @@ function haltError(name: string, halt: Halt): object {
 }
 
 function sleepField(duration: Duration): bigint {
-  const ms = delayMillis(duration);
+  const ms = checkUsage(() => delayMillis(duration));
   if (ms > maxSleep) throw markPermanent(invalid("a sleep or a timeout must not exceed 365 days"));
   return BigInt(ms);
 }

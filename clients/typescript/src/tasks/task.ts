@@ -14,6 +14,7 @@ import {
 } from "../events/events.js";
 import type { Child } from "../steps/batch.js";
 import { noteEnqueue } from "../steps/nesting.js";
+import { checkUsage } from "../steps/permanent.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { Job } from "../worker/job.js";
 import type { ChildList } from "../workflows/calls.js";
@@ -120,7 +121,9 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     name: string,
     calls: Iterable<Sendable<Args>>,
   ): Promise<PromiseSettledResult<Stored<Result>>[]> {
-    const outcomes = parent.runChildren<Stored<Result>>(name, this.children(calls));
+    const list = Array.from(calls); // The error of an application's generator is no misuse.
+    const children = checkUsage(() => this.children(list));
+    const outcomes = parent.runChildren<Stored<Result>>(name, children);
     outcomes.catch(this.queue.noteFailure);
     return outcomes;
   }

@@ -2,9 +2,9 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { now, settlesWithin } from "../core/clock.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
-import { GiveUp, Snooze } from "../core/verdicts.js";
+import { Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
-import { describeFailure } from "./failures.js";
+import { describeFailure, givesUp } from "./failures.js";
 import type { Job } from "./job.js";
 import type { Lease } from "./lease.js";
 import type { Run } from "./runners.js";
@@ -83,7 +83,7 @@ export class JobAttempt<T> implements Run {
       return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
     }
     const interrupted = job.signal.aborted && !lease.blocked;
-    const permanent = error instanceof GiveUp || job.steps?.exceedsLimit(error);
+    const permanent = givesUp(job, error);
     if (interrupted && !permanent) return release; // The job itself has not failed.
     this.onError(error);
     const text = describeFailure(error, job.steps?.originOf(error));

@@ -1,7 +1,8 @@
 import { inspect } from "node:util";
 import { maxNameBytes } from "../core/stored.js";
-import { Snooze } from "../core/verdicts.js";
+import { GiveUp, Snooze } from "../core/verdicts.js";
 import { workflowPrefix } from "../events/events.js";
+import { causedByMisuse } from "../steps/permanent.js";
 import { type Job, taskName } from "./job.js";
 
 /** The cluster keeps this much of an error. */
@@ -11,6 +12,13 @@ const maxUnsupportedDelay = 60_000;
 /** Postpones a job that can run once a deploy or an upgrade has ended. The worker reports the cause. */
 export function snoozeUnsupported(job: Job, cause: Error): Snooze {
   return Object.assign(new Snooze(Math.min(1000 * 2 ** (job.attempt - 1), maxUnsupportedDelay)), { cause });
+}
+
+/** Reports whether a handler's error makes its job dead at once. */
+export function givesUp(job: Job, error: unknown): boolean {
+  if (error instanceof GiveUp || job.steps?.exceedsLimit(error)) return true;
+  // A workflow detects its own misuse, and must be able to compensate for any other failure of a step.
+  return causedByMisuse(error) && !taskName(job).startsWith(workflowPrefix);
 }
 
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */

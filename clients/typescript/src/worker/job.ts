@@ -5,6 +5,7 @@ import type { Duration, Optional } from "../core/values.js";
 import { EventData, formatHandle, type Handle, taskHeader } from "../events/events.js";
 import type { Delivery } from "../gen/almanac/v1/events_pb.js";
 import type { Child, Children } from "../steps/batch.js";
+import { markMisuse } from "../steps/permanent.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Steps } from "../steps/steps.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -138,7 +139,7 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   #requireSteps(): Steps {
     if (this.#steps) return this.#steps;
     const remedy = "use work, and call job.transaction";
-    throw markHandled(invalid("workInTransaction supports neither steps nor progress", remedy));
+    throw markHandled(markMisuse(invalid("workInTransaction supports neither steps nor progress", remedy)));
   }
 }
 
