@@ -112,7 +112,9 @@ def test_snooze_works_inside_a_task_group(tasks):
 
 
 def test_step_is_refused_inside_atomic(tasks):
-    (error,) = finished(tasks.step_in_atomic.enqueue()).errors
+    result = finished(tasks.step_in_atomic.enqueue())
+    assert result.attempts == 1  # of the two that it may have
+    (error,) = result.errors
     assert "'inside' would count as done" in error.traceback
 
 

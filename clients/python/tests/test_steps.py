@@ -13,7 +13,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, JobLost, NewEvent, api
+from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, JobLost, NewEvent, StepError, api
 
 TIMEOUT = 60
 
@@ -106,6 +106,75 @@ MISUSES = {
 def test_misuse_gets_a_clear_error(run, message):
     with pytest.raises(JobError, match=message):
         run(MISUSES[message], attempts=2)
+
+
+INVALID_CALLS = {
+    "used twice": lambda job: job.step("first", int),
+    "must not use steps": lambda job: job.step("outer", job.step, "inner", int),
+    "surrogates": lambda job: job.step("\ud800", int),
+    "must be callable": lambda job: job.step("a", 1),
+    "missing 1 required": lambda job: job.step("a", lambda _: 1),
+    "takes 0 positional": lambda job: job.transaction("a", lambda: 1),
+    "generator": lambda job: job.step("a", lambda: (yield)),
+    "step_key exists only": lambda job: job.step("a", str, job.step_key),
+    "not 'soon'": lambda job: job.sleep("a", "soon"),
+    "not 'late'": lambda job: job.wait_for("a", timeout="late"),
+    "as JSON": lambda job: job.progress(object()),
+    "chooses its ID": lambda job: job.run_all("a", job.topic, "g", [NewEvent(id=1)]),
+    "object": lambda job: job.run_all("a", job.topic, "g", [NewEvent(object())]),
+    "not 'never'": lambda job: job.run_all("a", job.topic, "g", [NewEvent(delay="never")]),
+}
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+@pytest.mark.parametrize("message", INVALID_CALLS, ids=range(len(INVALID_CALLS)))
+def test_misuse_that_escapes_makes_the_job_dead_at_once(run, message, blocking):
+    attempts = []
+
+    def handle(job):
+        attempts.append(job.attempt)
+        job.step("first", int)
+        INVALID_CALLS[message](job)
+
+    async def handle_async(job, _):
+        attempts.append(job.attempt)
+        await job.step("first", int)
+        try:
+            await INVALID_CALLS[message](job)
+        except Exception as error:
+            raise LookupError(str(error)) from error
+
+    with pytest.raises(JobError, match=message):
+        run(handle if blocking else handle_async, attempts=2)
+    assert attempts == [1]
+
+
+def test_caught_misuse_a_mismatch_and_a_type_error_in_a_step_are_retried(run):
+    def handle(job):
+        if job.attempt == 2:
+            job.sleep("a", 0)
+        if job.attempt == 3:
+            job.step("b", len, None)
+        job.step("a", int)
+        with pytest.raises(ValueError, match="used twice"):
+            job.step("a", int)
+        return fail() if job.attempt == 1 else job.attempt
+
+    assert run(handle, attempts=4) == 4
+
+
+def test_workflow_can_compensate_for_a_failed_step_that_would_be_misuse_in_a_task(almanac, name):
+    queue = almanac.queue(name, attempts=2, backoff=0.001)
+
+    @queue.workflow(name="w")
+    def workflow(flow):
+        job = almanac.current_job()
+        with ThreadPoolExecutor() as pool, pytest.raises(StepError, match="step_key"):
+            flow.step("a", lambda: pool.submit(lambda: job.step_key).result())
+        return "undone"
+
+    almanac.start_serving([queue])
+    assert workflow.enqueue().result(TIMEOUT) == "undone"
 
 
 def test_transactional_handler_has_no_results(run, almanac, topic):

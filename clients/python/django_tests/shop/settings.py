@@ -22,6 +22,7 @@ TASKS = {
             "QUEUES": {"default": {"attempts": 1}},
             "TASKS": {
                 "shop.tasks.fail_until": {"attempts": 2, "backoff": 0.001},
+                "shop.tasks.step_in_atomic": {"attempts": 2, "backoff": 0.001},
                 "shop.tasks.tick": {"cron": "@daily", "overlap": False},
                 "shop.workflows.order": {"attempts": 2, "backoff": 0.001},
                 "shop.workflows.audit": {"cron": "@yearly"},

@@ -6,6 +6,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
 from almanac._core.callbacks import call_blocking
+from almanac._core.misuse import bind_step, invoke_step
 from almanac._core.verdicts import Suspended
 from almanac._events import records
 from almanac._events.events import NewEvent
@@ -50,7 +51,7 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function at least once, and store its value. Later attempts get that value."""
         self._before_step(name)
-        bound = partial(function, *args, **kwargs)
+        bound = bind_step(function, *args, **kwargs)
         body = partial(self._call_in_step, name, lambda _: bound())
         value: T = run_with_callback(partial(self._async._step, name), body)
         return value
@@ -58,7 +59,7 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
     def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
         self._before_step(name)
-        body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
+        body = partial(self._call_in_step, name, lambda tx: invoke_step(function, Transaction(tx)))
         value: T = run_with_callback(partial(self._async._transaction, name), body)
         return value
 
@@ -83,4 +84,4 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
 
     def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
         with self._inside_step(self._async._key_of(name)):
-            return records.encode_step(self, name, call_blocking(function, argument))
+            return records.encode_step(self, name, call_blocking(function, argument, is_step=True))

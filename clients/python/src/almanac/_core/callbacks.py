@@ -4,6 +4,8 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from almanac._core.misuse import mark_misuse
+
 A = TypeVar("A")
 T = TypeVar("T")
 
@@ -29,24 +31,29 @@ def mark_transactional(handler: T) -> T:
     return handler
 
 
-def call_blocking(function: Callable[[A], T], argument: A) -> T:
+def call_blocking(function: Callable[[A], T], argument: A, *, is_step: bool = False) -> T:
     try:
         result = function(argument)
     except StopIteration as error:  # An asyncio future cannot hold it, and would never complete.
         raise RuntimeError("the function raised StopIteration") from error
     if inspect.iscoroutine(result):
         result.close()
-        raise TypeError(_NEEDS_ASYNC_CLIENT)
-    return _reject_generator(result)
+        raise _not_run(_NEEDS_ASYNC_CLIENT, is_step)
+    return _reject_generator(result, is_step)
 
 
-async def call_async(function: Callable[[A], Awaitable[T]], argument: A) -> T:
+async def call_async(function: Callable[[A], Awaitable[T]], argument: A, *, is_step: bool = False) -> T:
     """Await the function's result. A plain function has already run, so it counts as finished."""
     result = function(argument)
-    return _reject_generator(await result if inspect.isawaitable(result) else result)
+    return _reject_generator(await result if inspect.isawaitable(result) else result, is_step)
 
 
-def _reject_generator(result: T) -> T:
+def _reject_generator(result: T, is_step: bool) -> T:
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError(_IS_GENERATOR)
+        raise _not_run(_IS_GENERATOR, is_step)
     return result
+
+
+def _not_run(message: str, is_step: bool) -> TypeError:
+    error = TypeError(message)
+    return mark_misuse(error) if is_step else error

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from almanac import api
 from almanac._core import tracing
+from almanac._core.misuse import mark_misuse
 from almanac._core.published import EventRef
 from almanac._core.values import decode_headers, decode_time
 from almanac._core.verdicts import JobLost
@@ -83,7 +84,7 @@ class Job(HasPayload):
         """The idempotency key of the step whose function is running. All attempts get the same."""
         if key := self._current_step_key():
             return key
-        raise RuntimeError("step_key exists only in the function of a step")
+        raise mark_misuse(RuntimeError("step_key exists only in the function of a step"))
 
     @property
     def lost(self) -> bool:
@@ -115,7 +116,8 @@ class Job(HasPayload):
 
     def _choose_ack(self, way: Literal["record", "transaction"]) -> None:
         if self._acked_by not in (None, way):
-            raise TypeError("a transactional handler cannot use steps, progress or results; use job.transaction")
+            message = "a transactional handler cannot use steps, progress or results; use job.transaction"
+            raise mark_misuse(TypeError(message))
         self._acked_by = way
 
     @contextmanager

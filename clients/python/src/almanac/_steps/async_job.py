@@ -8,6 +8,7 @@ from typing import Any, ParamSpec, TypeVar, cast, overload
 from almanac import api
 from almanac._core.callbacks import call_async
 from almanac._core.errors import AlmanacError
+from almanac._core.misuse import bind_step, invoke_step, marking_misuse
 from almanac._core.values import Duration, delay_ms
 from almanac._core.verdicts import GiveUp, JobLost
 from almanac._events import records
@@ -64,7 +65,7 @@ class AsyncJob(Job):
     async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function at least once, and store its value. Later attempts get that value."""
-        bound = partial(function, *args, **kwargs)
+        bound = bind_step(function, *args, **kwargs)
         return await self._step(name, partial(self._call_in_step, name, lambda _: bound()))
 
     async def transaction(self, name: str, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
@@ -72,7 +73,8 @@ class AsyncJob(Job):
 
         It waits through an outage. Any other error, including a full quota, fails the step.
         """
-        value: T = await self._transaction(name, partial(self._call_in_step, name, function))
+        body = partial(self._call_in_step, name, lambda tx: invoke_step(function, tx))
+        value: T = await self._transaction(name, body)
         return value
 
     async def sleep(self, name: str, duration: Duration) -> None:
@@ -83,7 +85,9 @@ class AsyncJob(Job):
         attempt = self._open_for(name)
 
         async def check() -> object:
-            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=delay_ms(duration))
+            with marking_misuse():
+                duration_ms = delay_ms(duration)
+            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=duration_ms)
             return None if outcome == api.RECORD_OUTCOME_ELAPSED else WAITING
 
         async with attempt.call(name, "sleep") as stored:
@@ -101,7 +105,8 @@ class AsyncJob(Job):
         attempt = self._open_for(name)
 
         async def check() -> object:
-            timeout_ms = None if timeout is None else delay_ms(timeout)
+            with marking_misuse():
+                timeout_ms = None if timeout is None else delay_ms(timeout)
             outcome = await attempt.write(api.RECORD_ACTION_WAIT, name=name, duration_ms=timeout_ms)
             if outcome == api.RECORD_OUTCOME_ELAPSED:
                 return default
@@ -130,7 +135,10 @@ class AsyncJob(Job):
 
     async def progress(self, value: object) -> None:
         """Report progress of up to 4 KiB. The latest value is written in the background."""
-        self._open().set_progress(records.encode_progress(value))
+        attempt = self._open()
+        with marking_misuse():
+            encoded = records.encode_progress(value)
+        attempt.set_progress(encoded)
         await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
@@ -148,11 +156,13 @@ class AsyncJob(Job):
     ) -> list[Any]:
         attempt = self._open_for(name)
         async with attempt.call(name, "step") as stored:
-            children.check(name, events)
+            with marking_misuse():
+                children.check(name, events)
             if create and not stored:
                 await attempt.persist(create)
             if not stored and await attempt.persist(self._session.supports_workflows):
-                events = children.with_lineage(self, attempt.idempotency_key(name), events)
+                with marking_misuse():
+                    events = children.with_lineage(self, attempt.idempotency_key(name), events)
             publish = partial(children.publish, topic, events)
             with records.marking_limits():
                 published = stored.value if stored else await self._commit(attempt, name, publish)
@@ -206,7 +216,7 @@ class AsyncJob(Job):
 
     async def _call_in_step(self, name: str, function: Callable[[T], Awaitable[object]], argument: T) -> bytes:
         with self._inside_step(self._key_of(name)):
-            return records.encode_step(self, name, await call_async(function, argument))
+            return records.encode_step(self, name, await call_async(function, argument, is_step=True))
 
     def _key_of(self, name: str) -> str:
         assert self._attempt

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, TypedDict
 
 from almanac import api
+from almanac._core.misuse import marking_misuse
 from almanac._core.values import encode_json, encode_key, encode_value
 from almanac._core.warnings import warn_once
 from almanac._events import records
@@ -78,7 +79,8 @@ def publish_events(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction)
 
 
 async def publish(topic: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
-    prefix = publish_events(topic, events, tx)
+    with marking_misuse():
+        prefix = publish_events(topic, events, tx)
     keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
     children = Children(original_topic=topic, prefix=prefix, keys=keys)
     with_hashes = encode_json("the children", {**children, "hashes": [hash_of(event) for event in events]})

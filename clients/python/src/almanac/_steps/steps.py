@@ -9,6 +9,7 @@ from typing import Any, NoReturn, TypeVar
 
 from almanac import api
 from almanac._core.errors import AlmanacError
+from almanac._core.misuse import marking_misuse
 from almanac._core.verdicts import JobLost, Suspended
 from almanac._events import records
 from almanac._events.job import Job
@@ -84,7 +85,8 @@ class Attempt:
         self.in_flight.append(name)
         self._idle.clear()
         try:
-            self._claim(name)
+            with marking_misuse():
+                self._claim(name)
             async with self._loading:
                 if not self._key:
                     await self.load()

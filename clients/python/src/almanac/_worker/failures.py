@@ -7,6 +7,7 @@ import traceback
 from types import CodeType
 
 from almanac._core.errors import causes_of
+from almanac._core.misuse import caused_by_misuse
 from almanac._core.verdicts import is_give_up
 from almanac._events.job import Job
 from almanac._events.records import is_over_limit
@@ -37,7 +38,10 @@ def gives_up(job: Job, error: BaseException) -> bool:
     A step that has exceeded a limit counts even if the handler has replaced its error.
     """
     errors = [error, *(failure for _, failure in job._failed_steps)]
-    return is_give_up(error) or any(map(is_over_limit, errors))
+    if is_give_up(error) or any(map(is_over_limit, errors)):
+        return True
+    # A workflow detects its own misuse, and must be able to compensate for any other failed step.
+    return caused_by_misuse(error) and not job.is_workflow
 
 
 def place_of(job: Job, error: BaseException) -> str:

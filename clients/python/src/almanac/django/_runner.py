@@ -13,6 +13,7 @@ from django.utils.json import normalize_json
 
 from almanac import BlockingJob, GiveUp, Job, Queue
 from almanac._blocking.flow import run_workflow
+from almanac._core.misuse import mark_misuse
 from almanac._core.signatures import check_arguments, without_flow
 from almanac._core.verdicts import is_interruption
 from almanac._events.job import WORKFLOW_PREFIX
@@ -105,9 +106,10 @@ def _like_a_request(job: BlockingJob, call_next: Callable[[], object]) -> object
 
 def _refuse_in_transaction(step: str) -> None:
     if any(connection.in_atomic_block for connection in db.connections.all(initialized_only=True)):
-        raise RuntimeError(
+        error = RuntimeError(
             f"the step {step!r} would count as done even after a rollback; put atomic() inside the step, not around it"
         )
+        raise mark_misuse(error)
 
 
 def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object) -> object:
