@@ -20,7 +20,8 @@ import (
 // handle it inside f and return it as a value.
 //
 // ctx must derive from the context of a worker's handler. An attempt may use each name once. Steps
-// may run concurrently, but f must not contain steps, sleeps or waits.
+// may run concurrently, but f must not contain steps, sleeps or waits. If the handler returns or
+// wraps the error of such misuse, the job is dead at once.
 //
 // f runs at least once; see [IdempotencyKey]. During an outage, Step waits for as long as the
 // worker has the job. In a workflow, use [RunStep] instead.

@@ -44,7 +44,8 @@ func runAll[R any](
 	ctx context.Context, name string, group results.Group, children []NewEvent, prepare func() error,
 ) ([]ChildResult[R], error) {
 	if err := cmp.Or(checkBatchName(name), checkChildren(children)); err != nil {
-		return nil, &stepError{err, name} // The handler may continue, so the gate does not learn the name.
+		// The handler may continue, so the gate does not learn the name.
+		return nil, &stepError{rpcerr.MarkMisuse(err), name}
 	}
 	outcomes, err := withStep(ctx, steps.KindStep, name, func(s *step) ([]childOutcome, error) {
 		s.job.sub.c.warnIfLossy(new(R))
@@ -151,7 +152,7 @@ func publishChildren(tx *Tx, topic string, children []NewEvent, hashes []string)
 	if _, err := encodeValue("the children", b, maxValueBytes); err != nil {
 		b.Hashes = nil // The keys may still fit.
 	}
-	return b, tx.Publish(topic, children...)
+	return b, rpcerr.MarkMisuse(tx.Publish(topic, children...))
 }
 
 // newJobID returns 32 hexadecimal digits: the time in milliseconds, and 80 random bits.

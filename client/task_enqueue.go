@@ -71,7 +71,7 @@ func (t Task[A, R]) RunAll(ctx context.Context, name string, arguments []A) ([]C
 	}
 	events, err := t.childEvents(j.sub.c, arguments)
 	if err != nil {
-		return nil, err
+		return nil, rpcerr.MarkMisuse(err)
 	}
 	createQueue := func() error { return t.queue.ensure(ctx, j.sub.c) }
 	return runAll[R](ctx, name, results.Group{Topic: t.queue.name, Name: QueueGroup}, events, createQueue)

@@ -60,8 +60,8 @@ func (j *job) Value(key any) any {
 func jobOf(ctx context.Context) (*job, error) {
 	j, ok := ctx.Value(jobKey{}).(*job)
 	if !ok {
-		return nil, rpcerr.Invalid(
-			"steps, sleeps, waits and progress need the context that a worker passes to its handler")
+		return nil, rpcerr.MarkMisuse(rpcerr.Invalid(
+			"steps, sleeps, waits and progress need the context that a worker passes to its handler"))
 	}
 	return j, nil
 }
@@ -104,7 +104,7 @@ func (j *job) answer(result []byte, handlerErr error) {
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
 	}
-	if steps.IsUnstorable(err) {
+	if j.isPermanent(err) {
 		err = GiveUp(err)
 	}
 	interrupted := j.held.Err() != nil
@@ -114,6 +114,12 @@ func (j *job) answer(result []byte, handlerErr error) {
 	j.release()
 	j.cancel(nil)
 	j.report(err, interrupted)
+}
+
+// isPermanent reports whether no retry can cure the error that ends the attempt.
+func (j *job) isPermanent(err error) bool {
+	// A workflow detects its own misuse, and must be able to compensate for any other failed step.
+	return steps.IsUnstorable(err) || (rpcerr.IsMisuse(err) && !j.event.IsWorkflow())
 }
 
 // noteFailure logs the failure of the attempt, and returns the error with which to nack the event.

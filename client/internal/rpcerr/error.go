@@ -56,6 +56,7 @@ type Error struct {
 	outcome outcome
 	cause   error // nil if a server has sent the error
 	ended   error // context.DeadlineExceeded or context.Canceled, if the caller's context ended
+	misuse  bool  // see MarkMisuse
 }
 
 // Error implements error.
@@ -72,7 +73,31 @@ func (e *Error) Unwrap() error { return e.cause }
 // Is supports errors.Is. If the call failed because the caller's context ended, the error matches
 // context.DeadlineExceeded or context.Canceled. This holds whether the client, gRPC or a server
 // first noticed the end of the context.
-func (e *Error) Is(target error) bool { return e.ended != nil && target == e.ended }
+func (e *Error) Is(target error) bool {
+	if target == errMisuse {
+		return e.misuse
+	}
+	return e.ended != nil && target == e.ended
+}
+
+// errMisuse lets errors.Is search a tree of errors for the mark of MarkMisuse.
+var errMisuse = errors.New("misuse of a step")
+
+// MarkMisuse marks the *Error of an invalid call of a step, which would recur in every attempt. It
+// returns a copy instead of a wrapper, because handlers may assert the type. Any other error,
+// including nil, stays unchanged.
+func MarkMisuse(err error) error {
+	e, ok := err.(*Error)
+	if !ok {
+		return err
+	}
+	marked := *e
+	marked.misuse = true
+	return &marked
+}
+
+// IsMisuse reports whether err is or wraps an error of MarkMisuse.
+func IsMisuse(err error) bool { return errors.Is(err, errMisuse) }
 
 // ReasonOf returns the Reason of an *Error. It returns "" if err is nil, and ReasonInternal if err
 // has any other type.

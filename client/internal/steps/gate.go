@@ -71,7 +71,8 @@ func (g *Gate) Claim(name string) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.names[name] {
-		return rpcerr.Invalid("the name %q is used twice: each step, sleep and wait of a job needs its own", name)
+		return rpcerr.MarkMisuse(
+			rpcerr.Invalid("the name %q is used twice: each step, sleep and wait of a job needs its own", name))
 	}
 	g.names[name] = true
 	return nil
@@ -283,8 +284,8 @@ func (g *Gate) notify() {
 }
 
 // ErrNested returns the error of a call inside the function of a step.
-func ErrNested() *rpcerr.Error {
-	return rpcerr.Invalid("the function of a step must not contain steps, sleeps or waits")
+func ErrNested() error {
+	return rpcerr.MarkMisuse(rpcerr.Invalid("the function of a step must not contain steps, sleeps or waits"))
 }
 
 // CallFunction marks the stack for insideStepFunction.
