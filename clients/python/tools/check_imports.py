@@ -22,6 +22,7 @@ LAYERS = [
     "_tasks",
     "_client",
     "_blocking",
+    "_pickles",
     "__init__",
     "_exit",
     "_processes",

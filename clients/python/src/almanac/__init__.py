@@ -13,6 +13,8 @@ from almanac._events.events import Event, NewEvent, Schedule
 from almanac._events.job import Job
 from almanac._events.records import JobError, JobInfo
 from almanac._keys.keys import Change, Entry
+from almanac._pickles import accept_released_pickles as _accept_released_pickles
+from almanac._pickles import use_public_module as _use_public_module
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.queue import AsyncQueue
@@ -63,3 +65,6 @@ __all__ = [
     "Worker",
     "quote",
 ]
+
+_use_public_module(globals()[name] for name in __all__)
+_accept_released_pickles()

@@ -1,7 +1,5 @@
 """The errors that calls raise."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -30,7 +28,7 @@ class AlmanacError(Exception):
     """How long to wait, if the reason is `rate_limited`."""
     refused: Refusal | None = None
     """The rejected operation, if the reason is `item_refused`."""
-    results: Sequence[Published | AlmanacError] = ()
+    results: Sequence["Published | AlmanacError"] = ()
     """The result of each event, if the events of a `publish_many` had results of their own."""
 
     def __init__(self, reason: str, message: str, remedy: str = "") -> None:

@@ -1,0 +1,37 @@
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+from typing import get_type_hints
+
+import pytest
+from pickle_samples import all_samples, public_samples
+
+PICKLES = Path(__file__).with_name("pickles")
+
+
+def contents(values):
+    """Errors compare by identity."""
+    return [(type(v), v.args, vars(v)) if isinstance(v, BaseException) else v for v in values]
+
+
+@pytest.mark.parametrize(("release", "count"), [("0.2.0", 20), ("0.3.0", 24)])
+def test_pickles_of_a_release_load(release, count):
+    loaded = pickle.loads((PICKLES / f"{release}.pickle").read_bytes())
+    assert contents(loaded) == contents(all_samples()[:count])
+
+
+def test_pickle_loads_before_the_package_is_imported():
+    program = "import pickle, sys; pickle.load(sys.stdin.buffer)"
+    subprocess.run([sys.executable, "-c", program], input=(PICKLES / "0.2.0.pickle").read_bytes(), check=True)
+
+
+def test_new_pickles_name_only_the_public_module():
+    pickled = pickle.dumps(public_samples())
+    assert b"almanac._" not in pickled
+    assert contents(pickle.loads(pickled)) == contents(public_samples())
+
+
+def test_annotations_resolve_in_the_public_module():
+    for sample in public_samples():
+        get_type_hints(type(sample))
