@@ -12,6 +12,7 @@ import psycopg
 import psycopg2
 import psycopg_pool
 import pytest
+from pydantic import BaseModel
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -141,3 +142,22 @@ def test_signal_asks_for_the_current_schema(node, driver):
         database.exec_driver_sql("DROP FUNCTION almanac.signal")
         with pytest.raises(AlmanacError, match="almanac outbox schema"):
             node.client.handle("sql/1").send_signal("go", database=database)
+
+
+class Change(BaseModel):
+    name: str = ""
+    active: bool = True
+
+
+def test_unset_fields_survive_the_outbox(node):
+    queue = node.client.queue("changes", pydantic=True)
+
+    @queue.task()
+    def update(change: Change):
+        return change.model_dump(exclude_unset=True)
+
+    queue.sync()
+    with psycopg.connect() as database:
+        handle = update.using(database=database).enqueue(Change(name=TEXT))
+    with node.client.start_serving([queue]):
+        assert handle.result(TIMEOUT) == {"name": TEXT}

@@ -208,7 +208,8 @@ def test_pydantic_omits_only_unset_fields_that_are_none(almanac, name, logged):
         "added": ["tag"],
         "removed": [],
     }
-    assert not logged()
+    [warning] = logged().splitlines()
+    assert "marks unset fields in the result" in warning
 
 
 def test_unresolved_annotation_fails_the_producer_and_the_start_of_a_worker(almanac, name):

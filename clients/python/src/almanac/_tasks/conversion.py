@@ -1,9 +1,17 @@
 """The hook with which a queue converts the arguments and results of its tasks."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
+
+from almanac._tasks.unset import Unset
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+
+
+class JsonArguments(NamedTuple):
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    unset: Unset
 
 
 class Converter:
@@ -15,10 +23,10 @@ class Converter:
     def check(self) -> None:
         """Raise an error if no job of the task could be converted."""
 
-    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        return args, kwargs
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
+        return JsonArguments(args, kwargs, unset={})
 
-    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
         return args, kwargs
 
     def dump_result(self, value: object) -> object:

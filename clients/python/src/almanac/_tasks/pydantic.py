@@ -8,8 +8,9 @@ from typing import Any, get_type_hints
 import pydantic
 from pydantic.fields import FieldInfo
 
-from almanac._tasks.conversion import Arguments, Converter
-from almanac._tasks.pydantic_values import Adapter, dump, dump_untyped, load
+from almanac._tasks.conversion import Arguments, Converter, JsonArguments
+from almanac._tasks.pydantic_values import Adapter, Dumped, dump, dump_untyped, load, mark_unset, unset_tree
+from almanac._tasks.unset import Unset, warn_about_unset
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
     raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
@@ -25,9 +26,9 @@ class _ByValue(Converter):
     def __init__(self, task: str) -> None:
         self._task = task
 
-    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
         what = f"the arguments of {self._task}"
-        return dump_untyped(what, args), dump_untyped(what, kwargs)
+        return JsonArguments(dump_untyped(what, args), dump_untyped(what, kwargs), unset={})
 
 
 class _ByAnnotation(Converter):
@@ -48,17 +49,31 @@ class _ByAnnotation(Converter):
             if isinstance(parameter.default, FieldInfo) and not self._decorated:
                 raise TypeError(f"the parameter {name!r} of {self._task} must have its Field in Annotated[...]")
 
-    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
         self._check_positions(args, kwargs, allow_defaults=False)
-        return self._convert_arguments(self._dump, args, kwargs)
+        by_position, by_keyword = self._convert_arguments(self._dump, args, kwargs)
+        unset = {
+            "args": unset_tree({position: dumped.unset for position, dumped in enumerate(by_position)}),
+            "kwargs": unset_tree({keyword: dumped.unset for keyword, dumped in by_keyword.items()}),
+        }
+        return JsonArguments(
+            [dumped.form for dumped in by_position],
+            {keyword: dumped.form for keyword, dumped in by_keyword.items()},
+            unset_tree(unset),
+        )
 
-    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
         # A deploy may have added a parameter with a default since the job was enqueued.
         self._check_positions(args, kwargs, allow_defaults=True)
-        return self._convert_arguments(self._load, args, kwargs)
+        args, kwargs = self._convert_arguments(self._load, args, kwargs)
+        mark_unset({"args": args, "kwargs": kwargs}, unset)
+        return args, kwargs
 
     def dump_result(self, value: object) -> object:
-        return self._dump("return", value)
+        dumped = self._dump("return", value)
+        if dumped.unset:
+            warn_about_unset(f"the result of {self._task}", "a result stores only their values")
+        return dumped.form
 
     def load_result(self, value: object) -> Any:
         return self._load("return", value)
@@ -110,10 +125,10 @@ class _ByAnnotation(Converter):
             if has_position and name not in bound and not may_be_unbound:
                 raise TypeError(f"{self._task} has a decorator and gets no {name!r}, so pass its arguments by keyword")
 
-    def _dump(self, name: str, value: object) -> object:
+    def _dump(self, name: str, value: object) -> Dumped:
         adapter = self._adapter(name)
         if not adapter:
-            return value
+            return Dumped(value, {})
         what = f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"
         return dump(what, adapter, adapter.validate_python(value))
 

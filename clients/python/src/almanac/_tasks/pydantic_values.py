@@ -9,11 +9,12 @@ from contextlib import suppress
 from datetime import datetime
 from enum import Enum
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter
 
 from almanac._core.warnings import warn_once
+from almanac._tasks.unset import NAMES, Unset, warn_about_unset
 
 Adapter = TypeAdapter[Any]
 
@@ -22,39 +23,90 @@ _ANY: Adapter = TypeAdapter(Any)
 _FAMILIES = (list, tuple), (int, float), dict, str
 
 
-def dump(what: str, adapter: Adapter, value: object) -> object:
+class Dumped(NamedTuple):
+    form: object
+    unset: Unset
+    """The unset fields that the form includes, and that would therefore arrive as set."""
+
+
+def dump(what: str, adapter: Adapter, value: object) -> Dumped:
     """Return the first form that reads back unchanged, or else warn and return the closest."""
     _check(what, value)
-    readable: list[tuple[list[str], object]] = []
+    readable: list[tuple[list[str], object, object]] = []
     errors = []
     # A model's aliases for writing may differ from those for reading.
     for by_alias, omissions in product([True, False], [_omissions(value), {}]):
         try:
             form = _write(adapter, value, by_alias=by_alias, exclude=omissions or None)
-            found = list(_changes(value, load(adapter, form)))
+            received = load(adapter, form)
+            found = list(_changes(value, received))
         except Exception as error:  # A validator can raise anything for a form that it does not expect.
             errors.append(error)
             continue
+        readable.append((found, form, received))
         if not found:
-            return form
-        readable.append((found, form))
+            break
     if not readable:
         raise errors[0]
-    found, form = min(readable, key=lambda candidate: len(candidate[0]))
+    found, form, received = min(readable, key=lambda candidate: len(candidate[0]))
     for change in found:
         warn_once(f"Pydantic changes {what}: {change}")
-    return form
+    return Dumped(form, _find_unset(what, value, received))
 
 
 def dump_untyped(what: str, value: object) -> Any:
     """Write all fields by name, because nothing can be read back without an annotation."""
     _check(what, value)
+    if _count_unset(value):
+        warn_about_unset(what, "a reference does not know the task's annotations")
     return _write(_ANY, value, by_alias=False)
 
 
 def load(adapter: Adapter, value: object) -> object:
     # A strict model accepts text as a UUID or a datetime only if it parses the JSON itself.
     return adapter.validate_json(json.dumps(value), by_name=True)
+
+
+def unset_tree(branches: Mapping[Any, object]) -> Unset:
+    return {_branch_name(key): branch for key, branch in branches.items() if branch}
+
+
+def mark_unset(value: object, unset: object) -> None:
+    """Ignore the branches that do not fit, because a deploy may have changed the models."""
+    if not isinstance(unset, dict):
+        return
+    names = unset.get(NAMES)
+    if isinstance(value, BaseModel) and isinstance(names, list):
+        value.model_fields_set.difference_update(map(str, names))
+    for key, part in _parts(value).items():
+        mark_unset(part, unset.get(_branch_name(key)))
+
+
+def _find_unset(what: str, sent: object, received: object) -> Unset:
+    if isinstance(sent, set | frozenset) and _count_unset(sent) > _count_unset(received):
+        warn_about_unset(what, "the members of a set have no positions")
+    others = _parts(received)
+    branches: dict[Any, object] = {
+        key: _find_unset(what, part, others[key]) for key, part in _parts(sent).items() if key in others
+    }
+    if isinstance(sent, BaseModel) and isinstance(received, BaseModel):
+        branches[NAMES] = sorted(_unset_fields(sent) & received.model_fields_set)
+    return unset_tree(branches)
+
+
+def _count_unset(value: object) -> int:
+    own = len(_unset_fields(value)) if isinstance(value, BaseModel) else 0
+    parts = value if isinstance(value, set | frozenset) else _parts(value).values()
+    return own + sum(map(_count_unset, parts))
+
+
+def _unset_fields(model: BaseModel) -> set[str]:
+    return type(model).model_fields.keys() - model.model_fields_set
+
+
+def _branch_name(key: object) -> str:
+    """The text of an enum's member depends on the version of Python."""
+    return str(key.value if isinstance(key, Enum) else key)
 
 
 def _changes(sent: Any, received: Any) -> Iterator[str]:

@@ -15,6 +15,7 @@ from almanac._steps.async_job import AsyncJob
 from almanac._tasks.conversion import Converter
 from almanac._tasks.format import GROUP, decode_arguments
 from almanac._tasks.settings import QueueSpec
+from almanac._tasks.unset import read_unset
 from almanac._worker.answer import storing_result
 from almanac._worker.source import Source
 
@@ -104,8 +105,9 @@ def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Conve
         kind = "workflow" if job.is_workflow else "task"
         logger.warning("%r is snoozed for %d s, because this worker has no %s %r", job, delay, kind, job.task)
         raise Snooze(delay)
+    unset = read_unset(job.headers, job.payload)
     try:
-        args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload))
+        args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload), unset)
         check_arguments(task.function, args, kwargs)
     except (TypeError, ValueError, RecursionError) as error:
         raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None

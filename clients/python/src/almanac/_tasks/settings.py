@@ -58,9 +58,10 @@ class QueueOptions(_RetryOptions, total=False):
     arguments, or pass them by keyword.
 
     Fields are stored by alias, or by name if only that reads back. The sender warns once about a
-    value that reads back differently. Defaults arrive as set fields; only an unset None stays
-    unset, except through a `reference`. Values without an annotation stay JSON. So does a result in
-    `info()`, in middleware, and from a `reference` or a rebuilt handle.
+    value that reads back differently. The unset fields of an argument have the sender's defaults,
+    and are marked as unset after the worker's validators have run. Values without an annotation
+    stay JSON. So does a result in `info()`, in middleware, and from a `reference` or a rebuilt
+    handle.
     """
 
     rate: str

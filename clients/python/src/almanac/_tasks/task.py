@@ -20,6 +20,7 @@ from almanac._tasks.database import Connection, DatabaseOption, check_destinatio
 from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.unset import add_unset
 from almanac._transactions.transaction import AsyncTransaction
 
 if TYPE_CHECKING:
@@ -120,10 +121,13 @@ class BaseTask(Generic[P, R, Tx]):
     def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
         if self._function:
             check_arguments(self._function, args, kwargs)
-        event = NewEvent(encode_arguments(self.name, *self._converter.dump_arguments(args, kwargs)), **self._options)
+        dumped = self._converter.dump_arguments(args, kwargs)
+        payload = encode_arguments(self.name, dumped.args, dumped.kwargs)
+        event = NewEvent(payload, **self._options)
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
-        event.headers = {**(event.headers or {}), "task": self._header}
+        headers = {**(event.headers or {}), "task": self._header}
+        event.headers = add_unset(headers, self.name, payload, dumped.unset)
         return event
 
     def __repr__(self) -> str:

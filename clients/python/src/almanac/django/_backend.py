@@ -15,7 +15,7 @@ from django.utils.json import normalize_json
 from almanac import Almanac, AlmanacError, Handle
 from almanac import Task as AlmanacTask
 from almanac._events.address import Address
-from almanac._tasks.conversion import Arguments, Converter
+from almanac._tasks.conversion import Converter, JsonArguments
 from almanac._tasks.format import GROUP
 from almanac.django import _results
 from almanac.django._discovery import check_findable
@@ -188,8 +188,8 @@ class AlmanacBackend(BaseTaskBackend):
 
 
 class _DjangoValues(Converter):
-    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        return normalize_json(args), normalize_json(kwargs)
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
+        return JsonArguments(normalize_json(args), normalize_json(kwargs), unset={})
 
     def load_result(self, value: object) -> Any:
         return _results.return_value(value)
