@@ -339,3 +339,12 @@ func (a *inspector) format10(ctx context.Context) {
 		a.note("lease %d of %d s with the keys %q", r.ID, r.GrantedTTL, r.Keys)
 	}
 }
+
+func (a *inspector) format13(ctx context.Context) {
+	a.format10(ctx)
+	s, err := a.c.Schedules.Get(ctx, "scheduled", "rule")
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	a.note("schedule rule: no overlap %t", s.NoOverlap)
+}

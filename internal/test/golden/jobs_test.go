@@ -23,26 +23,49 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// withJobs is a node with the unfinished jobs of package shop. The release's own client and relay
-// wrote them, because they define the contents of steps and receipts.
-var withJobs = release{name: "0.2.0-jobs", commit: "df54e383"}
+// shopRelease has left a node with the unfinished jobs of package shop, and its outbox. The
+// release's own client and relay wrote them, because they define the contents of steps and
+// receipts.
+type shopRelease struct {
+	version      string
+	commit       string
+	hasWorkflows bool
+}
 
-// outboxArchive holds dumpFile, the dump of the outbox that belongs to that node.
-const (
-	outboxArchive = "testdata/0.2.0-outbox.tar.gz"
-	dumpFile      = "dump.sql"
-)
+var shopReleases = []shopRelease{
+	{version: "0.2.0", commit: "df54e383"},
+	{version: "0.3.0", commit: "ff9d1a3f", hasWorkflows: true},
+}
+
+func (r shopRelease) node() *release { return &release{name: r.version + "-jobs"} }
+
+// outboxArchive returns the path of the archive that holds dumpFile.
+func (r shopRelease) outboxArchive() string { return "testdata/" + r.version + "-outbox.tar.gz" }
+
+const dumpFile = "dump.sql"
+
+func forEachShop(t *testing.T, test func(*testing.T, shopRelease)) {
+	t.Parallel()
+	for _, r := range shopReleases {
+		t.Run(r.version, func(t *testing.T) {
+			t.Parallel()
+			test(t, r)
+		})
+	}
+}
 
 // unportable matches the lines of a dump that need psql, or a recent version of PostgreSQL.
 var unportable = regexp.MustCompile(`(?m)^(\\|SET transaction_timeout).*\n`)
 
+// TestRecordJobs records only the last release, because package shop uses its features.
 func TestRecordJobs(t *testing.T) {
 	if !*remake {
 		t.Skip("only with -make")
 	}
 	s := &scenario{t: t}
+	last := shopReleases[len(shopReleases)-1]
 	const application = "internal/test/golden/testdata/shop"
-	source := proctest.CheckOut(t, withJobs.commit)
+	source := proctest.CheckOut(t, last.commit)
 	s.must(os.RemoveAll(filepath.Join(source, application)))
 	s.must(os.CopyFS(filepath.Join(source, application), os.DirFS("testdata/shop")))
 	record := proctest.BuildIn(t, source, application+"/record")
@@ -53,16 +76,18 @@ func TestRecordJobs(t *testing.T) {
 	c.Form()
 	url := s.startPostgres()
 	s.output(record, c.Nodes[0].Address, url)
-	withJobs.store(t, c)
+	last.node().store(t, c)
 
 	dump, dir := s.output("pg_dump", "--inserts", "--no-owner", url), t.TempDir()
 	s.must(os.WriteFile(filepath.Join(dir, dumpFile), unportable.ReplaceAll(dump, nil), 0o644))
-	pack(t, dir, outboxArchive)
+	pack(t, dir, last.outboxArchive())
 }
 
-func TestWorkerFinishesJobsOfTheRelease(t *testing.T) {
-	t.Parallel()
-	s := openShop(t)
+func TestWorkerFinishesJobsOfTheRelease(t *testing.T) { forEachShop(t, finishJobs) }
+
+func finishJobs(t *testing.T, r shopRelease) {
+	s := openShop(t, r)
+	s.startWorker()
 	// Such an old parent checks its children only once a minute, so the test wakes it. The retry
 	// fails while the job is running, and after its end.
 	poll.True(t, "the parent to succeed", func() bool {
@@ -81,14 +106,50 @@ func TestWorkerFinishesJobsOfTheRelease(t *testing.T) {
 	s.wantResult("awaits-signal", "approved:old-new")
 }
 
-// The test upgrades the relay first and the schema afterwards, as the manual says.
+func TestWorkerFinishesWorkflowsOfTheRelease(t *testing.T) { forEachShop(t, finishWorkflows) }
+
+func finishWorkflows(t *testing.T, r shopRelease) {
+	if !r.hasWorkflows {
+		t.Skip("the release has no workflows")
+	}
+	s := openShop(t, r)
+	record, err := s.job("cancelling").Describe(s.ctx())
+	s.must(err)
+	if !record.Cancelling {
+		t.Errorf("the workflow is not cancelling: %v", record)
+	}
+	s.wantFailure("dead", almanacv1.JobStatus_JOB_STATUS_DEAD)
+
+	s.startWorker()
+	s.wantResult("sleeping", "slept:old-new")
+	s.wantFailure("cancelling", almanacv1.JobStatus_JOB_STATUS_CANCELLED)
+	refund, err := s.c.KV.Get(s.ctx(), []byte("refunded"))
+	s.must(err)
+	if refund == nil || string(refund.Value) != "old-new" {
+		t.Errorf("the cancelled workflow has left the refund %+v", refund)
+	}
+
+	_, err = s.c.Cluster.Finalize(s.ctx())
+	s.must(err)
+	s.must(s.c.Jobs.Retry(s.ctx(), "shop", client.QueueGroup, s.job("dead").Event()))
+	s.wantResult("dead", "inspected:old-new")
+	_, err = s.job("receiving").SendSignal(s.ctx(), "return", "returned")
+	s.must(err)
+	s.wantResult("receiving", "returned:old-new")
+}
+
 func TestRelayFinishesOutboxOfTheRelease(t *testing.T) {
 	if !tier.Enabled("ALMANAC_OUTBOX") {
 		t.Skip("needs PostgreSQL: run .ci/run outbox")
 	}
-	t.Parallel()
-	s, dir := openShop(t), t.TempDir()
-	unpack(t, outboxArchive, dir)
+	forEachShop(t, finishOutbox)
+}
+
+// finishOutbox upgrades the relay first and the schema afterwards, as the manual says.
+func finishOutbox(t *testing.T, r shopRelease) {
+	s, dir := openShop(t, r), t.TempDir()
+	s.startWorker()
+	unpack(t, r.outboxArchive(), dir)
 	dump, err := os.ReadFile(filepath.Join(dir, dumpFile))
 	s.must(err)
 	url := s.startPostgres()
@@ -99,24 +160,27 @@ func TestRelayFinishesOutboxOfTheRelease(t *testing.T) {
 	s.background(outbox.NewRelay(db, s.c, outbox.Options{}).Run)
 
 	s.wantResult("in-outbox", "book:new-new")
-	_, err = s.job("unwanted").Result(s.ctx())
-	if e, ok := errors.AsType[*client.JobError](err); !ok || e.Status != almanacv1.JobStatus_JOB_STATUS_CANCELLED {
-		t.Errorf("the job that a waiting row cancels has ended with %v", err)
+	s.wantFailure("unwanted", almanacv1.JobStatus_JOB_STATUS_CANCELLED)
+	if r.hasWorkflows {
+		s.wantResult("receiving", "relayed:old-new")
 	}
 	s.execSQL(url, outbox.Schema)
 	s.execSQL(url, `SELECT almanac.signal('shop', 'awaits-signal', 'approval', '"approved"')`)
 	s.wantResult("awaits-signal", "approved:old-new")
 }
 
-// openShop starts a current node and a current worker on the release's jobs.
-func openShop(t *testing.T) *scenario {
-	s := &scenario{t: t, c: open(t, withJobs.name, 1).c}
+// openShop starts a current node on the release's jobs.
+func openShop(t *testing.T, r shopRelease) *scenario {
+	s := &scenario{t: t, c: open(t, r.node().name, 1).c}
 	poll.Until(t, time.Minute, "the node to serve", func(ctx context.Context) error {
 		_, err := s.job("with-children").Describe(ctx)
 		return err
 	})
-	s.background(func(ctx context.Context) error { return shop.Serve(ctx, s.c, "new") })
 	return s
+}
+
+func (s *scenario) startWorker() {
+	s.background(func(ctx context.Context) error { return shop.Serve(ctx, s.c, "new") })
 }
 
 // background runs a service until the test ends.
@@ -136,6 +200,14 @@ func (s *scenario) wantResult(id, want string) {
 	s.t.Helper()
 	if got, err := s.job(id).Result(s.ctx()); err != nil || got != want {
 		s.t.Errorf("job %s returns %q, %v; want %q", id, got, err, want)
+	}
+}
+
+func (s *scenario) wantFailure(id string, want almanacv1.JobStatus) {
+	s.t.Helper()
+	_, err := s.job(id).Result(s.ctx())
+	if e, ok := errors.AsType[*client.JobError](err); !ok || e.Status != want {
+		s.t.Errorf("job %s has ended with %v, want %v", id, err, want)
 	}
 }
 

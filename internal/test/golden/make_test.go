@@ -49,6 +49,8 @@ var releases = []release{
 	{name: "0.1.0-unfinalized", commit: "c6877999", from: "2026-12-29"},
 	{name: "0.2.0", commit: "df54e383", scenario: (*scenario).format12, inspect: (*inspector).format10},
 	{name: "0.2.0-unfinalized", commit: "df54e383", from: "0.1.0"},
+	{name: "0.3.0", commit: "ff9d1a3f", scenario: (*scenario).format13, inspect: (*inspector).format13},
+	{name: "0.3.0-unfinalized", commit: "ff9d1a3f", from: "0.2.0"},
 }
 
 // origin returns the release that wrote the data and the expected results.
@@ -424,6 +426,14 @@ func (s *scenario) format12() {
 	_, err := s.c.Events.AlterTopic(s.ctx(), &almanacv1.AlterTopicRequest{Name: "jobs", Protected: new(true)})
 	s.must(err)
 	_, err = s.c.Schedules.Put(s.ctx(), "scheduled", "rule", client.ScheduleDefinition{Cron: "0 9 L-3 * *"})
+	s.must(err)
+}
+
+// format13 adds a schedule whose runs do not overlap. TestRecordJobs records the workflows.
+func (s *scenario) format13() {
+	s.format12()
+	_, err := s.c.Schedules.Put(s.ctx(), "scheduled", "rule",
+		client.ScheduleDefinition{Cron: "0 9 L-3 * *", NoOverlap: true})
 	s.must(err)
 }
 

@@ -14,7 +14,9 @@ import (
 const Nap = time.Minute
 
 // The long retention keeps the results from depending on the date of the test.
-var queue = client.NewQueue("shop", client.QueueOptions{Retention: 100 * 365 * 24 * time.Hour})
+const retention = 100 * 365 * 24 * time.Hour
+
+var queue = client.NewQueue("shop", client.QueueOptions{Retention: retention, DeadRetention: retention})
 
 // These are the application's tasks.
 var (
@@ -27,7 +29,8 @@ var (
 // Serve runs a worker. The results show which version ran each step.
 func Serve(ctx context.Context, c *client.Client, version string) error {
 	w := worker{version}
-	return c.Serve(ctx, client.ServeOptions{Concurrency: 10}, Pack.Handler(w.pack), Order.Handler(w.order))
+	return c.Serve(ctx, client.ServeOptions{Concurrency: 10},
+		Pack.Handler(w.pack), Order.Handler(w.order), Rent.Handler(w.rent))
 }
 
 type worker struct{ version string }

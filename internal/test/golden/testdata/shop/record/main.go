@@ -40,14 +40,31 @@ func main() {
 	for !atRest(ctx, c) {
 		<-time.After(50 * time.Millisecond)
 	}
+	rentUntil(ctx, c, "sleeping", "sleep", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	receiving := rentUntil(ctx, c, "receiving", "receive", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	cancelling := rentUntil(ctx, c, "cancelling", "receive", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	rentUntil(ctx, c, "dead", "fail", almanacv1.JobStatus_JOB_STATUS_DEAD)
 	stop()
 	services.Wait()
+	must(cancelling.Cancel(ctx))
 
 	viaOutbox("in-outbox", "book")
 	check(unwanted.CancelIn(ctx, database))
+	check(receiving.SendSignalIn(ctx, database, "return", "relayed"))
 }
 
-// atRest reports whether all eight jobs have either succeeded, or reached their last wait.
+// rentUntil starts a workflow, and waits until it has a status.
+func rentUntil(
+	ctx context.Context, c *client.Client, id, action string, status almanacv1.JobStatus,
+) client.Handle[string] {
+	handle := must(shop.Rent.Using(client.EnqueueOptions{ID: id}).Enqueue(ctx, c, action))
+	for must(handle.Describe(ctx)).Status != status {
+		<-time.After(50 * time.Millisecond)
+	}
+	return handle
+}
+
+// atRest reports whether all eight jobs of tasks have either succeeded, or reached their last wait.
 func atRest(ctx context.Context, c *client.Client) bool {
 	succeeded, waits := 0, 0
 	for e, err := range c.Events.List(ctx, "shop", client.EventFilter{All: true}, 0) {

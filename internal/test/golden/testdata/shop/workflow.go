@@ -1,0 +1,49 @@
+package shop
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+// Rent is a workflow that takes a deposit, and then does what its argument says. After a cancel, it
+// writes its refund to the key "refunded".
+var Rent = client.NewWorkflow[string, string](queue, "rent", client.TaskOptions{})
+
+func (w worker) rent(flow *client.Flow, action string) (string, error) {
+	deposited, err := client.RunStep(flow, "deposit", func(context.Context) (string, error) { return w.version, nil })
+	if err != nil {
+		return "", err
+	}
+	versions := deposited + "-" + w.version
+	outcome, err := w.act(flow, action)
+	if errors.Is(err, client.ErrCancelled) {
+		_, refundErr := client.RunTx(flow, "refund", func(_ context.Context, tx *client.Tx) (any, error) {
+			return nil, tx.Put([]byte("refunded"), []byte(versions))
+		}, client.NotCancellable())
+		if refundErr != nil {
+			return "", refundErr
+		}
+	}
+	return outcome + ":" + versions, err
+}
+
+func (w worker) act(flow *client.Flow, action string) (string, error) {
+	switch action {
+	case "sleep":
+		return "slept", flow.Sleep("period", Nap)
+	case "receive":
+		signal, _, err := client.Receive[string](flow, 0, "return")
+		return signal.Value, err
+	case "fail":
+		return client.RunStep(flow, "inspect", func(context.Context) (string, error) {
+			if w.version == "old" {
+				return "", errors.New("the old version has a bug")
+			}
+			return "inspected", nil
+		}, client.StepAttempts(1))
+	}
+	return "", fmt.Errorf("unknown action %q", action)
+}
