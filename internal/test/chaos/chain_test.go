@@ -1,4 +1,4 @@
-//go:build linux && amd64
+//go:build e2e && linux && amd64
 
 package chaos
 
@@ -120,7 +120,7 @@ func cutFromPlacement(out, in int, lasting time.Duration) stroke {
 // reads and writes, and the other only reads.
 func TestChain(t *testing.T) {
 	c := newChaos(t, *nodes)
-	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run "+
+	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test -tags e2e ./internal/test/chaos -run "+
 		"'TestChain$' -v -timeout 0 -seed %d -nodes %d -duration %v",
 		*seed, *nodes, *seed, *nodes, *duration)
 	if _, err := c.Client.Keyspaces.Create(poll.Context(t, 20*time.Second),

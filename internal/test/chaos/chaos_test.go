@@ -1,4 +1,4 @@
-//go:build linux && amd64
+//go:build e2e && linux && amd64
 
 package chaos
 
@@ -252,7 +252,7 @@ func each(all []string) [][]string {
 // fall due during the other faults, and group members subscribe to them only at the end.
 func TestChaos(t *testing.T) {
 	c := newChaos(t, *nodes)
-	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test ./internal/test/chaos -run TestChaos "+
+	t.Logf("seed %d, %d nodes; the same schedule again: ALMANAC_CHAOS=1 go test -tags e2e ./internal/test/chaos -run TestChaos "+
 		"-v -timeout 0 -seed %d -nodes %d -duration %v -events %d -protocol %q",
 		*seed, *nodes, *seed, *nodes, *duration, *scheduled, *proctest.Protocol)
 	stop, leave := c.begin()

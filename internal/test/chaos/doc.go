@@ -4,4 +4,6 @@
 // wall clocks. A run passes only if there is evidence that each fault took effect, the cluster
 // makes progress between the faults, and package lincheck accepts the history. The package contains
 // only tests, and they require root on Linux and ALMANAC_CHAOS=1.
+//
+// The tests need the build tag e2e.
 package chaos

@@ -1,4 +1,4 @@
-//go:build linux && amd64
+//go:build e2e && linux && amd64
 
 package chaos
 
@@ -83,7 +83,7 @@ func needChaos(t *testing.T) {
 	t.Helper()
 	if !enabled() {
 		t.Skip("real processes in network namespaces: needs root and the Debian packages iproute2 and nftables; " +
-			"run with ALMANAC_CHAOS=1 go test ./internal/test/chaos -v -timeout 0 -duration 2m")
+			"run with ALMANAC_CHAOS=1 go test -tags e2e ./internal/test/chaos -v -timeout 0 -duration 2m")
 	}
 	tier.DependOnSource()
 }

@@ -1,4 +1,4 @@
-//go:build linux && amd64
+//go:build e2e && linux && amd64
 
 package chaos
 

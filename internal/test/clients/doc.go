@@ -4,4 +4,6 @@
 // Each language supplies a driver: a program on the library's public API, without assertions. The
 // variable ALMANAC_DRIVERS lists the drivers, as in "typescript=PATH python=PATH". README.md in
 // this directory describes the programs that a driver must implement.
+//
+// The tests need the build tag e2e.
 package clients

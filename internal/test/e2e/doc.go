@@ -5,4 +5,6 @@
 //
 // Most tests run in parallel, because they spend most of their time waiting. Tests that check
 // latency or capacity run alone.
+//
+// The tests need the build tag e2e.
 package e2e

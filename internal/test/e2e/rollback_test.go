@@ -1,3 +1,5 @@
+//go:build e2e
+
 //lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
 
 package e2e

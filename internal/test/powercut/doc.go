@@ -6,4 +6,6 @@
 // After the restart, all acknowledged writes must be present. As a control, the tests must detect a
 // build that does not fsync. Other tests use disks on which fsync fails. The package contains only
 // tests, and they require root on Linux and ALMANAC_POWER=1.
+//
+// The tests need the build tag e2e.
 package powercut

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package powercut
 
 import (
@@ -47,7 +49,7 @@ var (
 func needPower(t *testing.T, commands ...string) {
 	t.Helper()
 	if !tier.Enabled("ALMANAC_POWER") {
-		t.Skip("mounts file systems, as root; run with ALMANAC_POWER=1 go test ./internal/test/powercut -v")
+		t.Skip("mounts file systems, as root; run with ALMANAC_POWER=1 go test -tags e2e ./internal/test/powercut -v")
 	}
 	if os.Geteuid() != 0 {
 		t.Fatal("only root mounts file systems")
