@@ -16,6 +16,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func responding(f func(r *rig, seq uint64) (status int, headers string, delay time.Duration)) func(*rig) {
@@ -35,6 +36,7 @@ func (r *rig) nacks() []string {
 }
 
 func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
+	tier.Slow(t)
 	for _, down := range []struct {
 		status  int
 		headers string
@@ -106,6 +108,7 @@ func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 }
 
 func TestSenderKeepsUpBesideReturningEvents(t *testing.T) {
+	tier.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
 		const seconds, rate = 360, 25
 		r, _ := startRig(t, 0, 200,

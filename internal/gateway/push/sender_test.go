@@ -25,6 +25,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const testSecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
@@ -382,6 +383,7 @@ func TestBudgetAdmitsSmallRequestsWhileLargeOnesWait(t *testing.T) {
 
 // The senders of a node share one budget, and an outage of one target can last for hours.
 func TestSenderIsNotDelayedByTheRetriesOfOthers(t *testing.T) {
+	tier.Slow(t)
 	for _, size := range []int{maxSmallBytes - 1000, 2 << 20} {
 		synctest.Test(t, func(t *testing.T) {
 			shared := newBudget(admission.NewPool(16 << 20))
@@ -411,6 +413,7 @@ func TestSenderIsNotDelayedByTheRetriesOfOthers(t *testing.T) {
 }
 
 func TestQuickFailuresDoNotWaitBehindHangingTargets(t *testing.T) {
+	tier.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
 		shared := newBudget(admission.NewPool(16 << 20))
 		for range 4 {

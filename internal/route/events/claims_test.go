@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/mutation"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const (
@@ -156,6 +157,7 @@ var holdingChanges = map[string]func(h *holding){
 }
 
 func TestSubscriptionKeepsItsEvents(t *testing.T) {
+	tier.Slow(t)
 	for name := range holdingChanges {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

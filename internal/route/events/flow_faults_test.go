@@ -247,15 +247,26 @@ func runOutage(t *testing.T, name string, seed uint64) []string {
 }
 
 func TestFlowUnderLastingFaults(t *testing.T) {
+	tier.Slow(t)
+	runOutages(t, func(name string) bool { return !strings.Contains(name, "transit") })
+}
+
+// Each of these runs simulates five minutes.
+func TestFlowWithEventsInTransit(t *testing.T) {
+	tier.Long(t)
+	runOutages(t, func(name string) bool { return strings.Contains(name, "transit") })
+}
+
+func runOutages(t *testing.T, selected func(name string) bool) {
 	from, n := uint64(1), uint64(cmp.Or(*flowSeeds, tier.Size(t, 2, 12)))
 	if *flowSeed != 0 {
 		from, n = *flowSeed, 1
 	}
 	for name := range outageFaults {
+		if !selected(name) {
+			continue
+		}
 		t.Run(name, func(t *testing.T) {
-			if strings.Contains(name, "transit") { // Each of these runs simulates five minutes.
-				tier.Long(t)
-			}
 			t.Parallel()
 			for seed := from; seed < from+n; seed++ {
 				if problems := runOutage(t, name, seed); len(problems) > 0 {

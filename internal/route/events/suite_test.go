@@ -165,6 +165,7 @@ const (
 // gateway that cannot look up a name must report that failure, and not that the topic does not
 // exist.
 func TestCatalogueUnderFaults(t *testing.T) {
+	tier.Slow(t)
 	list := []uint64{*seedFlag}
 	if *seedFlag == 0 {
 		list = nil

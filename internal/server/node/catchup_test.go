@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // catchingUp is the cluster as node 1 sees it. Node 2 leads every range, and has committed 100
@@ -162,6 +163,7 @@ func TestCatchUpEndsOnChainsAndRaft(t *testing.T) {
 }
 
 func TestCatchUpWaitsUntilNewVolumeHoldsEveryRange(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	nodes, c := chained(t)
 	put(t, c, "lost", "by node 3")

@@ -22,6 +22,7 @@ import (
 // The in-memory server that applications use in their tests responds like a real node, whichever
 // replication protocol the node's topic uses.
 func TestInMemoryServerBehavesLikeANode(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)

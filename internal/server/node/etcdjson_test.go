@@ -176,6 +176,7 @@ func TestJSONGatewayStreamsInBothDirections(t *testing.T) {
 }
 
 func TestJSONGatewayDisconnectsWatcherThatNeverReads(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	n, _ := startWithGateway(t, func(o *Options) { o.ClientTimeout = time.Second })
 	conn, err := net.Dial("tcp", n.Address())

@@ -15,9 +15,11 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func TestIsolatedNodeSendsWorkersAway(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	_, nodes := three(t)
 	c, ctx := connect(t, nodes[0]), poll.Context(t, 10*time.Second)

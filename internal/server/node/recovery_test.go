@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // crowdDisk makes a node's disk full for as long as it has quarantined stores.
@@ -92,6 +93,7 @@ func TestVerifyWaitsForReplicasOfRebuiltNode(t *testing.T) {
 }
 
 func TestDeletingDefaultReplacesOnlyItsLostRanges(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	options, nodes := three(t)
 	c := connect(t, nodes...)

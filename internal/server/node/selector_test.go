@@ -16,6 +16,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const (
@@ -218,6 +219,7 @@ func (m *jobModel) change(s *almanacv1.JobSelector, action almanacv1.JobAction) 
 }
 
 func TestSelectorMatchesPlainFilter(t *testing.T) {
+	tier.Slow(t)
 	t.Parallel()
 	m := &jobModel{startPolled(t, 0, 0, &almanacv1.GroupPolicy{}), rand.New(rand.NewPCG(1, 2)), map[string]*modelJob{}}
 	m.publish(2000, jobRunning, 0)

@@ -31,10 +31,20 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// TestNodesOpenDataOfEveryRelease starts current nodes on the directories of every release. They
-// must return the same results as that release did, and accept writes after the finalization.
-func TestNodesOpenDataOfEveryRelease(t *testing.T) {
-	for _, r := range releases {
+// lastRelease is the index of the last release's two entries: finalized and unfinalized.
+var lastRelease = len(releases) - 2
+
+func TestNodesOpenDataOfTheLastRelease(t *testing.T) { openAll(t, releases[lastRelease:]) }
+
+func TestNodesOpenDataOfEarlierReleases(t *testing.T) {
+	tier.Slow(t)
+	openAll(t, releases[:lastRelease])
+}
+
+// openAll starts current nodes on the directories of each release. They must return the same
+// results as that release did, and accept writes after the finalization.
+func openAll(t *testing.T, list []release) {
+	for _, r := range list {
 		for _, nodes := range []int{1, 3} {
 			t.Run(fmt.Sprintf("%s-%d", r.name, nodes), func(t *testing.T) {
 				t.Parallel()

@@ -87,6 +87,18 @@ func TestCINamesEachTestThatNeedsProcesses(t *testing.T) {
 	}
 }
 
+// The step "slow" takes each test's name from the line before the call.
+func TestCIFindsEachSlowTest(t *testing.T) {
+	call := regexp.MustCompile(`\btier\.Slow\(`)
+	found := regexp.MustCompile(`(?m)^func Test\w+\(t \*testing\.T\) \{\n\ttier\.Slow\(t\)$`)
+	for _, f := range source(t).Files {
+		text := document(t, f.Path)
+		if len(call.FindAllString(text, -1)) != len(found.FindAllString(text, -1)) {
+			t.Errorf("%s: the call of tier.Slow must be the first line of a test", f.Path)
+		}
+	}
+}
+
 // "go test" consumes its own flags, so a test would never receive a flag of the same name.
 func TestTestFlagsDifferFromThoseOfGoTest(t *testing.T) {
 	reserved := regexp.MustCompile(`\bflag\.\w+\("([acnopvx]|args|artifacts|bench|count|cover|cpu|exec|failfast|fuzz|` +

@@ -186,6 +186,7 @@ func (l *lasting) endure(inject func(*lasting), idle bool) {
 // The seed selects the size of the cluster, the protocol, the victim's role and whether the cluster
 // is idle, so 24 consecutive seeds cover all combinations.
 func TestLivenessUnderLastingFaults(t *testing.T) {
+	tier.Slow(t)
 	tier.ReplayOnFailure(t)
 	for i, f := range lastingFaults {
 		for seed := *first; seed < *first+uint64(*livenessSeeds); seed++ {

@@ -199,6 +199,7 @@ func TestSleepingRangesWakeForTheirDuties(t *testing.T) {
 
 // A sleeping leader computes its timer only once. Its clock loses more than a second until then.
 func TestLongTimerOfASleepingRangeDoesNotDrift(t *testing.T) {
+	tier.Slow(t)
 	s := startSleeper(t, 1)
 	for _, n := range s.nodes {
 		n.crash(all)

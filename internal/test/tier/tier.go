@@ -28,10 +28,22 @@ func Size(t testing.TB, short, long int) int {
 	return short
 }
 
-// Long skips a slow test, unless the long suites run or the flag -run has selected it.
+// selected reports whether the flag -run has chosen the tests.
+func selected() bool { return flag.Lookup("test.run").Value.String() != "" }
+
+// Slow moves a test to the second tier. Call it in the test's first line, where the step
+// "slow" of .ci/run looks for it.
+func Slow(t testing.TB) {
+	t.Helper()
+	if !Enabled("ALMANAC_SLOW") && !full() && !selected() {
+		t.Skip("a slow test: select it with -run, or set ALMANAC_SLOW=1")
+	}
+}
+
+// Long skips a test of the third tier, unless the long suites run or the flag -run has selected it.
 func Long(t testing.TB) {
 	t.Helper()
-	if !full() && flag.Lookup("test.run").Value.String() == "" {
+	if !full() && !selected() {
 		t.Skip("a long test: select it with -run, or set ALMANAC_FULL=1")
 	}
 }
