@@ -149,6 +149,21 @@ def test_misuse_that_escapes_makes_the_job_dead_at_once(run, message, blocking):
     assert attempts == [1]
 
 
+def test_child_of_another_queue_makes_the_job_dead_at_once(proxied, name):
+    queue = proxied.queue(name, attempts=2, backoff=0.001)
+    foreign = proxied.queue("other").task(name="foreign")(lambda: 1)
+    attempts = []
+
+    @queue.task()
+    def parent():
+        attempts.append(1)
+        queue.run_all("all", [foreign.prepare()])
+
+    with proxied.start_serving([queue]), pytest.raises(JobError, match="must come from"):
+        parent.enqueue().result(TIMEOUT)
+    assert attempts == [1]
+
+
 def test_caught_misuse_a_mismatch_and_a_type_error_in_a_step_are_retried(run):
     def handle(job):
         if job.attempt == 2:

@@ -7,6 +7,7 @@ from datetime import datetime
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from almanac._core.misuse import mark_misuse
 from almanac._core.options import check_options
 from almanac._core.signatures import check_arguments
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
@@ -143,7 +144,7 @@ def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
     events = []
     for call in calls:
         if not isinstance(call, Call) or call._queue.name != queue.name:
-            raise ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}")
+            raise mark_misuse(ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}"))
         events.append(copy.copy(call._event))
     return events
 
