@@ -21,6 +21,15 @@ def test_pickles_of_a_release_load(release, count):
     assert contents(loaded) == contents(all_samples()[:count])
 
 
+def test_pickled_call_of_0_2_0_can_be_enqueued(proxied):
+    """The file holds `queue("pickled").reference("double").prepare(21)`."""
+    call = pickle.loads((PICKLES / "0.2.0-call.pickle").read_bytes())
+    queue = proxied.queue("pickled")
+    queue.task(name="double")(lambda n: 2 * n)
+    with proxied.start_serving([queue]):
+        assert queue.enqueue_many([call])[0].result(60) == 42
+
+
 def test_pickle_loads_before_the_package_is_imported():
     program = "import pickle, sys; pickle.load(sys.stdin.buffer)"
     subprocess.run([sys.executable, "-c", program], input=(PICKLES / "0.2.0.pickle").read_bytes(), check=True)

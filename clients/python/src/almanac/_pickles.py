@@ -3,7 +3,7 @@
 import dataclasses
 import sys
 from collections.abc import Iterable, Sequence
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from almanac._core.errors import AlmanacError, EndpointError, NotSentError, ProxyError, Refusal, UnknownOutcomeError
@@ -12,6 +12,7 @@ from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
 from almanac._events.events import Event, NewEvent, Schedule
 from almanac._events.records import JobError, JobInfo
 from almanac._keys.keys import Change, Entry
+from almanac._tasks.task import Call
 from almanac._transactions.transaction import PendingPublish
 
 # The pickles of 0.2.0 name these modules. Those of 0.3.0 name the modules that define the classes
@@ -22,9 +23,10 @@ _FORMER_MODULES: dict[str, list[type]] = {
     "almanac._job": [GiveUp, JobLost, Snooze, Suspended],
     "almanac._keys": [Change, Entry],
     "almanac._records": [JobError, JobInfo],
+    "almanac._task": [Call],
     "almanac._transaction": [PendingPublish],
 }
-_CLASSES_WITH_NEW_FIELDS: list[Any] = [JobInfo, Schedule]
+_CLASSES_WITH_NEW_FIELDS: list[Any] = [Call, JobInfo, Schedule]
 
 
 def use_public_module(exports: Iterable[object]) -> None:
@@ -46,6 +48,9 @@ def accept_released_pickles() -> None:
 
 def _set_state(instance: Any, values: Sequence[object]) -> None:
     """A frozen dataclass with slots is pickled as a list, which lacks fields added since then."""
+    if isinstance(instance, Call) and isinstance(values[0], str):
+        # 0.2.0 stored only the queue's name, which is all that the methods of a queue need.
+        values = [SimpleNamespace(name=values[0]), *values[1:]]
     for index, field in enumerate(dataclasses.fields(instance)):
         value = values[index] if index < len(values) else field.default
         object.__setattr__(instance, field.name, value)
