@@ -36,6 +36,9 @@ const (
 // punctuation, which base64 does not.
 func (c *Call) AdmitJSON(request []byte) error {
 	binaryBytes := base64.RawStdEncoding.DecodedLen(len(request))
+	if len(request) <= uncountedRequestBytes {
+		return c.Hold(2 * binaryBytes)
+	}
 	objects := bytes.Count(request, []byte("{"))
 	elements := bytes.Count(request, []byte(","))
 	return c.Hold(2*binaryBytes + objects*decodedMessageBytes + elements*jsonElementBytes)
