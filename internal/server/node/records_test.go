@@ -47,7 +47,11 @@ func awaitRequest(count int) *almanacv1.RecordsAwaitRequest {
 
 // streamAll returns the ended jobs of an awaitRequest from one call of AwaitAll.
 func (p *polled) streamAll(count int) (map[string]*almanacv1.JobRecord, error) {
-	stream, err := p.records().AwaitAll(p.ctx, awaitRequest(count))
+	return p.streamEnded(awaitRequest(count))
+}
+
+func (p *polled) streamEnded(request *almanacv1.RecordsAwaitRequest) (map[string]*almanacv1.JobRecord, error) {
+	stream, err := p.records().AwaitAll(p.ctx, request)
 	if err != nil {
 		return nil, err
 	}
@@ -149,7 +153,9 @@ func TestRecordsAreReadOnlyWithinTheMemoryBudget(t *testing.T) {
 		refs := awaitRequest(1).Events
 		errs := map[string]error{}
 		_, errs["Await"] = p.awaitAll(1)
-		_, errs["AwaitAll"] = p.streamAll(1)
+		immediate := awaitRequest(1)
+		immediate.WaitMs = new(int64(0)) // A stream would spend its wait on waiting for memory.
+		_, errs["AwaitAll"] = p.streamEnded(immediate)
 		_, errs["Load"] = p.records().Load(p.ctx, &almanacv1.RecordsLoadRequest{Topic: "t", Group: "g", Events: refs})
 		_, errs["Describe"] = p.records().Describe(p.ctx,
 			&almanacv1.RecordsDescribeRequest{Topic: "t", Group: "g", Event: refs[0]})
@@ -172,7 +178,10 @@ func TestRecordsAreReadOnlyWithinTheMemoryBudget(t *testing.T) {
 // readOverHTTP asks for the job with the ID 0, and returns the response's status.
 func (p *polled) readOverHTTP(method string) int {
 	body := `{"topic": "t", "group": "g", "events": [{"messageId": "0"}]}`
-	if method == "Describe" {
+	switch method {
+	case "AwaitAll":
+		body = `{"topic": "t", "group": "g", "events": [{"messageId": "0"}], "waitMs": 0}`
+	case "Describe":
 		body = `{"topic": "t", "group": "g", "event": {"messageId": "0"}}`
 	}
 	url := "http://" + p.node.HTTPAddress() + "/almanac.v1.Records/" + method
