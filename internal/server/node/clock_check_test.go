@@ -26,7 +26,11 @@ func awaitProblems(t *testing.T, n *Node, pattern string) {
 	})
 }
 
-func skewClock(n *Node, by time.Duration) { memberOf(n).clock.offsetMS.Store(by.Milliseconds()) }
+func skewClock(t *testing.T, n *Node, by time.Duration) {
+	t.Helper()
+	poll.True(t, "the node to start as a member", func() bool { return memberOf(n) != nil })
+	memberOf(n).clock.offsetMS.Store(by.Milliseconds())
+}
 
 func TestStatusNamesNodeWithWrongClock(t *testing.T) {
 	t.Parallel()
@@ -35,15 +39,15 @@ func TestStatusNamesNodeWithWrongClock(t *testing.T) {
 		t.Fatal(err)
 	}
 	members(t, nodes)
-	skewClock(nodes[1], 90*time.Minute)
-	skewClock(nodes[3], -150*time.Minute) // The oracle does not sample this node.
+	skewClock(t, nodes[1], 90*time.Minute)
+	skewClock(t, nodes[3], -150*time.Minute) // The oracle does not sample this node.
 	awaitProblems(t, nodes[0], `^the clock of node 2 is 1h\S+ ahead of .*\nthe clock of node 4 is 2h\S+ behind .*$`)
 	_, metrics, err := ask(t.Context(), nodes[3], http.MethodGet, "/metrics")
 	if !strings.Contains(metrics, "\nalmanac_node_clock_error_seconds -") {
 		t.Errorf("the metrics lack the clock's error: %v", err)
 	}
-	skewClock(nodes[1], 0)
-	skewClock(nodes[3], 0)
+	skewClock(t, nodes[1], 0)
+	skewClock(t, nodes[3], 0)
 	awaitProblems(t, nodes[0], "^$")
 }
 
@@ -55,7 +59,7 @@ func TestStatusBlamesNoClockWithoutMajority(t *testing.T) {
 	}
 	members(t, nodes)
 	stop(nodes[2])
-	skewClock(nodes[1], -90*time.Minute)
+	skewClock(t, nodes[1], -90*time.Minute)
 	awaitProblems(t, nodes[0], `the clocks of node 1 and node 2 disagree by 1h`)
 	status, err := connect(t, nodes[0]).Cluster.Status(t.Context())
 	if problems := strings.Join(status.GetProblems(), "\n"); err != nil || strings.Contains(problems, "ahead of") {
@@ -68,12 +72,12 @@ func TestStatusReportsClusterAheadOfItsClocks(t *testing.T) {
 	const ahead = `^the cluster's time is 1h\S+ ahead of its clocks.*$`
 	o := testOptions(t.TempDir())
 	n := start(t, o)
-	skewClock(n, 90*time.Minute)
+	skewClock(t, n, 90*time.Minute)
 	poll.True(t, "the oracle to follow the clock", func() bool {
 		now, _ := memberOf(n).router.FreshTimestamp(t.Context())
 		return time.Until(time.UnixMilli(now.Millis())) > time.Hour
 	})
-	skewClock(n, 0)
+	skewClock(t, n, 0)
 	awaitProblems(t, n, ahead)
 	stop(n)
 	awaitProblems(t, start(t, o), ahead)
