@@ -1,6 +1,7 @@
 package allocator
 
 import (
+	"fmt"
 	"runtime"
 	"syscall"
 	"testing"
@@ -14,14 +15,21 @@ import (
 // large is a cluster of 1,000 nodes and 1,000,000 ranges with three replicas each.
 type large struct {
 	*simulated
-	busy time.Duration // what looks have used of a processor
+	perTopic int           // the number of ranges of each topic
+	busy     time.Duration // what looks have used of a processor
 }
 
 const largeNodes, largeRanges = 1000, 1_000_000
 
-func newLarge() *large {
-	c := &large{simulated: simulate(&testing.T{}, largeNodes, 0)}
-	for i := range largeRanges {
+func newLarge(ranges, perTopic int) *large {
+	c := &large{simulated: simulate(&testing.T{}, largeNodes, 0), perTopic: perTopic}
+	for i := range ranges / perTopic {
+		topic := catalogue.Topic{
+			ID: base.TopicID(7 + i), Name: fmt.Sprint("t", i), Partitions: uint32(perTopic), Protocol: base.ProtocolRaft,
+		}
+		c.record(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic))
+	}
+	for i := range ranges {
 		c.place(i, 1, 0, 7, 77)
 	}
 	return c
@@ -30,8 +38,8 @@ func newLarge() *large {
 // place records and reports that a range has replicas on nodes at some distances from its first
 // one. A fourth one is a learner that has caught up.
 func (c *large) place(i int, epoch uint64, distances ...int) {
-	d := catalogue.NewRange(10+base.RangeID(i),
-		keys.PartitionSpan(base.TopicID(7+i/4096), base.Partition(i%4096), base.Partition(i%4096+1)), 0, 7, nil)
+	topic, partition := base.TopicID(7+i/c.perTopic), base.Partition(i%c.perTopic)
+	d := catalogue.NewRange(10+base.RangeID(i), keys.PartitionSpan(topic, partition, partition+1), 0, topic, nil)
 	d.ConfigEpoch = epoch
 	if was := c.Catalogue.Range(d.Range); was != nil {
 		for _, r := range was.Replicas {
@@ -85,7 +93,7 @@ func heap() uint64 {
 // On a busy machine, cpu-ms/op says more than ns/op.
 func BenchmarkScale(b *testing.B) {
 	before, began := heap(), used()
-	c := newLarge()
+	c := newLarge(largeRanges, 4000)
 	learned := used() - began // all records and reports
 	bytes := heap() - before
 	bench := func(name string, do func(b *testing.B, turn int)) {
@@ -144,4 +152,24 @@ func BenchmarkScale(b *testing.B) {
 		c.busy = now
 		b.StartTimer()
 	})
+}
+
+// BenchmarkTopics measures a full pass at 1,000 nodes, for 100,000 ranges in topics of several
+// sizes.
+func BenchmarkTopics(b *testing.B) {
+	for _, perTopic := range []int{1, 5, 1000} {
+		b.Run(fmt.Sprint("ranges=", perTopic), func(b *testing.B) {
+			before := heap()
+			c := newLarge(100_000, perTopic)
+			bytes := heap() - before
+			for b.Loop() {
+				c.nodesChanged = true
+				if n := c.pass(); n != 0 {
+					b.Fatalf("%d changes", n)
+				}
+			}
+			b.ReportMetric(float64(c.busy.Milliseconds())/float64(b.N), "cpu-ms/op")
+			b.ReportMetric(float64(bytes>>20), "MiB")
+		})
+	}
 }
