@@ -24,13 +24,14 @@ func supported(nodes []*catalogue.Node, level uint32) uint32 {
 
 // raiseLevel raises the cluster's feature level to the highest level that all nodes support (K12).
 // It never exceeds the level of the last finalized upgrade. The cluster's level is stored as the
-// level of the system range.
+// level of the system range, and raiseLevel also passes it on to the allocator.
 func (t *term) raiseLevel() {
 	all := supported(t.view.Catalogue.Nodes.All(), command.Level)
 	v := t.opts.Store.Replica(base.SystemRange)
 	if v == nil {
 		return
 	}
+	t.view.SpreadOwners = v.Level >= command.SpreadLevel
 	if all > v.Level {
 		all = min(all, t.finalizedLevel(v.LastTimestamp))
 	}

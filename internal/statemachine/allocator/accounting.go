@@ -53,6 +53,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		reports:   make(reports),
 		usage:     usage{make(map[base.RangeID]rangeUsage), make(map[base.KeyspaceID]*keyspaceUsage)},
 		tallies:   make(map[base.NodeID]tally),
+		owners:    make(map[owner]*ownerTally),
 		dirty:     make(map[base.RangeID]bool),
 		scanLimit: maxScanPerPass,
 	}
@@ -84,6 +85,7 @@ func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
 	}
+	v.tallyOwner(d, by)
 	head, tail := d.Ends()
 	for _, r := range d.Replicas {
 		t := v.tallies[r.Node]
@@ -161,6 +163,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		}
 		was := list[i].Replica
 		n.applyChange(was, r)
+		v.tallyLeader(from, was, r)
 		list[i].Replica = r
 		v.usage.update(r.Range, list)
 		v.usage.ranges[r.Range].keyspace.endRound()
@@ -190,6 +193,7 @@ func (v *View) drop(n *Node, from base.NodeID, id base.RangeID) {
 	list := v.reports.of(id)
 	if i := find(list, from); i >= 0 {
 		n.applyChange(list[i].Replica, Replica{Range: id})
+		v.tallyLeader(from, list[i].Replica, Replica{Range: id})
 		v.reports.set(id, slices.Delete(list, i, i+1))
 	}
 	delete(n.holds, id)

@@ -18,6 +18,7 @@ func (v *View) again(t *testing.T) *View {
 	t.Helper()
 	f := NewView(v.Since, v.DeadAfter)
 	f.Settings = v.Settings
+	f.SpreadOwners = v.SpreadOwners
 	for _, d := range v.Catalogue.Ranges.All() {
 		f.hold(t, *d)
 	}
@@ -63,7 +64,10 @@ func (v *View) summary(now clock.Mono) (s string) {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(p.hosts)) {
-		s += fmt.Sprintf("%+v\n", *p.hosts[id])
+		h := *p.hosts[id]
+		share := h.share(v.owners[owner{topic: 7}])
+		h.planned = nil // Its keys are pointers.
+		s += fmt.Sprintf("%+v %+v\n", h, share)
 		if v.Nodes[id] != nil {
 			s += fmt.Sprintf("%+v\n", v.Review(id, now))
 		}

@@ -38,6 +38,9 @@ type View struct {
 	Pasts  ChainPasts
 	// Switching holds the ranges that are changing their replication protocol.
 	Switching map[base.RangeID]ProtocolChange
+	// SpreadOwners is set from command.SpreadLevel on. Until then, only the nodes' totals are
+	// balanced, because a leader of an earlier release would move replicas back.
+	SpreadOwners bool
 
 	small    map[base.RangeID]smallPair // by the ID of the right range
 	swaps    map[base.RangeID]pendingSwap
@@ -51,6 +54,7 @@ type View struct {
 	reports      reports
 	usage        usage
 	tallies      map[base.NodeID]tally
+	owners       map[owner]*ownerTally
 	dirty        map[base.RangeID]bool // ranges that may need work; every allocator pass visits them
 	lastHosts    map[base.NodeID]*host // the nodes as of the allocator's previous pass
 	scanCursor   []byte                // catalogue key at which the scan resumes; nil to start at the beginning

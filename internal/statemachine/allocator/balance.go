@@ -1,10 +1,68 @@
 package allocator
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 )
+
+// Balancing evens out the counts of each owner first, and the nodes' totals second (R6). The same
+// rule applies to replicas and to leaders.
+//
+// A move across a gap of g changes the sum of the squared counts by 2(1-g). Every balancing move
+// either lowers that sum for its owner, or keeps it and lowers the sum for the totals. Balancing
+// therefore comes to rest. Moves in progress count as complete.
+
+// gap is how many more replicas, or leaders, the source of a move has than its target.
+type gap struct {
+	own   int // of the range's owner; 1 for a range without siblings, which only the source has
+	total int
+}
+
+func replicaGap(t *ownerTally, from, to *host) gap {
+	g := gap{own: 1, total: from.replicas - to.replicas}
+	if t != nil {
+		g.own = int(from.share(t).replicas - to.share(t).replicas)
+	}
+	return g
+}
+
+func leaderGap(t *ownerTally, from, to *host) gap {
+	g := gap{own: 1, total: from.leaders - to.leaders}
+	if t != nil {
+		g.own = int(from.share(t).leaders - to.share(t).leaders)
+	}
+	return g
+}
+
+func (g gap) widerThan(other gap) bool { return cmp.Or(g.own-other.own, g.total-other.total) > 0 }
+
+// harmless reports whether a move leaves its owner at least as even as before.
+func (g gap) harmless() bool { return g.own > 0 }
+
+// exceeds reports whether a move evens out its owner, or the totals without harm to its owner.
+func (g gap) exceeds(tolerated gap) bool {
+	return g.own > tolerated.own || (g.harmless() && g.total > tolerated.total)
+}
+
+// slack returns how much the counts of two nodes can differ without causing a rebalance. The result
+// is 5% of the average count per node, and at least 1.
+func slack(total, nodes int) int { return max(1, total/max(nodes, 1)/20) }
+
+// ownSlack returns the slack for an owner with `perRange` replicas, or leaders, in each range.
+func (p *Pass) ownSlack(t *ownerTally, perRange int) int {
+	if t == nil {
+		return 1
+	}
+	return slack(t.ranges*perRange, p.stayingNodes)
+}
+
+// emptierThan reports whether h has fewer of an owner's replicas than another node, or as many and
+// a lower total.
+func (h *host) emptierThan(other *host, t *ownerTally) bool {
+	return cmp.Or(int(h.share(t).replicas-other.share(t).replicas), h.replicas-other.replicas) < 0
+}
 
 // area is a filter on nodes. It matches the nodes that lie within the locality area.at and also
 // have the locality label area.in.
@@ -13,20 +71,58 @@ type area struct {
 	in string
 }
 
-// lowest returns the node in area x that has the fewest replicas. It considers only nodes that can
-// accept another replica, and returns nil if there is none.
-func (p *Pass) lowest(x area) *host {
-	best, known := p.lowestCache[x]
-	if known {
-		return best
+// targets holds the nodes of an area that can accept another replica, and caches the searches among
+// them.
+type targets struct {
+	hosts     []*host
+	lowest    *host // the one with the lowest total; nil if there is none
+	lowestFor map[*ownerTally]*host
+}
+
+// targetsIn returns the targets of an area. They are valid until the next call of Pass.arrive.
+func (p *Pass) targetsIn(x area) *targets {
+	if known := p.targets[x]; known != nil {
+		return known
 	}
+	found := &targets{lowestFor: make(map[*ownerTally]*host)}
 	for _, h := range p.spares {
-		if !h.crowded && h.at.In(x.in) && slices.Contains(h.around, x.at) &&
-			(best == nil || h.replicas < best.replicas) {
+		if !h.crowded && h.at.In(x.in) && slices.Contains(h.around, x.at) {
+			found.hosts = append(found.hosts, h)
+		}
+	}
+	found.lowest = found.search(nil)
+	p.targets[x] = found
+	return found
+}
+
+// emptiest returns the target that has the fewest replicas of an owner, and then the lowest total.
+func (x *targets) emptiest(t *ownerTally) *host {
+	if x.lowest == nil || x.lowest.share(t).replicas == 0 {
+		return x.lowest // This spares most small owners in a large cluster a search of their own.
+	}
+	best := x.lowestFor[t]
+	if best == nil {
+		best = x.search(t)
+		x.lowestFor[t] = best
+	}
+	return best
+}
+
+// mayRelieve reports whether node h has too many replicas compared with any target. In a balanced
+// cluster, this is all that a pass computes.
+func (x *targets) mayRelieve(h *host, t *ownerTally, tolerated gap) bool {
+	if h.replicas-x.lowest.replicas > tolerated.total {
+		return true
+	}
+	return int(h.share(t).replicas) > tolerated.own && replicaGap(t, h, x.emptiest(t)).own > tolerated.own
+}
+
+func (x *targets) search(t *ownerTally) (best *host) {
+	for _, h := range x.hosts {
+		if best == nil || h.emptierThan(best, t) {
 			best = h
 		}
 	}
-	p.lowestCache[x] = best
 	return best
 }
 
@@ -34,35 +130,55 @@ func (p *Pass) lowest(x area) *host {
 // source and target nodes. It never picks a move that reduces the range's failure-domain diversity.
 // Both results are nil if the counts are even enough.
 func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
-	in, maxGap := p.domains(d).In, p.slack
-	any := p.lowest(area{in: in})
+	in := p.domains(d).In
+	all := p.targetsIn(area{in: in})
+	if all.lowest == nil {
+		return nil, nil
+	}
+	t := p.siblings(d)
+	tolerated := gap{own: p.ownSlack(t, len(hosts)), total: p.slack}
+	var widest gap
 	for _, h := range hosts {
-		if any == nil || h.replicas-any.replicas <= maxGap {
+		if !all.mayRelieve(h, t, tolerated) {
 			continue
 		}
 		for _, at := range h.around {
-			s := p.lowest(area{at, in})
-			if s != nil && h.replicas-s.replicas > maxGap &&
-				p.accepts(s, d) && p.fits(s, d.Range) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
-				from, to, maxGap = h, s, h.replicas-s.replicas
+			nearby := p.targetsIn(area{at, in})
+			if nearby.lowest == nil {
+				continue
+			}
+			for _, s := range [...]*host{nearby.emptiest(t), nearby.lowest} {
+				g := replicaGap(t, h, s)
+				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d, hosts, h, s) {
+					from, to = h, s
+					widest = g
+				}
 			}
 		}
 	}
 	return from, to
 }
 
+// mayReplace reports whether balancing may move a replica of a range whose voters are on `hosts`.
+func (p *Pass) mayReplace(d *base.RangeDescriptor, hosts []*host, from, to *host) bool {
+	return nearTo(to, hosts, from) <= nearTo(from, hosts, from) && p.accepts(to, d) && p.fits(to, d.Range)
+}
+
 // voterToReplace picks the voter that a new learner should replace. The learner is on the node
 // passed as `to`. The result is the voter's node, or nil if no replacement would improve
 // failure-domain diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
-	hosts := p.voters(d)
+	hosts, t := p.voters(d), p.siblings(d)
 	now := nearness(hosts)
 	least := now
 	for _, h := range hosts {
 		n := now - nearTo(h, hosts, h) + nearTo(to, hosts, h)
-		even := from == nil && h.replicas >= to.replicas && d.Range != base.SystemRange ||
-			from != nil && h.replicas > from.replicas
-		if n < least || n == least && even {
+		// The counts include the learner, so the fullest of these nodes should lose its replica.
+		fuller := !h.emptierThan(to, t) && d.Range != base.SystemRange
+		if from != nil {
+			fuller = from.emptierThan(h, t)
+		}
+		if n < least || (n == least && fuller) {
 			from, least = h, n
 		}
 	}

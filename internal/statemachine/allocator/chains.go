@@ -102,7 +102,7 @@ func (p *Pass) chain(s visitedRange) *Chain {
 			if h == nil {
 				return 0, 0, false
 			}
-			p.arrive(h)
+			p.arrive(h, d)
 			return h.id, h.instance, true
 		}}
 	for _, r := range d.Replicas {

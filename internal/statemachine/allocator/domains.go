@@ -137,7 +137,8 @@ func (p *Pass) bestNearness(x replicaShape) int64 {
 
 // voters returns the nodes that hold the voting replicas of a range. It returns nil if any replica
 // of the range is on a node that is not alive.
-func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
+func (p *Pass) voters(d *base.RangeDescriptor) []*host {
+	hosts := make([]*host, 0, len(d.Replicas))
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
 		if h == nil || !h.alive {
@@ -152,7 +153,7 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
 // It prefers the node that shares the fewest failure domains with the replicas that the range will
-// keep. In a tie, it picks a node with room, and then the one with the fewest replicas.
+// keep. In a tie, it picks a node with room, and then the emptiest one.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -160,6 +161,7 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 			others = append(others, p.hosts[r.Node])
 		}
 	}
+	t := p.siblings(d)
 	least := int64(0)
 	for _, h := range p.spares {
 		if !p.accepts(h, d) {
@@ -169,7 +171,7 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 		if !p.fits(h, d.Range) {
 			n++
 		}
-		if best == nil || n < least || n == least && h.replicas < best.replicas {
+		if best == nil || n < least || (n == least && h.emptierThan(best, t)) {
 			best, least = h, n
 		}
 	}
@@ -190,6 +192,7 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 		return nil, nil
 	}
 	p.searched++
+	t := p.siblings(d)
 	now, own, its := least, make([]int64, len(hosts)), make([]int64, len(hosts))
 	for i, h := range hosts {
 		own[i] = nearTo(h, hosts, h)
@@ -202,8 +205,8 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 		}
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
-			if (n < least || n == least && to != nil && s.replicas-h.replicas < to.replicas-from.replicas) &&
-				p.accepts(s, d) && p.fits(s, d.Range) {
+			evener := n == least && to != nil && replicaGap(t, h, s).widerThan(replicaGap(t, from, to))
+			if (n < least || evener) && p.accepts(s, d) && p.fits(s, d.Range) {
 				from, to, least = h, s, n
 			}
 		}

@@ -39,7 +39,7 @@ const (
 //   - off a node that is being drained or is low on disk space (even for the system range);
 //   - to the node that a user requested;
 //   - to the locality that the range's policy prefers;
-//   - from a node that leads many ranges to a node that leads fewer;
+//   - from a node that leads many ranges to a node that leads fewer (see gap.exceeds);
 //   - from an overloaded node, in exchange for a quiet range.
 //
 // The node that runs the timestamp oracle is slightly favoured, because a leader on that node gets
@@ -74,6 +74,10 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 	ordered := wanted != 0
 	prefers := p.domains(d).LeadersIn
 	home := from.at.In(prefers)
+	balances := p.balances() && p.transfers < maxTransfers && d.Range != base.SystemRange
+	t := p.siblings(d)
+	ownSlack := p.ownSlack(t, 1)
+	var widest gap
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
 		if h == nil || h == from || !h.mayLead || !r.Role.Settled() || ordered && r.Node != wanted {
@@ -82,19 +86,26 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if h.distrusted && !ordered && from.mayLead {
 			continue
 		}
-		slack := p.slackLeaders
+		tolerated := gap{own: ownSlack, total: p.slackLeaders}
 		if h == p.oracle {
-			slack--
+			tolerated.total--
 		}
-		fewer := p.balances() && p.transfers < maxTransfers && d.Range != base.SystemRange &&
-			from.leaders-h.leaders > slack
+		g := leaderGap(t, from, h)
 		comes := h.at.In(prefers)
-		if !ordered && from.mayLead && (home && !comes || home == comes && !fewer) {
+		improves := comes
+		if comes == home {
+			improves = balances && g.exceeds(tolerated)
+		}
+		if !ordered && from.mayLead && !improves {
 			continue
 		}
-		best := to == nil || comes && !to.at.In(prefers) || comes == to.at.In(prefers) && h.leaders < to.leaders
+		best := to == nil || comes
+		if to != nil && comes == to.at.In(prefers) {
+			best = g.widerThan(widest)
+		}
 		if best && p.caughtUp(leader, r) {
 			next, to = r, h
+			widest = g
 		}
 	}
 	return next, to

@@ -48,7 +48,8 @@ type pendingSwap struct {
 }
 
 // swapLeaders adds the transfers that exchange busy leaderships of overloaded nodes for quiet ones
-// (R10). A swap keeps the leader counts, so balancing by count does not undo it.
+// (R10). A swap keeps the nodes' totals and makes no owner less even, so balancing by count does
+// not undo it.
 func (p *Pass) swapLeaders(transfers map[base.NodeID][]Transfer) {
 	p.planSwap()
 	for _, id := range slices.Sorted(maps.Keys(p.swaps)) {
@@ -87,11 +88,17 @@ func (p *Pass) planSwap() {
 	}
 }
 
-// bestSwap returns a range that the given node leads and one that another node leads. Their swap
-// lowers the higher of the two nodes' loads the most, and by at least a tenth.
-func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
-	var own []visitedRange
-	quietest := make(map[base.NodeID]visitedRange)
+// swapGroup identifies ranges that another node leads, and could hand to an overloaded one.
+type swapGroup struct {
+	leader base.NodeID
+	// owner is the ranges' owner, and nil for the ranges of all owners that the transfer would not
+	// harm.
+	owner *ownerTally
+}
+
+// swapCandidates returns the busiest ranges that a node leads, and the quietest of each group.
+func (p *Pass) swapCandidates(node base.NodeID) (busiest []visitedRange, quietest map[swapGroup]visitedRange) {
+	quietest = make(map[swapGroup]visitedRange)
 	for _, id := range slices.Sorted(maps.Keys(p.Nodes[node].holds)) {
 		d := p.Catalogue.Range(id)
 		if d == nil {
@@ -99,27 +106,55 @@ func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
 		}
 		s := p.visit(d, p.now)
 		if s.leader.node == node {
-			own = append(own, s)
-		} else if q, known := quietest[s.leader.node]; (!known || s.leader.Load < q.leader.Load) && p.maySwap(s, node) {
-			quietest[s.leader.node] = s
+			busiest = append(busiest, s)
+			continue
+		}
+		for _, t := range p.swapsWith(s, node) {
+			group := swapGroup{s.leader.node, t}
+			if q, known := quietest[group]; !known || s.leader.Load < q.leader.Load {
+				quietest[group] = s
+			}
 		}
 	}
-	slices.SortStableFunc(own, func(a, b visitedRange) int { return cmp.Compare(b.leader.Load, a.leader.Load) })
+	slices.SortStableFunc(busiest, func(a, b visitedRange) int { return cmp.Compare(b.leader.Load, a.leader.Load) })
+	return busiest[:min(len(busiest), maxSwapCandidates)], quietest
+}
+
+// swapsWith returns the values of swapGroup.owner under which a range's leadership may move to a
+// node. Siblings can always trade places. Other ranges can if neither transfer harms its owner.
+func (p *Pass) swapsWith(s visitedRange, to base.NodeID) []*ownerTally {
+	if !p.maySwap(s, to) {
+		return nil
+	}
+	t := p.siblings(s.RangeDescriptor)
+	if t != nil && leaderGap(t, p.hosts[s.leader.node], p.hosts[to]).harmless() {
+		return []*ownerTally{t, nil}
+	}
+	return []*ownerTally{t}
+}
+
+// bestSwap returns a range that the given node leads and one that another node leads. Their swap
+// lowers the higher of the two nodes' loads the most, and by at least a tenth.
+func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
+	busiest, quietest := p.swapCandidates(node)
 	load := p.Nodes[node].load
 	lowest := load*9/10 + 1
-	for _, s := range own[:min(len(own), maxSwapCandidates)] {
+	for _, s := range busiest {
 		for _, r := range s.Replicas {
-			q, known := quietest[r.Node]
-			if !known || q.leader.Load >= s.leader.Load || !p.maySwap(s, r.Node) {
-				continue
-			}
-			shift := s.leader.Load - q.leader.Load
-			if higher := max(load-shift, p.Nodes[r.Node].load+shift); higher < lowest {
-				busy, quiet, ok, lowest = s, q, true, higher
+			for _, t := range p.swapsWith(s, r.Node) {
+				q, known := quietest[swapGroup{r.Node, t}]
+				if !known || q.leader.Load >= s.leader.Load {
+					continue
+				}
+				shift := s.leader.Load - q.leader.Load
+				if higher := max(load-shift, p.Nodes[r.Node].load+shift); higher < lowest {
+					busy, quiet = s, q
+					lowest = higher
+				}
 			}
 		}
 	}
-	return busy, quiet, ok
+	return busy, quiet, busy.RangeDescriptor != nil
 }
 
 // maySwap reports whether a swap may move the leadership of a range to the given node.

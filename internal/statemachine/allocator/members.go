@@ -96,7 +96,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			if cause == "" {
 				cause = fmt.Sprintf("it has %d of %d replicas", len(stay), wanted)
 			}
-			p.arrive(h)
+			p.arrive(h, d)
 			return arriving(d, h), cause
 		}
 		if n := len(learners); len(leave) == 0 && n > 0 && (len(stay)+n)%2 == 0 {
@@ -106,7 +106,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 		}
 	}
 	for len(stay) > wanted {
-		i := p.surplus(stay, leader)
+		i := p.surplus(d, stay, leader)
 		leave, cause = append(leave, stay[i]), fmt.Sprintf("it needs only %d replicas", wanted)
 		stay = slices.Delete(stay, i, i+1)
 	}
@@ -156,8 +156,8 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 
 // surplus chooses the replica to remove when a range has too many, and returns its index. It never
 // picks the leader. It prefers the replica whose locality is most similar to the localities of the
-// other replicas. In a tie, it picks the replica on the node with the most replicas.
-func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
+// other replicas. In a tie, it picks the replica on the fullest node.
+func (p *Pass) surplus(d *base.RangeDescriptor, list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
 		hosts[i] = p.hosts[r.Node]
@@ -166,7 +166,7 @@ func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int
 	for i, h := range hosts {
 		n := nearTo(h, hosts, h)
 		if list[i].Replica != leader.Replica &&
-			(n > maxNearness || n == maxNearness && h.replicas > hosts[worst].replicas) {
+			(n > maxNearness || (n == maxNearness && hosts[worst].emptierThan(h, p.siblings(d)))) {
 			worst, maxNearness = i, n
 		}
 	}

@@ -181,16 +181,7 @@ func TestLeaderSwaps(t *testing.T) {
 		}
 		began, first := s.now, clock.Mono(0)
 		for range 300 {
-			for _, d := range s.Catalogue.Ranges.All() { // the load follows the leader
-				for _, r := range d.Replicas {
-					report := s.replica(r.Node, d.Range)
-					if report.Load = 0; report.IsLeader {
-						report.Load = x.loads[d.Range]
-					}
-					s.set(r.Node, report)
-				}
-			}
-			if s.second() > 0 && first == 0 {
+			if s.serve(x.loads) > 0 && first == 0 {
 				first = s.now
 			}
 		}

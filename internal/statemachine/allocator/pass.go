@@ -28,9 +28,9 @@ type Pass struct {
 	moves     map[base.RangeID]catalogue.Move
 	// stayingNodes is the number of nodes that are not being decommissioned or replaced.
 	stayingNodes int
-	limit        uint64         // see useLimit
-	spares       []*host        // nodes that can accept another replica now
-	lowestCache  map[area]*host // caches the results of the method Pass.lowest
+	limit        uint64            // see useLimit
+	spares       []*host           // nodes that can accept another replica now
+	targets      map[area]*targets // caches the results of targetsIn
 
 	minNearness map[replicaShape]int64 // caches the results of bestNearness
 	searched    int                    // number of ranges for which diversityMove has searched all nodes
@@ -68,6 +68,8 @@ type host struct {
 	replicas    int
 	arriving    int // number of replicas on this node that are still catching up
 	leaders     int // number of ranges that it leads, excluding the system range
+
+	planned map[*ownerTally]share // see host.plan
 }
 
 // Pass starts a planning pass. The pass examines all nodes, and every range that has been marked
@@ -75,7 +77,7 @@ type host struct {
 // round-robin.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
-	p.lowestCache, p.minNearness = make(map[area]*host), make(map[replicaShape]int64)
+	p.targets, p.minNearness = make(map[area]*targets), make(map[replicaShape]int64)
 	for _, m := range v.Catalogue.Moves.All() {
 		p.moves[m.Range] = *m
 	}
@@ -104,7 +106,9 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.oracle.leaders--
 	}
 	p.countTransfers()
-	for _, d := range v.rangesToVisit() {
+	ranges := v.rangesToVisit()
+	p.steady = make([]visitedRange, 0, len(ranges))
+	for _, d := range ranges {
 		s := v.visit(d, now)
 		if v.reports.next(d) != 0 {
 			p.switching = append(p.switching, s)
@@ -219,8 +223,9 @@ func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	if from != to {
 		p.transfers++
 	}
-	from.leaders--
-	to.leaders++
+	t := p.siblings(p.Catalogue.Range(id))
+	from.plan(t, share{leaders: -1})
+	to.plan(t, share{leaders: 1})
 }
 
 // leaveReason returns the reason why a replica should be removed from its range, or "" if it should
@@ -265,15 +270,15 @@ func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	return !member && !p.Nodes[h.id].holds[d.Range] && !p.damaged(h.id, d.Range) && h.at.In(p.domains(d).In)
 }
 
-// arrive updates the counts of node h after the pass has planned a new replica on it.
-func (p *Pass) arrive(h *host) {
-	h.replicas++
-	if h.arriving++; h.arriving >= p.Arrivals {
+// arrive updates the counts of node h after the pass has planned a new replica of range d on it.
+func (p *Pass) arrive(h *host, d *base.RangeDescriptor) {
+	h.plan(p.siblings(d), share{replicas: 1})
+	h.arriving++
+	if h.arriving >= p.Arrivals {
 		p.spares = slices.DeleteFunc(p.spares, func(o *host) bool { return o == h })
 	}
-	maps.DeleteFunc(p.lowestCache, func(_ area, lowest *host) bool { return lowest == h })
+	maps.DeleteFunc(p.targets, func(x area, _ *targets) bool { return slices.Contains(h.around, x.at) })
 }
 
-// slack returns how much the counts of two nodes can differ without causing a rebalance. The result
-// is 5% of the average count per node, and at least 1.
-func slack(total, nodes int) int { return max(1, total/max(nodes, 1)/20) }
+// depart updates the counts of node h, which is going to lose its replica of range d.
+func (p *Pass) depart(h *host, d *base.RangeDescriptor) { h.plan(p.siblings(d), share{replicas: -1}) }

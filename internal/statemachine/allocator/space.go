@@ -160,7 +160,9 @@ func (p *Pass) shed(from *host) (moves []catalogue.Move) {
 		}
 		if m := (catalogue.Move{Range: id, From: from.id, To: to.id}); p.MayMove(m) == nil {
 			p.moves[id], moves = m, append(moves, m)
-			to.replicas, to.incoming, excess = to.replicas+1, to.incoming+p.size(id), excess-p.size(id)
+			to.plan(p.siblings(d), share{replicas: 1})
+			to.incoming += p.size(id)
+			excess -= p.size(id)
 		}
 	}
 	return moves
@@ -179,9 +181,13 @@ func (p *Pass) relief(d *base.RangeDescriptor, from *host) (best *host) {
 	if p.Nodes[from.id].Capacity.LowDisk() {
 		least = math.MaxInt64
 	}
+	t := p.siblings(d)
 	for _, h := range p.spares {
-		if n := nearTo(h, others, nil); p.accepts(h, d) && p.fits(h, d.Range) &&
-			(n < least || n == least && (best == nil || h.replicas < best.replicas)) {
+		if !p.accepts(h, d) || !p.fits(h, d.Range) {
+			continue
+		}
+		emptier := best == nil || h.emptierThan(best, t)
+		if n := nearTo(h, others, nil); n < least || (n == least && emptier) {
 			best, least = h, n
 		}
 	}

@@ -8,11 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Rebalancing minimizes the sum of the squared replica counts of all nodes. Moving a replica from a
-// node with x replicas to a node with y changes that sum by 2(y-x+1). Every balancing move must
-// lower the sum, so rebalancing always terminates. Moves in progress are counted as complete. A
-// move that improves failure-domain diversity is made regardless of the counts.
-
 // spread starts a rebalancing move if one is worthwhile. It returns the range's new replica list,
 // which adds a learner on a better node. The second result is the reason for the move. A later
 // planning pass promotes the learner and removes one voter.
@@ -24,17 +19,24 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 	from, to := p.diversityMove(d, hosts)
 	if to == nil && d.Range != base.SystemRange {
 		if from, to = p.balanceMove(d, hosts); to != nil {
-			cause = fmt.Sprintf("node %d has %d replicas, and node %d has %d",
-				from.id, from.replicas, to.id, to.replicas)
+			cause = balanceReason(p.siblings(d), from, to)
 		}
 	}
 	if to == nil {
 		return nil, ""
 	}
-	from.replicas--
+	p.depart(from, d)
 	to.incoming += p.size(d.Range)
-	p.arrive(to)
+	p.arrive(to, d)
 	return arriving(d, to), cause
+}
+
+func balanceReason(t *ownerTally, from, to *host) string {
+	if replicaGap(t, from, to).own > 1 {
+		return fmt.Sprintf("node %d has %d replicas of its keyspace or topic, and node %d has %d",
+			from.id, from.share(t).replicas, to.id, to.share(t).replicas)
+	}
+	return fmt.Sprintf("node %d has %d replicas, and node %d has %d", from.id, from.replicas, to.id, to.replicas)
 }
 
 // arriving returns the replica list of range d, extended with a new learner on node h.
@@ -57,13 +59,19 @@ func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 //
 // If a user requested the move, a catalogue record names the source node. A rebalancing move has no
 // such record, and shows up only as an extra learner. In that case the source is the voter whose
-// replacement would improve failure-domain diversity or balance.
+// replacement would improve failure-domain diversity or balance. In its last step, the source
+// is an outgoing voter.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {
-			p.hosts[m.From].replicas--
+			p.depart(p.hosts[m.From], d)
 		}
 		return
+	}
+	for _, r := range d.Replicas {
+		if h := p.hosts[r.Node]; h != nil && r.Role == base.RoleOutgoing {
+			p.depart(h, d)
+		}
 	}
 	i := slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role == base.RoleLearner })
 	if i < 0 || len(d.Replicas) != p.wanted(d)+1 {
@@ -76,7 +84,7 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 		return
 	}
 	if from := p.voterToReplace(d, p.hosts[to.Node]); from != nil {
-		from.replicas--
+		p.depart(from, d)
 		p.moves[d.Range] = catalogue.Move{Range: d.Range, From: from.id, To: to.Node}
 	}
 }

@@ -15,9 +15,10 @@ import (
 type Hosts struct {
 	Nodes    []*catalogue.Node
 	Replicas int
-	// held counts the replicas of each node. Of the ranges that it leads, led counts the new ones,
-	// and ledBefore the others.
-	held, led, ledBefore map[base.NodeID]int
+	// held and led count each node's replicas and leaders of the new ranges. heldBefore and
+	// ledBefore count those of the others.
+	held, led, heldBefore, ledBefore map[base.NodeID]int
+	spreadOwner                      bool // see View.SpreadOwners
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
@@ -62,10 +63,17 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	}
 	alive = v.withRoom(alive, n, now)
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
-	h := Hosts{Replicas: n, held: map[base.NodeID]int{}, led: map[base.NodeID]int{}, ledBefore: map[base.NodeID]int{}}
+	h := Hosts{
+		Replicas:    n,
+		held:        make(map[base.NodeID]int),
+		led:         make(map[base.NodeID]int),
+		heldBefore:  make(map[base.NodeID]int),
+		ledBefore:   make(map[base.NodeID]int),
+		spreadOwner: v.SpreadOwners,
+	}
 	h.Nodes, _ = farthest(alive, len(alive)) // neighbours in the list are in different failure domains
 	for _, d := range alive {
-		h.held[d.Node] = v.tallies[d.Node].replicas
+		h.heldBefore[d.Node] = v.tallies[d.Node].replicas
 		if heard := v.Nodes[d.Node]; heard != nil {
 			h.ledBefore[d.Node] = heard.leaders
 		}
@@ -116,12 +124,18 @@ func (h Hosts) Replacement(lost *base.RangeDescriptor, c *catalogue.Counters) ba
 }
 
 // place creates the descriptor of a new range. It spreads the replicas over as many failure domains
-// as possible, and prefers the nodes with the fewest replicas, so that rebalancing has nothing to
+// as possible, and prefers the nodes that rebalancing would prefer, so that it has nothing to
 // correct. Ties go to a different node for each range.
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
 	nodes := slices.Concat(h.Nodes[first:], h.Nodes[:first])
-	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int { return h.held[a.Node] - h.held[b.Node] })
+	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
+		own := h.held[a.Node] - h.held[b.Node]
+		if h.spreadOwner && own != 0 {
+			return own
+		}
+		return own + h.heldBefore[a.Node] - h.heldBefore[b.Node]
+	})
 	nodes, _ = farthest(nodes, h.Replicas)
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
 		return cmp.Or(h.led[a.Node]-h.led[b.Node], h.ledBefore[a.Node]-h.ledBefore[b.Node])

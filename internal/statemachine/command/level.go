@@ -197,6 +197,10 @@ const SucceededLevel = 7
 // EndedJobsLevel is the feature level from which leaders name the jobs that have ended.
 const EndedJobsLevel = 7
 
+// SpreadLevel is the feature level from which the placement service spreads each keyspace and topic
+// over the nodes.
+const SpreadLevel = 8
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
