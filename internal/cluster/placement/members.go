@@ -62,6 +62,7 @@ func (t *planner) plan() {
 	t.operators.endMoves(pass.Ended())
 	t.sizes.splitLarge(pass.Large())
 	t.sizes.splitHot(pass.Hot())
+	t.sizes.growTopics(pass.Growing())
 	t.histories.raise(pass)
 	t.merges.plan(pass)
 	t.operators.shed(pass.Shed())

@@ -47,7 +47,7 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 		if d.Bytes < t.unsplittable[d.Range].bytes*5/4 {
 			continue
 		}
-		t.halve(d, observe.SplitBySize, wire.MethodSplitKey, splitKeyTimeout, func(err error) {
+		t.halve(d, observe.SplitBySize, t.askLeader(d, wire.MethodSplitKey, splitKeyTimeout), func(err error) {
 			if delete(t.unsplittable, d.Range); fault.KindOf(err) == fault.Invalid {
 				t.unsplittable[d.Range] = unsplittable{d.Bytes, fault.As(err).Text}
 			}
@@ -70,23 +70,40 @@ func (t *sizes) splitHot(ranges []allocator.Large) {
 		return t.now.Sub(u.retryAt) > loadSplitRetryDelay
 	})
 	for _, d := range ranges {
-		// A search takes long, so hot ranges must leave room for oversized ones.
-		if t.now < t.undivided[d.Range].retryAt || len(t.halving) >= maxSizeSplits*3/4 {
-			continue
-		}
-		t.halve(d, observe.SplitByLoad, wire.MethodLoadSplitKey, 3*load.PhaseDuration, func(err error) {
-			if delete(t.undivided, d.Range); fault.KindOf(err) == fault.Invalid {
-				t.undivided[d.Range] = undivided{t.now.Add(loadSplitRetryDelay), fault.As(err).Text}
-			}
-		})
+		t.splitByLoad(d, t.askLeader(d, wire.MethodLoadSplitKey, 3*load.PhaseDuration))
 	}
 }
 
-// halve asks a range's leader for a split key with the method `search`, and splits the range there.
-// It does nothing, and does not call `done`, if the range or the cluster is busy with other splits.
-func (t *sizes) halve(
-	d allocator.Large, cause observe.SplitCause, search wire.Method, timeout time.Duration, done func(error),
-) {
+// growTopics splits the ranges of active topics that have too few for their cluster (R10).
+func (t *sizes) growTopics(splits []allocator.Growth) {
+	for _, g := range splits {
+		t.splitByLoad(g.Large, func(found func([]byte, error)) { found(g.Key, nil) })
+	}
+}
+
+func (t *sizes) splitByLoad(d allocator.Large, search keySearch) {
+	// A search can take long, so these ranges must leave room for oversized ones.
+	if t.now < t.undivided[d.Range].retryAt || len(t.halving) >= maxSizeSplits*3/4 {
+		return
+	}
+	t.halve(d, observe.SplitByLoad, search, func(err error) {
+		delete(t.undivided, d.Range)
+		if fault.KindOf(err) == fault.Invalid {
+			t.undivided[d.Range] = undivided{t.now.Add(loadSplitRetryDelay), fault.As(err).Text}
+		}
+	})
+}
+
+// keySearch finds a split key. It may call `found` on any goroutine.
+type keySearch func(found func(key []byte, err error))
+
+func (t *sizes) askLeader(d allocator.Large, method wire.Method, timeout time.Duration) keySearch {
+	return func(found func([]byte, error)) { t.opts.Peers.Call(d.Leader, method, d.Range, nil, timeout, found) }
+}
+
+// halve splits a range at the key that the search finds. It does nothing, and does not call `done`,
+// if the range or the cluster is busy with other splits.
+func (t *sizes) halve(d allocator.Large, cause observe.SplitCause, search keySearch, done func(error)) {
 	if t.halving[d.Range] || len(t.halving) == maxSizeSplits || t.view.Catalogue.MergeOf(d.Range) != nil {
 		return
 	}
@@ -103,7 +120,7 @@ func (t *sizes) halve(
 			log.Debug("could not split a range; will retry", "err", err)
 		}
 	}}
-	t.opts.Peers.Call(d.Leader, search, d.Range, nil, timeout, func(key []byte, err error) {
+	search(func(key []byte, err error) {
 		t.box.post(func() {
 			if err != nil {
 				r.respond(nil, err)

@@ -49,6 +49,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		Pasts:     make(ChainPasts),
 		Switching: make(map[base.RangeID]ProtocolChange),
 		small:     make(map[base.RangeID]smallPair),
+		activity:  make(map[base.TopicID]activity),
 		swaps:     make(map[base.RangeID]pendingSwap),
 		reports:   make(reports),
 		usage:     usage{make(map[base.RangeID]rangeUsage), make(map[base.KeyspaceID]*keyspaceUsage)},

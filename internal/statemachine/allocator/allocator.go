@@ -43,6 +43,7 @@ type View struct {
 	SpreadOwners bool
 
 	small    map[base.RangeID]smallPair // by the ID of the right range
+	activity map[base.TopicID]activity  // see Pass.Growing
 	swaps    map[base.RangeID]pendingSwap
 	calmAt   clock.Mono // see calmDelay
 	nextSwap clock.Mono // when the loads will reflect the last swap

@@ -23,6 +23,7 @@ const largeNodes, largeRanges = 1000, 1_000_000
 
 func newLarge(ranges, perTopic int) *large {
 	c := &large{simulated: simulate(&testing.T{}, largeNodes, 0), perTopic: perTopic}
+	c.SplitLoad = 20_000
 	for i := range ranges / perTopic {
 		topic := catalogue.Topic{
 			ID: base.TopicID(7 + i), Name: fmt.Sprint("t", i), Partitions: uint32(perTopic), Protocol: base.ProtocolRaft,
@@ -67,6 +68,7 @@ func (c *large) pass() int {
 	look := c.Pass(minute)
 	look.Operators()
 	look.Large()
+	look.Growing()
 	look.Ended()
 	n := len(look.Leaders()) + len(look.Members())
 	c.busy += used() - began

@@ -87,7 +87,7 @@ var settings = []struct {
 			return err == nil && n >= 1 && n <= 10_000
 		}},
 	{"split-load", "load above which ranges of keyspaces split automatically, in operations per second",
-		"0 for never, or a number from 100 to 1000000000",
+		"0 for never, which also keeps topics from growing with the cluster, or a number from 100 to 1000000000",
 		func(s Settings) string { return strconv.FormatUint(s.SplitLoad, 10) },
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.ParseUint(v, 10, 64)

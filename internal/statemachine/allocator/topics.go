@@ -33,36 +33,10 @@ func (v *View) Complete(now clock.Mono) bool {
 // count requires more nodes than are alive, Hosts adds dead nodes. Those create their replicas when
 // they return (R6).
 func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (Hosts, error) {
-	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
-		return v.drain(d.Node) != nil || d.Peer == ""
-	})
-	n := cmp.Or(replicas, catalogue.DefaultReplicas(len(all)))
-	var alive, dead []*catalogue.Node
-	for _, d := range all {
-		if !d.Locality.In(domains.In) {
-			continue
-		}
-		if v.Alive(d.Node, now) {
-			alive = append(alive, d)
-		} else {
-			dead = append(dead, d)
-		}
-	}
-	if err := checkDomains(domains, n, alive); err != nil {
+	nodes, n, err := v.eligible(replicas, domains, now)
+	if err != nil {
 		return Hosts{}, err
 	}
-	if replicas > len(alive) {
-		return Hosts{}, fault.New(fault.Invalid, "%d replicas were requested, but only %d nodes are alive",
-			replicas, len(alive)).
-			WithRemedy("add nodes, restart any that are down, or set --replicas to at most %d", len(alive))
-	}
-	if len(alive) <= n/2 {
-		return Hosts{}, fault.New(fault.Unavailable,
-			"only %d of %d nodes are alive, which is too few to host a majority of the %d replicas of a new range",
-			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
-	}
-	alive = v.withRoom(alive, n, now)
-	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
 	h := Hosts{
 		Replicas:    n,
 		held:        make(map[base.NodeID]int),
@@ -71,8 +45,8 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 		ledBefore:   make(map[base.NodeID]int),
 		spreadOwner: v.SpreadOwners,
 	}
-	h.Nodes, _ = farthest(alive, len(alive)) // neighbours in the list are in different failure domains
-	for _, d := range alive {
+	h.Nodes, _ = farthest(nodes, len(nodes)) // neighbours in the list are in different failure domains
+	for _, d := range nodes {
 		h.heldBefore[d.Node] = v.tallies[d.Node].replicas
 		if heard := v.Nodes[d.Node]; heard != nil {
 			h.ledBefore[d.Node] = heard.leaders
@@ -87,11 +61,50 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	return h, nil
 }
 
-// Ranges divides a new topic's partitions among ranges. It creates one range per node, or one per
-// partition if there are fewer partitions than nodes. It allocates the range IDs from the counters
-// c.
+// eligible returns the nodes of Hosts in any order, and the number of replicas per range.
+func (v *View) eligible(
+	replicas int, domains catalogue.Domains, now clock.Mono,
+) (nodes []*catalogue.Node, n int, err error) {
+	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
+		return v.drain(d.Node) != nil || d.Peer == ""
+	})
+	n = cmp.Or(replicas, catalogue.DefaultReplicas(len(all)))
+	var alive, dead []*catalogue.Node
+	for _, d := range all {
+		if !d.Locality.In(domains.In) {
+			continue
+		}
+		if v.Alive(d.Node, now) {
+			alive = append(alive, d)
+		} else {
+			dead = append(dead, d)
+		}
+	}
+	if err := checkDomains(domains, n, alive); err != nil {
+		return nil, 0, err
+	}
+	if replicas > len(alive) {
+		return nil, 0, fault.New(fault.Invalid, "%d replicas were requested, but only %d nodes are alive",
+			replicas, len(alive)).
+			WithRemedy("add nodes, restart any that are down, or set --replicas to at most %d", len(alive))
+	}
+	if len(alive) <= n/2 {
+		return nil, 0, fault.New(fault.Unavailable,
+			"only %d of %d nodes are alive, which is too few to host a majority of the %d replicas of a new range",
+			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
+	}
+	alive = v.withRoom(alive, n, now)
+	return append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...), n, nil
+}
+
+// initialRanges returns the number of ranges of a new topic: one per node, or one per partition if
+// there are fewer partitions than nodes.
+func initialRanges(t *catalogue.Topic, nodes int) int { return min(int(t.Partitions), nodes) }
+
+// Ranges divides a new topic's partitions among ranges. It allocates the range IDs from the
+// counters c.
 func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDescriptor {
-	n := min(int(t.Partitions), len(h.Nodes))
+	n := initialRanges(t, len(h.Nodes))
 	var ranges []base.RangeDescriptor
 	for i := range n {
 		from := base.Partition(int(t.Partitions) * i / n)

@@ -198,7 +198,7 @@ const SucceededLevel = 7
 const EndedJobsLevel = 7
 
 // SpreadLevel is the feature level from which the placement service spreads each keyspace and topic
-// over the nodes.
+// over the nodes, and splits the active topics of a cluster that has grown.
 const SpreadLevel = 8
 
 // Level returns the feature level that a range must reach before its log can accept this kind of
