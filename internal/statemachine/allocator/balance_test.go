@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -271,5 +272,57 @@ func TestOutgoingVoterCountsAsGone(t *testing.T) {
 	}
 	if got := s.Pass(s.now).hosts[1].share(s.owners[owner{topic: 7}]).replicas; got != 1 {
 		t.Errorf("node 1 counts as having %d replicas", got)
+	}
+}
+
+// chainsOn creates a topic with one chain on each list of nodes.
+func (s *simulated) chainsOn(members ...[]base.NodeID) base.TopicID {
+	topic := catalogue.Topic{ID: 99, Name: "chains", Partitions: uint32(len(members)), Protocol: base.ProtocolChain}
+	s.record(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic))
+	for i, on := range members {
+		span := keys.PartitionSpan(topic.ID, base.Partition(i), base.Partition(i+1))
+		d := catalogue.NewRange(s.unusedRange(), span, 0, topic.ID, on)
+		s.start(Replicating(base.ProtocolChain, []base.RangeDescriptor{d})[0], on[0])
+	}
+	return topic.ID
+}
+
+// stepChains runs a pass, and installs the chains' new records.
+func (s *simulated) stepChains() {
+	for _, step := range s.passAfter(time.Second).Chains() {
+		if step.Record != nil {
+			d := *s.Catalogue.Range(step.Range)
+			d.Replicas, d.ConfigEpoch = step.Record.Members, step.Record.Epoch
+			s.start(d, d.Replicas[0].Node)
+		}
+	}
+}
+
+// Node 1 has the most replicas, but none of this topic. It needs more of them than one pass adds.
+func TestChainsGetReplacementsThatEvenOutTheirTopic(t *testing.T) {
+	s := simulate(t, 4, 20)
+	topic := s.chainsOn(slices.Repeat([][]base.NodeID{{2, 3}, {3, 4}, {4, 2}}, 4)...)
+	states, _ := s.Pass(s.now).ChainStates(catalogue.RangesSpan())
+	if last := states[11]; last.State != ChainRepairing {
+		t.Errorf("a chain that only has to wait is %s: %s", last.State, last.Waits)
+	}
+	for range 10 {
+		s.stepChains()
+	}
+	if replicas, _ := s.count(topic); !slices.Equal(replicas, []int{9, 9, 9, 9}) {
+		t.Errorf("the replicas are %v", replicas)
+	}
+}
+
+// Node 1 leads the most ranges, but none of this topic.
+func TestChainsEvenOutTheirHeadsAndKeepTheirMembers(t *testing.T) {
+	s := simulate(t, 4, 20)
+	topic := s.chainsOn(slices.Repeat([][]base.NodeID{{3, 2, 1}}, 3)...)
+	for range 100 {
+		s.stepChains()
+	}
+	replicas, heads := s.count(topic)
+	if !slices.Equal(replicas, []int{3, 3, 3, 0}) || !slices.Equal(heads, []int{1, 1, 1, 0}) {
+		t.Errorf("the replicas are %v, and the heads %v", replicas, heads)
 	}
 }

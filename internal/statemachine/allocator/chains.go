@@ -97,7 +97,7 @@ func (p *Pass) chain(s visitedRange) *Chain {
 		Wanted:      p.wanted(d), Move: p.moves[d.Range], Spare: func() (base.NodeID, base.InstanceID, bool) {
 			h, moves := p.movesTo(d)
 			if !moves {
-				h = p.spare(d)
+				h = p.chainSpare(d)
 			}
 			if h == nil {
 				return 0, 0, false
@@ -122,6 +122,26 @@ func (p *Pass) chain(s visitedRange) *Chain {
 		p.placeEnds(c, s, from)
 	}
 	return c
+}
+
+// chainSpare picks the node for a new member of a chain, or returns nil. Balancing never moves that
+// member, so a chain does not settle for a worse node while the best one is busy. It waits for the
+// next pass if this one has given that node enough chains, but never for Raft's learners, which can
+// keep a new node busy for hours.
+func (p *Pass) chainSpare(d *base.RangeDescriptor) *host {
+	if p.chainsWait {
+		return nil
+	}
+	h := p.spare(d, p.usable)
+	if h == nil {
+		return nil
+	}
+	if h.newChains >= p.Arrivals {
+		p.chainsWait = true // The remaining chains would mostly search for the same result.
+		return nil
+	}
+	h.newChains++
+	return h
 }
 
 // placeEnds chooses the preferred head and tail of a chain. For the head, it tries these rules in

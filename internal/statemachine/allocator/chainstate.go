@@ -173,6 +173,10 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 		}
 	}
 	if n := c.staying(); n < c.Wanted {
+		if p.spare(p.Catalogue.Range(id), p.usable) != nil {
+			return ChainRepairing, fmt.Sprintf("it has %d of %d replicas, and waits for its turn; no action is needed",
+				n, c.Wanted)
+		}
 		waits = fmt.Sprintf("it has %d of %d replicas, and no node can host another; start a new node with --join",
 			n, c.Wanted)
 		if len(c.Orphans) > 0 {

@@ -154,7 +154,7 @@ func (p *Pass) voters(d *base.RangeDescriptor) []*host {
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
 // It prefers the node that shares the fewest failure domains with the replicas that the range will
 // keep. In a tie, it picks a node with room, and then the emptiest one.
-func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
+func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
 		if p.leaveReason(d, r) == "" && p.moves[d.Range].From != r.Node {
@@ -163,7 +163,7 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	}
 	t := p.siblings(d)
 	least := int64(0)
-	for _, h := range p.spares {
+	for _, h := range among {
 		if !p.accepts(h, d) {
 			continue
 		}

@@ -90,7 +90,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			return nil, ""
 		}
 		if !moves {
-			h = p.spare(d)
+			h = p.spare(d, p.spares)
 		}
 		if h != nil {
 			if cause == "" {

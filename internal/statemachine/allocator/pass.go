@@ -30,6 +30,8 @@ type Pass struct {
 	stayingNodes int
 	limit        uint64            // see useLimit
 	spares       []*host           // nodes that can accept another replica now
+	usable       []*host           // like spares, but including the nodes that are busy with new replicas
+	chainsWait   bool              // no further chain gets a new member in this pass
 	targets      map[area]*targets // caches the results of targetsIn
 
 	minNearness map[replicaShape]int64 // caches the results of bestNearness
@@ -67,6 +69,7 @@ type host struct {
 	incoming    int64            // bytes of the replicas that are moving to it
 	replicas    int
 	arriving    int // number of replicas on this node that are still catching up
+	newChains   int // number of chains that this pass has extended to it
 	leaders     int // number of ranges that it leads, excluding the system range
 
 	planned map[*ownerTally]share // see host.plan
@@ -137,8 +140,12 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.countMove(s.RangeDescriptor)
 	}
 	for _, n := range nodes {
-		if h := p.hosts[n.Node]; h.alive && h.leaveReason == "" &&
-			h.arriving < v.Arrivals && !v.Nodes[h.id].Capacity.LowDisk() && !v.Nodes[h.id].Stopping {
+		h, heard := p.hosts[n.Node], v.Nodes[n.Node]
+		if !h.alive || h.leaveReason != "" || heard.Capacity.LowDisk() || heard.Stopping {
+			continue
+		}
+		p.usable = append(p.usable, h)
+		if h.arriving < v.Arrivals {
 			p.spares = append(p.spares, h)
 		}
 	}
