@@ -326,3 +326,30 @@ func TestChainsEvenOutTheirHeadsAndKeepTheirMembers(t *testing.T) {
 		t.Errorf("the replicas are %v, and the heads %v", replicas, heads)
 	}
 }
+
+// Single transfers leave one node with two leaders in several of these clusters.
+func TestEveryNodeLeadsOneRangeOfAGrownTopic(t *testing.T) {
+	for quietTopics := range 12 {
+		s := simulate(t, 0, 0)
+		for i := range 3 {
+			s.joinAt(zone(i))
+		}
+		for range quietTopics {
+			s.create(catalogue.Topic{Partitions: 8})
+		}
+		topic := s.create(catalogue.Topic{Partitions: 24})
+		for i := range 3 {
+			s.joinAt(zone(i))
+			s.second()
+		}
+		s.restUnder(nil)
+		for _, partition := range []base.Partition{4, 12, 20} {
+			s.split(topic, partition)
+			s.second()
+		}
+		s.restUnder(nil)
+		if _, leaders := s.count(topic); slices.Max(leaders) > 1 {
+			t.Errorf("beside %d topics, the leaders are %v", quietTopics, leaders)
+		}
+	}
+}

@@ -63,6 +63,9 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 			transfers[from.id] = append(transfers[from.id], Transfer{Range: d.Range, To: r.Replica})
 		}
 	}
+	if !early {
+		p.planHandoff()
+	}
 	return transfers
 }
 

@@ -41,7 +41,7 @@ const (
 	maxSwapCandidates = 32
 )
 
-// pendingSwap is half of a swap: a leadership transfer that no node has been asked for yet.
+// pendingSwap is half of a swap or handoff: a transfer that no node has been asked for yet.
 type pendingSwap struct {
 	to    base.NodeID
 	until clock.Mono
