@@ -307,7 +307,7 @@ func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 			v.Nodes[r.Node].needsReview[d.Range] = true
 		}
 	}
-	return visitedRange{d, v.leaderReport(list, now)}
+	return visitedRange{d, v.leaderReport(list, now), v.domains(d), v.siblings(d)}
 }
 
 // noLeader is an empty report. It is used in place of the leader's report if a range has no leader.

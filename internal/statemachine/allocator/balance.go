@@ -108,13 +108,12 @@ func (x *targets) emptiest(t *ownerTally) *host {
 	return best
 }
 
-// mayRelieve reports whether node h has too many replicas compared with any target. In a balanced
-// cluster, this is all that a pass computes.
-func (x *targets) mayRelieve(h *host, t *ownerTally, tolerated gap) bool {
-	if h.replicas-x.lowest.replicas > tolerated.total {
-		return true
+// fewest returns a lower bound of the replicas that any target has of an owner.
+func (x *targets) fewest(t *ownerTally) int32 {
+	if t == nil || len(t.shares) < len(x.hosts) {
+		return 0
 	}
-	return int(h.share(t).replicas) > tolerated.own && replicaGap(t, h, x.emptiest(t)).own > tolerated.own
+	return x.emptiest(t).share(t).replicas
 }
 
 func (x *targets) search(t *ownerTally) (best *host) {
@@ -129,18 +128,18 @@ func (x *targets) search(t *ownerTally) (best *host) {
 // balanceMove picks the replica move that best evens out the nodes' replica counts, and returns its
 // source and target nodes. It never picks a move that reduces the range's failure-domain diversity.
 // Both results are nil if the counts are even enough.
-func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
-	in := p.domains(d).In
+func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
+	in, t := d.domains.In, d.siblings
 	all := p.targetsIn(area{in: in})
 	if all.lowest == nil {
 		return nil, nil
 	}
-	t := p.siblings(d)
 	tolerated := gap{own: p.ownSlack(t, len(hosts)), total: p.slack}
+	fewest := all.fewest(t)
 	var widest gap
 	for _, h := range hosts {
-		if !all.mayRelieve(h, t, tolerated) {
-			continue
+		if int(h.share(t).replicas-fewest) <= tolerated.own && h.replicas-all.lowest.replicas <= tolerated.total {
+			continue // In a balanced cluster, this is all that a pass computes.
 		}
 		for _, at := range h.around {
 			nearby := p.targetsIn(area{at, in})
@@ -149,7 +148,7 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 			}
 			for _, s := range [...]*host{nearby.emptiest(t), nearby.lowest} {
 				g := replicaGap(t, h, s)
-				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d, hosts, h, s) {
+				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d.RangeDescriptor, hosts, h, s) {
 					from, to = h, s
 					widest = g
 				}

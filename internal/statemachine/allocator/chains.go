@@ -166,10 +166,10 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	}
 	follows := p.hosts[past.followedWriter]
 	if follows != nil &&
-		(!follows.mayLead || p.wantedLeader(s.Range) != 0 || !follows.at.In(p.domains(s.RangeDescriptor).LeadersIn)) {
+		(!follows.mayLead || p.wantedLeader(s.Range) != 0 || !follows.at.In(s.domains.LeadersIn)) {
 		follows = nil
 	}
-	if _, to := p.successor(s.RangeDescriptor, s.leader.Replica, from); follows != nil {
+	if _, to := p.successor(s, from); follows != nil {
 		c.Head = follows.id
 	} else if to != nil {
 		c.Head = to.id

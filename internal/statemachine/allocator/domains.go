@@ -82,15 +82,17 @@ func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64
 
 // domains returns the localities in which a range's replicas must be placed and in which its leader
 // is preferred. Both come from the policy of the range's topic or keyspace.
-func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
+func (v *View) domains(d *base.RangeDescriptor) *catalogue.Domains {
 	if t := v.Catalogue.Topic(d.Topic); t != nil {
-		return t.Domains
+		return &t.Domains
 	}
 	if k := v.Catalogue.Keyspace(d.Keyspace); k != nil {
-		return k.Domains
+		return &k.Domains
 	}
-	return catalogue.Domains{}
+	return &anywhere
 }
+
+var anywhere catalogue.Domains
 
 // checkDomains returns an error if too few nodes are alive to satisfy x, which holds a placement
 // constraint and a leader preference. The caller must pass the live nodes that match the
@@ -186,13 +188,13 @@ const maxSearchesPerPass = 256
 // diversityMove picks the replica move that spreads the range best across failure domains. It
 // returns the source and target nodes of the move that lowers the nearness score the most. Both are
 // nil if no move lowers the score.
-func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
+func (p *Pass) diversityMove(d visitedRange, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
-	if least <= p.bestNearness(replicaShape{len(hosts), p.domains(d).In}) || p.searched == maxSearchesPerPass {
+	if least <= p.bestNearness(replicaShape{len(hosts), d.domains.In}) || p.searched == maxSearchesPerPass {
 		return nil, nil
 	}
 	p.searched++
-	t := p.siblings(d)
+	t := d.siblings
 	now, own, its := least, make([]int64, len(hosts)), make([]int64, len(hosts))
 	for i, h := range hosts {
 		own[i] = nearTo(h, hosts, h)
@@ -206,7 +208,7 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
 			evener := n == least && to != nil && replicaGap(t, h, s).widerThan(replicaGap(t, from, to))
-			if (n < least || evener) && p.accepts(s, d) && p.fits(s, d.Range) {
+			if (n < least || evener) && p.accepts(s, d.RangeDescriptor) && p.fits(s, d.Range) {
 				from, to, least = h, s, n
 			}
 		}

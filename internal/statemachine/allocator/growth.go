@@ -67,7 +67,7 @@ type hostsPolicy struct {
 // trackActivity records the writes of the topics that may have too few ranges.
 func (p *Pass) trackActivity() {
 	maps.DeleteFunc(p.activity, func(_ base.TopicID, a activity) bool { return p.now.Sub(a.last) > maxWritePause })
-	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
+	for d := range each(p.busy, p.steady, p.chains) {
 		if d.leader.Load == 0 {
 			continue
 		}

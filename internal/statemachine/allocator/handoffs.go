@@ -23,14 +23,15 @@ func (p *Pass) planHandoff() {
 		return
 	}
 	for _, second := range p.steady {
-		t, via := p.siblings(second.RangeDescriptor), second.leader.node
+		t, via := second.siblings, second.leader.node
 		first, offered := offers[ownerNode{t, via}]
 		if !offered {
 			continue
 		}
 		from := p.hosts[first.leader.node]
 		for _, r := range second.Replicas {
-			if r.Node != via && leaderGap(t, from, p.hosts[r.Node]).own > p.ownSlack(t, 1) && p.maySwap(second, r.Node) {
+			improves := leaderGap(t, from, p.hosts[r.Node]).own > p.ownSlack(t, 1)
+			if improves && r.Node != via && p.maySwap(second, r.Node) {
 				until := p.now.Add(transferInterval)
 				p.swaps[first.Range] = pendingSwap{via, until}
 				p.swaps[second.Range] = pendingSwap{r.Node, until}
@@ -45,7 +46,7 @@ func (p *Pass) planHandoff() {
 func (p *Pass) surplusLeaders() map[ownerNode]visitedRange {
 	offers := make(map[ownerNode]visitedRange)
 	for _, s := range p.steady {
-		t := p.siblings(s.RangeDescriptor)
+		t := s.siblings
 		if t == nil || int(t.shares[s.leader.node].leaders-1)*p.stayingNodes < t.ranges {
 			continue
 		}

@@ -32,7 +32,7 @@ type Aged struct {
 // policy requires. It omits a range if less than a quarter of the range's history could be dropped.
 // Otherwise the GC threshold of an idle range would be updated over and over.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
-	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
+	for d := range each(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
 		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch ||
 			d.leader.Old < max(minGarbageBytes, d.leader.Live/3) {

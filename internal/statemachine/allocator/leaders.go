@@ -1,7 +1,6 @@
 package allocator
 
 import (
-	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -48,7 +47,7 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
 	p.swapLeaders(transfers)
 	early := p.now.Sub(p.Since) < transferDelay
-	for _, d := range slices.Concat(p.busy, p.steady) {
+	for d := range each(p.busy, p.steady) {
 		from := p.hosts[d.leader.node]
 		last, moved := p.Moved[d.Range]
 		waits := moved || early
@@ -58,7 +57,7 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 		if _, swaps := p.swaps[d.Range]; from == nil || waits || swaps {
 			continue
 		}
-		if r, to := p.successor(d.RangeDescriptor, d.leader.Replica, from); to != nil {
+		if r, to := p.successor(d, from); to != nil {
 			p.countTransfer(d.Range, from, to)
 			transfers[from.id] = append(transfers[from.id], Transfer{Range: d.Range, To: r.Replica})
 		}
@@ -72,13 +71,13 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 // successor chooses the replica that should become the range's next leader. It returns that replica
 // and its node, or a nil node if leadership should not move. The argument `from` is the current
 // leader's node.
-func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
+func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0
-	prefers := p.domains(d).LeadersIn
+	prefers := d.domains.LeadersIn
 	home := from.at.In(prefers)
 	balances := p.balances() && p.transfers < maxTransfers && d.Range != base.SystemRange
-	t := p.siblings(d)
+	t := d.siblings
 	ownSlack := p.ownSlack(t, 1)
 	var widest gap
 	for _, r := range d.Replicas {
@@ -106,7 +105,7 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if to != nil && comes == to.at.In(prefers) {
 			best = g.widerThan(widest)
 		}
-		if best && p.caughtUp(leader, r) {
+		if best && p.caughtUp(d.leader.Replica, r) {
 			next, to = r, h
 			widest = g
 		}

@@ -13,7 +13,7 @@ import (
 // Hot returns the ranges that should split because of their load (R10), among those that this pass
 // has visited.
 func (p *Pass) Hot() (list []Large) {
-	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
+	for d := range each(p.busy, p.steady, p.chains) {
 		if p.hot(d) && !d.Orphaned() {
 			list = append(list, Large{d.RangeDescriptor, d.leader.node, d.leader.Bytes})
 		}
@@ -126,7 +126,7 @@ func (p *Pass) swapsWith(s visitedRange, to base.NodeID) []*ownerTally {
 	if !p.maySwap(s, to) {
 		return nil
 	}
-	t := p.siblings(s.RangeDescriptor)
+	t := s.siblings
 	if t != nil && leaderGap(t, p.hosts[s.leader.node], p.hosts[to]).harmless() {
 		return []*ownerTally{t, nil}
 	}
@@ -166,6 +166,6 @@ func (p *Pass) maySwap(d visitedRange, to base.NodeID) bool {
 		h.distrusted || p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
 		return false
 	}
-	prefers := p.domains(d.RangeDescriptor).LeadersIn
+	prefers := d.domains.LeadersIn
 	return h.at.In(prefers) || !from.at.In(prefers)
 }

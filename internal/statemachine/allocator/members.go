@@ -30,12 +30,12 @@ func (p *Pass) Members() []Change {
 		return nil
 	}
 	var changes []Change
-	plan := func(ranges []visitedRange, next func(*base.RangeDescriptor, Replica) ([]base.ReplicaDescriptor, string)) {
+	plan := func(ranges []visitedRange, next func(visitedRange) ([]base.ReplicaDescriptor, string)) {
 		for _, d := range ranges {
 			if d.leader.ConfigEpoch != d.ConfigEpoch {
 				continue // the range has no leader, or its catalogue record is stale
 			}
-			if to, cause := next(d.RangeDescriptor, d.leader.Replica); to != nil {
+			if to, cause := next(d); to != nil {
 				changes = append(changes, Change{
 					d.Range, d.leader.node, replication.Change{Epoch: d.ConfigEpoch, Members: to}, cause,
 				})
@@ -49,7 +49,8 @@ func (p *Pass) Members() []Change {
 
 // next returns the member list that a range should have next, and the reason for the change. The
 // list is nil if there is nothing to do now.
-func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
+func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
+	d, leader := s.RangeDescriptor, s.leader.Replica
 	if to, cause := p.withoutLost(d); to != nil {
 		return to, cause
 	}

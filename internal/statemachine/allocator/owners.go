@@ -90,6 +90,9 @@ func (h *host) share(t *ownerTally) share {
 	if t == nil {
 		return share{}
 	}
+	if h.planned == nil {
+		return t.shares[h.id]
+	}
 	return t.shares[h.id].plus(h.planned[t])
 }
 

@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"time"
@@ -50,6 +51,23 @@ type Pass struct {
 type visitedRange struct {
 	*base.RangeDescriptor
 	leader *report // valid only during the current iteration of the placement service's event loop
+
+	// Each phase of a pass needs these, and among many owners each lookup is a cache miss.
+	domains  *catalogue.Domains
+	siblings *ownerTally
+}
+
+// each iterates over several lists without copying them.
+func each(lists ...[]visitedRange) iter.Seq[visitedRange] {
+	return func(yield func(visitedRange) bool) {
+		for _, list := range lists {
+			for _, s := range list {
+				if !yield(s) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // host is the allocator's view of one node during a planning pass. It includes the effects of the

@@ -71,7 +71,7 @@ func (p *Pass) Endings() (list []Ending) {
 			delete(p.Switching, id)
 		}
 	}
-	for _, s := range slices.Concat(p.busy, p.steady, p.chains) {
+	for s := range each(p.busy, p.steady, p.chains) {
 		d, to := s.RangeDescriptor, p.Catalogue.Protocol(s.RangeDescriptor)
 		if _, passes := p.Switching[d.Range]; to == d.Protocol || passes || len(p.Switching) >= maxProtocolChanges ||
 			p.switchBlocker(d) != "" || p.Catalogue.MergeOf(d.Range) != nil {

@@ -1,8 +1,6 @@
 package allocator
 
 import (
-	"slices"
-
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
@@ -29,7 +27,7 @@ type Large struct {
 // Large returns the ranges that are large enough to split, among those that this planning pass has
 // visited.
 func (p *Pass) Large() (list []Large) {
-	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
+	for d := range each(p.busy, p.steady, p.chains) {
 		if d.larger(p.SplitBytes(d.RangeDescriptor)) && !d.Orphaned() {
 			list = append(list, Large{d.RangeDescriptor, d.leader.node, d.leader.Bytes})
 		}

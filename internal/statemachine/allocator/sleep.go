@@ -18,7 +18,7 @@ const maxWakes = 64
 func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 	sleeps := func(r report) bool { return r.Asleep && p.Alive(r.node, p.now) }
 	var due []base.RangeID
-	for _, s := range slices.Concat(p.busy, p.steady) {
+	for s := range each(p.busy, p.steady) {
 		if slices.ContainsFunc(p.reports.of(s.Range), sleeps) && !p.inStep(s) {
 			p.dirty[s.Range], due = true, append(due, s.Range)
 		}

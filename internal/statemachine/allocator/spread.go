@@ -11,15 +11,16 @@ import (
 // spread starts a rebalancing move if one is worthwhile. It returns the range's new replica list,
 // which adds a learner on a better node. The second result is the reason for the move. A later
 // planning pass promotes the learner and removes one voter.
-func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
+func (p *Pass) spread(s visitedRange) ([]base.ReplicaDescriptor, string) {
+	d := s.RangeDescriptor
 	if len(p.spares) == 0 || !p.balances() || p.stayingNodes < 3 || p.Catalogue.MergeOf(d.Range) != nil {
 		return nil, ""
 	}
 	hosts, cause := p.voters(d), "its replicas can be spread over more failure domains"
-	from, to := p.diversityMove(d, hosts)
+	from, to := p.diversityMove(s, hosts)
 	if to == nil && d.Range != base.SystemRange {
-		if from, to = p.balanceMove(d, hosts); to != nil {
-			cause = balanceReason(p.siblings(d), from, to)
+		if from, to = p.balanceMove(s, hosts); to != nil {
+			cause = balanceReason(s.siblings, from, to)
 		}
 	}
 	if to == nil {
