@@ -171,3 +171,25 @@ func TestLevelIsHeldUntilTheUpgradeIsFinalized(t *testing.T) {
 		poll.True(t, "the finalized level", func() bool { return level() == next })
 	}
 }
+
+func TestSpreadingWaitsForItsLevel(t *testing.T) {
+	t.Parallel()
+	for level, want := range map[uint32]bool{command.SpreadLevel - 1: false, command.SpreadLevel: true} {
+		p := found(t, nowhere{})
+		p.serving(t, base.SystemRange)
+		other := catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: level}
+		p.writeSystem(t, put(catalogue.NodeKey(other.Node), catalogue.NodeTable.Encode(&other)))
+		p.Start()
+		t.Cleanup(p.Close)
+		poll.True(t, "the level of the other node", func() bool {
+			return p.opts.Store.Replica(base.SystemRange).Level == level
+		})
+		got := in(p, func() bool {
+			p.term.planner.plan()
+			return p.term.view.SpreadOwners
+		})
+		if got != want {
+			t.Errorf("at level %d, SpreadOwners is %t", level, got)
+		}
+	}
+}

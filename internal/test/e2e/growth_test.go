@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,6 +15,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -102,5 +104,77 @@ func TestClusterGrowsAndReplacesLostNode(t *testing.T) {
 	pending, err := c.Client.Events.Publish(ctx, eventTopic, client.NewEvent{MessageID: "later", Delay: time.Hour})
 	if err != nil || !pending[0].Duplicate {
 		t.Errorf("the event that waits was lost: %+v, %v", pending, err)
+	}
+}
+
+// awaitEven waits until each node leads one of a topic's ranges, and has three of its replicas.
+func (c *cluster) awaitEven(topic string) {
+	c.t.Helper()
+	poll.Until(c.t, 4*time.Minute, "an even spread of "+topic, func(ctx context.Context) error {
+		ranges, err := c.Client.Cluster.Ranges(ctx, "", topic)
+		if err != nil {
+			return err
+		}
+		replicas, leaders := make(map[uint64]int), make(map[uint64]int)
+		for _, r := range ranges {
+			leaders[r.GetLeader()]++
+			for _, node := range r.GetReplicas() {
+				replicas[node]++
+			}
+		}
+		for i := range uint64(len(c.Nodes)) {
+			if replicas[i+1] != 3 || leaders[i+1] != 1 {
+				return fmt.Errorf("the replicas are %v, and the leaders %v", replicas, leaders)
+			}
+		}
+		return nil
+	})
+}
+
+// A cluster grows from three nodes to six. Its busy topic must spread over all of them, without
+// restarting the jobs that run meanwhile. An idle worker does not make a topic busy.
+func TestBusyTopicGrowsWithItsCluster(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	c := start(t, 3)
+	ctx, stop := context.WithCancel(t.Context())
+	finish, finishJobs := context.WithCancel(ctx)
+	jobs := &longJobs{c: c, finish: finish, runs: map[string]int{}}
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer stop()
+	defer finishJobs()
+	for _, topic := range []string{"quiet1", "quiet2", "quiet3", "polled", "busy"} {
+		c.succeed("topic", "create", topic, "--partitions", "24")
+	}
+	c.succeed("group", "create", "polled", "--group", "polled", "--shared")
+	c.succeed("group", "create", "busy", "--group", "workers", "--shared")
+	for i := range 48 {
+		if _, err := c.Client.Events.Publish(ctx, "busy", client.NewEvent{MessageID: fmt.Sprint(i)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	workers.Go(func() { jobs.work(ctx, c.Client, "busy", "workers") })
+	jobs.await(48)
+
+	for range 3 {
+		n, err := c.Add()
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.Restart(n)
+	}
+	workers.Go(func() { jobs.poll(ctx, "polled") })
+	workers.Go(func() {
+		for proctest.Pause(ctx, 50*time.Millisecond) {
+			_, err := c.Client.Events.Publish(ctx, "busy", client.NewEvent{Delay: time.Hour})
+			if err != nil && ctx.Err() == nil {
+				t.Errorf("publish: %v", err)
+			}
+		}
+	})
+	c.awaitEven("busy")
+	if ranges, err := c.Client.Cluster.Ranges(ctx, "", "polled"); len(ranges) != 3 {
+		t.Errorf("the idle topic has %d ranges (%v)", len(ranges), err)
 	}
 }
