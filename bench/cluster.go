@@ -47,6 +47,11 @@ type programs struct {
 	postgres                     string // a directory; empty if PostgreSQL is not installed
 }
 
+// sourceRoot returns the top folder of the repository.
+func sourceRoot(ctx context.Context) (string, error) {
+	return output(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/almanacdb/almanac")
+}
+
 // buildAgainst builds two Almanac binaries into dir: one from the working tree at root, and one
 // from the given commit.
 func buildAgainst(ctx context.Context, root, commit, dir string) (programs, error) {

@@ -2,10 +2,11 @@
 // time, and prints a comparison table. This command defines the comparisons and their targets.
 // Package internal/harness/workload generates the load.
 //
-//	cd bench && go run .                          # everything; takes hours
+//	cd bench && go run .                          # all but growth; takes hours
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
 //	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
+//	cd bench && go run . growth                   # 3 to 7 nodes with capped links; needs root
 //
 // Each system runs as three processes on the loopback address, with its data on the same disk.
 // It acknowledges a write after a quorum has fsynced it.
@@ -68,6 +69,11 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	s := &settings{}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(w)
+	flags.Usage = func() {
+		fmt.Fprintf(w, "Usage: bench [flags], or bench %s [flags] for a growing cluster with capped links\n",
+			growthCommand)
+		flags.PrintDefaults()
+	}
 	only := flags.String("only", "", "comma-separated workloads to run: "+strings.Join(p.workloads(), ", "))
 	flags.StringVar(&s.against, "against", "",
 		"compare with Almanac built from this commit, instead of with other systems")
@@ -114,6 +120,9 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 }
 
 func run(ctx context.Context, args []string, out, errOut io.Writer) error {
+	if len(args) > 0 && args[0] == growthCommand {
+		return runGrowth(ctx, args[1:], out, errOut)
+	}
 	p := newPlan()
 	s, err := parse(args, p, errOut)
 	if err != nil {
@@ -133,7 +142,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	if err := os.Chmod(dir, 0o755); err != nil { // PostgreSQL may run as another user
 		return err
 	}
-	root, err := output(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/almanacdb/almanac")
+	root, err := sourceRoot(ctx)
 	if err != nil {
 		return err
 	}

@@ -116,14 +116,23 @@ func (c *cluster) layOutEtcd(p programs) error {
 	if err != nil {
 		return err
 	}
-	url := func(port int) string { return fmt.Sprintf("http://127.0.0.1:%d", port) }
-	var members []string
+	var peers []string
 	for i := range nodes {
-		members = append(members, fmt.Sprintf("n%d=%s", i, url(ports[2*i+1])))
+		c.endpoints = append(c.endpoints, fmt.Sprintf("127.0.0.1:%d", ports[2*i]))
+		peers = append(peers, fmt.Sprintf("127.0.0.1:%d", ports[2*i+1]))
 	}
-	for i := range nodes {
-		own, peer := url(ports[2*i]), url(ports[2*i+1])
-		c.endpoints = append(c.endpoints, strings.TrimPrefix(own, "http://"))
+	c.addEtcdNodes(p, peers)
+	return nil
+}
+
+// addEtcdNodes adds a node for each of c.endpoints, with the corresponding peer address.
+func (c *cluster) addEtcdNodes(p programs, peers []string) {
+	var members []string
+	for i, peer := range peers {
+		members = append(members, fmt.Sprintf("n%d=http://%s", i, peer))
+	}
+	for i := range peers {
+		own, peer := "http://"+c.endpoints[i], "http://"+peers[i]
 		c.addProcess(p.etcd, []string{
 			"--name", fmt.Sprintf("n%d", i), "--data-dir", filepath.Join(c.dir, fmt.Sprintf("node%d", i)),
 			"--listen-client-urls", own, "--advertise-client-urls", own,
@@ -133,7 +142,6 @@ func (c *cluster) layOutEtcd(p programs) error {
 			"--log-level", "warn",
 		})
 	}
-	return nil
 }
 
 // awaitEtcd waits until every node accepts a write.

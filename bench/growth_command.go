@@ -1,0 +1,130 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+)
+
+// growthCommand runs as two processes. The parent builds the programs, which may need the machine's
+// network. The child measures in a network namespace of its own.
+const growthCommand = "growth"
+
+// The parent passes these environment variables to the child.
+const (
+	growthDirVar     = "ALMANAC_GROWTH_DIR"
+	growthAlmanacVar = "ALMANAC_GROWTH_ALMANAC"
+	growthEtcdVar    = "ALMANAC_GROWTH_ETCD"
+)
+
+var growthWorkloads = []string{"puts", "jobs", "reads", "traffic", "etcd"}
+
+// growthSettings are the values of the command's flags.
+type growthSettings struct {
+	settings
+	chart string
+}
+
+func parseGrowth(args []string, w io.Writer) (*growthSettings, error) {
+	s := &growthSettings{}
+	all := strings.Join(growthWorkloads, ",")
+	flags := flag.NewFlagSet("bench "+growthCommand, flag.ContinueOnError)
+	flags.SetOutput(w)
+	only := flags.String("only", all, "comma-separated workloads to run")
+	flags.StringVar(&s.chart, "chart", "", "draw the results into this SVG file")
+	flags.IntVar(&s.repeat, "repeat", 3, "number of runs with each number of clients; the tables show medians")
+	flags.DurationVar(&s.duration, "duration", growthDuration, "how long each load is measured")
+	flags.DurationVar(&s.warmup, "warmup", growthWarmup, "how long each load runs before it is measured")
+	if err := flags.Parse(args); err != nil {
+		return nil, err
+	}
+	if flags.NArg() > 0 {
+		return nil, fmt.Errorf("unexpected argument %q: %s accepts only flags", flags.Arg(0), flags.Name())
+	}
+	if s.repeat < 1 || s.duration <= 0 || s.warmup <= 0 {
+		return nil, errors.New("-repeat, -duration and -warmup must be positive")
+	}
+	s.only = strings.Split(*only, ",")
+	for _, name := range s.only {
+		if !slices.Contains(growthWorkloads, name) {
+			return nil, fmt.Errorf("unknown workload %q; valid workloads are %s", name, all)
+		}
+	}
+	return s, nil
+}
+
+func runGrowth(ctx context.Context, args []string, out, errOut io.Writer) error {
+	s, err := parseGrowth(args, errOut)
+	if err != nil {
+		return err
+	}
+	if err := localcluster.CheckNetworkSupport(); err != nil {
+		return fmt.Errorf("cannot cap the links of the nodes: %w", err)
+	}
+	b := &bench{settings: s.settings, dir: os.Getenv(growthDirVar), log: errOut}
+	if b.dir == "" {
+		return b.growthParent(ctx, args, out)
+	}
+	b.programs = programs{almanac: os.Getenv(growthAlmanacVar), etcd: os.Getenv(growthEtcdVar)}
+	return b.growthChild(ctx, s.chart, out)
+}
+
+func (b *bench) growthParent(ctx context.Context, args []string, out io.Writer) error {
+	dir, err := os.MkdirTemp("", "almanac-bench-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	root, err := sourceRoot(ctx)
+	if err != nil {
+		return err
+	}
+	b.logf("building")
+	built, err := build(ctx, root, dir)
+	if err != nil {
+		return err
+	}
+	o, err := describeOrigin(ctx, root)
+	if err != nil {
+		return err
+	}
+	fmt.Fprint(out, growthHeading(o, b.settings))
+
+	child := exec.CommandContext(ctx, "/proc/self/exe", append([]string{growthCommand}, args...)...)
+	child.Env = append(os.Environ(),
+		growthDirVar+"="+dir, growthAlmanacVar+"="+built.almanac, growthEtcdVar+"="+built.etcd,
+		"NO_PROXY=*") // no proxy is reachable from the namespace
+	child.Stdout, child.Stderr = out, b.log
+	child.SysProcAttr = localcluster.Attributes()
+	child.SysProcAttr.Cloneflags = syscall.CLONE_NEWNET
+	// The child must stop its nodes before their directories can be removed.
+	child.Cancel = func() error { return child.Process.Signal(syscall.SIGTERM) }
+	child.WaitDelay = requestTimeout
+	if err := child.Run(); err != nil {
+		return fmt.Errorf("measuring in a new network namespace: %w", err)
+	}
+	return nil
+}
+
+func (b *bench) growthChild(ctx context.Context, chart string, out io.Writer) error {
+	network, err := localcluster.NewNetwork(grownNodes)
+	if err != nil {
+		return err
+	}
+	g := &growth{bench: b, network: network}
+	err = g.run(ctx)
+	fmt.Fprint(out, g.results.markdown()) // a late failure must not lose the earlier results
+	if err != nil || chart == "" {
+		return err
+	}
+	return os.WriteFile(chart, []byte(g.results.chart()), 0o644)
+}
