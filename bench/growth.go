@@ -117,6 +117,9 @@ func (g *growth) measureJobs(ctx context.Context, c *growingCluster) error {
 // measureReads creates its keyspaces in the grown cluster, because a chain of seven needs as many
 // nodes. Raft allows at most five replicas.
 func (g *growth) measureReads(ctx context.Context, c *growingCluster) error {
+	if err := g.stopRebalancing(ctx, c); err != nil {
+		return err
+	}
 	for _, size := range []int{1, 3, grownNodes} {
 		chain := policy{protocol: "chain", replicas: uint32(size), keys: 1}
 		if err := g.sweepKeys(ctx, &c.cluster, point{series: chainReads, size: size}, chain, workload.Get); err != nil {
@@ -157,6 +160,9 @@ func (g *growth) measureReplicaReads(ctx context.Context, c *growingCluster, in 
 // measureTraffic writes to single ranges. With many ranges, every node would have every role, which
 // would hide the difference between the protocols.
 func (g *growth) measureTraffic(ctx context.Context, c *growingCluster) error {
+	if err := g.stopRebalancing(ctx, c); err != nil {
+		return err
+	}
 	const clients = 4 // enough to fill a link, and too few to cause retransmissions
 	for _, replicas := range []uint32{3, 5} {
 		for _, protocol := range []string{"raft", "chain"} {

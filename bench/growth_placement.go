@@ -57,6 +57,15 @@ func (g *growth) awaitPlacement(ctx context.Context, c *growingCluster, keyspace
 	return p, nil
 }
 
+// stopRebalancing prepares for loads on single ranges. They gain nothing from moves, whose traffic
+// would count as theirs.
+func (g *growth) stopRebalancing(ctx context.Context, c *growingCluster) error {
+	if _, err := c.admin.Cluster.Set(ctx, "balance", "off"); err != nil {
+		return err
+	}
+	return g.awaitRest(ctx, c)
+}
+
 func (g *growth) awaitRest(ctx context.Context, c *growingCluster) error {
 	began := time.Now()
 	lastChange := began
