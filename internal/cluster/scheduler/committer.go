@@ -45,7 +45,7 @@ type Committer struct {
 	failed error // first log store error; nothing is written or sent after it (S6)
 
 	began    atomic.Int64 // when the commit in progress began, as a clock.Mono; 0 if there is none
-	lastSync atomic.Int64 // the duration of the last commit with an fsync
+	lastSync atomic.Int64 // the duration of the last commit with an fsync, or of a slower one since
 	syncedAt atomic.Int64 // when that commit ended
 }
 
@@ -170,11 +170,21 @@ func (c *Committer) write(saves []*save) {
 			return
 		}
 	}
-	if sync && last >= 0 {
-		now := c.clock.Coarse()
-		took := now.Sub(clock.Mono(c.began.Load()))
+	if last >= 0 {
+		c.recordDelay(sync)
+	}
+}
+
+// recordDelay records how long the commit in progress has taken. One without an fsync can show that
+// the disk is slow, but not that it has recovered.
+func (c *Committer) recordDelay(synced bool) {
+	now := c.clock.Coarse()
+	took, last := c.Delays(now)
+	if synced || took > last {
 		c.lastSync.Store(int64(took))
 		c.syncedAt.Store(int64(now))
+	}
+	if synced {
 		c.synced(took)
 	}
 }
