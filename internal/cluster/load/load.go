@@ -49,21 +49,21 @@ type Rate struct {
 // the range serves nothing, or 0 if that is unnecessary.
 //
 // PerSecond has two significant digits, and ignores changes below a tenth, so that a range with a
-// steady load causes no reports.
+// steady load causes no reports. It is 0 only for an idle range, because a single operation can be
+// a large batch.
 func (r *Rate) Update(now clock.Mono, operations uint64) (again clock.Mono) {
 	switch elapsed := now.Sub(r.since); {
 	case r.since == 0 && operations == 0:
 		return 0
-	case r.since == 0: // it is unknown when these operations began
-		r.since = now
+	case r.since == 0: // it is unknown when these operations began, so they count as one
+		r.since, r.operations = now, 1
 	case elapsed < window:
 		r.operations += operations
+	case r.operations+operations == 0:
+		*r = Rate{}
+		return 0
 	default:
-		rate := uint64(float64(r.operations+operations)/elapsed.Seconds() + 0.5)
-		if rate == 0 {
-			*r = Rate{}
-			return 0
-		}
+		rate := max(1, uint64(float64(r.operations+operations)/elapsed.Seconds()+0.5))
 		if 10*(max(rate, r.PerSecond)-min(rate, r.PerSecond)) >= r.PerSecond {
 			r.PerSecond = round(rate)
 		}

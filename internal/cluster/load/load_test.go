@@ -34,6 +34,17 @@ func TestRateIgnoresSmallChanges(t *testing.T) {
 	}
 }
 
+func TestRateShowsALoneOperation(t *testing.T) {
+	var r Rate
+	again := r.Update(clock.Mono(time.Minute), 1)
+	for _, want := range []uint64{1, 0} {
+		again = r.Update(again.Add(300*time.Millisecond), 0)
+		if r.PerSecond != want {
+			t.Errorf("the rate is %d, want %d", r.PerSecond, want)
+		}
+	}
+}
+
 func TestSearch(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	key := func(n int) base.Span { return base.PointSpan(fmt.Appendf(nil, "key/%05d", n)) }

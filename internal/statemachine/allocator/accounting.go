@@ -173,6 +173,9 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 			r.Asleep && !was.Asleep || r.Next != 0 || v.SplitLoad != 0 && r.Load >= v.SplitLoad/4 {
 			v.dirty[r.Range] = true
 		}
+		if r.Load != 0 && was.Load == 0 {
+			v.dirty[r.Range] = true // The scan could miss a short burst, which Pass.Growing must see.
+		}
 	}
 	for _, id := range gone {
 		v.drop(n, from, id)

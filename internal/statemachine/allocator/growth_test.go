@@ -50,7 +50,7 @@ func TestActiveTopicGrowsWithItsCluster(t *testing.T) {
 		"few partitions": {topic: catalogue.Topic{Partitions: 4}, want: []base.Partition{3}},
 		"constraint":     {topic: catalogue.Topic{Partitions: 24, Domains: catalogue.Domains{In: "zone=a"}}},
 		"dead node":      {topic: wide, change: func(s *simulated) { s.down[7] = true }, want: all[:3]},
-		"slow scan":      {topic: wide, change: func(s *simulated) { s.scanLimit = 1 }, want: all},
+		"no scan":        {topic: wide, pause: 15, change: func(s *simulated) { s.scanLimit = 0 }, want: all},
 		"split-load 0":   {topic: wide, change: func(s *simulated) { s.SplitLoad = 0 }},
 		"earlier level":  {topic: wide, change: func(s *simulated) { s.SpreadOwners = false }},
 		"restore": {topic: wide, change: func(s *simulated) {

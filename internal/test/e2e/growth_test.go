@@ -166,8 +166,8 @@ func TestBusyTopicGrowsWithItsCluster(t *testing.T) {
 	}
 	workers.Go(func() { jobs.poll(ctx, "polled") })
 	workers.Go(func() {
-		for proctest.Pause(ctx, 50*time.Millisecond) {
-			_, err := c.Client.Events.Publish(ctx, "busy", client.NewEvent{Delay: time.Hour})
+		for proctest.Pause(ctx, 5*time.Second) {
+			_, err := c.Client.Events.Publish(ctx, "busy", slices.Repeat([]client.NewEvent{{Delay: time.Hour}}, 100)...)
 			if err != nil && ctx.Err() == nil {
 				t.Errorf("publish: %v", err)
 			}
