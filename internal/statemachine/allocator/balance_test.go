@@ -318,6 +318,9 @@ func TestChainsGetReplacementsThatEvenOutTheirTopic(t *testing.T) {
 func TestChainsEvenOutTheirHeadsAndKeepTheirMembers(t *testing.T) {
 	s := simulate(t, 4, 20)
 	topic := s.chainsOn(slices.Repeat([][]base.NodeID{{3, 2, 1}}, 3)...)
+	for _, d := range s.rangesOf(topic) {
+		s.Pasts.Of(d.Range).followedWriter = 4 // That node has left the chain since.
+	}
 	for range 100 {
 		s.stepChains()
 	}

@@ -164,6 +164,9 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	if h := p.hosts[c.dominantWriter()]; h != nil && h != from {
 		past.followedWriter = h.id
 	}
+	if _, member := s.ReplicaOn(past.followedWriter); !member {
+		past.followedWriter = 0
+	}
 	follows := p.hosts[past.followedWriter]
 	if follows != nil &&
 		(!follows.mayLead || p.wantedLeader(s.Range) != 0 || !follows.at.In(s.domains.LeadersIn)) {
