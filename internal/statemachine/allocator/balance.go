@@ -13,11 +13,17 @@ import (
 // A move across a gap of g changes the sum of the squared counts by 2(1-g). Every balancing move
 // either lowers that sum for its owner, or keeps it and lowers the sum for the totals. Balancing
 // therefore comes to rest. Moves in progress count as complete.
+//
+// The ranges of a topic can differ in width. Between those two sums ranks that of the partitions
+// that each node leads, so a node that must lead an extra range gets narrow ones.
 
 // gap is how many more replicas, or leaders, the source of a move has than its target.
 type gap struct {
-	own   int // of the range's owner; 1 for a range without siblings, which only the source has
-	total int
+	own int // of the range's owner; 1 for a range without siblings, which only the source has
+	// partitions is the gap between the partitions that they lead, less those of the range. It is 0
+	// for the move of a replica.
+	partitions int
+	total      int
 }
 
 func replicaGap(t *ownerTally, from, to *host) gap {
@@ -28,22 +34,30 @@ func replicaGap(t *ownerTally, from, to *host) gap {
 	return g
 }
 
-func leaderGap(t *ownerTally, from, to *host) gap {
+func leaderGap(d visitedRange, from, to *host) gap {
 	g := gap{own: 1, total: from.leaders - to.leaders}
-	if t != nil {
-		g.own = int(from.share(t).leaders - to.share(t).leaders)
+	if d.siblings == nil {
+		return g
+	}
+	source, target := from.share(d.siblings), to.share(d.siblings)
+	g.own = int(source.leaders - target.leaders)
+	if g.own == 1 && target.leaders > 0 { // Otherwise the counts decide, or the partitions only trade places.
+		_, width := partitionsOf(d.RangeDescriptor)
+		g.partitions = int(source.partitions-target.partitions) - width
 	}
 	return g
 }
 
-func (g gap) widerThan(other gap) bool { return cmp.Or(g.own-other.own, g.total-other.total) > 0 }
+func (g gap) widerThan(other gap) bool {
+	return cmp.Or(g.own-other.own, g.partitions-other.partitions, g.total-other.total) > 0
+}
 
 // harmless reports whether a move leaves its owner at least as even as before.
-func (g gap) harmless() bool { return g.own > 0 }
+func (g gap) harmless() bool { return g.own > 0 && g.partitions >= 0 }
 
 // exceeds reports whether a move evens out its owner, or the totals without harm to its owner.
 func (g gap) exceeds(tolerated gap) bool {
-	return g.own > tolerated.own || (g.harmless() && g.total > tolerated.total)
+	return g.own > tolerated.own || g.partitions > 0 || (g.harmless() && g.total > tolerated.total)
 }
 
 // slack returns how much the counts of two nodes can differ without causing a rebalance. The result

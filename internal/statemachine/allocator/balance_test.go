@@ -356,3 +356,21 @@ func TestEveryNodeLeadsOneRangeOfAGrownTopic(t *testing.T) {
 		}
 	}
 }
+
+// The topic has grown to four ranges while a fourth node waited to replace another.
+func TestNodeWithAnExtraLeaderGetsTheNarrowRanges(t *testing.T) {
+	for replaced := base.NodeID(1); replaced <= 3; replaced++ {
+		s := simulate(t, 3, 0)
+		topic := s.create(catalogue.Topic{Partitions: 24})
+		s.join()
+		s.split(topic, 4)
+		s.restUnder(nil)
+		s.order(t, catalogue.Drain{Node: replaced})
+		s.restUnder(nil)
+		narrow := s.rangesOf(topic)[:2]
+		if s.Leader(narrow[0].Range, s.now) != s.Leader(narrow[1].Range, s.now) {
+			t.Errorf("without node %d, the shares are %v", replaced, s.owners[owner{topic: topic}].shares)
+		}
+		s.checkEven("the drain")
+	}
+}

@@ -96,13 +96,12 @@ func (v *View) lacksRanges(topic *catalogue.Topic, nodes int) bool {
 // if that range cannot split now.
 func (p *Pass) growth(topic *catalogue.Topic) (Growth, bool) {
 	var widest *base.RangeDescriptor
-	var start, width base.Partition
+	var start base.Partition
+	var width int
 	for _, d := range p.Catalogue.Over(keys.PartitionSpan(topic.ID, 0, base.Partition(topic.Partitions))) {
-		from, _ := keys.DecodePartition(d.Span.Start) // A topic's boundaries are always partitions.
-		to, _ := keys.DecodePartition(d.Span.End)
-		if to.Partition > from.Partition+width {
+		if first, n := partitionsOf(d); n > width {
 			widest = d
-			start, width = from.Partition, to.Partition-from.Partition
+			start, width = first, n
 		}
 	}
 	if width < 2 {
@@ -113,6 +112,6 @@ func (p *Pass) growth(topic *catalogue.Topic) (Growth, bool) {
 	if changing || leader.SpanEpoch != widest.SpanEpoch || leader.Restoring {
 		return Growth{}, false
 	}
-	middle := keys.Partition(base.PartitionID{Topic: topic.ID, Partition: start + width/2})
+	middle := keys.Partition(base.PartitionID{Topic: topic.ID, Partition: start + base.Partition(width/2)})
 	return Growth{Large{widest, leader.node, leader.Bytes}, middle}, true
 }

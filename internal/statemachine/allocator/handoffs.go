@@ -30,7 +30,7 @@ func (p *Pass) planHandoff() {
 		}
 		from := p.hosts[first.leader.node]
 		for _, r := range second.Replicas {
-			improves := leaderGap(t, from, p.hosts[r.Node]).own > p.ownSlack(t, 1)
+			improves := leaderGap(first, from, p.hosts[r.Node]).own > p.ownSlack(t, 1)
 			if improves && r.Node != via && p.maySwap(second, r.Node) {
 				until := p.now.Add(transferInterval)
 				p.swaps[first.Range] = pendingSwap{via, until}

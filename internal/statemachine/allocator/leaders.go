@@ -77,8 +77,7 @@ func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescripto
 	prefers := d.domains.LeadersIn
 	home := from.at.In(prefers)
 	balances := p.balances() && p.transfers < maxTransfers && d.Range != base.SystemRange
-	t := d.siblings
-	ownSlack := p.ownSlack(t, 1)
+	ownSlack := p.ownSlack(d.siblings, 1)
 	var widest gap
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
@@ -92,7 +91,7 @@ func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescripto
 		if h == p.oracle {
 			tolerated.total--
 		}
-		g := leaderGap(t, from, h)
+		g := leaderGap(d, from, h)
 		comes := h.at.In(prefers)
 		improves := comes
 		if comes == home {

@@ -121,13 +121,13 @@ func (p *Pass) swapCandidates(node base.NodeID) (busiest []visitedRange, quietes
 }
 
 // swapsWith returns the values of swapGroup.owner under which a range's leadership may move to a
-// node. Siblings can always trade places. Other ranges can if neither transfer harms its owner.
+// node. Siblings can trade places. Other ranges can if neither transfer harms its owner.
 func (p *Pass) swapsWith(s visitedRange, to base.NodeID) []*ownerTally {
 	if !p.maySwap(s, to) {
 		return nil
 	}
 	t := s.siblings
-	if t != nil && leaderGap(t, p.hosts[s.leader.node], p.hosts[to]).harmless() {
+	if t != nil && leaderGap(s, p.hosts[s.leader.node], p.hosts[to]).harmless() {
 		return []*ownerTally{t, nil}
 	}
 	return []*ownerTally{t}
@@ -143,7 +143,7 @@ func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
 		for _, r := range s.Replicas {
 			for _, t := range p.swapsWith(s, r.Node) {
 				q, known := quietest[swapGroup{r.Node, t}]
-				if !known || q.leader.Load >= s.leader.Load {
+				if !known || q.leader.Load >= s.leader.Load || p.skewsPartitions(s, q) {
 					continue
 				}
 				shift := s.leader.Load - q.leader.Load
@@ -155,6 +155,20 @@ func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
 		}
 	}
 	return busy, quiet, busy.RangeDescriptor != nil
+}
+
+// skewsPartitions reports whether a swap of two siblings would widen the gap between the partitions
+// that their nodes lead.
+func (p *Pass) skewsPartitions(a, b visitedRange) bool {
+	t := a.siblings
+	if t == nil || t != b.siblings {
+		return false
+	}
+	_, widthA := partitionsOf(a.RangeDescriptor)
+	_, widthB := partitionsOf(b.RangeDescriptor)
+	before := int(p.hosts[a.leader.node].share(t).partitions - p.hosts[b.leader.node].share(t).partitions)
+	after := before - 2*(widthA-widthB)
+	return after*after > before*before
 }
 
 // maySwap reports whether a swap may move the leadership of a range to the given node.

@@ -1,6 +1,9 @@
 package allocator
 
-import "github.com/almanacdb/almanac/internal/core/base"
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
 
 // owner identifies the keyspace or topic to which a range belongs. The ranges of one owner tend to
 // be alike in size and load, so spreading each owner also spreads bytes and work.
@@ -12,10 +15,29 @@ type owner struct {
 func ownerOf(d *base.RangeDescriptor) owner { return owner{d.Keyspace, d.Topic} }
 
 // share is what one node has of one owner.
-type share struct{ replicas, leaders int32 }
+type share struct {
+	replicas, leaders int32
+	partitions        int32 // of the ranges that it leads
+}
 
 func (s share) plus(other share) share {
-	return share{s.replicas + other.replicas, s.leaders + other.leaders}
+	return share{s.replicas + other.replicas, s.leaders + other.leaders, s.partitions + other.partitions}
+}
+
+// leadership returns how a node's share changes if it gains (1) or loses (-1) a range's leadership.
+func leadership(d *base.RangeDescriptor, by int) share {
+	_, width := partitionsOf(d)
+	return share{leaders: int32(by), partitions: int32(by * width)}
+}
+
+// partitionsOf returns the first partition of a range, and how many it has. A keyspace has none.
+func partitionsOf(d *base.RangeDescriptor) (first base.Partition, width int) {
+	if d.Topic == 0 {
+		return 0, 0
+	}
+	start, _ := keys.DecodePartition(d.Span.Start) // A topic's boundaries are always partitions.
+	end, _ := keys.DecodePartition(d.Span.End)
+	return start.Partition, int(end.Partition) - int(start.Partition)
 }
 
 // ownerTally counts an owner's replicas as the catalogue assigns them, and its leaders as the nodes
@@ -48,7 +70,7 @@ func (v *View) tallyOwner(d *base.RangeDescriptor, by int) {
 	}
 	for _, r := range v.reports.of(d.Range) {
 		if r.IsLeader {
-			t.add(r.node, share{leaders: int32(by)})
+			t.add(r.node, leadership(d, by))
 		}
 	}
 	if t.ranges == 0 {
@@ -65,11 +87,11 @@ func (v *View) tallyLeader(node base.NodeID, was, is Replica) {
 	if d == nil {
 		return
 	}
-	change := share{leaders: 1}
+	by := 1
 	if was.IsLeader {
-		change.leaders = -1
+		by = -1
 	}
-	v.owners[ownerOf(d)].add(node, change)
+	v.owners[ownerOf(d)].add(node, leadership(d, by))
 }
 
 // siblings returns the tally of a range's owner. It returns nil if the range is balanced by the

@@ -248,9 +248,9 @@ func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	if from != to {
 		p.transfers++
 	}
-	t := p.siblings(p.Catalogue.Range(id))
-	from.plan(t, share{leaders: -1})
-	to.plan(t, share{leaders: 1})
+	d := p.Catalogue.Range(id)
+	from.plan(p.siblings(d), leadership(d, -1))
+	to.plan(p.siblings(d), leadership(d, 1))
 }
 
 // leaveReason returns the reason why a replica should be removed from its range, or "" if it should
