@@ -10,6 +10,9 @@ const (
 	// rewriteBatchBytes is roughly how much live data compaction copies in one commit. Other
 	// commits are blocked during that commit.
 	rewriteBatchBytes = 256 << 10
+	// maxSpares limits the files that wait for reuse. A flush of the state store frees many
+	// segments at once, and a new file must be filled with zeros first.
+	maxSpares = 16
 )
 
 // needsCompaction reports whether the oldest segment should be reclaimed. That is the case if the
@@ -133,12 +136,26 @@ func (j *Journal) markObsolete(p *segment) error {
 	return j.commit(emptyFrame(), true)
 }
 
-// recycle keeps the file of an obsolete segment, so that the next new segment can reuse the file.
-// If the file is oversized or cannot be renamed, recycle deletes it instead.
+// recycle keeps the file of an obsolete segment for a later segment, unless it is oversized or the
+// journal has enough spares. The file keeps its name, so any release removes it at its startup.
 func (j *Journal) recycle(p *segment) {
-	err := p.file.Close()
-	if path := j.path(p.number); err != nil || p.size > 2*j.segmentBytes ||
-		j.fs.Rename(path, j.fs.PathJoin(j.dir, spareName)) != nil {
-		_ = j.fs.Remove(path) // if this fails, the next startup removes the file
+	path := j.path(p.number)
+	if err := p.file.Close(); err == nil && p.size <= 2*j.segmentBytes {
+		select {
+		case j.spares <- path:
+			return
+		default:
+		}
+	}
+	_ = j.fs.Remove(path) // if this fails, the next startup removes the file
+}
+
+// takeSpare returns the path of a file to reuse, which may not exist.
+func (j *Journal) takeSpare() string {
+	select {
+	case path := <-j.spares:
+		return path
+	default:
+		return j.fs.PathJoin(j.dir, spareName)
 	}
 }

@@ -59,6 +59,8 @@ type Journal struct {
 	live      int64      // estimated bytes of all live records; see location.weight
 	closed    bool
 
+	spares chan string // the paths of obsolete segments that wait for reuse
+
 	compactSignal chan struct{} // wakes compactLoop; has capacity 1
 	compactDone   chan struct{} // closed when compactLoop has returned
 }
@@ -99,6 +101,7 @@ func Open(dir string, opts Options) (engine.KV, error) {
 		dir:           dir,
 		segmentBytes:  cmp.Or(opts.SegmentBytes, defaultSegmentBytes),
 		locations:     newIndex(),
+		spares:        make(chan string, maxSpares),
 		compactSignal: make(chan struct{}, 1),
 		compactDone:   make(chan struct{}),
 	}

@@ -41,8 +41,7 @@ const (
 	unsaltedFormat = 1
 
 	defaultSegmentBytes = 4 << 20
-	// spareName is the name given to the file of an obsolete segment. A later segment reuses that
-	// file.
+	// spareName is the name under which releases up to 0.3.0 keep an obsolete segment for reuse.
 	spareName     = "spare"
 	segmentSuffix = ".log"
 )
@@ -216,7 +215,7 @@ func (j *Journal) startSegment() error {
 		p.number, start.previousSize = j.active.number+1, j.active.size
 	}
 	path := j.path(p.number)
-	w, err := j.openForWrite(j.fs.PathJoin(j.dir, spareName), path)
+	w, err := j.openForWrite(j.takeSpare(), path)
 	if err != nil {
 		return err
 	}
@@ -269,14 +268,19 @@ func (j *Journal) preallocate(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)
 	}
-	clear(j.zeros)
+	zeros := j.zeros[:min(from, zeroBytes, j.segmentBytes-from)]
+	clear(zeros)
 	// An error is ignored: without preallocation, syncs are slower but no data is lost.
-	if n, err := j.writer.WriteAt(j.zeros[:min(from, zeroBytes)], from); err == nil {
+	if n, err := j.writer.WriteAt(zeros, from); err == nil {
 		j.fileSize = from + int64(n)
 	}
 }
 
-const zeroBytes = 1 << 20
+const (
+	zeroBytes = 1 << 20
+	// largeFrameBytes is the size from which growing the file costs less than writing it twice.
+	largeFrameBytes = 64 << 10
+)
 
 // append writes a frame at the end of the journal, and returns its offset in the active segment.
 func (j *Journal) append(frame []byte) (at int64, err error) {
@@ -287,7 +291,11 @@ func (j *Journal) append(frame []byte) (at int64, err error) {
 	}
 	p := j.active
 	header{uint32(len(frame) - headerBytes), p.number, uint32(p.size), uint32(j.synced), j.first}.encode(frame, j.salt)
-	if next := p.size + int64(len(frame)); next > j.fileSize {
+	switch next := p.size + int64(len(frame)); {
+	case next <= j.fileSize:
+	case len(frame) >= largeFrameBytes, next >= j.segmentBytes:
+		j.fileSize = next
+	default:
 		j.preallocate(next)
 	}
 	for rest := frame; len(rest) > 0; {
