@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -93,7 +94,6 @@ type targets struct {
 	lowestFor map[*ownerTally]*host
 }
 
-// targetsIn returns the targets of an area. They are valid until the next call of Pass.arrive.
 func (p *Pass) targetsIn(x area) *targets {
 	if known := p.targets[x]; known != nil {
 		return known
@@ -131,12 +131,28 @@ func (x *targets) fewest(t *ownerTally) int32 {
 }
 
 func (x *targets) search(t *ownerTally) (best *host) {
+	bestHasNone := false
 	for _, h := range x.hosts {
+		if bestHasNone && h.replicas >= best.replicas {
+			continue
+		}
 		if best == nil || h.emptierThan(best, t) {
 			best = h
+			bestHasNone = h.share(t).replicas == 0
 		}
 	}
 	return best
+}
+
+// received updates the cache after node h has got a replica. If it is busy, it accepts no more.
+func (x *targets) received(h *host, busy bool) {
+	if busy {
+		x.hosts = slices.DeleteFunc(x.hosts, func(other *host) bool { return other == h })
+	}
+	if x.lowest == h {
+		x.lowest = x.search(nil)
+	}
+	maps.DeleteFunc(x.lowestFor, func(_ *ownerTally, lowest *host) bool { return lowest == h })
 }
 
 // balanceMove picks the replica move that best evens out the nodes' replica counts, and returns its
@@ -160,7 +176,7 @@ func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
 			if nearby.lowest == nil {
 				continue
 			}
-			for _, s := range [...]*host{nearby.emptiest(t), nearby.lowest} {
+			for _, s := range slices.Compact([]*host{nearby.emptiest(t), nearby.lowest}) {
 				g := replicaGap(t, h, s)
 				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d.RangeDescriptor, hosts, h, s) {
 					from, to = h, s

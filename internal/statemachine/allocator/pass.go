@@ -3,7 +3,6 @@ package allocator
 import (
 	"fmt"
 	"iter"
-	"maps"
 	"slices"
 	"time"
 
@@ -299,10 +298,13 @@ func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 func (p *Pass) arrive(h *host, d *base.RangeDescriptor) {
 	h.plan(p.siblings(d), share{replicas: 1})
 	h.arriving++
-	if h.arriving >= p.Arrivals {
+	busy := h.arriving >= p.Arrivals
+	if busy {
 		p.spares = slices.DeleteFunc(p.spares, func(o *host) bool { return o == h })
 	}
-	maps.DeleteFunc(p.targets, func(x area, _ *targets) bool { return slices.Contains(h.around, x.at) })
+	for _, x := range p.targets {
+		x.received(h, busy)
+	}
 }
 
 // depart updates the counts of node h, which is going to lose its replica of range d.
