@@ -226,6 +226,8 @@ func TestStreamEndedJobsOutlastsARefusedPage(t *testing.T) {
 		if _, open := <-a.ended; !open {
 			t.Fatalf("the stream has ended: %v", a.err)
 		}
+		// The stream now opens a new watch. Only its periodic read would find a cancel before that.
+		time.Sleep(500 * time.Millisecond)
 		a.cancel(1, time.Second)
 		if err := a.wait(); err != nil || a.memory.Used() != 0 {
 			t.Errorf("the stream ended with %v, and %d bytes remain", err, a.memory.Used())
