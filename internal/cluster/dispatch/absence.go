@@ -17,7 +17,8 @@ import (
 // The arguments are as for Close.
 func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Numbers, taken uint64) {
 	s := d.session(id)
-	if i := slices.IndexFunc(d.absent, func(o *session) bool { return o.id == id }); s == nil && i >= 0 {
+	i := slices.IndexFunc(d.absent, func(o *session) bool { return o.id == id })
+	if s == nil && i >= 0 {
 		d.absent[i].giveBackWithheld(returned) // The session has expired before this message arrived.
 	}
 	if s == nil || s.member.ID == 0 {
@@ -98,5 +99,6 @@ func (s *session) presumesTaken(del *delivery) bool {
 // that says nothing about the job.
 func (s *session) memberMissing(now clock.Mono) bool {
 	gatewaySilent := now.Sub(s.lastSeen) > membertime.Contact // A short deadline ends before the session.
-	return s.member.Roams() && (!s.open() || s.state == sessionSuperseded || s.clientSilent || gatewaySilent)
+	disconnected := !s.open() || s.state == sessionSuperseded
+	return s.member.Roams() && (disconnected || s.clientSilent || gatewaySilent)
 }

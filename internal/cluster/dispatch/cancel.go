@@ -43,7 +43,11 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 	}
 	for _, l := range slices.Clone(d.partitions[p]) {
 		gone := slices.DeleteFunc(slices.Clone(positions), func(pos base.Position) bool {
-			return l.items[pos] != nil && l.keepForHolder(l.items[pos])
+			it := l.items[pos]
+			if it == nil {
+				return false
+			}
+			return l.keepForHolder(it)
 		})
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: gone}); err != nil {
 			return err
@@ -72,11 +76,14 @@ func (d *Dispatcher) Woken(r storage.Reader, p base.PartitionID, positions []bas
 func (l *partitionDispatcher) withoutStaleAnswers(c *command.GroupChange) []base.Position {
 	settled := c.Settled
 	for _, a := range c.Ignored {
-		switch it := l.items[a.Position]; {
-		case it == nil || !it.cancelled:
-		case a.Attempt == 0 || a.Attempt == it.deliveries && timeline.SameRound(a.Round, it.round):
+		it := l.items[a.Position]
+		if it == nil || !it.cancelled {
+			continue
+		}
+		sameDelivery := a.Attempt == it.deliveries && timeline.SameRound(a.Round, it.round)
+		if a.Attempt == 0 || sameDelivery {
 			l.drop(it)
-		default:
+		} else {
 			settled = slices.DeleteFunc(slices.Clone(settled), func(p base.Position) bool { return p == a.Position })
 		}
 	}

@@ -13,7 +13,10 @@ import (
 // A group's ack window, its retry list and the node's memory limit how many events a partition
 // dispatcher may track. This file computes that capacity, and finds the events that use it up.
 
-func (l *partitionDispatcher) hasCapacity() bool { n, _ := l.capacity(); return n > 0 }
+func (l *partitionDispatcher) hasCapacity() bool {
+	n, _ := l.capacity()
+	return n > 0
+}
 
 // pause returns the reason why delivery of new events is paused, or wire.NotPaused if it is not
 // paused.
@@ -40,7 +43,8 @@ func (l *partitionDispatcher) pause() wire.Pause {
 //
 // When memory is low, l delivers one event at a time.
 func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
-	n, limit = int(l.group.Policy.Window)-int(l.group.Acked)-l.unlisted, wire.WindowFull
+	n = int(l.group.Policy.Window) - int(l.group.Acked) - l.unlisted
+	limit = wire.WindowFull
 	if l.unlisted == 0 {
 		n = max(n, 1)
 	}
@@ -51,11 +55,12 @@ func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 	case l.group.Indexed:
 		list = int(l.group.Policy.RetryLimit) - int(l.group.Retrying) - l.unlisted
 	}
-	if l.unlisted == 0 && (len(l.ahead) > 0 || l.ordered() && l.group.Indexed && l.group.Acked > 0) {
+	if l.unlisted == 0 && l.mayHaveRetriesAhead() {
 		list = max(list, 1)
 	}
 	if list <= n {
-		n, limit = list, wire.RetryFull
+		n = list
+		limit = wire.RetryFull
 	}
 	if l.parent.opts.Memory.Full() {
 		if l.retriesUnread || l.unlisted > 0 {
@@ -66,6 +71,12 @@ func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 	return n, limit
 }
 
+// mayHaveRetriesAhead reports whether retries may be waiting for earlier events to be read, either
+// in l.ahead or on disk.
+func (l *partitionDispatcher) mayHaveRetriesAhead() bool {
+	return len(l.ahead) > 0 || (l.ordered() && l.group.Indexed && l.group.Acked > 0)
+}
+
 // cursorBlockers returns the slow events that keep the group's cursor from advancing. The caller
 // moves them to the retry list, which lets the cursor pass them.
 //
@@ -74,7 +85,8 @@ func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 //   - At least half of the out-of-order acks are for later events.
 //   - The event is in flight, or is waiting for an earlier event with the same ordering key.
 func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
-	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
+	marks := int(l.group.Acked)
+	half := int(l.group.Policy.Window) / 2
 	if marks < max(half, 1) {
 		l.nextAsideCheck = 0
 		return nil, nil
@@ -83,17 +95,23 @@ func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, er
 		return nil, nil
 	}
 	l.nextAsideCheck = marks + half/8 + 1
-	middle, n := l.group.Cursor, 0
+	middle := l.group.Cursor
+	n := 0
 	err = timeline.AckedAbove(r, l.partition, l.group.Group, l.group.Cursor, l.scan, func(p base.Position) bool {
-		middle, n = p, n+1
+		middle = p
+		n++
 		return n < (marks+1)/2
 	})
+	if err != nil {
+		return nil, err
+	}
 	for pos, it := range l.items {
 		slow := it.state == itemInFlight || (l.keyed(it) && !it.hasSlot)
-		if slow && !it.listed() && it.report == 0 && pos.Compare(middle) < 0 {
+		movable := !it.listed() && it.report == 0
+		if slow && movable && pos.Compare(middle) < 0 {
 			held = append(held, it)
 		}
 	}
 	slices.SortFunc(held, inOrder)
-	return held, err
+	return held, nil
 }

@@ -24,11 +24,13 @@ func (d *Dispatcher) Resume(now Times, r storage.Reader, parts []base.PartitionI
 	d.resumed = true
 	for _, p := range parts {
 		list, err := timeline.Assignments(r, p)
-		for i := 0; i < len(list) && err == nil; i++ {
-			err = d.resumeDelivery(now.Mono, now.OracleMS, r, &list[i])
-		}
 		if err != nil {
 			return err
+		}
+		for i := range list {
+			if err := d.resumeDelivery(now.Mono, now.OracleMS, r, &list[i]); err != nil {
+				return err
+			}
 		}
 		for _, l := range slices.Clone(d.partitions[p]) {
 			d.dropIfIdle(l)
@@ -42,20 +44,15 @@ func (d *Dispatcher) Resume(now Times, r storage.Reader, parts []base.PartitionI
 func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reader, a *timeline.Assignment) error {
 	// The earlier leader has recorded every delivery to an ordered group, so none needs fencing.
 	d.opened[a.GroupPartition] = true
-	l, err := d.openPartition(r, a.Partition, a.Group)
-	if err != nil && fault.KindOf(err) != fault.NotFound {
+	it, err := d.assignedItem(r, a)
+	if err != nil {
 		return err
 	}
-	var it *item
-	if err == nil && !l.group.Deleted() && l.group.Generation == timeline.GroupGeneration(a.Generation) {
-		if it, err = l.unfinished(r, a.Position, a.KeyHash); err != nil {
-			return err
-		}
-	}
-	if it == nil || it.recorded >= a.Attempt || it.generation() != a.Generation && !it.cancelled {
+	if it == nil {
 		d.changed = append(d.changed, eventRef{a.GroupPartition, a.Position})
 		return nil
 	}
+	l := it.owner
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	member := wire.Member{ID: a.Member, Kind: a.Kind, Reconnects: a.Reconnects}
 	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, a.SinceMS)
@@ -83,6 +80,32 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		}
 	}
 	return nil
+}
+
+// assignedItem returns the item of an assignment's event, or nil if the assignment's delivery has
+// ended. It starts to track the event if necessary.
+func (d *Dispatcher) assignedItem(r storage.Reader, a *timeline.Assignment) (*item, error) {
+	l, err := d.openPartition(r, a.Partition, a.Group)
+	if fault.KindOf(err) == fault.NotFound {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	if l.group.Deleted() || l.group.Generation != timeline.GroupGeneration(a.Generation) {
+		return nil, nil
+	}
+	it, err := l.unfinished(r, a.Position, a.KeyHash)
+	if err != nil {
+		return nil, err
+	}
+	if it == nil || it.recorded >= a.Attempt {
+		return nil, nil
+	}
+	if it.generation() != a.Generation && !it.cancelled {
+		return nil, nil
+	}
+	return it, nil
 }
 
 // resumedDeadline is an ack deadline that Resume has computed. A node that has just started knows
@@ -129,13 +152,14 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 		return it, nil
 	}
 	entry, listed, err := timeline.ReadRetry(r, l.partition, l.group.Group, pos)
-	if listed || err != nil {
-		if listed {
-			l.pinned = pos
-			l.retry(&entry)
-			l.pinned = base.Position{}
-		}
-		return l.items[pos], err
+	if err != nil {
+		return nil, err
+	}
+	if listed {
+		l.pinned = pos
+		l.retry(&entry)
+		l.pinned = base.Position{}
+		return l.items[pos], nil
 	}
 	ev, exists, err := timeline.ReadEvent(r, l.partition, pos)
 	if err != nil {
@@ -143,11 +167,18 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 	}
 	cancelled := !exists || ev.Flags.Withdrawn()
 	passed, err := timeline.Passed(r, l.partition, &l.group, pos)
-	if err != nil || cancelled && key == 0 || !cancelled && (passed || ev.Undecided()) {
+	if err != nil {
 		return nil, err
 	}
+	if cancelled && key == 0 {
+		return nil, nil
+	}
+	if !cancelled && (passed || ev.Undecided()) {
+		return nil, nil
+	}
 	it := l.track(pos, cmp.Or(key, timeline.KeyHash(ev.OrderingKey)))
-	if it.cancelled = cancelled; pos.Compare(l.scan) > 0 {
+	it.cancelled = cancelled
+	if pos.Compare(l.scan) > 0 {
 		// The event must not use up the capacity that the unread events before it need.
 		l.setCursorRole(it, beyondScan)
 	}
@@ -204,8 +235,8 @@ func (s *session) newerThan(o *session) bool {
 // leader may have missed the close of o, whose deliveries would then reach no client.
 func (s *session) reopens(o *session) bool {
 	shared := func(l *partitionDispatcher) bool { return slices.Contains(o.partitions, l) }
-	return s.id.Gateway == o.id.Gateway && s.id.ID > o.id.ID && s.member.Reconnects == o.member.Reconnects &&
-		slices.ContainsFunc(s.partitions, shared)
+	sameConnection := s.id.Gateway == o.id.Gateway && s.member.Reconnects == o.member.Reconnects
+	return sameConnection && s.id.ID > o.id.ID && slices.ContainsFunc(s.partitions, shared)
 }
 
 // Times are the current readings of a leader's clocks.
@@ -223,8 +254,10 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 	if s.member.ID != 0 || m.ID == 0 || len(s.partitions) == 0 {
 		return nil
 	}
-	s.member, s.sent = m, uint64(len(claims))
-	s.emitted, s.granted = s.sent, s.sent
+	s.member = m
+	s.sent = uint64(len(claims))
+	s.emitted = s.sent
+	s.granted = s.sent
 	for i := range claims {
 		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: claims[i].Partition}, s.group)
 		if l == nil || !slices.Contains(s.partitions, l) {
@@ -298,34 +331,43 @@ func (del *delivery) moveTo(s *session, number uint64) {
 func (l *partitionDispatcher) claim(
 	now Times, r storage.Reader, m wire.Member, c *wire.Claim, to func() *session,
 ) (*delivery, timeline.Outcome, error) {
-	if c.Attempt != 0 && timeline.GroupGeneration(c.Generation) != l.group.Generation ||
-		c.Position.DueMS > now.ClockMS {
+	otherGeneration := c.Attempt != 0 && timeline.GroupGeneration(c.Generation) != l.group.Generation
+	if otherGeneration || c.Position.DueMS > now.ClockMS {
 		return nil, timeline.Expired, nil
 	}
 	it := l.items[c.Position]
 	if it != nil && it.flight != nil {
 		// The ID of a delivery that was polled before the upgrade was finalized names no member.
 		holder := it.flight.session.member
-		if (holder.ID == m.ID || m.ID == 0 && holder.Polls()) &&
-			(c.Attempt == 0 || c.Attempt == it.deliveries && c.Generation == it.generation()) {
+		sameMember := holder.ID == m.ID || (m.ID == 0 && holder.Polls())
+		sameDelivery := c.Attempt == 0 || (c.Attempt == it.deliveries && c.Generation == it.generation())
+		if sameMember && sameDelivery {
 			return it.flight, timeline.Extended, nil
 		}
 		return nil, timeline.Expired, nil
 	}
 	if it == nil {
 		passed, err := timeline.Passed(r, l.partition, &l.group, c.Position)
-		if passed && !l.retriesUnread && !l.group.Indexed || err != nil {
-			return nil, timeline.Already, err
+		if err != nil {
+			return nil, 0, err
+		}
+		tracksAllRetries := !l.retriesUnread && !l.group.Indexed
+		if passed && tracksAllRetries {
+			return nil, timeline.Already, nil
 		}
 	}
 	if l.ordered() || c.Attempt == 0 || m.ID == 0 {
 		return nil, timeline.Expired, nil
 	}
 	it, err := l.unfinished(r, c.Position, 0)
-	if it == nil {
-		return nil, timeline.Already, err
+	if err != nil {
+		return nil, 0, err
 	}
-	if it.outstanding() || c.Generation != it.generation() || c.Attempt <= it.recorded || c.Attempt < it.deliveries {
+	if it == nil {
+		return nil, timeline.Already, nil
+	}
+	outdated := c.Generation != it.generation() || c.Attempt <= it.recorded || c.Attempt < it.deliveries
+	if it.outstanding() || outdated {
 		return nil, timeline.Expired, nil
 	}
 	// A stream's last extension can arrive after its close, because it has a connection of its own.
@@ -346,11 +388,11 @@ func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]time
 		if fault.KindOf(err) == fault.NotFound {
 			outcomes[i] = timeline.NotFound
 			continue
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, err
 		}
-		var del *delivery
-		del, outcomes[i], err = l.claim(now, r, x.Member, c, func() *session {
+		del, outcome, err := l.claim(now, r, x.Member, c, func() *session {
 			if s := l.sessionOf(x.Member); s != nil {
 				return s
 			}
@@ -359,6 +401,7 @@ func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]time
 		if err != nil {
 			return nil, err
 		}
+		outcomes[i] = outcome
 		if del != nil {
 			d.extendDelivery(now.Mono, del, c.ExtendMS, c.Sequence)
 			if del.item.cancelled {

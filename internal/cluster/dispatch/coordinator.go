@@ -92,19 +92,24 @@ func (d *Dispatcher) newCoordinator(now Times, r storage.Reader, g *timeline.Gro
 		return c, nil
 	}
 	markMS, err := timeline.ReadRateMark(r, base.PartitionID{Topic: f.in.Topic}, g.Group)
+	if err != nil {
+		return nil, err
+	}
 	if untilMS := markMS + permitLifetime.Milliseconds(); untilMS < now.OracleMS {
-		c.tokens, c.filledAt = float64(now.OracleMS-untilMS)/1000*c.policy.RateEvents, now.Mono
+		c.tokens = float64(now.OracleMS-untilMS) / 1000 * c.policy.RateEvents
+		c.filledAt = now.Mono
 	} else {
 		c.filledAt = now.Mono.Add(time.Duration(untilMS-now.OracleMS) * time.Millisecond)
 	}
-	return c, err
+	return c, nil
 }
 
 func (c *coordinator) slow() bool { return c.policy.RateEvents > 0 && c.policy.RateEvents < 1 }
 
 func (c *coordinator) refill(now clock.Mono) {
 	if rate := c.policy.RateEvents; now > c.filledAt && rate != 0 {
-		c.tokens, c.filledAt = c.tokens+rate*now.Sub(c.filledAt).Seconds(), now
+		c.tokens += rate * now.Sub(c.filledAt).Seconds()
+		c.filledAt = now
 	}
 	c.tokens = min(c.tokens, c.policy.Burst())
 }
@@ -112,7 +117,8 @@ func (c *coordinator) refill(now clock.Mono) {
 // charge removes tokens from the bucket. The debt is bounded, because deliveries under a higher
 // rate may still be reported.
 func (c *coordinator) charge(now clock.Mono, n int) {
-	if c.refill(now); c.policy.RateEvents != 0 {
+	c.refill(now)
+	if c.policy.RateEvents != 0 {
 		c.tokens = max(c.tokens-float64(n), -c.policy.Burst())
 	}
 }
@@ -125,9 +131,10 @@ func (c *coordinator) receive(now clock.Mono, m *wire.Permits) {
 		return
 	}
 	overlaps := func(a *account) bool { return a.report.From < report.To && report.From < a.report.To }
-	if slices.ContainsFunc(c.accounts, func(a *account) bool {
+	supersedes := func(a *account) bool {
 		return overlaps(a) && cmp.Or(a.holder.Compare(m.Holder), cmp.Compare(a.report.At, report.At)) >= 0
-	}) {
+	}
+	if slices.ContainsFunc(c.accounts, supersedes) {
 		return
 	}
 	i := slices.IndexFunc(c.accounts, func(a *account) bool { return overlaps(a) && a.holder == m.Holder })
@@ -146,7 +153,9 @@ func (c *coordinator) receive(now clock.Mono, m *wire.Permits) {
 	}
 	a := c.accounts[i]
 	c.charge(now, int(report.Used-a.report.Used))
-	a.report, a.reportedAt, a.writtenOff = *report, now, false
+	a.report = *report
+	a.reportedAt = now
+	a.writtenOff = false
 	if report.Version > c.policy.Version { // the holder would discard the permits
 		a.report.Wanted = 0
 	}
@@ -154,12 +163,15 @@ func (c *coordinator) receive(now clock.Mono, m *wire.Permits) {
 
 // adopt starts a new tenure if the policy has changed, which voids the permits of the old one.
 func (c *coordinator) adopt(now clock.Mono, policy *timeline.Policy) {
-	if c.refill(now); policy.Version != c.policy.Version {
+	c.refill(now)
+	if policy.Version != c.policy.Version {
 		for _, a := range c.accounts {
 			c.charge(now, a.tokens())
 			c.strangers = append(c.strangers, a.report.From)
 		}
-		c.tenure, c.accounts, c.turn = c.limits.newTenure(now), nil, 0
+		c.tenure = c.limits.newTenure(now)
+		c.accounts = nil
+		c.turn = 0
 	}
 	c.policy = *policy
 	c.charge(now, 0)
@@ -183,7 +195,8 @@ func (c *coordinator) lacksCount() bool { return c.policy.MaxInFlight != 0 && !c
 
 // available returns how many further permits each of the two limits allows.
 func (c *coordinator) available(now clock.Mono) (byRate, byCount, reserved int) {
-	complete, occupied := c.complete(), 0
+	complete := c.complete()
+	occupied := 0
 	if complete {
 		c.filledAt = min(c.filledAt, now)
 	}
@@ -197,7 +210,8 @@ func (c *coordinator) available(now clock.Mono) (byRate, byCount, reserved int) 
 		occupied += a.permits() + int(a.report.InFlight)
 	}
 	c.refill(now)
-	byRate, byCount = int(math.Floor(c.tokens))-reserved, int(c.policy.MaxInFlight)-occupied
+	byRate = int(math.Floor(c.tokens)) - reserved
+	byCount = int(c.policy.MaxInFlight) - occupied
 	if c.policy.RateEvents == 0 {
 		byRate = unlimited
 	}
@@ -215,13 +229,22 @@ func (c *coordinator) update(times Times, policy *timeline.Policy, leader Leader
 	c.adopt(now, policy)
 	byRate, byCount, reserved := c.available(now)
 	waiting := func() bool { return slices.ContainsFunc(c.accounts, func(a *account) bool { return a.need(now) > 0 }) }
-	if free := min(byRate, byCount); free > 0 && now >= c.notBefore && waiting() && c.marked(times, leader) {
+	free := min(byRate, byCount)
+	grantDue := free > 0 && now >= c.notBefore && waiting()
+	if grantDue {
+		c.ensureMark(times, leader)
+	}
+	if grantDue && c.marked(now) {
 		n := c.distribute(now, free)
-		if byRate, byCount, reserved = byRate-n, byCount-n, reserved+n; byRate == 0 {
+		byRate -= n
+		byCount -= n
+		reserved += n
+		if byRate == 0 {
 			c.notBefore = now.Add(grantInterval)
 		}
 	}
-	if c.wakeAt = 0; waiting() {
+	c.wakeAt = 0
+	if waiting() {
 		for _, a := range c.accounts {
 			a.grant.Spare = false
 			if a.need(now) > 0 {
@@ -257,7 +280,8 @@ func (c *coordinator) distribute(now clock.Mono, free int) (granted int) {
 		if need := a.need(now); need > 0 {
 			n := min(need, (free-granted+waiting-1)/waiting)
 			a.grant.Total += uint64(n)
-			if granted += n; n == need {
+			granted += n
+			if n == need {
 				waiting--
 			}
 		}
@@ -272,11 +296,19 @@ func (c *coordinator) grantSpares(now clock.Mono, byRate, byCount int) {
 	if c.policy.RateEvents != 0 {
 		capacity = min(capacity, int(c.policy.Burst()))
 	}
-	free, stock := min(byRate, byCount), capacity/4/max(len(c.accounts), 1)
+	free := min(byRate, byCount)
+	stock := capacity / 4 / max(len(c.accounts), 1)
 	for _, a := range c.accounts {
-		if stock > 0 && free > capacity/2 && a.fresh(now) && a.report.Active && a.permits() <= stock/2 {
+		plenty := stock > 0 && free > capacity/2
+		if !plenty {
+			return
+		}
+		if a.fresh(now) && a.report.Active && a.permits() <= stock/2 {
 			n := stock - a.permits()
-			a.grant.Total, a.grant.Spare, a.report.Active, free = a.grant.Total+uint64(n), true, false, free-n
+			a.grant.Total += uint64(n)
+			a.grant.Spare = true
+			a.report.Active = false
+			free -= n
 		}
 	}
 }
@@ -293,24 +325,29 @@ func (c *coordinator) scheduleGrant(now clock.Mono, byRate, reserved int) {
 	}
 }
 
-// marked reports whether the log allows a grant now. If it does not, marked proposes a rate mark.
-func (c *coordinator) marked(now Times, leader Leader) bool {
-	if c.slow() && now.Mono >= c.markedUntil && !c.marking {
-		c.marking = true
-		first := base.PartitionID{Topic: c.limits.in.Topic}
-		leader.Record(timeline.RateMark(first, c.group, now.OracleMS+markPeriod.Milliseconds()), func(committed bool) {
-			if c.marking = false; committed {
-				c.markedUntil = now.Mono.Add(markPeriod)
-			}
-		})
+// marked reports whether the log allows a grant now.
+func (c *coordinator) marked(now clock.Mono) bool { return !c.slow() || now < c.markedUntil }
+
+// ensureMark proposes a rate mark if a grant needs one, and none is in flight.
+func (c *coordinator) ensureMark(now Times, leader Leader) {
+	if c.marked(now.Mono) || c.marking {
+		return
 	}
-	return !c.slow() || now.Mono < c.markedUntil
+	c.marking = true
+	first := base.PartitionID{Topic: c.limits.in.Topic}
+	leader.Record(timeline.RateMark(first, c.group, now.OracleMS+markPeriod.Milliseconds()), func(committed bool) {
+		c.marking = false
+		if committed {
+			c.markedUntil = now.Mono.Add(markPeriod)
+		}
+	})
 }
 
 // rollCall asks for the reports that might allow further permits: those of unknown holders, and
 // those of silent ones, whose last report may have been lost or whose range may have a new leader.
 func (c *coordinator) rollCall(now clock.Mono) (out []*wire.Permits) {
-	if now < c.askAt || c.policy.MaxInFlight == 0 && now >= c.filledAt {
+	needsReports := c.policy.MaxInFlight != 0 || now < c.filledAt
+	if now < c.askAt || !needsReports {
 		return nil
 	}
 	next := base.Partition(0)
@@ -321,12 +358,14 @@ func (c *coordinator) rollCall(now clock.Mono) (out []*wire.Permits) {
 	}
 	for _, a := range c.accounts {
 		askUpTo(a.report.From)
-		if a.report.Version < c.policy.Version || !a.fresh(now) && a.permits()+int(a.report.InFlight) > 0 {
+		occupied := a.permits() + int(a.report.InFlight)
+		if a.report.Version < c.policy.Version || (!a.fresh(now) && occupied > 0) {
 			out = append(out, c.message(a.report.From))
 		}
 		next = a.report.To
 	}
-	if askUpTo(base.Partition(c.limits.in.Partitions)); len(out) > 0 {
+	askUpTo(base.Partition(c.limits.in.Partitions))
+	if len(out) > 0 {
 		c.askAt = now.Add(repeatInterval)
 	}
 	return out
@@ -342,11 +381,14 @@ func (c *coordinator) appendGrants(now clock.Mono, out []*wire.Permits) []*wire.
 		if a.grant == a.sent && !lost && !refused {
 			continue
 		}
-		a.sent, a.sentAt = a.grant, now
+		a.sent = a.grant
+		a.sentAt = now
 		a.answered = a.report.At
 		m := c.message(a.report.From)
-		m.Holder, m.Grant = a.holder, new(a.grant)
-		m.Grant.ReportAt, m.Grant.Version = a.report.At, c.policy.Version
+		m.Holder = a.holder
+		m.Grant = new(a.grant)
+		m.Grant.ReportAt = a.report.At
+		m.Grant.Version = c.policy.Version
 		out = append(out, m)
 	}
 	return out

@@ -31,7 +31,11 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 		if l == nil {
 			continue
 		}
-		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s && it.flight.taken() {
+		it := l.items[e.Position]
+		if it == nil || it.flight == nil {
+			continue
+		}
+		if it.flight.session == s && it.flight.taken() {
 			d.extendDelivery(now, it.flight, e.ByMS, 0)
 		}
 	}
@@ -206,7 +210,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 
 // overdue ends a delivery that has missed its ack deadline.
 func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
-	s, cause := del.session, timeline.FailureOverdue
+	s := del.session
+	cause := timeline.FailureOverdue
 	if del.item.owner.probes(s) || del.state == deliveryPresumed {
 		cause = timeline.FailureUntaken
 	} else if s.memberMissing(now) {

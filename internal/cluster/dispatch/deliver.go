@@ -56,16 +56,17 @@ func (d *Dispatcher) NextReady() int64 {
 func (d *Dispatcher) Pump(
 	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
 ) (bool, error) {
-	more, confirmed := false, false
+	more := false
 	for _, l := range d.busy {
 		if l.group.Policy.MaxInFlight != 0 {
 			// The range reports before it needs a permit, so that its outage stops no other.
 			d.openHolder(now, l.group.Group)
 		}
 		unprepared, err := l.prepare(r, clockMS, nowMS)
-		if more = more || unprepared; err != nil {
+		if err != nil {
 			return false, err
 		}
+		more = more || unprepared
 	}
 	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
 		return more, nil
@@ -74,6 +75,7 @@ func (d *Dispatcher) Pump(
 	// member's rhythm, and so starve some of them.
 	d.rand.Shuffle(len(d.busy), func(i, j int) { d.busy[i], d.busy[j] = d.busy[j], d.busy[i] })
 	bytes := 0
+	confirmed := false
 	for _, l := range d.busy {
 		if !l.ready(nowMS) {
 			continue
@@ -85,9 +87,10 @@ func (d *Dispatcher) Pump(
 		opts := d.opts
 		if l.limited() {
 			permits := d.openHolder(now, l.group.Group).permitsFor(now, nowMS, l)
-			if opts.BatchEvents = min(opts.BatchEvents, permits); permits == 0 {
+			if permits == 0 {
 				continue
 			}
+			opts.BatchEvents = min(opts.BatchEvents, permits)
 		}
 		picked, err := l.pick(r, clockMS, nowMS, opts)
 		if err != nil {
@@ -100,13 +103,13 @@ func (d *Dispatcher) Pump(
 			continue
 		}
 		if !confirmed {
-			if !confirm() {
-				for _, p := range picked {
-					l.waiting.add(p.item)
-				}
-				return false, nil
+			confirmed = confirm()
+		}
+		if !confirmed {
+			for _, p := range picked {
+				l.waiting.add(p.item)
 			}
-			confirmed = true
+			return false, nil
 		}
 		for i := range picked {
 			bytes += picked[i].event.Weight()
@@ -133,12 +136,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		if len(s.untaken) == 0 {
 			s.lastProgress = now
 		}
-		// The next leader must know of every delivery that is ordered or occupies a scarce slot.
-		recorded := s.member.ID != 0 && (l.ordered() || l.slotsScarce() || now < d.yieldingUntil)
-		// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
-		// that.
-		recorded = recorded || s.member.ID != 0 &&
-			slices.ContainsFunc(picked[:share], func(p pick) bool { return p.item.deliveries > p.item.recorded })
+		recorded := s.member.ID != 0 && d.recordsBeforeSending(now, l, picked[:share])
 		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item
@@ -168,6 +166,18 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 			s.emit(out, emit)
 		}
 	}
+}
+
+// recordsBeforeSending reports whether the deliveries of a batch must be in the log before a member
+// receives them.
+func (d *Dispatcher) recordsBeforeSending(now clock.Mono, l *partitionDispatcher, batch []pick) bool {
+	// The next leader must know of every delivery that is ordered or occupies a scarce slot.
+	if l.ordered() || l.slotsScarce() || now < d.yieldingUntil {
+		return true
+	}
+	// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
+	// that.
+	return slices.ContainsFunc(batch, func(p pick) bool { return p.item.deliveries > p.item.recorded })
 }
 
 // emitAfterRecording keeps a batch in memory until its deliveries are in the log.

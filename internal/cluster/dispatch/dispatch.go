@@ -135,8 +135,8 @@ func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
 	l.items = nil
 	same := func(m *partitionDispatcher) bool { return m == l }
 	d.busy = slices.DeleteFunc(d.busy, same)
-	if d.partitions[l.partition] = slices.DeleteFunc(d.partitions[l.partition],
-		same); len(d.partitions[l.partition]) == 0 {
+	d.partitions[l.partition] = slices.DeleteFunc(d.partitions[l.partition], same)
+	if len(d.partitions[l.partition]) == 0 {
 		delete(d.partitions, l.partition)
 	}
 }
@@ -203,15 +203,19 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 				s.become(sessionOrphaned)
 			}
 		}
-		err := l.begin(r, rec)
+		if err := l.begin(r, rec); err != nil {
+			return err
+		}
 		d.dropIfIdle(l)
-		return err
+		return nil
 	}
 	if rec.Policy != l.group.Policy {
 		l.markDue()
 	}
-	slots, indexed := l.slotsPerKey(), l.group.Indexed
-	if l.group = rec; l.slotsPerKey() != slots || rec.Indexed && (l.retriesUnread || !indexed) {
+	oldSlots := l.slotsPerKey()
+	switchesToIndex := rec.Indexed && (l.retriesUnread || !l.group.Indexed)
+	l.group = rec
+	if l.slotsPerKey() != oldSlots || switchesToIndex {
 		l.retriesUnread = l.retriesUnread && !rec.Indexed
 		l.reslot()
 	}
@@ -230,11 +234,14 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		}
 	}
 	held, err := l.cursorBlockers(r)
+	if err != nil {
+		return err
+	}
 	for _, it := range held {
 		d.setAside(it)
 	}
 	d.dropIfIdle(l)
-	return err
+	return nil
 }
 
 // Released notifies the Dispatcher that some blocked events in a partition may have become
@@ -278,8 +285,16 @@ func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 			l.saveDeliveredBound()
 		}
 	}
-	d.sessions, d.busy, d.expiry, d.reports, d.toOpen = nil, nil, expiry{}, nil, nil
-	d.absent, d.resumed, d.changed, d.waiting, d.lastRecording = nil, false, nil, nil, nil
+	d.sessions = nil
+	d.busy = nil
+	d.expiry = expiry{}
+	d.reports = nil
+	d.toOpen = nil
+	d.absent = nil
+	d.resumed = false
+	d.changed = nil
+	d.waiting = nil
+	d.lastRecording = nil
 	d.resumedDeadlines = nil
 	clear(d.partitions)
 	clear(d.opened)

@@ -17,7 +17,8 @@ func (d *Dispatcher) FenceFailures(now Times, r storage.Reader, b *timeline.Sett
 	l, err := d.openPartition(r, b.Partition, b.Group)
 	if fault.KindOf(err) == fault.NotFound {
 		return false, nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return false, err
 	}
 	defer d.dropIfIdle(l)

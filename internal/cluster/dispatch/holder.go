@@ -74,8 +74,12 @@ func (h *permitHolder) permitsFor(now clock.Mono, nowMS int64, l *partitionDispa
 
 // use spends a permit on each of the events, which are now in flight.
 func (h *permitHolder) use(l *partitionDispatcher, picked []pick) {
-	h.permits, h.active = h.permits-len(picked), true
-	for i := 0; l.group.Policy.RateEvents != 0 && i < len(picked); i++ {
+	h.permits -= len(picked)
+	h.active = true
+	if l.group.Policy.RateEvents == 0 {
+		return
+	}
+	for i := range picked {
 		if del := picked[i].item.flight; del != nil {
 			h.untaken = append(h.untaken, del)
 		}
@@ -97,7 +101,12 @@ func (h *permitHolder) receive(now clock.Mono, m *wire.Permits) {
 	case -1:
 		return
 	case 1:
-		h.coordinator, h.permits, h.received, h.used, h.spare, h.reportDue = m.Coordinator, 0, 0, 0, false, true
+		h.coordinator = m.Coordinator
+		h.permits = 0
+		h.received = 0
+		h.used = 0
+		h.spare = false
+		h.reportDue = true
 	}
 	g := m.Grant
 	if g == nil || m.Holder != h.tenure {
@@ -106,10 +115,13 @@ func (h *permitHolder) receive(now clock.Mono, m *wire.Permits) {
 	}
 	h.refused = g.Total == h.received
 	if g.Total > h.received {
-		h.permits, h.received = h.permits+int(g.Total-h.received), g.Total
+		h.permits += int(g.Total - h.received)
+		h.received = g.Total
 		h.expires = clock.Mono(g.ReportAt).Add(permitLifetime)
 	}
-	h.spare, h.rateLimited, h.version = g.Spare, g.RateLimited, g.Version
+	h.spare = g.Spare
+	h.rateLimited = g.RateLimited
+	h.version = g.Version
 	if now >= h.expires {
 		h.permits = 0
 	}
@@ -120,9 +132,12 @@ func (h *permitHolder) receive(now clock.Mono, m *wire.Permits) {
 func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, ready bool, err error) {
 	f := &h.parent.limits
 	g, err := h.parent.limitedGroup(r, h.group)
+	if err != nil {
+		return nil, false, err
+	}
 	if g == nil {
 		f.holders = slices.DeleteFunc(f.holders, func(o *permitHolder) bool { return o == h })
-		return nil, false, err
+		return nil, false, nil
 	}
 	if now.Mono >= h.expires || h.version < g.Policy.Version {
 		h.permits = 0
@@ -139,14 +154,19 @@ func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, rea
 		if l == nil {
 			continue
 		}
-		if open = true; g.Policy.MaxInFlight != 0 {
+		open = true
+		if g.Policy.MaxInFlight != 0 {
 			report.InFlight += uint32(l.inFlight)
 		}
 		if h.permits > 0 {
 			ready = ready || l.ready(now.OracleMS)
-		} else if has, err := h.hasEvents(now, r, l); err != nil {
+			continue
+		}
+		starved, err := h.hasEvents(now, r, l)
+		if err != nil {
 			return nil, false, err
-		} else if has {
+		}
+		if starved {
 			h.starved = append(h.starved, l)
 			report.Wanted = max(report.Wanted, uint32(min(l.credit(), h.parent.opts.BatchEvents)))
 		}
@@ -182,7 +202,9 @@ func (h *permitHolder) hasEvents(now Times, r storage.Reader, l *partitionDispat
 	if !l.ready(now.OracleMS) {
 		return false, nil
 	}
-	if at, ok := h.unread[l.partition.Partition]; ok && at == l.scan || !l.mayReadNew(now.OracleMS) {
+	at, ok := h.unread[l.partition.Partition]
+	knownToExist := ok && at == l.scan
+	if knownToExist || !l.mayReadNew(now.OracleMS) {
 		return true, nil
 	}
 	found := false
@@ -190,27 +212,37 @@ func (h *permitHolder) hasEvents(now Times, r storage.Reader, l *partitionDispat
 		found = true
 		return false
 	})
-	if err == nil && !found {
+	if err != nil {
+		return false, err
+	}
+	if !found {
 		_, err = l.pickNew(r, now.ClockMS, now.OracleMS, 1, 1, nil) // notes that nothing is left to read
-		return l.ready(now.OracleMS), err
+		if err != nil {
+			return false, err
+		}
+		return l.ready(now.OracleMS), nil
 	}
 	if h.unread == nil {
 		h.unread = make(map[base.Partition]base.Position)
 	}
 	h.unread[l.partition.Partition] = l.scan
-	return true, err
+	return true, nil
 }
 
 func (h *permitHolder) reportIfDue(now clock.Mono, report wire.PermitReport) *wire.Permits {
 	age := now.Sub(h.reportedAt)
 	switch {
-	case h.reportDue || report.Wanted > 0 && age >= repeatInterval:
+	case h.reportDue || (report.Wanted > 0 && age >= repeatInterval):
 	case report == h.reported:
 		return nil
 	case h.spare && report.Unused > h.reported.Unused/2 && age < spareReportInterval:
 		return nil
 	}
-	h.reported, h.reportedAt, h.reportDue = report, now, false
-	report.At, report.Active, h.active = h.parent.limits.timestamp(now), h.active, false
+	h.reported = report
+	h.reportedAt = now
+	h.reportDue = false
+	report.At = h.parent.limits.timestamp(now)
+	report.Active = h.active
+	h.active = false
 	return &wire.Permits{Group: h.group, Coordinator: h.coordinator, Holder: h.tenure, Report: &report}
 }

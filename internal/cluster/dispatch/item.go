@@ -174,7 +174,8 @@ func (e *expiry) add(at clock.Mono, d *delivery) {
 func (e *expiry) due(now clock.Mono) (late []*delivery) {
 	for len(e.list) > 0 && e.list[0].at <= now {
 		first := e.list[0]
-		e.list[0], e.list = expiring{}, e.list[1:]
+		e.list[0] = expiring{}
+		e.list = e.list[1:]
 		if !first.outdated() {
 			late = append(late, first.delivery)
 		}

@@ -58,7 +58,8 @@ func (l *partitionDispatcher) admit(it *item) bool {
 	if it.hasSlot || !l.keyed(it) {
 		return true
 	}
-	if q := l.keyQueue(it.key); q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled {
+	q := l.keyQueue(it.key)
+	if q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled {
 		l.takeSlot(q, it)
 		return true
 	}
@@ -67,7 +68,9 @@ func (l *partitionDispatcher) admit(it *item) bool {
 }
 
 func (l *partitionDispatcher) takeSlot(q *keyQueue, it *item) {
-	it.hasSlot, q.head, q.served = true, it, true
+	it.hasSlot = true
+	q.head = it
+	q.served = true
 	q.used++
 }
 
@@ -81,9 +84,11 @@ func (l *partitionDispatcher) enqueue(it *item) {
 	}
 	q := l.keyQueue(it.key)
 	l.addToRest(q, it)
-	if h := q.head; l.ordered() && h != nil && !h.outstanding() && inOrder(it, h) < 0 {
-		l.unplace(h) // a redrive has added an earlier event
-		l.addToRest(q, h)
+	head := q.head
+	headWaits := l.ordered() && head != nil && !head.outstanding()
+	if headWaits && inOrder(it, head) < 0 {
+		l.unplace(head) // a redrive has added an earlier event
+		l.addToRest(q, head)
 	}
 	l.fillSlotsFor(it.key, it)
 }
@@ -101,8 +106,14 @@ func (l *partitionDispatcher) addToRest(q *keyQueue, it *item) {
 // spill notes that the event at pos waits for a slot on disk.
 func (q *keyQueue) spill(pos base.Position) {
 	if !q.spilled || pos.Compare(q.from) < 0 {
-		q.spilled, q.from = true, pos
+		q.spilled = true
+		q.from = pos
 	}
+}
+
+// nextOnDisk reports whether the earliest event that waits for a slot may be on disk.
+func (q *keyQueue) nextOnDisk() bool {
+	return q.spilled && (len(q.rest) == 0 || q.from.Compare(q.rest[0].pos) < 0)
 }
 
 func insertInOrder(list []*item, it *item) []*item {
@@ -113,7 +124,8 @@ func insertInOrder(list []*item, it *item) []*item {
 func removeInOrder(list *[]*item, it *item) (found bool) {
 	i, found := slices.BinarySearchFunc(*list, it, inOrder)
 	if found && i == 0 {
-		(*list)[0], *list = nil, (*list)[1:]
+		(*list)[0] = nil
+		*list = (*list)[1:]
 	} else if found {
 		*list = slices.Delete(*list, i, i+1)
 	}
@@ -127,16 +139,23 @@ func (l *partitionDispatcher) unplace(it *item) {
 	if !l.keyed(it) {
 		return
 	}
-	switch q := l.keyQueues[it.key]; {
-	case it.hasSlot:
-		if it.hasSlot, q.used = false, q.used-1; q.head == it {
+	q := l.keyQueues[it.key]
+	if it.hasSlot {
+		it.hasSlot = false
+		q.used--
+		if q.head == it {
 			q.head = nil
 		}
-	case q != nil && removeInOrder(&q.rest, it):
-		l.queued--
-	default:
-		removeInOrder(&l.ahead, it)
+		return
 	}
+	if q != nil {
+		removed := removeInOrder(&q.rest, it)
+		if removed {
+			l.queued--
+			return
+		}
+	}
+	removeInOrder(&l.ahead, it)
 }
 
 // fillSlots gives the free slots of a key to its earliest events. If those may be on disk, it
@@ -148,9 +167,10 @@ func (l *partitionDispatcher) fillSlots(key uint64) { l.fillSlotsFor(key, nil) }
 func (l *partitionDispatcher) fillSlotsFor(key uint64, arrived *item) {
 	for q := l.keyQueues[key]; q != nil && q.used < l.slotsPerKey(); q = l.keyQueues[key] {
 		switch {
-		case q.spilled && (len(q.rest) == 0 || q.from.Compare(q.rest[0].pos) < 0):
+		case q.nextOnDisk():
 			if !q.refilling {
-				q.refilling, l.refills = true, append(l.refills, key)
+				q.refilling = true
+				l.refills = append(l.refills, key)
 				l.markBusy()
 			}
 			return
@@ -163,7 +183,8 @@ func (l *partitionDispatcher) fillSlotsFor(key uint64, arrived *item) {
 		it := q.rest[0]
 		removeInOrder(&q.rest, it)
 		l.queued--
-		if l.takeSlot(q, it); it == arrived {
+		l.takeSlot(q, it)
+		if it == arrived {
 			l.wait(it)
 		} else {
 			l.waitInTurn(it)
@@ -175,13 +196,15 @@ func (l *partitionDispatcher) fillSlotsFor(key uint64, arrived *item) {
 // old their events are.
 func (l *partitionDispatcher) waitInTurn(it *item) {
 	l.turns++
-	it.readyMS, it.turn = max(it.notBeforeMS, l.nowMS), l.turns
+	it.readyMS = max(it.notBeforeMS, l.nowMS)
+	it.turn = l.turns
 	l.wait(it)
 }
 
 // occupy gives an item a slot even if none is free, because a member already holds its event.
 func (l *partitionDispatcher) occupy(it *item) {
-	if l.unplace(it); l.keyed(it) {
+	l.unplace(it)
+	if l.keyed(it) {
 		l.takeSlot(l.keyQueue(it.key), it)
 	}
 }
@@ -195,12 +218,17 @@ func (l *partitionDispatcher) lacksSlot(it *item) bool {
 // reslot assigns all slots again, after their number or the place of the waiting events has
 // changed.
 func (l *partitionDispatcher) reslot() {
-	l.keyQueues, l.queued, l.refills = map[uint64]*keyQueue{}, 0, nil
-	l.waiting, l.blocked, l.ahead = nil, nil, nil
+	l.keyQueues = map[uint64]*keyQueue{}
+	l.queued = 0
+	l.refills = nil
+	l.waiting = nil
+	l.blocked = nil
+	l.ahead = nil
 	l.rewind(timeline.RetryTurn{})
 	items := slices.SortedFunc(maps.Values(l.items), inOrder)
 	for _, it := range items {
-		if it.hasSlot = false; it.outstanding() {
+		it.hasSlot = false
+		if it.outstanding() {
 			l.occupy(it)
 		}
 	}

@@ -109,8 +109,11 @@ func (d *Dispatcher) limitedGroup(r storage.Reader, g base.GroupID) (*timeline.G
 		return &l.group, nil
 	}
 	rec, ok, err := timeline.ReadGroup(r, first, g)
-	if !ok || err != nil || !rec.Policy.LimitsGroup() {
+	if err != nil {
 		return nil, err
+	}
+	if !ok || !rec.Policy.LimitsGroup() {
+		return nil, nil
 	}
 	return &rec, nil
 }
@@ -135,7 +138,7 @@ func (l *partitionDispatcher) heldBackBy() wire.Pause {
 	switch p := &l.group.Policy; {
 	case h == nil || !l.limited() || !slices.Contains(h.starved, l):
 		return wire.NotPaused
-	case p.MaxInFlight == 0 || p.RateEvents != 0 && h.rateLimited:
+	case p.MaxInFlight == 0 || (p.RateEvents != 0 && h.rateLimited):
 		return wire.RateLimited
 	}
 	return wire.InFlightLimited
@@ -144,8 +147,11 @@ func (l *partitionDispatcher) heldBackBy() wire.Pause {
 // ReceivePermits handles a message about a limited group. The caller must call Coordinate later.
 func (d *Dispatcher) ReceivePermits(now Times, r storage.Reader, m *wire.Permits) error {
 	g, err := d.limitedGroup(r, m.Group)
-	if g == nil {
+	if err != nil {
 		return err
+	}
+	if g == nil {
+		return nil
 	}
 	if m.Report == nil {
 		d.openHolder(now.Mono, m.Group).receive(now.Mono, m)
@@ -158,7 +164,8 @@ func (d *Dispatcher) ReceivePermits(now Times, r storage.Reader, m *wire.Permits
 		if err != nil {
 			return err
 		}
-		i, f.coordinators = len(f.coordinators), append(f.coordinators, c)
+		i = len(f.coordinators)
+		f.coordinators = append(f.coordinators, c)
 	}
 	f.coordinators[i].receive(now.Mono, m)
 	return nil
@@ -168,41 +175,50 @@ func (d *Dispatcher) ReceivePermits(now Times, r storage.Reader, m *wire.Permits
 // true if the replica must call both again at once.
 func (d *Dispatcher) Coordinate(now Times, r storage.Reader, leader Leader) (more bool, err error) {
 	f := &d.limits
-	if f.idle() || !f.flush(leader) {
+	if f.idle() {
+		return false, nil
+	}
+	flushed := f.flush(leader)
+	if !flushed {
 		return false, nil
 	}
 	for _, h := range slices.Clone(f.holders) {
 		report, ready, err := h.update(now, r)
-		if err == nil && report != nil {
-			err = d.route(now, r, report)
-		}
-		if more = more || ready; err != nil {
+		if err != nil {
 			return false, err
 		}
+		if report != nil {
+			if err := d.route(now, r, report); err != nil {
+				return false, err
+			}
+		}
+		more = more || ready
 	}
 	f.notified = false
 	for _, c := range slices.Clone(f.coordinators) {
 		g, err := d.limitedGroup(r, c.group)
-		if g == nil {
-			f.coordinators = slices.DeleteFunc(f.coordinators, func(o *coordinator) bool { return o == c })
-		} else {
-			for _, m := range c.update(now, &g.Policy, leader) {
-				if err == nil {
-					err = d.route(now, r, m)
-				}
-			}
-		}
 		if err != nil {
 			return false, err
 		}
+		if g == nil {
+			f.coordinators = slices.DeleteFunc(f.coordinators, func(o *coordinator) bool { return o == c })
+			continue
+		}
+		for _, m := range c.update(now, &g.Policy, leader) {
+			if err := d.route(now, r, m); err != nil {
+				return false, err
+			}
+		}
 	}
-	return f.flush(leader) && (more || f.notified), nil
+	flushed = f.flush(leader)
+	return flushed && (more || f.notified), nil
 }
 
 // route handles a message at once if it is for this range, and queues it otherwise.
 func (d *Dispatcher) route(now Times, r storage.Reader, m *wire.Permits) error {
 	f := &d.limits
-	if m.Topic = f.in.Topic; m.Partition < f.in.From || m.Partition >= f.in.To {
+	m.Topic = f.in.Topic
+	if m.Partition < f.in.From || m.Partition >= f.in.To {
 		f.outbox = append(f.outbox, m)
 		return nil
 	}

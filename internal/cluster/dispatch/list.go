@@ -22,14 +22,19 @@ func (d *Dispatcher) Jobs(now clock.Mono, nowMS int64, r storage.Reader, req *wi
 		Jobs: wire.Jobs{Next: req.From, After: req.After}, reader: r, req: req, now: now, nowMS: nowMS,
 		limit: min(max(int(req.Limit), 1), d.opts.BatchEvents), bytesLeft: d.opts.BatchBytes,
 	}
-	for ; page.Next < req.To; page.Next, page.After = page.Next+1, (base.Position{}) {
+	for page.Next < req.To {
 		add := page.addRetrying
 		if req.Running {
 			add = page.addRunning
 		}
-		if err := add(d.partitionFor(page.partition(), req.Group)); err != nil || page.cut {
+		if err := add(d.partitionFor(page.partition(), req.Group)); err != nil {
 			return page.Jobs, err
 		}
+		if page.cut {
+			break
+		}
+		page.Next++
+		page.After = base.Position{}
 	}
 	return page.Jobs, nil
 }
@@ -50,25 +55,32 @@ func (p *jobPage) partition() base.PartitionID {
 	return base.PartitionID{Topic: p.req.Topic, Partition: p.Next}
 }
 
-// advance moves past the candidate at pos. It returns false instead if the page is full.
-func (p *jobPage) advance(pos base.Position) bool {
-	if p.cut = len(p.List) >= p.limit || p.bytesLeft <= 0 || p.examined >= maxExaminedJobs; !p.cut {
-		p.After = pos
-		p.examined++
+// advance moves past the candidate at pos. It sets p.cut instead if the page is full.
+func (p *jobPage) advance(pos base.Position) {
+	p.cut = len(p.List) >= p.limit || p.bytesLeft <= 0 || p.examined >= maxExaminedJobs
+	if p.cut {
+		return
 	}
-	return !p.cut
+	p.After = pos
+	p.examined++
 }
 
 // add completes a job with the event at p.After, and appends it. A cancelled or deleted event is
 // listed only while it is running, because it then still blocks its ordering key.
 func (p *jobPage) add(j wire.Job) error {
 	e, ok, err := timeline.RetriedEvent(p.reader, p.partition(), p.req.Group, p.After)
-	if p.bytesLeft -= e.Weight() + len(j.Error); p.req.Running || ok && !e.Flags.Withdrawn() {
+	if err != nil {
+		return err
+	}
+	p.bytesLeft -= e.Weight() + len(j.Error)
+	live := ok && !e.Flags.Withdrawn()
+	if p.req.Running || live {
 		e.Position = p.After
-		j.Partition, j.Event = p.Next, e
+		j.Partition = p.Next
+		j.Event = e
 		p.List = append(p.List, j)
 	}
-	return err
+	return nil
 }
 
 // running reports whether an application has taken the item's event, and has not settled it.
@@ -79,13 +91,18 @@ func (it *item) running() bool { return it != nil && it.flight != nil && it.flig
 func (p *jobPage) addRetrying(l *partitionDispatcher) error {
 	var failed error
 	err := timeline.ScanRetriesAfter(p.reader, p.partition(), p.req.Group, p.After, func(e timeline.Retry) bool {
-		if !p.advance(e.Position) {
+		p.advance(e.Position)
+		if p.cut {
 			return false
 		}
 		// The list also has events that were never tried, and were only set aside.
-		if (e.Deliveries > 0 || e.Replayed) && (l == nil || !l.items[e.Position].running()) {
-			failed = p.add(wire.Job{Attempt: e.Deliveries, Failures: e.Failures, Error: e.Error, NextMS: e.NotBeforeMS})
+		if e.Deliveries == 0 && !e.Replayed {
+			return true
 		}
+		if l != nil && l.items[e.Position].running() {
+			return true
+		}
+		failed = p.add(wire.Job{Attempt: e.Deliveries, Failures: e.Failures, Error: e.Error, NextMS: e.NotBeforeMS})
 		return failed == nil
 	})
 	return cmp.Or(err, failed)
@@ -99,17 +116,18 @@ func (p *jobPage) addRunning(l *partitionDispatcher) error {
 	wanted := p.limit - len(p.List) + 1
 	first := l.firstRunning(p.After, wanted)
 	for _, it := range first {
-		if !p.advance(it.pos) {
+		p.advance(it.pos)
+		if p.cut {
 			return nil
 		}
 		e, _, err := timeline.ReadRetry(p.reader, l.partition, p.req.Group, it.pos)
-		if err == nil {
-			err = p.add(wire.Job{
-				Attempt: it.deliveries, Failures: it.failures, Error: e.Error,
-				Member:  it.flight.member,
-				SinceMS: it.flight.sinceMS, DeadlineMS: p.nowMS + it.flight.deadline.Sub(p.now).Milliseconds(),
-			})
+		if err != nil {
+			return err
 		}
+		err = p.add(wire.Job{
+			Attempt: it.deliveries, Failures: it.failures, Error: e.Error, Member: it.flight.member,
+			SinceMS: it.flight.sinceMS, DeadlineMS: p.nowMS + it.flight.deadline.Sub(p.now).Milliseconds(),
+		})
 		if err != nil {
 			return err
 		}
@@ -122,7 +140,10 @@ func (p *jobPage) addRunning(l *partitionDispatcher) error {
 // in memory, because an ordered index would slow down each delivery.
 func (l *partitionDispatcher) firstRunning(after base.Position, n int) (first []*item) {
 	for pos, it := range l.items {
-		if !it.running() || pos.Compare(after) <= 0 || len(first) == n && inOrder(it, first[n-1]) > 0 {
+		if !it.running() || pos.Compare(after) <= 0 {
+			continue
+		}
+		if len(first) == n && inOrder(it, first[n-1]) > 0 {
 			continue
 		}
 		i, _ := slices.BinarySearchFunc(first, it, inOrder)

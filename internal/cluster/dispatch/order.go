@@ -39,7 +39,8 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 func (l *partitionDispatcher) requireOpen() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, requested := l.parent.opened[id]
-	if l.awaitingOpen = !opened; !requested {
+	l.awaitingOpen = !opened
+	if !requested {
 		l.parent.opened[id] = false
 		l.parent.toOpen = append(l.parent.toOpen, id)
 	}

@@ -58,14 +58,24 @@ type partitionDispatcher struct {
 // begin discards all in-memory delivery state of l, and starts again from the group's replicated
 // state g.
 func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
-	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0
+	l.group = g
+	l.scan = g.Cursor
+	l.skipMarks = g.Acked > 0
 	l.nextMS = 0
 	l.markDue()
 	l.saveDeliveredBound()
 	l.parent.opts.Memory.Put(len(l.items) * itemBytes)
-	l.items, l.unlisted, l.waiting, l.blocked = make(map[base.Position]*item), 0, nil, nil
-	l.keyQueues, l.queued, l.refills, l.ahead = make(map[uint64]*keyQueue), 0, nil, nil
-	l.loaded, l.nextLoadMS, l.setAsideTo = timeline.RetryTurn{}, 0, base.Position{}
+	l.items = make(map[base.Position]*item)
+	l.unlisted = 0
+	l.waiting = nil
+	l.blocked = nil
+	l.keyQueues = make(map[uint64]*keyQueue)
+	l.queued = 0
+	l.refills = nil
+	l.ahead = nil
+	l.loaded = timeline.RetryTurn{}
+	l.nextLoadMS = 0
+	l.setAsideTo = base.Position{}
 	l.retriesUnread = g.Retrying > 0
 	return l.readRetries(r)
 }
@@ -73,7 +83,10 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 // readRetries loads the group's retry list, unless it is already loaded or indexed, or memory is
 // low.
 func (l *partitionDispatcher) readRetries(r storage.Reader) error {
-	if l.retriesUnread = l.retriesUnread && !l.group.Indexed; !l.retriesUnread || l.parent.opts.Memory.Full() {
+	if l.group.Indexed {
+		l.retriesUnread = false
+	}
+	if !l.mayReadRetries() {
 		return nil
 	}
 	l.retriesUnread = false
@@ -81,6 +94,11 @@ func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 		l.retry(&e)
 		return true
 	})
+}
+
+// mayReadRetries reports whether the retry list is still unread, and there is memory for it.
+func (l *partitionDispatcher) mayReadRetries() bool {
+	return l.retriesUnread && !l.parent.opts.Memory.Full()
 }
 
 func (l *partitionDispatcher) credit() int {
@@ -116,8 +134,8 @@ func (l *partitionDispatcher) nextSession() *session {
 // ready reports whether l might have an event to deliver now, and also has a session that can
 // receive it.
 func (l *partitionDispatcher) ready(nowMS int64) bool {
-	return (l.mayReadNew(nowMS) || l.retriesUnread && !l.parent.opts.Memory.Full() || l.waiting.ready(nowMS) ||
-		len(l.refills) > 0) && l.canDeliver()
+	hasWork := l.mayReadNew(nowMS) || l.mayReadRetries() || l.waiting.ready(nowMS) || len(l.refills) > 0
+	return hasWork && l.canDeliver()
 }
 
 // mayReadNew reports whether there may be due events that l has not read yet, and has room for.
@@ -139,11 +157,14 @@ func (l *partitionDispatcher) canDeliver() bool {
 // change of leader would lose them too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
-	if len(l.sessions) > 0 || l.inFlight > 0 || l.unlisted > 0 && !short {
+	if len(l.sessions) > 0 || l.inFlight > 0 {
+		return false
+	}
+	if l.unlisted > 0 && !short {
 		return false
 	}
 	for _, it := range l.items {
-		if it.report != 0 || it.deliveries > it.recorded && !short {
+		if it.report != 0 || (it.deliveries > it.recorded && !short) {
 			return false
 		}
 	}
@@ -230,8 +251,9 @@ func (l *partitionDispatcher) markBusy() {
 // clearBusyIfIdle clears l.busy and returns true if l has nothing to deliver. The caller then
 // removes l from Dispatcher.busy.
 func (l *partitionDispatcher) clearBusyIfIdle() bool {
-	l.busy = l.more || l.retriesUnread || len(l.waiting)+len(l.refills) > 0 ||
-		l.group.Indexed && l.nextLoadMS != never
+	waitsInMemory := len(l.waiting)+len(l.refills) > 0
+	waitsOnDisk := l.retriesUnread || (l.group.Indexed && l.nextLoadMS != never)
+	l.busy = l.more || waitsInMemory || waitsOnDisk
 	return !l.busy
 }
 
@@ -245,7 +267,8 @@ func (l *partitionDispatcher) giveBack(it *item) {
 
 // place queues an item that is in no queue and has no slot.
 func (l *partitionDispatcher) place(it *item) {
-	it.readyMS, it.turn = it.notBeforeMS, 0
+	it.readyMS = it.notBeforeMS
+	it.turn = 0
 	switch {
 	case it.cancelled:
 		l.drop(it)
@@ -259,10 +282,12 @@ func (l *partitionDispatcher) place(it *item) {
 
 // wait queues an item for delivery at its readyMS, unless it can wait on disk.
 func (l *partitionDispatcher) wait(it *item) {
-	if !l.leaveToLoader(it) {
-		l.waiting.add(it)
-		l.markBusy()
+	left := l.leaveToLoader(it)
+	if left {
+		return
 	}
+	l.waiting.add(it)
+	l.markBusy()
 }
 
 // settled stops tracking the events at the given positions, because the group has finished with
@@ -295,14 +320,17 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 	l.rewind(timeline.RetryTurn{}) // a deleted event may have blocked its key
 	slices.SortFunc(gone, inOrder) // do not depend on map iteration order
 	for _, it := range gone {
-		kept := false
 		if it.listed() {
-			var err error
-			if _, kept, err = timeline.ReadRetry(r, l.partition, l.group.Group, it.pos); err != nil {
+			_, hasEntry, err := timeline.ReadRetry(r, l.partition, l.group.Group, it.pos)
+			if err != nil {
 				return err
 			}
+			if hasEntry {
+				continue
+			}
 		}
-		if !kept && !l.keepForHolder(it) {
+		kept := l.keepForHolder(it)
+		if !kept {
 			l.drop(it)
 		}
 	}
@@ -320,7 +348,10 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	}
 	it.round = e.Round
 	l.setCursorRole(it, inRetryList)
-	it.recorded, it.untaken, it.failures, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.Replayed
+	it.recorded = e.Deliveries
+	it.untaken = e.Untaken
+	it.failures = e.Failures
+	it.replayed = e.Replayed
 	it.nacks = e.Failures - e.Overdue
 	it.notBeforeMS = e.NotBeforeMS
 	if it.deliveries > e.Deliveries && it.outstanding() { // the entry does not end the current delivery
@@ -331,9 +362,18 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	}
 	it.deliveries = max(it.deliveries, e.Deliveries)
 	it.answered()
-	if l.group.Indexed && it.notBeforeMS <= l.nowMS && l.waiting.readyBy(l.nowMS) >= 2*l.parent.opts.BatchEvents &&
-		!it.hasSlot && l.keyQueues[it.key] == nil {
+	if l.joinsBacklog(it) {
 		l.rewind(timeline.RetryTurn{NotBeforeMS: it.notBeforeMS}) // such as during a large replay
 	}
 	l.giveBack(it)
+}
+
+// joinsBacklog reports whether a retry that is due should wait on disk, because plenty of events
+// are ready and no key queue depends on it.
+func (l *partitionDispatcher) joinsBacklog(it *item) bool {
+	if !l.group.Indexed || it.notBeforeMS > l.nowMS {
+		return false
+	}
+	plentyReady := l.waiting.readyBy(l.nowMS) >= 2*l.parent.opts.BatchEvents
+	return plentyReady && !it.hasSlot && l.keyQueues[it.key] == nil
 }

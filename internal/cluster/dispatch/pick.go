@@ -66,13 +66,15 @@ func (l *partitionDispatcher) pickWaiting(
 			gone = append(gone, it)
 			continue
 		}
-		if keeps, err := l.blockIfHeld(r, it, &ev); keeps || err != nil {
-			if err != nil {
-				return nil, 0, err
-			}
+		blocked, err := l.blockIfHeld(r, it, &ev)
+		if err != nil {
+			return nil, 0, err
+		}
+		if blocked {
 			continue
 		}
-		if bytes += ev.Weight(); bytes > maxBytes && len(picked) > 0 {
+		bytes += ev.Weight()
+		if bytes > maxBytes && len(picked) > 0 {
 			break
 		}
 		picked = append(picked, pick{it, ev})
@@ -80,7 +82,8 @@ func (l *partitionDispatcher) pickWaiting(
 	l.waiting = slices.Delete(l.waiting, 0, taken)
 	for _, it := range gone {
 		if it.listed() && l.parent.LongLists { // the entry has outlived its event, and would be loaded again
-			it.cancelled, it.deliveries = true, it.deliveries+1
+			it.cancelled = true
+			it.deliveries++
 			l.parent.fail(it, timeline.FailureUntaken)
 		} else {
 			l.drop(it)
@@ -108,10 +111,13 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 		return false, nil
 	}
 	held, err := timeline.Held(r, l.partition, l.group.Group, it.pos)
+	if err != nil {
+		return false, err
+	}
 	if held {
 		l.blocked = append(l.blocked, it)
 	}
-	return held, err
+	return held, nil
 }
 
 // pickNew reads due events, starting after the read position l.scan. It appends each deliverable
@@ -120,8 +126,9 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 func (l *partitionDispatcher) pickNew(
 	r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick,
 ) ([]pick, error) {
-	for held := false; l.more && l.nextMS <= nowMS && !held; {
-		from, read := l.scan, 0
+	for l.more && l.nextMS <= nowMS {
+		from := l.scan
+		read := 0
 		l.nextMS = 0
 		var fresh []timeline.Event
 		_, err := timeline.ScanDue(r, l.partition, from, clockMS, n, maxBytes, func(ev timeline.Event) bool {
@@ -136,17 +143,20 @@ func (l *partitionDispatcher) pickNew(
 			}
 			return true
 		})
-		if err == nil && l.skipMarks {
-			fresh, err = l.unsettled(r, from, fresh)
-		}
 		if err != nil {
 			return nil, err
 		}
+		if l.skipMarks {
+			fresh, err = l.unsettled(r, from, fresh)
+			if err != nil {
+				return nil, err
+			}
+		}
 		if read == 0 {
-			l.more, l.skipMarks = false, false
+			l.more = false
+			l.skipMarks = false
 		}
 		l.catchUp()
-		held = len(fresh) > 0
 		before := len(picked)
 		for _, ev := range fresh {
 			if it := l.items[ev.Position]; it != nil { // a member has it from an earlier leader
@@ -156,19 +166,21 @@ func (l *partitionDispatcher) pickNew(
 				continue
 			}
 			it := l.track(ev.Position, timeline.KeyHash(ev.OrderingKey))
-			if !l.admit(it) {
+			admitted := l.admit(it)
+			if !admitted {
 				continue
 			}
-			keeps, err := l.blockIfHeld(r, it, &ev)
+			blocked, err := l.blockIfHeld(r, it, &ev)
 			if err != nil {
 				return nil, err
 			}
-			if !keeps {
+			if !blocked {
 				picked = append(picked, pick{it, ev})
 			}
 		}
-		if held {
+		if len(fresh) > 0 {
 			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)
+			break
 		}
 	}
 	return picked, nil
@@ -184,5 +196,8 @@ func (l *partitionDispatcher) unsettled(
 		settled[p] = true
 		return true
 	})
-	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), nil
 }

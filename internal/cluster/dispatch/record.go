@@ -106,7 +106,8 @@ func (d *Dispatcher) Recorded(id SessionID) uint64 {
 		if del := s.recent[0]; del.heldBy(s) && del.record != recordedTaken {
 			return del.number
 		}
-		s.recent[0], s.recent = nil, s.recent[1:]
+		s.recent[0] = nil
+		s.recent = s.recent[1:]
 	}
 	return s.taken
 }
@@ -148,13 +149,20 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 	c := &Recording{Assign: timeline.Assign{List: make([]timeline.Assignment, n)}}
 	for i, ref := range d.changed[:n] {
 		a := &c.List[i]
-		a.GroupPartition, a.Position = ref.GroupPartition, ref.pos
+		a.GroupPartition = ref.GroupPartition
+		a.Position = ref.pos
 		l := d.partitionFor(ref.Partition, ref.Group)
-		if l == nil || l.items[ref.pos] == nil || !l.items[ref.pos].assigned {
+		if l == nil {
 			continue
 		}
 		it := l.items[ref.pos]
-		if a.Generation, a.Attempt, a.AtMS = it.generation(), it.deliveries, nowMS; it.hasSlot {
+		if it == nil || !it.assigned {
+			continue
+		}
+		a.Generation = it.generation()
+		a.Attempt = it.deliveries
+		a.AtMS = nowMS
+		if it.hasSlot {
 			a.KeyHash = it.key
 		}
 		del := it.flight
@@ -162,8 +170,10 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number
 		}
 		m := del.session.member
-		a.Member, a.Kind = m.ID, m.Kind
-		a.Name, a.SinceMS = del.member, del.sinceMS
+		a.Member = m.ID
+		a.Kind = m.Kind
+		a.Name = del.member
+		a.SinceMS = del.sinceMS
 		if d.RecordsTerms || m.Roams() || del.terms.Sequence != 0 { // A gateway may know the level before this node.
 			a.Terms = del.terms
 			a.Custody = timeline.Custody{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
@@ -176,8 +186,10 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 			d.undated = d.undated || nowMS == 0
 		}
 	}
-	if d.changed = d.changed[n:]; len(d.changed) == 0 {
-		c.waiting, d.waiting = d.waiting, nil
+	d.changed = d.changed[n:]
+	if len(d.changed) == 0 {
+		c.waiting = d.waiting
+		d.waiting = nil
 	}
 	d.lastRecording = c
 	return c
@@ -194,7 +206,8 @@ func (d *Dispatcher) RecordingDone(c *Recording, committed bool) {
 		for i := range c.List {
 			refs[i] = eventRef{c.List[i].GroupPartition, c.List[i].Position}
 		}
-		d.changed, d.waiting = append(refs, d.changed...), append(c.waiting, d.waiting...)
+		d.changed = append(refs, d.changed...)
+		d.waiting = append(c.waiting, d.waiting...)
 		return
 	}
 	for _, del := range c.taken {

@@ -60,7 +60,8 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 // true if the range's feature level supports timeline.FailureUntaken, which does not count against
 // MaxDeliveries. If it is false, Reports uses timeline.FailureLost, which does count.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
-	s, n := &timeline.Settle{}, 0
+	s := &timeline.Settle{}
+	n := 0
 	var last *item
 	for ; n < len(d.reports) && n < maxReport; n++ {
 		it := d.reports[n]
@@ -82,7 +83,8 @@ func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 				Position: it.pos, Kind: it.report, Attempt: it.deliveries, Error: failureMessages[it.report],
 			})
 	}
-	if d.reports = d.reports[n:]; len(s.Batches) == 0 {
+	d.reports = d.reports[n:]
+	if len(s.Batches) == 0 {
 		return nil
 	}
 	return s
@@ -115,15 +117,20 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 				continue
 			}
 			it := l.items[f.Position]
+			if it == nil || it.report != f.Kind || it.deliveries != f.Attempt {
+				continue
+			}
+			refused := outcome == timeline.Full || outcome == timeline.Locked
+			settledBeforeAside := f.Kind == timeline.FailureAside && outcome == timeline.Already
 			switch {
-			case it == nil || it.report != f.Kind || it.deliveries != f.Attempt:
-			case len(outcomes) == 0 || (outcome == timeline.Full || outcome == timeline.Locked) && l.ordered():
+			case len(outcomes) == 0 || (refused && l.ordered()):
 				d.reports = append(d.reports, it)
-			case f.Kind == timeline.FailureAside && outcome == timeline.Already && it.flight == nil && !it.listed():
+			case settledBeforeAside && it.flight == nil && !it.listed():
 				l.drop(it) // its guard turned out to be false while it waited for its key
 				l.markDue()
 			case it.flight != nil || f.Kind == timeline.FailureAside:
-				it.report, l.setAsideTo = 0, base.Position{}
+				it.report = 0
+				l.setAsideTo = base.Position{}
 			default: // the failure could not be recorded in the log, so redeliver the event anyway
 				l.giveBack(it)
 			}

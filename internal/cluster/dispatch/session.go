@@ -221,8 +221,10 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 // deliveries numbered below `taken`.
 func (d *Dispatcher) drop(s *session, taken uint64) {
 	held := s.held()
-	for i := 0; s.window.enabled() && i < len(held); i++ { // only the first can have crashed the client
-		taken = min(taken, held[i].number+1)
+	if s.window.enabled() {
+		for _, del := range held { // only the first can have crashed the client
+			taken = min(taken, del.number+1)
+		}
 	}
 	for _, del := range held {
 		certain := del.state == deliveryHeld && !s.window.enabled()

@@ -31,7 +31,10 @@ func (it *item) retryTurn() timeline.RetryTurn {
 
 // mayForget reports whether the log has everything that the dispatcher knows of an item.
 func (l *partitionDispatcher) mayForget(it *item) bool {
-	return l.group.Indexed && it.listed() && it.deliveries == it.recorded && it.report == 0 && it.pos != l.pinned
+	if !l.group.Indexed || !it.listed() {
+		return false
+	}
+	return it.deliveries == it.recorded && it.report == 0 && it.pos != l.pinned
 }
 
 // leaveToLoader forgets a waiting item that loadDue has yet to reach, and reports whether it did.
@@ -41,7 +44,8 @@ func (l *partitionDispatcher) leaveToLoader(it *item) bool {
 	}
 	if it.hasSlot {
 		q := l.keyQueues[it.key]
-		if len(q.rest) > 0 || q.used > 1 || q.spilled && !l.ordered() {
+		othersWait := len(q.rest) > 0 || (q.spilled && !l.ordered())
+		if othersWait || q.used > 1 {
 			return false
 		}
 		delete(l.keyQueues, it.key)
@@ -53,7 +57,8 @@ func (l *partitionDispatcher) leaveToLoader(it *item) bool {
 // leaveOnDisk forgets an item whose event must still be delivered. If its entry follows `loaded`,
 // refill passes over it, so loadDue must run at the entry's retry time.
 func (l *partitionDispatcher) leaveOnDisk(it *item) {
-	if l.forget(it); it.retryTurn().Compare(l.loaded) > 0 {
+	l.forget(it)
+	if it.retryTurn().Compare(l.loaded) > 0 {
 		l.nextLoadMS = min(l.nextLoadMS, it.notBeforeMS)
 		l.markBusy()
 	}
@@ -71,13 +76,13 @@ func (l *partitionDispatcher) rewind(to timeline.RetryTurn) {
 // wantsMore reports whether few enough events are ready that the dispatcher may look for others.
 func (l *partitionDispatcher) wantsMore() bool {
 	ready := l.waiting.readyBy(l.nowMS)
-	return ready == 0 || ready < l.parent.opts.BatchEvents && !l.parent.opts.Memory.Full()
+	return ready == 0 || (ready < l.parent.opts.BatchEvents && !l.parent.opts.Memory.Full())
 }
 
 // nextLoad returns when loadDue has work, or `never`. While enough events are ready, an entry on
 // disk waits until it would be the first of them.
 func (l *partitionDispatcher) nextLoad() int64 {
-	if !l.group.Indexed || !l.wantsMore() && l.waiting[0].readyMS <= l.nextLoadMS {
+	if !l.group.Indexed || (!l.wantsMore() && l.waiting[0].readyMS <= l.nextLoadMS) {
 		return never
 	}
 	return l.nextLoadMS
@@ -87,35 +92,49 @@ func (l *partitionDispatcher) nextLoad() int64 {
 // it has more to do. It needs no credits, so that it also makes progress while all members are
 // busy.
 func (l *partitionDispatcher) prepare(r storage.Reader, clockMS, nowMS int64) (more bool, err error) {
-	if l.nowMS = nowMS; len(l.sessions) == 0 || l.group.Policy.Paused || l.awaitingOpen {
+	l.nowMS = nowMS
+	if len(l.sessions) == 0 || l.group.Policy.Paused || l.awaitingOpen {
 		return false, nil
 	}
 	if l.nextLoad() <= nowMS {
-		err = l.loadDue(r)
+		if err := l.loadDue(r); err != nil {
+			return false, err
+		}
 	}
-	if o := &l.parent.opts; l.readsAhead() && err == nil {
+	if l.readsAhead() {
+		o := &l.parent.opts
 		room, _ := l.capacity()
-		var found []pick
-		found, err = l.pickNew(r, clockMS, nowMS, min(room, o.BatchEvents), o.BatchBytes, nil)
+		found, err := l.pickNew(r, clockMS, nowMS, min(room, o.BatchEvents), o.BatchBytes, nil)
+		if err != nil {
+			return false, err
+		}
 		for _, p := range found {
 			l.waitInTurn(p.item)
 		}
 	}
-	for len(l.refills) > 0 && err == nil {
+	for len(l.refills) > 0 {
 		key := l.refills[0]
 		l.refills = l.refills[1:]
-		err = l.refill(r, key)
+		if err := l.refill(r, key); err != nil {
+			return false, err
+		}
 	}
 	l.setAsideBacklog()
-	return l.nextLoad() <= nowMS || l.readsAhead(), err
+	return l.nextLoad() <= nowMS || l.readsAhead(), nil
 }
 
 // readsAhead reports whether to read events for which there are no credits, in search of other
 // keys. Members that are fewer than a key's slots never make a key wait, so a group with a limit
 // per key also does that whenever its members are busy or its other limits apply.
 func (l *partitionDispatcher) readsAhead() bool {
-	return (l.skipping || l.group.Policy.KeyInFlight > 0 && (l.limited() || l.credit() == 0)) &&
-		!l.retriesUnread && l.mayReadNew(l.nowMS) && l.wantsMore()
+	seeksKeys := l.skipping
+	if !seeksKeys && l.group.Policy.KeyInFlight > 0 {
+		seeksKeys = l.limited() || l.credit() == 0
+	}
+	if !seeksKeys || l.retriesUnread {
+		return false
+	}
+	return l.mayReadNew(l.nowMS) && l.wantsMore()
 }
 
 // loadDue tracks the next entries whose retry time has come.
@@ -125,14 +144,16 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 		key uint64
 	}
 	var list []found
-	limit, read := l.parent.opts.BatchEvents, 0
+	limit := l.parent.opts.BatchEvents
+	read := 0
 	if l.parent.opts.Memory.Full() {
 		limit = 1
 	}
 	l.nextLoadMS = never
 	err := timeline.ScanRetriesByTime(r, l.partition, l.group.Group, l.loaded,
 		func(t timeline.RetryTurn, key uint64) bool {
-			if read++; t.NotBeforeMS > l.nowMS || len(list) == limit || read > maxIndexScan {
+			read++
+			if t.NotBeforeMS > l.nowMS || len(list) == limit || read > maxIndexScan {
 				l.nextLoadMS = t.NotBeforeMS
 				return false
 			}
@@ -146,28 +167,36 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 			}
 			return true
 		})
+	if err != nil {
+		return err
+	}
 	if l.nextLoadMS > l.nowMS { // entries that are set aside from now on need not wait for loadDue
 		l.loaded = timeline.RetryTurn{NotBeforeMS: l.nowMS, Position: base.Position{DueMS: math.MaxInt64}}
 	}
-	for i := 0; i < len(list) && err == nil; i++ {
-		if f := list[i]; f.key != 0 && l.ordered() { // refill decides which of the key's events is next
+	for _, f := range list {
+		if f.key != 0 && l.ordered() { // refill decides which of the key's events is next
 			l.keyQueue(f.key).spill(f.pos)
 			l.fillSlots(f.key)
-		} else {
-			err = l.loadRetry(r, f.pos)
+			continue
+		}
+		if err := l.loadRetry(r, f.pos); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 // loadRetry tracks the entry of an event, or updates its item. The entry may be missing, because a
 // later command in the same batch has settled the event.
 func (l *partitionDispatcher) loadRetry(r storage.Reader, pos base.Position) error {
 	e, ok, err := timeline.ReadRetry(r, l.partition, l.group.Group, pos)
+	if err != nil {
+		return err
+	}
 	if ok {
 		l.retry(&e)
 	}
-	return err
+	return nil
 }
 
 // refill looks on disk for the next event of a key that has a free slot.
@@ -176,41 +205,54 @@ func (l *partitionDispatcher) refill(r storage.Reader, key uint64) error {
 	if q == nil || !q.refilling {
 		return nil
 	}
-	q.refilling, q.spilled = false, false
+	q.refilling = false
+	q.spilled = false
 	err := timeline.ScanRetriesOfKey(r, l.partition, l.group.Group, key, q.from, func(t timeline.RetryTurn) bool {
 		// In a shared group, an entry that loadDue has yet to reach needs no slot.
 		q.from = t.Position
 		q.spilled = l.items[q.from] == nil && (l.ordered() || t.Compare(l.loaded) <= 0)
 		return !q.spilled
 	})
-	if pos := q.from; q.spilled && err == nil && (len(q.rest) == 0 || pos.Compare(q.rest[0].pos) < 0) {
+	if err != nil {
+		return err
+	}
+	if q.nextOnDisk() {
+		pos := q.from
 		served := q.served
 		l.pinned = pos
 		err = l.loadRetry(r, pos)
 		l.pinned = base.Position{}
+		if err != nil {
+			return err
+		}
 		if it := l.items[pos]; it != nil && it.hasSlot && served {
 			l.waiting.remove(it)
 			l.waitInTurn(it)
 		}
 	}
 	l.fillSlots(key)
-	return err
+	return nil
 }
 
 // wakeKeysOf is called for events that the group has finished with, although the dispatcher did not
 // track them. In an ordered group, the later events of their keys may have been waiting for them.
 func (l *partitionDispatcher) wakeKeysOf(r storage.Reader, positions []base.Position) error {
-	for i := 0; i < len(positions) && l.ordered() && l.group.Indexed; i++ {
-		if l.items[positions[i]] != nil {
+	if !l.ordered() || !l.group.Indexed {
+		return nil
+	}
+	for _, pos := range positions {
+		if l.items[pos] != nil {
 			continue
 		}
-		ev, ok, err := timeline.ReadEvent(r, l.partition, positions[i])
+		ev, ok, err := timeline.ReadEvent(r, l.partition, pos)
 		if err != nil {
 			return err
 		}
-		if key := timeline.KeyHash(ev.OrderingKey); !ok {
+		if !ok {
 			l.rewind(timeline.RetryTurn{})
-		} else if key != 0 {
+			continue
+		}
+		if key := timeline.KeyHash(ev.OrderingKey); key != 0 {
 			l.keyQueue(key)
 			l.fillSlots(key)
 		}
@@ -222,8 +264,10 @@ func (l *partitionDispatcher) wakeKeysOf(r storage.Reader, positions []base.Posi
 // may use up neither the partition's capacity, nor more than half of the memory that all groups of
 // the node share.
 func (l *partitionDispatcher) crowdsOut() bool {
-	if m, p := l.parent.opts.Memory, &l.group.Policy; l.queued >= p.LongList() &&
-		l.parent.LongLists && !p.LimitsRetries() && m != nil && m.Used() >= m.Limit()/2 {
+	memory := l.parent.opts.Memory
+	policy := &l.group.Policy
+	maySpill := l.queued >= policy.LongList() && l.parent.LongLists && !policy.LimitsRetries()
+	if maySpill && memory != nil && memory.Used() >= memory.Limit()/2 {
 		return true
 	}
 	n, limit := l.capacity()
@@ -238,7 +282,8 @@ func (l *partitionDispatcher) setAsideBacklog() {
 	}
 	l.setAsideTo = l.scan
 	for _, it := range slices.SortedFunc(maps.Values(l.items), inOrder) {
-		if it.cursor == blocksCursor && it.report == 0 && !it.cancelled && !slices.Contains(l.blocked, it) {
+		movable := it.cursor == blocksCursor && it.report == 0 && !it.cancelled
+		if movable && !slices.Contains(l.blocked, it) {
 			l.parent.setAside(it)
 		}
 	}

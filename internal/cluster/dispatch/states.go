@@ -77,7 +77,8 @@ func (del *delivery) become(to deliveryState) {
 
 // become also moves the session to the dispatcher's list for its new state.
 func (s *session) become(to sessionState) {
-	d, wasOpen := s.parent, s.open()
+	d := s.parent
+	wasOpen := s.open()
 	transition(d, sessionTransitions, &s.state, to)
 	same := func(o *session) bool { return o == s }
 	if wasOpen && !s.open() {

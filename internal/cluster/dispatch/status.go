@@ -46,7 +46,8 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 	if l == nil {
 		return h
 	}
-	h.Members, h.InFlight = uint32(len(l.sessions)), uint32(l.inFlight)
+	h.Members = uint32(len(l.sessions))
+	h.InFlight = uint32(l.inFlight)
 	h.Pause = cmp.Or(l.pause(), l.heldBackBy(), l.heldBackByKeys())
 	return h
 }
