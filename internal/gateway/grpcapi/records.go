@@ -120,14 +120,6 @@ func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almana
 	if err := completeQuery(q, r.Events); err != nil {
 		return err
 	}
-	admitted, err := s.deliveries.memory.Enter()
-	if err != nil {
-		return err
-	}
-	defer admitted.Leave()
-	if err := admitted.Received(r); err != nil {
-		return err
-	}
 	ctx, cancel := s.deliveries.untilIsolated(stream.Context())
 	defer cancel()
 	defer context.AfterFunc(s.deliveries.stopping, cancel)()

@@ -192,12 +192,20 @@ func (s *kv) Get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1.GetRe
 	return &almanacv1.GetResponse{}, nil
 }
 
+// Watch sends one response, and then waits like Get.
+func (s *kv) Watch(_ *almanacv1.WatchRequest, stream almanacv1.KV_WatchServer) error {
+	err := stream.Send(&almanacv1.WatchResponse{})
+	<-s.hold
+	return err
+}
+
 func serve(
 	t *testing.T, in *MemoryLimiter, impl *kv, unary grpc.UnaryServerInterceptor,
 ) (almanacv1.KVClient, *grpc.Server) {
 	l := bufconn.Listen(1 << 20)
 	s := grpc.NewServer(grpc.MaxRecvMsgSize(64 << 20))
 	almanacv1.RegisterKVServer(&Registrar{Server: s, MemoryLimiter: in, Unary: unary,
+		Kind: func(string) StreamKind { return PollStream },
 		Status: func(_ context.Context, err error) error {
 			return status.Error(codes.ResourceExhausted, fault.KindOf(err).String()+": "+err.Error())
 		}}, impl)
@@ -261,6 +269,35 @@ func TestUnaryCallsReserveAndReleaseMemory(t *testing.T) {
 	server.GracefulStop() // waits for the handlers
 	if n := in.Bytes.Used(); n != 0 {
 		t.Errorf("%d bytes are held after all calls", n)
+	}
+}
+
+func TestRegistrarAdmitsPollStreamLikeUnaryCall(t *testing.T) {
+	in := &MemoryLimiter{Bytes: NewPool(1 << 20), Streams: NewPool(1 << 20)}
+	impl := &kv{hold: make(chan struct{})}
+	c, server := serve(t, in, impl, nil)
+	request := &almanacv1.WatchRequest{Keyspace: strings.Repeat("k", 300<<10)}
+	open := func() error {
+		stream, err := c.Watch(t.Context(), request)
+		if err != nil {
+			return err
+		}
+		_, err = stream.Recv()
+		return err
+	}
+	if err := open(); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := in.Bytes.Used(), int64(callBytes+messageBytes(request)); got != want {
+		t.Errorf("the open stream holds %d bytes, want %d", got, want)
+	}
+	if err := open(); status.Code(err) != codes.ResourceExhausted {
+		t.Errorf("a second request that exceeds the budget returned %v", err)
+	}
+	close(impl.hold)
+	server.GracefulStop() // waits for the handlers
+	if n := in.Bytes.Used(); n != 0 {
+		t.Errorf("%d bytes are held after all streams have ended", n)
 	}
 }
 

@@ -51,7 +51,12 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	}
 	for _, s := range d.Streams {
 		kind := r.kind("/" + d.ServiceName + "/" + s.StreamName)
-		s.Handler = r.limitDecoding(r.stream(s.Handler, kind, true))
+		handle := r.stream(s.Handler, kind, true)
+		if kind == PollStream {
+			s.Handler = r.poll(handle)
+		} else {
+			s.Handler = r.limitDecoding(handle)
+		}
 		wrapped.Streams = append(wrapped.Streams, s)
 	}
 	r.Server.RegisterService(&wrapped, impl)
@@ -75,26 +80,53 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 	if r.Unary == nil {
 		around = nil
 	}
+	return r.admit(func(impl any, s grpc.ServerStream, call *Call) error {
+		receive := func(m any) error { return r.receive(s, call, m) }
+		reply, err := handle(impl, With(s.Context(), call), receive, around)
+		if err != nil {
+			return err
+		}
+		return r.Waits.sendReply(s, reply)
+	})
+}
+
+// poll admits a PollStream and its request like a unary call.
+func (r *Registrar) poll(handle grpc.StreamHandler) grpc.StreamHandler {
+	return r.admit(func(impl any, s grpc.ServerStream, call *Call) error {
+		return handle(impl, &callStream{ServerStream: s, registrar: r, call: call})
+	})
+}
+
+// admit runs a handler if there is memory for another call, and then releases the call's memory.
+func (r *Registrar) admit(handle func(impl any, s grpc.ServerStream, call *Call) error) grpc.StreamHandler {
 	return func(impl any, s grpc.ServerStream) error {
 		call, err := r.MemoryLimiter.Enter()
 		if err != nil {
 			return r.Status(s.Context(), err)
 		}
 		defer call.Leave()
-		receive := func(m any) error {
-			err := r.Waits.receive(s, call, m)
-			if kind := fault.KindOf(err); kind == fault.Busy || kind == fault.TooLarge {
-				return r.Status(s.Context(), err)
-			}
-			return err
-		}
-		reply, err := handle(impl, With(s.Context(), call), receive, around)
-		if err != nil {
-			return err
-		}
-		return r.Waits.sendReply(s, reply)
+		return handle(impl, s, call)
 	}
 }
+
+// receive reserves the memory for a call's request, and decodes the request into m.
+func (r *Registrar) receive(s grpc.ServerStream, call *Call, m any) error {
+	err := r.Waits.receive(s, call, m)
+	if kind := fault.KindOf(err); kind == fault.Busy || kind == fault.TooLarge {
+		return r.Status(s.Context(), err)
+	}
+	return err
+}
+
+// callStream is a gRPC stream whose request counts against the memory of a Call.
+type callStream struct {
+	grpc.ServerStream
+	registrar *Registrar
+	call      *Call
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *callStream) RecvMsg(m any) error { return s.registrar.receive(s.ServerStream, s.call, m) }
 
 // messageBytes estimates how much memory a received message needs, including the command that will
 // be built from it.

@@ -33,7 +33,7 @@ const (
 	// Waits disconnects such a client only while memory is scarce.
 	PacedStream
 	// PollStream is the kind of streams that end within a minute. They use none of the budget,
-	// because their handlers reserve memory as calls do. SendMsg waits as for a WatchStream.
+	// because they are admitted as unary calls are. SendMsg waits as for a WatchStream.
 	PollStream
 )
 
