@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
-var rewrite = flag.Bool("rewrite", false, "regenerate testdata/commands.txt")
+var rewrite = flag.Bool("rewrite", false, "regenerate the golden files in testdata")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
 var level4 = []string{
