@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -69,47 +68,6 @@ func (b *SettleBatch) Join(o *SettleBatch) {
 	}
 	b.Acks = append(b.Acks, o.Acks...)
 }
-
-// Failure reports a delivery that was not acked.
-type Failure struct {
-	Position base.Position
-	Kind     FailureKind
-	Attempt  uint32 // attempt number of the delivery
-	DelayMS  int64  // delay before the redelivery; for a nack, 0 selects the policy's backoff
-	Error    string // optional error message, at most MaxFailureError bytes
-	Member   uint64 // ID of the member that reports the failure; 0 if it is not known
-}
-
-// MaxFailureError is the maximum length in bytes of a stored Failure.Error. Longer messages are
-// truncated.
-const MaxFailureError = 1024
-
-// FailureKind specifies why a delivery was not acked. The values are stored on disk; never renumber
-// them.
-type FailureKind uint8
-
-// These are the reasons why a delivery can fail.
-const (
-	FailureNack    FailureKind = 1 // the application cannot process the event now
-	FailureGiveUp  FailureKind = 2 // the application asks to dead-letter the event
-	FailureOverdue FailureKind = 3 // the ack deadline expired
-	// FailureLost means that the group member disconnected. This counts against
-	// Policy.MaxDeliveries, but not against Policy.MaxAttempts.
-	FailureLost FailureKind = 4
-	// FailureAside is not a real failure. It puts an event that is still being processed into the
-	// retry list, so that the event no longer holds back the group's cursor.
-	FailureAside FailureKind = 5
-	// FailureUntaken means that the delivery ended before the consumer's application received the
-	// event. The delivery uses up an attempt number, but does not count against any limit on
-	// attempts or deliveries.
-	FailureUntaken FailureKind = 6
-	// FailureSnooze means that the member wants the event again after Failure.DelayMS. Like
-	// FailureUntaken, it uses up only an attempt number.
-	FailureSnooze FailureKind = 7
-	// FailureOutdated replaces the kind of a failure whose event the leader has given to another
-	// member. It has no effect. Leaders use it from feature level 6.
-	FailureOutdated FailureKind = 8
-)
 
 // Outcome is the result of an ack or a failure. The values are stored on disk; never renumber them.
 type Outcome uint8
@@ -303,108 +261,6 @@ func (s *settler) settleAboveCursor() error {
 	return s.walk()
 }
 
-// walk advances the group's cursor as far as possible. It then applies the remaining acks and
-// failures, which are for events above the new cursor.
-func (s *settler) walk() (err error) {
-	from, end := s.g.Cursor, endOf(s.clockMS)
-	if s.events, err = s.p.events(s.v, from, end); err != nil {
-		return err
-	}
-	defer closeInto(&err, s.events)
-	if s.g.Acked > 0 {
-		if s.marks, err = s.p.acked(s.v, s.g.Group, from, end); err != nil {
-			return err
-		}
-		defer closeInto(&err, s.marks)
-	}
-	if err := s.advance(); err != nil {
-		return err
-	}
-	return s.markRest()
-}
-
-// advance moves the group's cursor up to the first event that the group has not finished. It
-// deletes the stored out-of-order acks that the cursor passes. On the way, it applies this
-// command's acks and failures, so that those acks never have to be stored.
-func (s *settler) advance() error {
-	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
-		pos := s.events.at
-		s.finishMissing(pos)
-		settled, err := s.unmark(pos)
-		if err != nil {
-			return err
-		}
-		if settled, err = s.settleAt(pos, settled); err != nil {
-			return err
-		}
-		if !settled {
-			skip, err := s.events.withdrawn()
-			if !skip || err != nil {
-				return err
-			}
-			cancelled++
-		}
-		s.g.Cursor = pos
-	}
-	return s.events.err
-}
-
-// unmark deletes the stored out-of-order acks up to and including pos. It reports whether one of
-// them was for the event at pos. If so, the cursor can move past that event.
-func (s *settler) unmark(pos base.Position) (found bool, err error) {
-	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
-		if s.g.Acked == 0 {
-			return false, fault.New(fault.Corrupt,
-				"group %d in partition %v has more stored out-of-order acks than the group's record counts",
-				s.g.Group, s.p.id)
-		}
-		if err := s.v.Delete(s.p.ackedKey(s.g.Group, s.marks.at)); err != nil {
-			return false, err
-		}
-		s.g.Acked--
-		found = s.marks.at == pos
-	}
-	return found, s.marks.err
-}
-
-// markRest applies the acks and failures for events that the group's cursor could not reach, in
-// position order. If the group is finished with such an event, markRest stores an out-of-order ack
-// for it. Policy.Window limits the number of out-of-order acks, but does not reject acks that a
-// prewrite has already validated.
-func (s *settler) markRest() error {
-	for len(s.pending) > 0 {
-		pos := s.pending[0].pos
-		s.events.seek(pos)
-		if s.events.err != nil {
-			return s.events.err
-		}
-		if !s.events.ok || s.events.at != pos {
-			s.finishFirst(NotFound)
-			continue
-		}
-		before, err := s.marked(pos)
-		if err != nil {
-			return err
-		}
-		if !before && s.g.Acked >= s.g.Policy.Window && !s.prevalidated {
-			s.finishFirst(Full)
-			continue
-		}
-		settled, err := s.settleAt(pos, before)
-		if err != nil {
-			return err
-		}
-		if before || !settled {
-			continue
-		}
-		if err := s.v.Set(s.p.ackedKey(s.g.Group, pos), nil); err != nil {
-			return err
-		}
-		s.g.Acked++
-	}
-	return nil
-}
-
 // finishFirst sets the outcome of the first pending settlement and removes it from s.pending.
 func (s *settler) finishFirst(o Outcome) {
 	*s.pending[0].out = o
@@ -468,35 +324,4 @@ func (s *settler) settlePassed() error {
 	}
 	s.finishFirst(outcome)
 	return nil
-}
-
-// finishMissing sets the outcome to NotFound for all pending acks and failures before pos. Their
-// events do not exist: the scan has passed their positions without finding them.
-func (s *settler) finishMissing(pos base.Position) {
-	for len(s.pending) > 0 && s.pending[0].pos.Compare(pos) < 0 {
-		s.finishFirst(NotFound)
-	}
-}
-
-// marked reports whether the event at pos had already been acked out of order before this command.
-func (s *settler) marked(pos base.Position) (bool, error) {
-	s.marks.seek(pos)
-	return s.marks.ok && s.marks.at == pos, s.marks.err
-}
-
-// maxSkipped is the maximum number of cancelled events that one command moves a cursor past. Acked
-// events need no such limit, because the size of the command and Policy.Window already limit their
-// number.
-const maxSkipped = 10_000
-
-// withdrawn reports whether the iterator's current event must be skipped, because it was cancelled
-// or its guard was false. A guard is an event's condition on keys. Groups do not receive such an
-// event, and their cursors move past it without an ack.
-func (w *positions) withdrawn() (bool, error) {
-	value, err := w.value()
-	if err != nil {
-		return false, err
-	}
-	flags, err := eventFlags(w.at, value)
-	return flags.Withdrawn(), err
 }

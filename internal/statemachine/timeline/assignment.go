@@ -230,13 +230,3 @@ func decodeAssignment(id base.PartitionID, suffix, value []byte) (a Assignment, 
 	ReadAssignment(&r, &a)
 	return a, r.End("an assignment")
 }
-
-// Passed reports whether a group's cursor has passed an event, or may do so. The group has then
-// finished with the event, unless it is in the retry list.
-func Passed(r storage.Reader, id base.PartitionID, g *Group, pos base.Position) (bool, error) {
-	if passed := pos.Compare(g.Cursor) <= 0; passed || g.Acked == 0 {
-		return passed, nil
-	}
-	_, marked, err := r.Get(newPartition(id).ackedKey(g.Group, pos))
-	return marked, err
-}

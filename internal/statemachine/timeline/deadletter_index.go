@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"encoding/binary"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -154,4 +155,42 @@ func IndexDeadLetters(v storage.View, span base.Span) error {
 			})
 		})
 	}))
+}
+
+// hasDeadLetter reports whether a group's dead letters include the event at pos.
+func (p *partition) hasDeadLetter(r storage.Reader, g base.GroupID, pos base.Position) (found bool, err error) {
+	indexed, err := firstUnder(r, append(p.groupPrefix(keys.FamilyDead, g), byEvent))
+	if err != nil {
+		return false, err
+	}
+	if indexed != nil {
+		letters, err := p.copies(r, g, pos.Seq)
+		return len(letters) > 0, err
+	}
+	// A range below feature level 3 has no index.
+	err = ScanDead(r, p.id, g, 0, func(d DeadLetter) bool {
+		found = d.Event.Position == pos
+		return !found
+	})
+	return found, err
+}
+
+func (p *partition) deadIDPrefix(g base.GroupID, hash uint64) []byte {
+	p.buf = binary.BigEndian.AppendUint64(append(p.groupPrefix(keys.FamilyDead, g), byEvent, byID), hash)
+	return p.buf
+}
+
+// deadIDKey returns the key of the empty record that finds a dead letter by its message ID.
+func (p *partition) deadIDKey(g base.GroupID, id string, number uint64) []byte {
+	return keys.AppendOrdered(p.deadIDPrefix(g, KeyHash([]byte(id))), number)
+}
+
+// isDeadID reports whether a key of keys.FamilyDead, without its group ID, is a deadIDKey.
+func isDeadID(rest []byte) bool {
+	const prefix = 2 + 8
+	if len(rest) <= prefix || rest[0] != byEvent || rest[1] != byID {
+		return false
+	}
+	_, rest, err := keys.DecodeOrdered(rest[prefix:])
+	return err == nil && len(rest) == 0
 }

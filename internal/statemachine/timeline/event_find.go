@@ -1,12 +1,7 @@
 package timeline
 
 import (
-	"bytes"
-
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
-	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -96,24 +91,6 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 	return s, err
 }
 
-// hasDeadLetter reports whether a group's dead letters include the event at pos.
-func (p *partition) hasDeadLetter(r storage.Reader, g base.GroupID, pos base.Position) (found bool, err error) {
-	indexed, err := firstUnder(r, append(p.groupPrefix(keys.FamilyDead, g), byEvent))
-	if err != nil {
-		return false, err
-	}
-	if indexed != nil {
-		letters, err := p.copies(r, g, pos.Seq)
-		return len(letters) > 0, err
-	}
-	// A range below feature level 3 has no index.
-	err = ScanDead(r, p.id, g, 0, func(d DeadLetter) bool {
-		found = d.Event.Position == pos
-		return !found
-	})
-	return found, err
-}
-
 // find returns the position and the encoded value of the event that ref identifies. If there is no
 // such event, `value` is nil. The third result, `taken`, is true if ref.MessageID is still reserved
 // for deduplication. An ID can stay reserved after its event has been deleted.
@@ -144,63 +121,4 @@ func (p *partition) find(
 	}
 	value, _, err = r.Get(p.eventKey(pos))
 	return pos, value, false, err
-}
-
-// movedTo looks up a rescheduled event by its original sequence number, and returns its current
-// position. ok is false if no event with that sequence number has been rescheduled.
-func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
-	value, ok, err := r.Get(p.movedKey(first))
-	if !ok || err != nil {
-		return pos, false, err
-	}
-	pos, err = decodeMoved(p.id, value)
-	return pos, err == nil, err
-}
-
-func decodeMoved(p base.PartitionID, value []byte) (base.Position, error) {
-	d := codec.NewReader(value)
-	d.Format(movedFormat, "the index entry of a moved event")
-	pos := readPosition(&d)
-	if err := d.End("the index entry of a moved event"); err != nil {
-		return base.Position{}, corruptRecord(err, "partition %v has a corrupt record", p)
-	}
-	return pos, nil
-}
-
-// liveGroups returns the groups of the partition that have not been deleted.
-func (p *partition) liveGroups(r storage.Reader) (groups []Group, err error) {
-	err = p.groups(r, func(g Group) error { groups = append(groups, g); return nil })
-	return groups, err
-}
-
-// groups calls fn for each group of the partition that has not been deleted, in order of ID. It
-// stops at the first error.
-func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
-	lower := bytes.Clone(p.prefix(keys.FamilyGroup))
-	it, err := r.NewIter(lower, base.PrefixEnd(lower))
-	if err != nil {
-		return err
-	}
-	defer closeInto(&err, it)
-	for ok := it.First(); ok; ok = it.Next() {
-		id, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
-		if err != nil || len(rest) != 0 {
-			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid group key", it.Key(), p.id)
-		}
-		value, err := it.Value()
-		if err != nil {
-			return err
-		}
-		g, err := decodeGroup(p.id, base.GroupID(id), value)
-		if err != nil {
-			return err
-		}
-		if g.Deleted() {
-			continue
-		}
-		if err := fn(g); err != nil {
-			return err
-		}
-	}
-	return it.Error()
 }

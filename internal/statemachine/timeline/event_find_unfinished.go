@@ -1,9 +1,7 @@
 package timeline
 
 import (
-	"bytes"
 	"cmp"
-	"encoding/binary"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -181,41 +179,4 @@ func (s *jobSearch) eachDead(g *Group, hash uint64, found func(Event) bool) erro
 		d, ok, err := ReadDead(s.r, s.p.id, g.Group, number)
 		return ok && found(d.Event), err
 	})
-}
-
-// searchBackwards passes the rest of each key with the prefix to `found`, in descending order,
-// until it returns true or an error.
-func searchBackwards(r storage.Reader, prefix []byte, found func(suffix []byte) (bool, error)) (err error) {
-	prefix = bytes.Clone(prefix)
-	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
-	if err != nil {
-		return err
-	}
-	defer closeInto(&err, it)
-	for ok := it.Last(); ok; ok = it.Prev() {
-		if done, err := found(it.Key()[len(prefix):]); done || err != nil {
-			return err
-		}
-	}
-	return it.Error()
-}
-
-func (p *partition) deadIDPrefix(g base.GroupID, hash uint64) []byte {
-	p.buf = binary.BigEndian.AppendUint64(append(p.groupPrefix(keys.FamilyDead, g), byEvent, byID), hash)
-	return p.buf
-}
-
-// deadIDKey returns the key of the empty record that finds a dead letter by its message ID.
-func (p *partition) deadIDKey(g base.GroupID, id string, number uint64) []byte {
-	return keys.AppendOrdered(p.deadIDPrefix(g, KeyHash([]byte(id))), number)
-}
-
-// isDeadID reports whether a key of keys.FamilyDead, without its group ID, is a deadIDKey.
-func isDeadID(rest []byte) bool {
-	const prefix = 2 + 8
-	if len(rest) <= prefix || rest[0] != byEvent || rest[1] != byID {
-		return false
-	}
-	_, rest, err := keys.DecodeOrdered(rest[prefix:])
-	return err == nil && len(rest) == 0
 }

@@ -249,3 +249,15 @@ func (page *Page) merge(run []Listed, l *List) {
 	clear(all[n:])
 	page.Events = all[:n]
 }
+
+// matches reports whether a filter's header selects h. A task's name also selects the workflow with
+// that name.
+func (want Header) matches(h Header) bool {
+	if h.Name != want.Name {
+		return false
+	}
+	if bytes.Equal(h.Value, want.Value) {
+		return true
+	}
+	return h.Name == headerTask && bytes.Equal(bytes.TrimPrefix(h.Value, []byte(workflowPrefix)), want.Value)
+}

@@ -8,6 +8,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
+// ReadEvent returns the event at a position, pending or due; ok is false if none is
+// there.
+func ReadEvent(r storage.Reader, p base.PartitionID, pos base.Position) (e Event, ok bool, err error) {
+	value, ok, err := r.Get(newPartition(p).eventKey(pos))
+	if !ok || err != nil {
+		return Event{}, false, err
+	}
+	e, err = decodeEvent(pos, value)
+	return e, err == nil, err
+}
+
 // EventReader is a storage.Reader for looking up many events of one partition, in any order. A
 // point lookup opens the engine's files each time, whereas this reader's iterator keeps them open.
 // The partition's events must not change until the reader is closed.

@@ -142,23 +142,6 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// skipWithdrawn advances a group's cursor past withdrawn events, and returns the group's updated
-// record. An event is withdrawn if it was cancelled or if its guard (a condition on keys) was
-// false. Consumers never ack such events, so the cursor would otherwise stop at them. One call
-// skips at most maxSkipped events.
-func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
-	err := s.walk()
-	return s.g, err
-}
-
-func higher(a, b base.Position) base.Position {
-	if a.Compare(b) < 0 {
-		return b
-	}
-	return a
-}
-
 // start returns a group's initial cursor according to s. The cursor never points before events that
 // retention has deleted.
 //
@@ -225,4 +208,58 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 		}
 	}
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
+}
+
+// ReadGroup returns the record of consumer group g in partition p. The second result is false if
+// the group does not exist there or was deleted.
+func ReadGroup(r storage.Reader, p base.PartitionID, g base.GroupID) (rec Group, ok bool, err error) {
+	rec, ok, err = newPartition(p).readGroup(r, g)
+	return rec, ok && !rec.Deleted(), err
+}
+
+func (p *partition) readGroup(r storage.Reader, g base.GroupID) (Group, bool, error) {
+	value, ok, err := r.Get(p.groupKey(g))
+	if !ok || err != nil {
+		return Group{}, false, err
+	}
+	rec, err := decodeGroup(p.id, g, value)
+	return rec, err == nil, err
+}
+
+// liveGroups returns the groups of the partition that have not been deleted.
+func (p *partition) liveGroups(r storage.Reader) (groups []Group, err error) {
+	err = p.groups(r, func(g Group) error { groups = append(groups, g); return nil })
+	return groups, err
+}
+
+// groups calls fn for each group of the partition that has not been deleted, in order of ID. It
+// stops at the first error.
+func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
+	lower := bytes.Clone(p.prefix(keys.FamilyGroup))
+	it, err := r.NewIter(lower, base.PrefixEnd(lower))
+	if err != nil {
+		return err
+	}
+	defer closeInto(&err, it)
+	for ok := it.First(); ok; ok = it.Next() {
+		id, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
+		if err != nil || len(rest) != 0 {
+			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid group key", it.Key(), p.id)
+		}
+		value, err := it.Value()
+		if err != nil {
+			return err
+		}
+		g, err := decodeGroup(p.id, base.GroupID(id), value)
+		if err != nil {
+			return err
+		}
+		if g.Deleted() {
+			continue
+		}
+		if err := fn(g); err != nil {
+			return err
+		}
+	}
+	return it.Error()
 }

@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -45,30 +46,6 @@ func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err 
 	s.Groups = map[base.GroupID]Backlog{}
 	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
 	return s, err
-}
-
-// partitions calls fn for each partition in span that has a metadata record. It stops at the first
-// error.
-func partitions(r storage.Reader, span base.Span, fn func(base.PartitionID) error) (err error) {
-	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
-	if err != nil {
-		return err
-	}
-	defer closeInto(&err, it)
-	for ok := it.First(); ok; ok = it.Next() {
-		_, logical, _, err := keys.Decode(it.Key())
-		if err != nil {
-			return err
-		}
-		id, err := keys.DecodePartition(logical)
-		if err != nil {
-			return err
-		}
-		if err := fn(id); err != nil {
-			return err
-		}
-	}
-	return it.Error()
 }
 
 func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) error {
@@ -164,4 +141,37 @@ func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64,
 		ms = behind.at.DueMS
 	}
 	return ms, behind.Close()
+}
+
+// maxFailureProbes limits the entries of a retry list that a survey reads in search of failures.
+const maxFailureProbes = 256
+
+// unfailed returns the length of a group's retry list, less the jobs that wait after a failure.
+// Of a long list, it checks only the jobs that run next, because a backoff is usually shorter than
+// a snooze.
+func (p *partition) unfailed(r storage.Reader, g *Group) (uint64, error) {
+	count := uint64(g.Retrying)
+	if count == 0 {
+		return 0, nil
+	}
+	probes := 0
+	probe := func(e Retry) bool {
+		probes++
+		if e.Failures > 0 && !e.Snoozed {
+			count--
+		}
+		return probes < maxFailureProbes
+	}
+	if !g.Indexed {
+		err := ScanRetries(r, p.id, g.Group, probe)
+		return count, err
+	}
+	var readErr error
+	// The scan skips the retry time 0, which belongs to jobs that have not been tried.
+	err := ScanRetriesByTime(r, p.id, g.Group, RetryTurn{NotBeforeMS: 1}, func(t RetryTurn, _ uint64) bool {
+		var e Retry
+		e, _, readErr = p.readRetry(r, g.Group, t.Position)
+		return readErr == nil && probe(e)
+	})
+	return count, cmp.Or(err, readErr)
 }

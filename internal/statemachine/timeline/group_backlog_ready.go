@@ -67,11 +67,3 @@ func (s *readySearch) afterCursor(clockMS int64) error {
 		return blocked
 	})
 }
-
-// earliest returns the earlier of two times, of which 0 means none.
-func earliest(a, b int64) int64 {
-	if a == 0 || b == 0 {
-		return cmp.Or(a, b)
-	}
-	return min(a, b)
-}

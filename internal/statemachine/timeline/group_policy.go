@@ -2,12 +2,8 @@ package timeline
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
-	"math"
 
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
@@ -140,68 +136,4 @@ func (p Policy) CheckMatches(has *Policy) error {
 		}
 	}
 	return nil
-}
-
-// backoff returns the delay after the n-th failure of an event, in milliseconds. It is an
-// exponential backoff with ±20% jitter, so that events that failed together are not all retried
-// together.
-func (p *Policy) backoff(pos base.Position, n uint32) int64 {
-	pause := p.BackoffMS
-	for ; n > 1 && pause < p.BackoffMaxMS; n-- {
-		pause *= 2
-	}
-	pause = min(pause, p.BackoffMaxMS)
-	// The jitter must be the same on every replica, so it is a splitmix64-style hash of the event's
-	// sequence number.
-	h := pos.Seq + uint64(n)*0x9e3779b97f4a7c15
-	h = (h ^ h>>30) * 0xbf58476d1ce4e5b9
-	h ^= h >> 27
-	return max(1, pause*(800+int64(h%401))/1000)
-}
-
-// These are the flags of an encoded policy. Before feature level 5, this byte was a boolean.
-const (
-	policyPaused = 1 << iota
-	policyRetryLimitSet
-	policyLimitsFlow // the three flow limits follow the other fields
-)
-
-// AppendPolicy appends a policy. Stored records and network messages both use this encoding.
-func AppendPolicy(b []byte, p *Policy) []byte {
-	b = binary.AppendVarint(append(binary.AppendUvarint(b, p.Version), byte(p.Mode)), p.AckDeadlineMS)
-	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))
-	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
-	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
-		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
-	if b = binary.AppendVarint(b, p.DeadRetentionMS); !p.LimitsFlow() {
-		return b
-	}
-	return codec.AppendNumbers(b, uint64(p.KeyInFlight), uint64(p.MaxInFlight), math.Float64bits(p.RateEvents))
-}
-
-// ReadPolicy decodes a policy that AppendPolicy has encoded.
-func ReadPolicy(r *codec.Reader) Policy {
-	p := Policy{
-		Version:       r.Uvarint(),
-		Mode:          Mode(r.Byte()),
-		AckDeadlineMS: r.Varint(),
-		MaxAttempts:   r.Uint32(),
-		MaxDeliveries: r.Uint32(),
-		BackoffMS:     r.Varint(),
-		BackoffMaxMS:  r.Varint(),
-		Window:        r.Uint32(),
-		RetryLimit:    r.Uint32(),
-	}
-	flags := r.Byte()
-	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
-		r.Fail("a group's policy has the unknown flags %#x", flags)
-	}
-	p.Paused, p.RetryLimitSet, p.DeadRetentionMS = flags&policyPaused != 0, flags&policyRetryLimitSet != 0, r.Varint()
-	if flags&policyLimitsFlow != 0 {
-		p.KeyInFlight, p.MaxInFlight, p.RateEvents = r.Uint32(), r.Uint32(), math.Float64frombits(r.Uvarint())
-		if !p.LimitsFlow() || math.IsNaN(p.RateEvents) {
-			r.Fail("a group's policy has invalid flow limits")
-		}
-	}
-	return p
 }

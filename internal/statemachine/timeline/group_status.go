@@ -42,32 +42,3 @@ func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64
 	s.Lag += n - min(n, uint64(s.Group.Acked))
 	return s, true, nil
 }
-
-// DeadLetterPage is one page of a group's dead-letter queue in one partition.
-type DeadLetterPage struct {
-	DeadLetters []DeadLetter
-	Next        uint64 // number of the first dead letter of the next page; 0 if this is the last page
-}
-
-// ReadDeadLetters returns one page of a group's dead letters, starting with the dead letter
-// numbered `from`. If `limit` is positive, the page holds at most that many.
-func ReadDeadLetters(
-	r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int,
-) (page DeadLetterPage, err error) {
-	bytes := 0
-	err = ScanDead(r, id, g, from, func(d DeadLetter) bool {
-		size := d.Event.Weight() + len(d.Error)
-		n := len(page.DeadLetters)
-		if n > 0 && (n >= MaxPageEvents || limit > 0 && n >= limit || bytes+size > MaxPageBytes) {
-			page.Next = d.Number
-			return false
-		}
-		if n == 0 && limit > 0 { // Growing the slice would take a tenth of a scan's time.
-			page.DeadLetters = make([]DeadLetter, 0, min(limit, MaxPageEvents))
-		}
-		bytes += size
-		page.DeadLetters = append(page.DeadLetters, d)
-		return true
-	})
-	return page, err
-}

@@ -5,7 +5,6 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -123,39 +122,4 @@ func unfinishedEvent(events, marks *positions) (u Unfinished, ok bool, err error
 	}
 	u.Event, err = decodeEvent(events.at, bytes.Clone(value))
 	return u, true, err
-}
-
-// ReadDeadLettersBackward returns up to `limit` dead letters with numbers less than `below`, the
-// newest first. The page's Next is the value of `below` for the next page.
-func ReadDeadLettersBackward(
-	r storage.Reader, id base.PartitionID, g base.GroupID, below uint64, limit int,
-) (page DeadLetterPage, err error) {
-	p := newPartition(id)
-	it, err := r.NewIter(bytes.Clone(p.deadKey(g, 0)), bytes.Clone(p.deadKey(g, below)))
-	if err != nil {
-		return page, err
-	}
-	defer closeInto(&err, it)
-	prefixBytes, size := len(p.groupPrefix(keys.FamilyDead, g)), 0
-	for ok := it.Last(); ok; ok = it.Prev() {
-		number, rest, err := keys.DecodeOrdered(it.Key()[prefixBytes:])
-		if err != nil || len(rest) > 0 {
-			return page, fault.New(fault.Corrupt, "key %x of partition %v is not a valid dead letter key", it.Key(), id)
-		}
-		if len(page.DeadLetters) >= min(limit, MaxPageEvents) || size >= MaxPageBytes {
-			page.Next = number + 1
-			break
-		}
-		value, err := it.Value()
-		if err != nil {
-			return page, err
-		}
-		d, err := decodeDead(id, number, bytes.Clone(value))
-		if err != nil {
-			return page, err
-		}
-		size += len(value)
-		page.DeadLetters = append(page.DeadLetters, d)
-	}
-	return page, it.Error()
 }

@@ -13,9 +13,6 @@ import (
 
 // This file stores the records of jobs. RECORDS.md explains their rules.
 
-// RecordsLevel is the feature level that introduced the records of jobs.
-const RecordsLevel = 6
-
 // These are the limits of one record. An event's signals are a record of their own.
 const (
 	MaxEntries       = 1000

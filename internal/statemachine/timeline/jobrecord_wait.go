@@ -1,11 +1,5 @@
 package timeline
 
-import (
-	"cmp"
-
-	"github.com/almanacdb/almanac/internal/core/base"
-)
-
 // No wake-up is lost, because a signal and a suspension each look for the other in their own
 // command. Whichever comes second makes the job ready.
 
@@ -72,101 +66,6 @@ func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
 		}
 	}
 	return delay, nil
-}
-
-// signal stores a signal, and wakes the jobs that wait for it. If no group is left to read it, it
-// stores nothing and returns Already.
-func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
-	ed := editor{v: w.v, clockMS: w.clockMS}
-	if err := ed.open(write.Partition); err != nil {
-		return 0, err
-	}
-	// A committed transaction may be about to publish the event.
-	if held, err := w.locked(ed.p, ed.p.idLockKey(write.Event.MessageID)); held || err != nil {
-		return Locked, err
-	}
-	groups, err := ed.p.liveGroups(w.v)
-	if err != nil {
-		return 0, err
-	}
-	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, &write.Event)
-	if pos == (base.Position{}) || err != nil {
-		return NotFound, err
-	}
-	if event == nil {
-		return Already, nil
-	}
-	if held, err := w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle)); held || err != nil {
-		return Locked, err
-	}
-	r, err := ed.signals().get(event.Handle)
-	if err != nil {
-		return 0, err
-	}
-	if r == nil {
-		r = &jobRecord{position: event.Handle, handle: event.Handle, checkMS: w.clockMS + checkIntervalMS}
-	}
-	signal := write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS))
-	// An earlier attempt of the request may have used the plain name, below WorkflowLevel.
-	first, err := ed.signals().entry(r, signal.Name)
-	if err == nil && !write.resends(first) && w.workflows && IsWorkflow(event.Headers) {
-		signal.Name = write.repeatableName(r.entries)
-		first, err = ed.signals().entry(r, signal.Name)
-	}
-	switch {
-	case err != nil:
-		return 0, err
-	case write.resends(first):
-		return Done, nil
-	case first != nil:
-		return Duplicate, nil
-	}
-	if mayRun, err := ed.p.mayRun(w.v, groups, event); !mayRun {
-		return Already, err
-	}
-	outcome, err := ed.signals().add(r, signal)
-	if err := cmp.Or(err, ed.close()); outcome != Done || err != nil {
-		return outcome, err
-	}
-	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
-}
-
-// resends reports whether the write's request has stored a signal, which may be nil.
-func (w *RecordWrite) resends(signal *Entry) bool {
-	return signal != nil && signal.Sender == w.Sender && w.Sender != base.RequestID{}
-}
-
-func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, name string) error {
-	for _, g := range groups {
-		s := w.forGroup(p, g)
-		err := s.wake(pos, name)
-		if err == nil && s.g != g {
-			err = w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// wake ends a job's wait for a signal that has arrived, and its suspension.
-func (s *groupWriter) wake(pos base.Position, name string) error {
-	r, err := s.records().get(pos)
-	if r == nil || r.outcome != 0 {
-		return err
-	}
-	if r.wakesOnChange {
-		return s.endSuspension(r)
-	}
-	wait, err := s.records().entry(r, name)
-	if wait == nil || wait.State != EntryWaiting {
-		return err
-	}
-	if _, err := s.checkWait(r, wait); err != nil {
-		return err
-	}
-	return s.endSuspension(r)
 }
 
 // endSuspension makes a job ready if its last suspension still delays it.

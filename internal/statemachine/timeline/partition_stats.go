@@ -1,10 +1,8 @@
 package timeline
 
 import (
-	"bytes"
-	"math"
-
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -58,125 +56,48 @@ func ReadNextSeqs(r storage.Reader, t base.TopicID, from, to base.Partition) (ne
 	return next, nil
 }
 
-// firstUnder finds the first key that starts with the given prefix, and returns the rest of that
-// key. It returns nil if there is no such key.
-func firstUnder(r storage.Reader, prefix []byte) (suffix []byte, err error) {
-	prefix = bytes.Clone(prefix)
-	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
+// LiveBytes returns the total encoded size of the events in the partitions of span. It reads only
+// the meta record of each partition.
+func LiveBytes(r storage.Reader, span base.Span) (n uint64, err error) {
+	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
 	defer closeInto(&err, it)
-	if !it.First() {
-		return nil, it.Error()
-	}
-	return bytes.Clone(it.Key()[len(prefix):]), nil
-}
-
-// ReadGroup returns the record of consumer group g in partition p. The second result is false if
-// the group does not exist there or was deleted.
-func ReadGroup(r storage.Reader, p base.PartitionID, g base.GroupID) (rec Group, ok bool, err error) {
-	rec, ok, err = newPartition(p).readGroup(r, g)
-	return rec, ok && !rec.Deleted(), err
-}
-
-func (p *partition) readGroup(r storage.Reader, g base.GroupID) (Group, bool, error) {
-	value, ok, err := r.Get(p.groupKey(g))
-	if !ok || err != nil {
-		return Group{}, false, err
-	}
-	rec, err := decodeGroup(p.id, g, value)
-	return rec, err == nil, err
-}
-
-// ScanDue calls fn, in order, for a partition's due events, starting after the given position.
-// clockMS is the range clock. The scan stops when:
-//   - fn returns false;
-//   - the number of events reaches limit; or
-//   - the next event would bring the total Event.Weight above maxBytes. The first event is exempt
-//     from this rule.
-//
-// A limit or maxBytes of 0 means no limit. The result reports whether more due events remain. fn
-// may retain the event, whose byte slices share one buffer.
-func ScanDue(
-	r storage.Reader, p base.PartitionID, after base.Position, clockMS int64,
-	limit, maxBytes int, fn func(Event) bool,
-) (more bool, err error) {
-	w, err := newPartition(p).events(r, after, endOf(clockMS))
-	if err != nil {
-		return false, err
-	}
-	defer closeInto(&err, w)
-	n, size := 0, 0
-	for ; w.ok; w.next() {
-		if limit > 0 && n == limit {
-			return true, nil
-		}
-		value, err := w.value()
+	for ok := it.First(); ok; ok = it.Next() {
+		value, err := it.Value()
 		if err != nil {
-			return false, err
+			return 0, err
 		}
-		e, err := decodeEvent(w.at, bytes.Clone(value))
+		meta, err := decodeMeta(base.PartitionID{}, value)
 		if err != nil {
-			return false, err
+			return 0, err
 		}
-		if size += e.Weight(); maxBytes > 0 && size > maxBytes && n > 0 {
-			return true, nil
-		}
-		n++
-		if !fn(e) {
-			w.next()
-			return w.ok, nil
-		}
+		n += meta.Bytes
 	}
-	return false, nil
+	return n, it.Error()
 }
 
-// ReadEvent returns the event at a position, pending or due; ok is false if none is
-// there.
-func ReadEvent(r storage.Reader, p base.PartitionID, pos base.Position) (e Event, ok bool, err error) {
-	value, ok, err := r.Get(newPartition(p).eventKey(pos))
-	if !ok || err != nil {
-		return Event{}, false, err
-	}
-	e, err = decodeEvent(pos, value)
-	return e, err == nil, err
-}
-
-// NextDue returns the time at which the partition's next pending event falls due, in ms since 1970.
-// The second result is false if no event is pending.
-func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
-	w, err := newPartition(p).events(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
-	if err != nil {
-		return 0, false, err
-	}
-	defer closeInto(&err, w)
-	return w.at.DueMS, w.ok, nil
-}
-
-// AckedAbove passes fn the positions in (from, to] that the group has acked out of order. An ack is
-// out of order if its event lies beyond the group's cursor. The positions come in ascending order,
-// and the scan stops when fn returns false.
-func AckedAbove(
-	r storage.Reader, p base.PartitionID, g base.GroupID, from, to base.Position,
-	fn func(base.Position) bool,
-) (err error) {
-	w, err := newPartition(p).acked(r, g, from, to)
+// partitions calls fn for each partition in span that has a metadata record. It stops at the first
+// error.
+func partitions(r storage.Reader, span base.Span, fn func(base.PartitionID) error) (err error) {
+	it, err := r.NewIter(keys.FamilySpan(keys.FamilyPartition, span))
 	if err != nil {
 		return err
 	}
-	defer closeInto(&err, w)
-	for ; w.ok; w.next() {
-		if !fn(w.at) {
-			return nil
+	defer closeInto(&err, it)
+	for ok := it.First(); ok; ok = it.Next() {
+		_, logical, _, err := keys.Decode(it.Key())
+		if err != nil {
+			return err
+		}
+		id, err := keys.DecodePartition(logical)
+		if err != nil {
+			return err
+		}
+		if err := fn(id); err != nil {
+			return err
 		}
 	}
-	return nil
-}
-
-// closeInto closes c, and stores the error of Close in *err unless *err is already set.
-func closeInto(err *error, c interface{ Close() error }) {
-	if e := c.Close(); *err == nil {
-		*err = e
-	}
+	return it.Error()
 }

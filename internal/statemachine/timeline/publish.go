@@ -6,6 +6,71 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
+// Publish is the command that adds events to topic partitions. All of those partitions must be in
+// the same range.
+type Publish struct {
+	Batches []Batch
+	// Old makes the command keep its legacy behaviour. It is set if the range's feature level is
+	// below timeline.Level. The field is not encoded in the command.
+	Old bool
+	// Marked is set if transactions might hold locks in the range. The command must then check for
+	// locks. The field is not encoded in the command.
+	Marked bool
+	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
+	KeepJobs bool
+	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
+	Workflows bool
+}
+
+// Batch holds the events that one publish command adds to one partition.
+type Batch struct {
+	Partition base.PartitionID
+	Events    []NewEvent
+	// Parts records which request each event came from. It divides the slice Events into
+	// consecutive groups, one per Part. Parts is nil if the events belong to no request.
+	Parts []Part
+}
+
+// Part is a sequence of consecutive events in a Batch that come from the same request.
+// Deduplication works on whole parts. Every attempt of a request is divided into the same parts, so
+// each part is applied only once (K10).
+type Part struct {
+	Request base.RequestID // zero if the part is never retried
+	First   uint32         // index that this part's first event has in the original request
+	Events  uint32         // number of events in this part of the batch
+	Atomic  bool           // publish all of the events or none
+	// New is set if no earlier attempt of the request can have been applied. The state machine then
+	// skips the deduplication lookup. The field is not encoded in the command.
+	New bool
+}
+
+// Published is the result of publishing one NewEvent. A Publish command returns its results in the
+// same order as its events, batch by batch.
+type Published struct {
+	Outcome PublishOutcome
+	// Position is the event's position, or zero if the event was rejected. For a duplicate, it is
+	// the position of the earlier event with the same message ID.
+	Position base.Position
+	Handle   base.Position // the event's original position, which still identifies it after a reschedule
+	// LastSeq is set for OutcomeConflict. It is the sequence number of the ordering key's last
+	// event, or -1 if the key has no event.
+	LastSeq   int64
+	Rejection *fault.Error // the reason for OutcomeConflict or OutcomeRejected
+}
+
+// PublishOutcome is the outcome of publishing a NewEvent. The values are stored on disk; never
+// renumber them.
+type PublishOutcome uint8
+
+// These are the possible outcomes of publishing an event.
+const (
+	OutcomePublished PublishOutcome = 1 // the event was added
+	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
+	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
+	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event is not the one that NewEvent.LastSeq expects
+	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
+)
+
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
 // event is rejected without affecting the others. The exception is an atomic request, whose events
 // are all rejected together. Any returned error is fatal.
@@ -84,32 +149,6 @@ func (a *publisher) batch(b *Batch) error {
 		a.freed = nil
 	}
 	return a.close()
-}
-
-// publishOnce publishes one Part: the events that one request adds to a batch. It stores the
-// results under the request ID. On a retry of the request, it reports the stored results and
-// publishes nothing.
-func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
-	if part.Request == (base.RequestID{}) {
-		_, err := a.unlessLocked(part.Atomic, events)
-		return err
-	}
-	if !part.New {
-		value, ok, err := a.v.Get(a.p.requestKey(part))
-		if err != nil {
-			return err
-		}
-		if ok {
-			a.results, err = decodePublishResults(a.p.id, a.results, len(events), value)
-			return err
-		}
-	}
-	first := len(a.results)
-	if done, err := a.unlessLocked(part.Atomic, events); !done || err != nil {
-		return err // store no deduplication record, so that a retry can still publish the events
-	}
-	a.value = appendPublishResults(a.value[:0], a.results[first:])
-	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
 // unlessLocked publishes one Part: the events that one request adds to a batch. It first checks

@@ -1,9 +1,6 @@
 package timeline
 
-import (
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
-)
+import "github.com/almanacdb/almanac/internal/core/fault"
 
 // These are the limits on a published event. They restrict the length of storage keys, and the
 // memory that a reader allocates for one event. The payload is limited only by the maximum size of
@@ -13,10 +10,6 @@ const (
 	MaxOrderingKey = 1024 // bytes
 	MaxHeaders     = 1024 // headers per event
 )
-
-// MaxDueMS is the maximum due time, in Unix milliseconds. A range's replicated clock cannot advance
-// beyond it.
-var MaxDueMS = base.MaxTimestamp.Millis()
 
 // check validates an event against the topic's policy, without reading the partition. It returns
 // nil for a valid event, and otherwise the reason for rejecting it.
@@ -96,18 +89,4 @@ func conflict(expected, last int64) Published {
 		LastSeq:   last,
 		Rejection: f.WithRemedy("read the latest events of the ordering key, then retry with an updated expect_last"),
 	}
-}
-
-// dueMS returns the due time of a new event. It raises a requested time in the past to clockMS, the
-// range's replicated current time, because events must never be inserted in the past (E3). The
-// result is at least 1. Due time 0 is reserved for the zero position, which sorts before every
-// event.
-func dueMS(clockMS int64, e *NewEvent) int64 {
-	switch {
-	case e.DueMS != 0:
-		return max(e.DueMS, clockMS, 1)
-	case e.DelayMS > 0:
-		return max(clockMS+e.DelayMS, 1)
-	}
-	return max(clockMS, 1)
 }

@@ -3,9 +3,7 @@ package timeline
 import (
 	"math"
 
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // quota is a partition's share of its topic's quota.
@@ -84,77 +82,4 @@ func (a *publisher) overQuota(growth int64) *fault.Error {
 			"quota is %d",
 		a.p.id.Partition, a.meta.Bytes+q.dead, q.share).
 		WithRemedy("raise quota_bytes, set a retention, purge dead letters, or cancel events")
-}
-
-// Forecast is a dry run of a publish, which the leader makes before it proposes the command. The
-// dry run finds duplicates and invalid events, so that the leader does not count them against the
-// topic's rate limit. A Forecast does not see commands that have not been applied yet.
-type Forecast struct{ a publisher }
-
-// readOnly is a storage view for dry runs. It discards all writes.
-type readOnly struct{ storage.Reader }
-
-func (readOnly) Set(_, _ []byte) error { return nil }
-
-func (readOnly) Delete([]byte) error { return nil }
-
-func (readOnly) DeleteRange(_, _ []byte) error { return nil }
-
-// NewForecast prepares a dry run that publishes the batch b. `clock` is the range's replicated
-// current time.
-func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, b *Batch) (*Forecast, error) {
-	f := &Forecast{publisher{editor: editor{v: readOnly{r}, policy: policy, clockMS: clock.Millis()}}}
-	err := f.a.open(b.Partition)
-	if err == nil {
-		err = f.a.findTaken(b.Events)
-	}
-	if err == nil {
-		err = f.a.openQuota()
-	}
-	return f, err
-}
-
-// Known reports whether `part` is a duplicate: an earlier attempt of the same request has already
-// been applied.
-func (f *Forecast) Known(part *Part) (ok bool, err error) {
-	if part.Request != (base.RequestID{}) {
-		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))
-	}
-	return ok, err
-}
-
-// Accepts predicts how many of the events the partition will accept, and their total size. The
-// caller must pass either a single event, or events that are published atomically.
-//
-// Accepts counts an event even if its expect_last condition is false now. The condition could refer
-// to an event that is still being published, and could be true by the time the command is applied.
-func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
-	for i := range events {
-		j, err := f.a.evaluate(&events[i], true)
-		if err != nil || j.result.Outcome == OutcomeRejected {
-			return 0, 0, err
-		}
-		if j.result.Outcome != OutcomeDuplicate {
-			n, bytes = n+1, bytes+events[i].Contents()
-		}
-	}
-	return n, bytes, nil
-}
-
-// Pass tells the forecast that the given events will be included in the command. The forecast then
-// treats later events with the same message IDs as duplicates.
-func (f *Forecast) Pass(events []NewEvent) {
-	for i := range events {
-		if e := &events[i]; e.MessageID != "" {
-			f.a.take(e.MessageID, max(dueMS(f.a.clockMS, e), f.a.clockMS+f.a.policy.Window()), located{})
-		}
-	}
-}
-
-// RateLimited returns the error for an event that exceeds its topic's rate limit.
-func RateLimited(retryAfterMS int64) *fault.Error {
-	f := fault.New(fault.RateLimited, "the topic's publish rate limit is exceeded").
-		WithRemedy("retry after %d ms, or raise rate_events or rate_bytes", retryAfterMS)
-	f.RetryAfterMS = retryAfterMS
-	return f
 }

@@ -2,8 +2,11 @@ package timeline
 
 import (
 	"bytes"
+	"encoding/binary"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -122,4 +125,48 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	}
 	a.take(ev.MessageID, max(due, a.clockMS+a.policy.Window()), located{ev.Position, ev.Handle})
 	return a.writeTaken()
+}
+
+// AppendMove appends the encoding of a reschedule operation (a Move). It omits m.Partition.
+func AppendMove(b []byte, m *Move) []byte {
+	b = binary.AppendVarint(binary.AppendVarint(AppendRef(b, &m.Event), m.DueMS), m.DelayMS)
+	return codec.AppendBytes(codec.AppendBool(b, m.Replace), m.Payload)
+}
+
+// ReadMove decodes a reschedule operation (a Move) that AppendMove encoded.
+func ReadMove(r *codec.Reader, m *Move) {
+	ReadRef(r, &m.Event)
+	m.DueMS, m.DelayMS, m.Replace, m.Payload = r.Varint(), r.Varint(), r.Bool(), r.Bytes()
+}
+
+// movedKey returns the key of a rescheduled event's index entry. The entry maps the event's
+// original sequence number to its current position.
+func (p *partition) movedKey(first uint64) []byte {
+	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyMoved), first)
+	return p.buf
+}
+
+// movedTo looks up a rescheduled event by its original sequence number, and returns its current
+// position. ok is false if no event with that sequence number has been rescheduled.
+func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
+	value, ok, err := r.Get(p.movedKey(first))
+	if !ok || err != nil {
+		return pos, false, err
+	}
+	pos, err = decodeMoved(p.id, value)
+	return pos, err == nil, err
+}
+
+func appendMoved(b []byte, to base.Position) []byte {
+	return codec.AppendPosition(append(b, movedFormat), to)
+}
+
+func decodeMoved(p base.PartitionID, value []byte) (base.Position, error) {
+	d := codec.NewReader(value)
+	d.Format(movedFormat, "the index entry of a moved event")
+	pos := readPosition(&d)
+	if err := d.End("the index entry of a moved event"); err != nil {
+		return base.Position{}, corruptRecord(err, "partition %v has a corrupt record", p)
+	}
+	return pos, nil
 }

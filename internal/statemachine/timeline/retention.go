@@ -145,13 +145,6 @@ func lowestCursor(groups []Group, clockMS int64) base.Position {
 	return lowest
 }
 
-func lesser(a, b base.Position) base.Position {
-	if a.Compare(b) < 0 {
-		return a
-	}
-	return b
-}
-
 // skipByCheckpoints finds how far retention can delete events without reading them. It uses count
 // checkpoints. Each checkpoint stores a position, and the count and size of all events up to that
 // position.
@@ -232,79 +225,6 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	return nil
 }
 
-// overtake moves a group's cursor forward to at least the position `to`. Hard retention needs this,
-// because it deletes events even if a group has not finished with them. The group loses those
-// events, except for events that were copied into its retry list.
-func (s *sweeper) overtake(g *Group, to base.Position) error {
-	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
-	if g.Retrying > 0 {
-		if err := t.dropRetries(s.meta.Floor, to); err != nil {
-			return err
-		}
-	}
-	if g.Cursor.Compare(to) < 0 {
-		if err := t.skip(to); err != nil {
-			return err
-		}
-		if err := t.walk(); err != nil {
-			return err
-		}
-	}
-	if t.g == *g {
-		return nil
-	}
-	s.result.Dropped += t.g.Dropped - g.Dropped
-	s.result.Overtaken = append(s.result.Overtaken, g.Group)
-	*g = t.g
-	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
-}
-
-// dropRetries deletes the group's retry entries with positions in (after, upTo], and counts their
-// events as dropped.
-func (s *settler) dropRetries(after, upTo base.Position) error {
-	w, err := newPositions(s.v, s.p.id, s.p.groupPrefix(keys.FamilyRetry, s.g.Group), after, upTo)
-	if err != nil {
-		return err
-	}
-	for ; w.ok; w.next() {
-		if err := s.removeRetry(w.at); err != nil {
-			_ = w.Close()
-			return err
-		}
-		s.g.Dropped++
-	}
-	return w.Close()
-}
-
-// skip moves the group's cursor to the position `to`, even past events that the group has not
-// finished with. It counts those events in Group.Dropped.
-func (s *settler) skip(to base.Position) (err error) {
-	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
-		return err
-	}
-	defer closeInto(&err, s.events)
-	if s.g.Acked > 0 {
-		if s.marks, err = s.p.acked(s.v, s.g.Group, s.g.Cursor, to); err != nil {
-			return err
-		}
-		defer closeInto(&err, s.marks)
-	}
-	for ; s.events.ok; s.events.next() {
-		settled, err := s.unmark(s.events.at)
-		if err == nil && !settled {
-			settled, err = s.events.withdrawn()
-		}
-		if err != nil {
-			return err
-		}
-		if !settled {
-			s.g.Dropped++
-		}
-	}
-	s.g.Cursor = to
-	return s.events.err
-}
-
 // unneeded returns the position up to which all consumer groups have finished with the partition's
 // events. Retention is allowed to delete those events.
 func (p *partition) unneeded(
@@ -330,12 +250,4 @@ func (p *partition) unneeded(
 		}
 	}
 	return last, nil
-}
-
-// before returns the immediate predecessor of pos.
-func before(pos base.Position) base.Position {
-	if pos.Seq == 0 {
-		return endOf(pos.DueMS - 1)
-	}
-	return base.Position{DueMS: pos.DueMS, Seq: pos.Seq - 1}
 }

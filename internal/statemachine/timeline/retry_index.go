@@ -46,53 +46,6 @@ func (p *partition) retryIndexKey(g base.GroupID, index byte, number uint64, pos
 	return p.buf
 }
 
-// hasRoom reports whether the group's retry list can take another entry.
-func (s *settler) hasRoom() bool {
-	return s.g.Retrying < s.g.Policy.RetryLimit || s.longLists && !s.g.Policy.LimitsRetries()
-}
-
-// putRetry writes an entry of the retry list. `listed` is true if the event already has one.
-func (s *settler) putRetry(e *Retry, listed bool) (err error) {
-	if !listed {
-		s.g.Retrying++
-	} else if err := s.unindex(e.Position); err != nil {
-		return err
-	}
-	if err := s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, e)); err != nil {
-		return err
-	}
-	s.g.KeptBytes += e.keptBytes()
-	if err := s.eachAlias(e, func(key []byte) error { return s.v.Set(key, make([]byte, 8)) }); err != nil {
-		return err
-	}
-	if s.g.Indexed {
-		return s.index(e)
-	}
-	if s.g.Indexed = s.longLists && int(s.g.Retrying) >= s.g.Policy.LongList(); !s.g.Indexed {
-		return nil
-	}
-	failed := ScanRetries(s.v, s.p.id, s.g.Group, func(e Retry) bool {
-		err = s.index(&e)
-		return err == nil
-	})
-	return cmp.Or(err, failed)
-}
-
-// removeRetry removes an event from the retry list.
-func (s *settler) removeRetry(pos base.Position) error {
-	if s.g.Retrying == 0 {
-		return fault.New(fault.Corrupt,
-			"the retry list of group %d in partition %v has more entries than the group's record counts",
-			s.g.Group, s.p.id)
-	}
-	if err := s.unindex(pos); err != nil {
-		return err
-	}
-	s.g.Retrying--
-	s.g.Indexed = s.g.Indexed && s.g.Retrying > 0
-	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
-}
-
 func (s *settler) index(e *Retry) error {
 	ms := uint64(e.NotBeforeMS)
 	err := s.v.Set(s.p.retryIndexKey(s.g.Group, byTime, ms, e.Position), binary.BigEndian.AppendUint64(nil, e.KeyHash))

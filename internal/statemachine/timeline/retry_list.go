@@ -1,12 +1,11 @@
 package timeline
 
 import (
-	"encoding/binary"
-	"hash/fnv"
+	"cmp"
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -36,22 +35,6 @@ type RetryDetails struct {
 	IDHash   uint64 // hash of the event's message ID; 0 if it has none
 }
 
-// WaitingLevel is the feature level from which a job keeps its ID, and does not stop retention,
-// however long it waits.
-const WaitingLevel = 6
-
-// add updates the details for one failure.
-func (d *RetryDetails) add(kind FailureKind, clockMS int64) {
-	d.Snoozed = kind == FailureSnooze
-	switch kind {
-	case FailureOverdue:
-		d.Overdue++
-		d.FailedMS = clockMS
-	case FailureNack, FailureGiveUp, FailureLost:
-		d.FailedMS = clockMS
-	}
-}
-
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
 func RetriedEvent(
 	r storage.Reader, id base.PartitionID, g base.GroupID, pos base.Position,
@@ -67,123 +50,6 @@ func RetriedEvent(
 	return e, err == nil, err
 }
 
-// fail records the failed delivery at the front of s.pending. If the event has used up its
-// attempts, fail moves it to the dead-letter queue.
-//
-// `entry` is the event's retry entry. `listed` is true if the entry is already in the retry list,
-// and false if it is new.
-func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
-	f := s.pending[0].failure
-	if f.Kind == FailureOutdated {
-		return Expired, nil
-	}
-	if f.Attempt == 0 && (f.Kind == FailureUntaken || f.Kind == FailureSnooze) {
-		return Full, nil // no delivery has this number, and the entry could not be decoded
-	}
-	if f.Kind != FailureAside {
-		if replaced, err := s.replaced(f); replaced || err != nil {
-			return Expired, err
-		}
-	}
-	value, ok, err := s.failedEvent(entry.Position, listed)
-	if err != nil {
-		return 0, err
-	}
-	if !ok {
-		if value = []byte(entry.Event); len(value) == 0 {
-			return NotFound, s.removeObsolete(entry.Position, listed)
-		}
-	}
-	e, err := decodeEvent(entry.Position, value)
-	if err != nil {
-		return 0, err
-	}
-	if e.Flags.Withdrawn() {
-		return Already, s.removeObsolete(entry.Position, listed)
-	}
-	entry.KeyHash = KeyHash(e.OrderingKey)
-	if s.details {
-		entry.IDHash = KeyHash([]byte(e.MessageID))
-		entry.RetryDetails.add(f.Kind, s.clockMS)
-	}
-	reason := entry.add(&s.g.Policy, f, s.clockMS)
-	switch {
-	case reason != 0:
-		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil {
-			return Full, err
-		}
-		return Dead, nil
-	// A refused snooze or release would become a missed deadline, and count against the event. The
-	// list can exceed its limit only by the deliveries in flight, because the dispatcher stops
-	// there.
-	case !listed && !s.hasRoom() && f.Kind != FailureSnooze && (f.Kind != FailureUntaken || !s.longLists):
-		return Full, nil
-	}
-	return Retrying, s.putRetry(&entry, listed)
-}
-
-// failedEvent reads an event from the timeline. One that is not listed is above the cursor, so the
-// walk has already moved s.events to it.
-func (s *settler) failedEvent(pos base.Position, listed bool) (value []byte, ok bool, err error) {
-	if listed {
-		return s.v.Get(s.p.eventKey(pos))
-	}
-	value, err = s.events.value()
-	return value, err == nil, err
-}
-
-// removeObsolete removes the entry, if any, of an event that cannot be delivered any more. An event
-// can be set aside before its guard turns out to be false.
-func (s *settler) removeObsolete(pos base.Position, listed bool) error {
-	if !listed || !s.longLists {
-		return nil
-	}
-	return s.removeRetry(pos)
-}
-
-// add updates the entry for one failure. It returns the reason to dead-letter the event, or 0 if
-// the event should be retried.
-func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
-	if f.Kind == FailureAside { // not a real failure: the delivery is still in progress, so do not count it
-		e.Deliveries = max(f.Attempt, 1) - 1
-		return 0
-	}
-	e.Deliveries, e.NotBeforeMS = f.Attempt, clockMS
-	if f.Kind == FailureUntaken {
-		e.Untaken++
-		return 0
-	}
-	if f.Error != "" {
-		e.Error = f.Error[:min(len(f.Error), MaxFailureError)]
-	}
-	if f.Kind == FailureSnooze {
-		e.Untaken++
-		e.NotBeforeMS += min(max(f.DelayMS, 0), math.MaxInt64-clockMS)
-		return 0
-	}
-	if f.Kind != FailureLost {
-		e.Failures++
-		pause := p.backoff(e.Position, e.Failures)
-		if f.DelayMS > 0 {
-			pause = f.DelayMS
-		}
-		e.NotBeforeMS += min(pause, math.MaxInt64-clockMS)
-	}
-	switch {
-	case f.Kind == FailureGiveUp:
-		return DeadByRequest
-	case e.Failures >= p.MaxAttempts:
-		return DeadAttempts
-	case e.Taken() >= p.MaxDeliveries:
-		return DeadDeliveries
-	}
-	return 0
-}
-
-// Taken returns the number of deliveries that Policy.MaxDeliveries limits. It excludes those that
-// were snoozed, or got no further than a client's prefetch buffer.
-func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
-
 // isSnoozed reports whether the entry waits for the end of a snooze. One from before WaitingLevel
 // does not say what happened last. In doubt it counts as snoozed, so that retrying the jobs in
 // backoff does not wake it.
@@ -195,16 +61,6 @@ func (e *Retry) keptBytes() uint64 {
 		return 0
 	}
 	return uint64(len(e.Event))
-}
-
-// KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.
-func KeyHash(key []byte) uint64 {
-	if len(key) == 0 {
-		return 0
-	}
-	h := fnv.New64a()
-	_, _ = h.Write(key)
-	return max(1, h.Sum64())
 }
 
 func (p *partition) readRetry(r storage.Reader, g base.GroupID, pos base.Position) (Retry, bool, error) {
@@ -249,79 +105,49 @@ func ScanRetriesAfter(
 	return nil
 }
 
-// appendRetry appends the encoding of the retry entry e to b. It uses the oldest format that can
-// store the entry. Older nodes never see a later one, because its field stays 0 until the range's
-// feature level supports it.
-func appendRetry(b []byte, e *Retry) []byte {
-	format := byte(retryFormat)
-	switch {
-	case e.RetryDetails != RetryDetails{}:
-		format = retryFormatDetails
-	case e.Round > 0:
-		format = retryFormatRound
-	case e.Untaken > 0:
-		format = retryFormatUntaken
-	}
-	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS),
-		e.KeyHash)
-	b = codec.AppendBool(codec.AppendBytes(codec.AppendBytes(b, e.Error), e.Event), e.Replayed)
-	if format >= retryFormatUntaken {
-		b = binary.AppendUvarint(b, uint64(e.Untaken))
-	}
-	if format >= retryFormatRound {
-		b = binary.AppendUvarint(b, uint64(e.Round))
-	}
-	if format == retryFormatDetails {
-		b = codec.AppendNumbers(b, uint64(e.FailedMS), uint64(e.Overdue), e.IDHash)
-		b = codec.AppendBool(b, e.Snoozed)
-		b = codec.AppendBool(b, e.Kept)
-	}
-	return b
+// hasRoom reports whether the group's retry list can take another entry.
+func (s *settler) hasRoom() bool {
+	return s.g.Retrying < s.g.Policy.RetryLimit || s.longLists && !s.g.Policy.LimitsRetries()
 }
 
-func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, error) {
-	r := codec.NewReader(value)
-	format := byte(retryFormat)
-	if len(value) > 0 && value[0] >= retryFormatUntaken && value[0] <= retryFormatDetails {
-		format = r.Byte()
-	} else {
-		r.Format(retryFormat, "a retry entry")
+// putRetry writes an entry of the retry list. `listed` is true if the event already has one.
+func (s *settler) putRetry(e *Retry, listed bool) (err error) {
+	if !listed {
+		s.g.Retrying++
+	} else if err := s.unindex(e.Position); err != nil {
+		return err
 	}
-	e := Retry{
-		Position:    pos,
-		Deliveries:  r.Uint32(),
-		Failures:    r.Uint32(),
-		NotBeforeMS: int64(r.Uvarint()),
-		KeyHash:     r.Uvarint(),
-		Error:       r.Text(),
-		Event:       r.Text(),
-		Replayed:    r.Bool(),
+	if err := s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, e)); err != nil {
+		return err
 	}
-	if format >= retryFormatUntaken {
-		if e.Untaken = r.Uint32(); e.Untaken == 0 && format == retryFormatUntaken || e.Untaken > e.Deliveries {
-			r.Fail("the retry entry counts %d deliveries that no application received, but that count must be "+
-				"between 1 and the total number of deliveries (%d)", e.Untaken, e.Deliveries)
-		}
+	s.g.KeptBytes += e.keptBytes()
+	if err := s.eachAlias(e, func(key []byte) error { return s.v.Set(key, make([]byte, 8)) }); err != nil {
+		return err
 	}
-	if format >= retryFormatRound {
-		round := r.Uint32()
-		if e.Round = uint16(round); (round == 0 && format == retryFormatRound) || round >= AnyRound {
-			r.Fail("the round %d is out of range", round)
-		}
+	if s.g.Indexed {
+		return s.index(e)
 	}
-	if format == retryFormatDetails {
-		e.RetryDetails = RetryDetails{
-			FailedMS: int64(r.Uvarint()), Overdue: r.Uint32(), IDHash: r.Uvarint(), Snoozed: r.Bool(), Kept: r.Bool(),
-		}
-		if e.RetryDetails == (RetryDetails{}) || e.Overdue > e.Failures {
-			r.Fail("the details %+v are not valid for %d failures", e.RetryDetails, e.Failures)
-		}
+	if s.g.Indexed = s.longLists && int(s.g.Retrying) >= s.g.Policy.LongList(); !s.g.Indexed {
+		return nil
 	}
-	if e.NotBeforeMS < 0 {
-		r.Fail("the retry time %d ms is negative", e.NotBeforeMS)
+	failed := ScanRetries(s.v, s.p.id, s.g.Group, func(e Retry) bool {
+		err = s.index(&e)
+		return err == nil
+	})
+	return cmp.Or(err, failed)
+}
+
+// removeRetry removes an event from the retry list.
+func (s *settler) removeRetry(pos base.Position) error {
+	if s.g.Retrying == 0 {
+		return fault.New(fault.Corrupt,
+			"the retry list of group %d in partition %v has more entries than the group's record counts",
+			s.g.Group, s.p.id)
 	}
-	if err := r.End("a retry entry"); err != nil {
-		return Retry{}, corruptRecord(err, "cannot decode the retry entry of the event at %v in partition %v", pos, p)
+	if err := s.unindex(pos); err != nil {
+		return err
 	}
-	return e, nil
+	s.g.Retrying--
+	s.g.Indexed = s.g.Indexed && s.g.Retrying > 0
+	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
 }

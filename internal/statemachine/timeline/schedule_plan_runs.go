@@ -151,42 +151,6 @@ func (a *planner) publish(s *Schedule, runMS int64) (base.Position, error) {
 	return ev.Handle, nil
 }
 
-// publishUnlessOverlapping publishes or skips a run of a schedule with NoOverlap, and updates s.
-func (a *planner) publishUnlessOverlapping(s *Schedule, runMS int64) error {
-	overlaps, err := a.unfinished(s.LastRun)
-	if err != nil {
-		return err
-	}
-	if overlaps {
-		s.Skipped++
-		a.result.Overlapping++
-		return nil
-	}
-	s.LastRun, err = a.publish(s, runMS)
-	if runMS == s.PlannedMS {
-		s.Pending = s.LastRun
-	}
-	return err
-}
-
-// unfinished reports whether some group has yet to finish a run. A dead run counts as finished,
-// because one failure must not stop a schedule until an operator intervenes.
-func (a *planner) unfinished(handle base.Position) (bool, error) {
-	if handle == (base.Position{}) {
-		return false, nil
-	}
-	run, exists, err := Find(a.v, a.p.id, a.clockMS, &Ref{Position: handle})
-	if err != nil || !exists || run.Flags.Withdrawn() {
-		return false, err
-	}
-	if len(run.Groups) == 0 {
-		return true, nil // Otherwise the runs would pile up for the topic's first group.
-	}
-	return slices.ContainsFunc(run.Groups, func(g GroupState) bool {
-		return g.DeliveryState == Unsettled || g.DeliveryState == Retried
-	}), nil
-}
-
 // maxMoved is how many postponed runs a schedule remembers, and also how many spent ones.
 const maxMoved = 100
 

@@ -1,11 +1,9 @@
 package timeline
 
 import (
-	"bytes"
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -122,37 +120,6 @@ func (s *sweeper) partition(id base.PartitionID) error {
 	return s.close()
 }
 
-// expireDeadLetters deletes the dead letters of a group that are older than its DeadRetentionMS.
-func (s *sweeper) expireDeadLetters(g *Group) error {
-	if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
-		return nil
-	}
-	var old []uint64
-	size := uint64(0)
-	err := s.p.scanDeadLetters(s.v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
-		d, err := decodeDead(s.p.id, number, value)
-		if err != nil || d.DiedMS+g.Policy.DeadRetentionMS > s.clockMS || s.budgetSpent() {
-			return false, err
-		}
-		if err := s.p.indexCopy(s.v, g.Group, number, &d.Event, false); err != nil {
-			return false, err
-		}
-		s.charge(len(value))
-		old, size = append(old, number), size+uint64(len(value))
-		return true, nil
-	})
-	if err != nil || len(old) == 0 {
-		return err
-	}
-	lower := bytes.Clone(s.p.deadKey(g.Group, old[0]))
-	if err := s.v.DeleteRange(lower, s.p.deadKey(g.Group, old[len(old)-1]+1)); err != nil {
-		return err
-	}
-	g.Dead, g.DeadBytes = g.Dead-uint64(len(old)), g.DeadBytes-size
-	s.result.DeadLetters += uint64(len(old))
-	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
-}
-
 // skipWithdrawn advances a consumer group's cursor past cancelled events. This is needed if an
 // earlier command stopped moving the cursor early, for example because it had already skipped
 // maxSkipped events.
@@ -167,41 +134,4 @@ func (s *sweeper) skipWithdrawn(g *Group) error {
 	s.events -= maxSkipped
 	*g = moved
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
-}
-
-const (
-	minuteMS = 60_000
-	// keptMinutes is how long a request's deduplication record is kept. It is longer than the
-	// period in which a client is allowed to retry the request (K10).
-	keptMinutes = 6
-)
-
-// expireDedupRecords deletes the expired deduplication records of requests and of message IDs. It
-// runs at most once per minute, as measured by the range's replicated clock.
-func (e *editor) expireDedupRecords() error {
-	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
-	if minute <= last {
-		return nil
-	}
-	e.meta.Minute = minute
-	if old, err := e.p.oldRequests(e.v); err != nil {
-		return err
-	} else if old != 0 && old <= e.clockMS {
-		lower := bytes.Clone(e.p.minuteKey(0))
-		if err := e.v.DeleteRange(lower, e.p.minuteKey(minute-keptMinutes)); err != nil {
-			return err
-		}
-	}
-	return e.dropBuckets(int64(last)*minuteMS, int64(minute)*minuteMS)
-}
-
-// oldRequests returns when the partition's oldest deduplication records for requests will expire,
-// in Unix milliseconds. It returns 0 if there are no such records.
-func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
-	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
-	if suffix == nil || err != nil {
-		return 0, err
-	}
-	minute, _, err := keys.DecodeOrdered(suffix)
-	return int64(minute+keptMinutes+1) * minuteMS, err
 }

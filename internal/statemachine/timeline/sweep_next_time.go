@@ -76,27 +76,6 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 	return atMS, err
 }
 
-// deadLetters returns the next time at which a dead letter of any group expires.
-func (l *sweepProbe) deadLetters() (atMS int64, err error) {
-	for i := range l.groups {
-		g := &l.groups[i]
-		if g.Policy.DeadRetentionMS == 0 || g.Dead == 0 {
-			continue
-		}
-		err := l.p.scanDeadLetters(l.r, g.Group, 0, func(number uint64, value []byte) (bool, error) {
-			d, err := decodeDead(l.p.id, number, value)
-			if end := d.DiedMS + g.Policy.DeadRetentionMS; atMS == 0 || end < atMS {
-				atMS = end
-			}
-			return false, err
-		})
-		if err != nil {
-			return 0, err
-		}
-	}
-	return atMS, nil
-}
-
 // cancelled checks whether some consumer group's cursor is waiting at an event that will never be
 // delivered. Such an event was either cancelled, or skipped because its guard (delivery condition)
 // was false. A Sweep can move the cursor past that event immediately, so the result is then the

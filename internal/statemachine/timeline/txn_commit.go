@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -287,25 +286,4 @@ func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleB
 		}
 	}
 	return done, nil
-}
-
-// appendEnded encodes a transaction's deduplication record and appends it to b. The record holds
-// either the commit timestamp or the error that rejected one of the transaction's event operations.
-func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
-	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), cause)
-}
-
-// decodeEnded decodes a transaction's deduplication record, as written by appendEnded. The record
-// holds either the commit timestamp or the error that rejected the transaction.
-func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fault.Error, err error) {
-	r := codec.NewReader(value)
-	r.Format(endedFormat, "the record of a transaction's request")
-	at, cause = base.Timestamp(r.Uvarint()), r.Fault()
-	if (at == 0) != (cause != nil) {
-		r.Fail("exactly one of the commit timestamp (%d) and the rejection (%v) must be set", at, cause)
-	}
-	if err := r.End("the record of a transaction's request"); err != nil {
-		return 0, nil, corruptRecord(err, "partition %v has a corrupt record", p)
-	}
-	return at, cause, nil
 }

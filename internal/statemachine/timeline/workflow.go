@@ -12,9 +12,6 @@ import (
 // This file has the rules for the signals, suspensions and IDs of workflows. RECORDS.md explains
 // them.
 
-// WorkflowLevel is the feature level from which commands tell workflows from other jobs.
-const WorkflowLevel = 7
-
 const (
 	// HeaderSeed replaces an event's identity in the idempotency keys of its jobs.
 	HeaderSeed = "almanac-seed"
@@ -36,18 +33,6 @@ func headerValue(headers []Header, name string) []byte {
 // IsWorkflow reports whether an event with these headers starts a workflow.
 func IsWorkflow(headers []Header) bool {
 	return bytes.HasPrefix(headerValue(headers, headerTask), []byte(workflowPrefix))
-}
-
-// matches reports whether a filter's header selects h. A task's name also selects the workflow with
-// that name.
-func (want Header) matches(h Header) bool {
-	if h.Name != want.Name {
-		return false
-	}
-	if bytes.Equal(h.Value, want.Value) {
-		return true
-	}
-	return h.Name == headerTask && bytes.Equal(bytes.TrimPrefix(h.Value, []byte(workflowPrefix)), want.Value)
 }
 
 // signalSeparator ends the name in the key of a workflow's signal. No name contains it, because

@@ -1,8 +1,6 @@
 package timeline
 
-import (
-	"github.com/almanacdb/almanac/internal/core/base"
-)
+import "github.com/almanacdb/almanac/internal/core/base"
 
 // askToCancel flags a workflow in the groups that have started it and not ended it. It reports
 // whether there is such a group.

@@ -1,0 +1,210 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// DeadLetterOp is a command on one group's dead letters in one partition. It either redrives
+// (redelivers) them or purges them. It can also replay any of the partition's events to that group.
+type DeadLetterOp struct {
+	Partition base.PartitionID
+	Group     base.GroupID
+	Numbers   []uint64
+	// Redrive selects what happens to the dead letters in Numbers. If it is true, their events go
+	// into the group's retry list, with their failure counts reset. If it is false, the dead
+	// letters are purged.
+	Redrive bool
+	Replay  []base.Position // events to redeliver, even if the group has finished with them
+	// Retry, if set, is an event to deliver now, but only if it is in the retry list or in the
+	// dead-letter queue. The field requires the feature level command.JobsLevel.
+	Retry *base.Position
+
+	// These fields are not part of the encoded command.
+	KeepBackoff bool  // the range's feature level is too low for rounds, and for ending a backoff
+	LongLists   bool  // see Settle.LongLists
+	Details     bool  // see Settle.Details
+	ClockMS     int64 // the range's replicated current time
+}
+
+// Len returns the number of outcomes that the command produces: one for each element of l.Numbers,
+// followed by one for each element of l.Replay, and one for l.Retry.
+func (l *DeadLetterOp) Len() int {
+	n := len(l.Numbers) + len(l.Replay)
+	if l.Retry != nil {
+		n++
+	}
+	return n
+}
+
+// ApplyDeadLetterOp applies the command l, and returns an outcome for each dead letter or event
+// that l names:
+//   - Retrying if the group will receive the event again;
+//   - Done if the dead letter was purged, or the event was cancelled or skipped;
+//   - NotFound if there is no such dead letter or event;
+//   - Full if the retry list is at capacity.
+//
+// The second result lists the positions of the events whose outcome is Retrying. It is nil if the
+// command changed nothing. Every error is fatal.
+func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
+	out = make([]Outcome, l.Len())
+	p := newPartition(l.Partition)
+	g, ok, err := p.readGroup(v, l.Group)
+	if err != nil {
+		return nil, nil, fatal(err)
+	}
+	s := redriver{settler: settler{v: v, p: p, g: g, clockMS: l.ClockMS}, keepBackoff: l.KeepBackoff}
+	s.longLists = l.LongLists
+	s.details = l.Details
+	for i := range out {
+		out[i] = NotFound
+		if !ok || g.Deleted() {
+			continue
+		}
+		var pos base.Position
+		switch {
+		case i < len(l.Numbers):
+			out[i], pos, err = s.redriveOrPurge(l.Numbers[i], l.Redrive)
+		case i < len(l.Numbers)+len(l.Replay):
+			pos = l.Replay[i-len(l.Numbers)]
+			out[i], err = s.replay(pos)
+		default:
+			out[i], pos, err = s.retry(*l.Retry)
+		}
+		if err != nil {
+			return nil, nil, fatal(err)
+		}
+		if out[i] == Retrying {
+			retrying = append(retrying, pos)
+		}
+	}
+	if s.g == g && !s.endedBackoff {
+		return out, nil, nil
+	}
+	return out, retrying, fatal(v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
+}
+
+// redriver applies a DeadLetterOp.
+type redriver struct {
+	settler
+	keepBackoff  bool // see DeadLetterOp.KeepBackoff
+	endedBackoff bool // the command has changed an entry of the retry list
+}
+
+// retry ends the backoff of the event at pos, or else redrives its dead letter. It also returns the
+// event's current position.
+func (s *redriver) retry(pos base.Position) (Outcome, base.Position, error) {
+	e, listed, err := s.p.readRetry(s.v, s.g.Group, pos)
+	if err != nil {
+		return 0, pos, err
+	}
+	if listed && e.Deliveries == 0 && !e.Replayed { // it was only set aside
+		return NotFound, pos, nil
+	}
+	if listed {
+		return Retrying, pos, s.endBackoff(&e)
+	}
+	var number *uint64
+	err = s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error { number = new(d.Number); return nil })
+	if number == nil || err != nil {
+		return NotFound, pos, err
+	}
+	return s.redriveOrPurge(*number, true)
+}
+
+// endBackoff makes an entry of the retry list ready for delivery. The entry keeps its counts, so
+// that its next delivery gets a new attempt number.
+func (s *redriver) endBackoff(e *Retry) error {
+	if s.keepBackoff || e.NotBeforeMS <= s.clockMS {
+		return nil
+	}
+	e.NotBeforeMS, s.endedBackoff = s.clockMS, true
+	return s.putRetry(e, true)
+}
+
+// redriveOrPurge redrives or purges one dead letter. It also returns the position of the event.
+func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
+	value, ok, err := s.v.Get(s.p.deadKey(s.g.Group, number))
+	if !ok || err != nil {
+		return NotFound, base.Position{}, err
+	}
+	d, err := decodeDead(s.p.id, number, value)
+	if err != nil {
+		return 0, base.Position{}, err
+	}
+	outcome := Done
+	if redrive {
+		if outcome, err = s.redrive(&d.Event); outcome == Full || err != nil {
+			return outcome, base.Position{}, err
+		}
+	}
+	s.g.Dead--
+	s.g.DeadBytes -= uint64(len(value))
+	if err := s.p.indexCopy(s.v, s.g.Group, number, &d.Event, false); err != nil {
+		return 0, base.Position{}, err
+	}
+	if err := s.v.Delete(s.p.deadKey(s.g.Group, number)); err != nil {
+		return 0, base.Position{}, err
+	}
+	return outcome, d.Event.Position, s.endPurgedRecord(d.Event.Position)
+}
+
+// replay puts the event at pos into the group's retry list, even if the group has already acked or
+// dead-lettered it.
+func (s *redriver) replay(pos base.Position) (Outcome, error) {
+	e, ok, err := ReadEvent(s.v, s.p.id, pos)
+	if !ok || err != nil {
+		return NotFound, err
+	}
+	return s.redrive(&e)
+}
+
+// redrive puts an event into the group's retry list, so that the event is delivered again. It adds
+// no entry if the group will receive the event anyway, for example because the group's cursor was
+// reset. If the event is already in the list, redrive ends its backoff. If the event was cancelled,
+// redrive does nothing and returns Done.
+func (s *redriver) redrive(e *Event) (Outcome, error) {
+	if e.Flags.Withdrawn() {
+		return Done, nil
+	}
+	value, here, err := s.v.Get(s.p.eventKey(e.Position))
+	if err != nil {
+		return 0, err
+	}
+	if here {
+		if flags, err := eventFlags(e.Position, value); flags.Withdrawn() || err != nil {
+			return Done, err
+		}
+	}
+	comes := e.Position.Compare(s.g.Cursor) > 0
+	if comes {
+		_, marked, err := s.v.Get(s.p.ackedKey(s.g.Group, e.Position))
+		if err != nil {
+			return 0, err
+		}
+		comes = !marked
+	}
+	known, listed, err := s.p.readRetry(s.v, s.g.Group, e.Position)
+	switch {
+	case err != nil:
+		return 0, err
+	case listed:
+		return Retrying, s.endBackoff(&known)
+	case comes:
+		return Retrying, nil
+	case !s.hasRoom():
+		return Full, nil
+	}
+	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
+	if !s.keepBackoff {
+		entry.Round = newRound(s.clockMS)
+	}
+	if s.details {
+		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.Kept = !here
+	}
+	if !here {
+		entry.Event = string(appendEvent(nil, e))
+	}
+	return Retrying, s.putRetry(&entry, false)
+}

@@ -1,0 +1,115 @@
+package timeline
+
+import (
+	"encoding/binary"
+	"math"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+)
+
+// appendGroup appends the record of a consumer group. It omits the group ID, which is part of the
+// key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
+func appendGroup(b []byte, g *Group) []byte {
+	flags := codec.Flag(indexedFlag, g.Indexed) | codec.Flag(keptFlag, g.KeptBytes > 0) |
+		codec.Flag(recordsFlag, g.RecordBytes > 0)
+	b = append(b, groupFormat, byte(g.Start)|flags)
+	if g.Deleted() {
+		return b
+	}
+	b = codec.AppendPosition(binary.AppendUvarint(b, g.Generation), g.Cursor)
+	b = codec.AppendNumbers(b, uint64(g.Acked), uint64(g.Retrying), g.Dead, g.NextDead, g.DeadBytes, g.Dropped)
+	if g.KeptBytes > 0 {
+		b = binary.AppendUvarint(b, g.KeptBytes)
+	}
+	if g.RecordBytes > 0 {
+		b = binary.AppendUvarint(b, g.RecordBytes)
+	}
+	return AppendPolicy(b, &g.Policy)
+}
+
+// These flags share the byte of the start rule.
+const (
+	indexedFlag = 0x80 // stores Group.Indexed
+	keptFlag    = 0x40 // the record has Group.KeptBytes
+	recordsFlag = 0x20 // the record has Group.RecordBytes
+
+	sizeFlags = keptFlag | recordsFlag
+)
+
+func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
+	r := codec.NewReader(value)
+	r.Format(groupFormat, "a group's record")
+	start := r.Byte()
+	g := Group{Group: id, Start: StartRule(start &^ (indexedFlag | sizeFlags)), Indexed: start&indexedFlag != 0}
+	if !g.Deleted() {
+		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
+		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()
+		g.DeadBytes, g.Dropped = r.Uvarint(), r.Uvarint()
+		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
+		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
+		g.Policy = ReadPolicy(&r)
+	} else if start&sizeFlags != 0 {
+		r.Fail("a deleted group must not have sizes")
+	}
+	if err := r.End("a group's record"); err != nil {
+		return Group{}, corruptRecord(err, "cannot decode group %d in partition %v", id, p)
+	}
+	return g, nil
+}
+
+// AppendStart appends a group's start position. Stored records and network messages both use this
+// encoding.
+func AppendStart(b []byte, s *Start) []byte {
+	return codec.AppendPosition(append(b, byte(s.Rule)), s.Behind)
+}
+
+// ReadStart decodes a group's start position.
+func ReadStart(r *codec.Reader) Start { return Start{Rule: StartRule(r.Byte()), Behind: r.Position()} }
+
+// These are the flags of an encoded policy. Before feature level 5, this byte was a boolean.
+const (
+	policyPaused = 1 << iota
+	policyRetryLimitSet
+	policyLimitsFlow // the three flow limits follow the other fields
+)
+
+// AppendPolicy appends a policy. Stored records and network messages both use this encoding.
+func AppendPolicy(b []byte, p *Policy) []byte {
+	b = binary.AppendVarint(append(binary.AppendUvarint(b, p.Version), byte(p.Mode)), p.AckDeadlineMS)
+	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))
+	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
+	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
+		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
+	if b = binary.AppendVarint(b, p.DeadRetentionMS); !p.LimitsFlow() {
+		return b
+	}
+	return codec.AppendNumbers(b, uint64(p.KeyInFlight), uint64(p.MaxInFlight), math.Float64bits(p.RateEvents))
+}
+
+// ReadPolicy decodes a policy that AppendPolicy has encoded.
+func ReadPolicy(r *codec.Reader) Policy {
+	p := Policy{
+		Version:       r.Uvarint(),
+		Mode:          Mode(r.Byte()),
+		AckDeadlineMS: r.Varint(),
+		MaxAttempts:   r.Uint32(),
+		MaxDeliveries: r.Uint32(),
+		BackoffMS:     r.Varint(),
+		BackoffMaxMS:  r.Varint(),
+		Window:        r.Uint32(),
+		RetryLimit:    r.Uint32(),
+	}
+	flags := r.Byte()
+	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
+		r.Fail("a group's policy has the unknown flags %#x", flags)
+	}
+	p.Paused, p.RetryLimitSet, p.DeadRetentionMS = flags&policyPaused != 0, flags&policyRetryLimitSet != 0, r.Varint()
+	if flags&policyLimitsFlow != 0 {
+		p.KeyInFlight, p.MaxInFlight, p.RateEvents = r.Uint32(), r.Uint32(), math.Float64frombits(r.Uvarint())
+		if !p.LimitsFlow() || math.IsNaN(p.RateEvents) {
+			r.Fail("a group's policy has invalid flow limits")
+		}
+	}
+	return p
+}

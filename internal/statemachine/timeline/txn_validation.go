@@ -1,0 +1,207 @@
+package timeline
+
+import (
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Rejected validates the items, and returns a fault.ItemRefused error for the first one that cannot
+// be applied. It records that rejection under the request ID, so that retries of the request get
+// the same result.
+func (t *Preparation) Rejected(id base.RequestID) error {
+	named := id != (base.RequestID{})
+	return t.each(func(p *partition, items []Item, targets []target) error {
+		if err := rejectDuplicateTargets(items, targets); err != nil {
+			return err
+		}
+		f, err := t.validatePartition(p, items, targets)
+		if err != nil || f == nil {
+			return fatal(err)
+		}
+		if named {
+			if err := t.view.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
+				return fatal(err)
+			}
+		}
+		return f
+	})
+}
+
+// rejectDuplicateTargets returns an error if two items refer to the same event in different ways,
+// for example by message ID and by position.
+func rejectDuplicateTargets(items []Item, targets []target) error {
+	seen := make(map[base.Position]uint32)
+	for i := range items {
+		if at := targets[i].event; at != (base.Position{}) {
+			if before, twice := seen[at]; twice {
+				return fault.New(fault.Invalid, "items %d and %d of the transaction refer to the same event",
+					before, items[i].Index)
+			}
+			seen[at] = items[i].Index
+		}
+	}
+	return nil
+}
+
+// validatePartition validates a transaction's items in one partition, and returns the first
+// rejection or nil. It does so with a dry run: it applies each item as a standalone command would,
+// but discards the writes.
+func (t *Preparation) validatePartition(p *partition, items []Item, targets []target) (*fault.Error, error) {
+	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
+	a.keepJobs, a.workflows = t.keepJobs, t.Workflows
+	if err := a.open(p.id); err != nil {
+		return nil, err
+	}
+	if err := a.findTaken(published(items)); err != nil {
+		return nil, err
+	}
+	if err := a.openQuota(); err != nil {
+		return nil, err
+	}
+	for i := range items {
+		it := &items[i]
+		var f *fault.Error
+		var err error
+		switch {
+		case it.Publish != nil:
+			f, err = a.validatePublish(it, &targets[i])
+		case it.Record != nil:
+			f, err = t.validateRecordWrite(it)
+		case it.Decide != nil:
+			f, err = a.validateDecision(it)
+		case it.Ack == nil && !it.IfPending:
+			f, err = a.validateChange(it, t.CheckQuota)
+		}
+		if f != nil || err != nil {
+			return f, err
+		}
+	}
+	return t.validateAcks(a.v, p.id, items)
+}
+
+func published(items []Item) (events []NewEvent) {
+	for i := range items {
+		if items[i].Publish != nil {
+			events = append(events, *items[i].Publish)
+		}
+	}
+	return events
+}
+
+func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) {
+	j, err := a.evaluate(it.Publish, true)
+	switch {
+	case err != nil:
+		return nil, err
+	case j.result.Rejection != nil:
+		f := it.rejection(uint8(j.result.Outcome), j.result.Rejection, "cannot publish the event")
+		f.Item.LastSeq = j.result.LastSeq
+		return f, nil
+	case j.result.Outcome == 0:
+		a.reserve(it.Publish, &j)
+	}
+	to.duplicate = j.result.Outcome == OutcomeDuplicate
+	return nil, nil
+}
+
+func (a *publisher) validateChange(it *Item, checkQuota bool) (*fault.Error, error) {
+	ref, _ := it.ref()
+	ev, size, c, err := a.changeable(ref)
+	if err != nil {
+		return nil, err
+	}
+	if size > 0 && !ev.mutable(a.clockMS) {
+		c.Result = ResultDue
+	}
+	switch c.Result {
+	case ResultNotFound:
+		return it.rejection(uint8(c.Result), nil, "the event does not exist"), nil
+	case ResultAlreadyCancelled:
+		return it.rejection(uint8(c.Result), nil, "the event is already cancelled"), nil
+	case ResultDue:
+		return it.rejection(uint8(c.Result), nil,
+			"the event is already due, so a transaction cannot cancel or move it"), nil
+	}
+	if it.Move != nil {
+		moved := it.Move.apply(&ev)
+		f := a.check(&moved, false)
+		if f == nil && checkQuota {
+			f = a.admit(it.Move.growth(&ev))
+		}
+		if f != nil {
+			return it.rejection(0, f, "cannot move the event"), nil
+		}
+	}
+	return nil, nil
+}
+
+// validateAcks checks a transaction's acks in the same way as a Settle command, which records acks
+// outside transactions. It checks the acks of each group together, and returns the first rejection
+// or nil. The caller must pass a storage view that discards writes.
+func (t *Preparation) validateAcks(v storage.View, id base.PartitionID, items []Item) (*fault.Error, error) {
+	of := &Settle{ReportDead: t.ReportDead}
+	for _, batch := range acksOf(id, items) {
+		out := make([]Outcome, batch.Len())
+		if err := settleBatch(v, t.clock.Millis(), of, &batch.SettleBatch, out); err != nil {
+			return nil, err
+		}
+		for i, o := range out {
+			if text := ackRejections[o]; text != "" {
+				return batch.items[i].rejection(uint8(o), nil, text), nil
+			}
+		}
+	}
+	return nil, nil
+}
+
+var ackRejections = map[Outcome]string{
+	Already:  "the event was already acked, nacked or cancelled",
+	Dead:     "the event is in the group's dead-letter queue",
+	NotFound: "the event does not exist or is not due, or the group does not exist",
+	Full:     "the group's window of out-of-order acks is full",
+	Expired:  "the delivery has expired: the event was redelivered or the group was reset",
+}
+
+// ackBatch holds a transaction's acks for one consumer group in one partition. For each ack, it
+// also records the Item that contained it.
+type ackBatch struct {
+	SettleBatch
+	items []*Item
+}
+
+func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
+	for i := range items {
+		it := &items[i]
+		if it.Ack == nil {
+			continue
+		}
+		at := slices.IndexFunc(list, func(b *ackBatch) bool {
+			return b.Group == it.Ack.Group && b.Generation == it.Ack.Generation
+		})
+		if at < 0 {
+			at = len(list)
+			list = append(list, &ackBatch{
+				SettleBatch: SettleBatch{Partition: id, Group: it.Ack.Group, Generation: it.Ack.Generation},
+			})
+		}
+		b := list[at]
+		b.Acks, b.Attempts, b.items = append(b.Acks, it.Ack.Position), append(b.Attempts, it.Ack.Attempt),
+			append(b.items, it)
+	}
+	return list
+}
+
+// rejection builds the fault.ItemRefused error for the item. The argument `result` is the outcome
+// that the operation would have had outside a transaction. The argument `cause` is optional.
+func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.Error {
+	f := fault.New(fault.ItemRefused, "%s", text)
+	f.Item = &fault.Item{Index: it.Index, Result: result}
+	if cause != nil {
+		f.Text += ": " + cause.Text
+		f.Remedy, f.Item.Reason = cause.Remedy, cause.Kind
+	}
+	return f
+}
