@@ -19,7 +19,7 @@ func TestEventWithPreparedAckIsNotDelivered(t *testing.T) {
 			at := f.due(0, 3)
 			id, b := base.Attempt{Random: 7}, f.e.NewBatch(true)
 			item := timeline.Item{Partition: modelParts[0], Ack: &timeline.Ack{Group: 1, Position: at[1]}}
-			p, err := timeline.Prepare(b, base.TimestampAt(1000), &base.TopicPolicy{}, true, []timeline.Item{item})
+			p, err := timeline.Prepare(eventEnv(b, 1000), []timeline.Item{item})
 			must(t, err)
 			must(t, p.Rejected(base.RequestID{}))
 			_, err = p.Mark(base.Holder{Attempt: id})
@@ -33,7 +33,7 @@ func TestEventWithPreparedAckIsNotDelivered(t *testing.T) {
 			}
 			b = f.e.NewBatch(true)
 			end := timeline.Ending{
-				View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id, Committed: committed,
+				Env: eventEnv(b, 1000), Attempt: id, Committed: committed,
 			}
 			ended, _, err := end.In(base.PointSpan(keys.Partition(modelParts[0])))
 			must(t, err)
@@ -74,13 +74,13 @@ func (f *fixture) skip(pos base.Position) {
 	t := f.t
 	id, b := base.Attempt{Random: 7}, f.e.NewBatch(true)
 	skip := timeline.Item{Partition: modelParts[0], Decide: &timeline.Decision{Position: pos, Skip: true}}
-	p, err := timeline.Prepare(b, base.TimestampAt(1000), &base.TopicPolicy{}, true, []timeline.Item{skip})
+	p, err := timeline.Prepare(eventEnv(b, 1000), []timeline.Item{skip})
 	must(t, err)
 	must(t, p.Rejected(base.RequestID{}))
 	_, err = p.Mark(base.Holder{Attempt: id})
 	must(t, err)
 	end := timeline.Ending{
-		View: b, Clock: base.TimestampAt(1000), Policy: &base.TopicPolicy{}, Attempt: id,
+		Env: eventEnv(b, 1000), Attempt: id,
 		Committed: base.TimestampAt(2000),
 	}
 	_, _, err = end.In(base.PointSpan(keys.Partition(modelParts[0])))

@@ -488,9 +488,8 @@ func (m *model) Redrive(t *rapid.T) {
 	}
 	d := rapid.SampledFrom(dead).Draw(t, "letter")
 	b := m.e.NewBatch(true)
-	_, retrying, err := timeline.ApplyDeadLetterOp(b,
-		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true,
-			LongLists: true})
+	_, retrying, err := timeline.ApplyDeadLetterOp(eventEnv(b, 0),
+		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
 	must(t, err)
 	must(t, b.Commit(false))
 	for _, pos := range retrying {
@@ -855,9 +854,13 @@ func TestModel(t *testing.T) {
 
 // createGroup, publish and settle do directly what a range does when it applies a command.
 
+func eventEnv(b engine.Batch, clockMS int64) timeline.Env {
+	return timeline.NewEnv(b, base.TimestampAt(clockMS), &base.TopicPolicy{}, timeline.FlowLevel, false)
+}
+
 func createGroup(t fataler, e engine.Engine, g base.GroupID, p timeline.Policy, parts ...base.PartitionID) {
 	b := e.NewBatch(true)
-	err := timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{
+	err := timeline.ApplyCreateGroup(eventEnv(b, 0), &timeline.CreateGroup{
 		Group: g, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: p, Partitions: parts,
 	})
 	must(t, err)
@@ -866,7 +869,7 @@ func createGroup(t fataler, e engine.Engine, g base.GroupID, p timeline.Policy, 
 
 func publish(t fataler, e engine.Engine, clockMS int64, batches ...timeline.Batch) []timeline.Published {
 	b := e.NewBatch(true)
-	done, err := timeline.ApplyPublish(b, base.TimestampAt(clockMS), 1, &base.TopicPolicy{},
+	done, err := timeline.ApplyPublish(eventEnv(b, clockMS), 1,
 		&timeline.Publish{Batches: batches})
 	must(t, err)
 	must(t, b.Commit(false))
@@ -875,8 +878,7 @@ func publish(t fataler, e engine.Engine, clockMS int64, batches ...timeline.Batc
 
 func settle(t fataler, e engine.Engine, clockMS int64, s *timeline.Settle) []timeline.Outcome {
 	b := e.NewBatch(true)
-	s.LongLists = true
-	out, err := timeline.ApplySettle(b, base.TimestampAt(clockMS), s)
+	out, err := timeline.ApplySettle(eventEnv(b, clockMS), s)
 	must(t, err)
 	must(t, b.Commit(false))
 	return out

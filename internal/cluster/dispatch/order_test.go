@@ -98,7 +98,7 @@ func TestHotKeyBlocksOtherKeys(t *testing.T) {
 	sent(ps[1])
 	b := f.e.NewBatch(true)
 	larger := timeline.Policy{Version: 1, Mode: timeline.Ordered, Window: 5, RetryLimit: 5}
-	must(t, timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{
+	must(t, timeline.ApplyCreateGroup(eventEnv(b, 0), &timeline.CreateGroup{
 		Group: 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: larger, Partitions: modelParts[:1],
 	}))
 	must(t, b.Commit(false))

@@ -118,7 +118,7 @@ func repeatAck(t *testing.T, round uint16) {
 	must(t, err)
 	for range 2 { // like the ack of a cancelled event, the second has no other effect
 		b := f.e.NewBatch(true)
-		_, err := timeline.ApplySettle(b, base.TimestampAt(1000), &timeline.Settle{Batches: []timeline.SettleBatch{{
+		_, err := timeline.ApplySettle(eventEnv(b, 1000), &timeline.Settle{Batches: []timeline.SettleBatch{{
 			Partition: modelParts[0], Group: 1, Generation: timeline.InRound(list[0].Generation, round),
 			Acks: []base.Position{list[0].Position}, Attempts: []uint32{list[0].Attempt},
 		}}})

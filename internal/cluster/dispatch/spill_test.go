@@ -170,7 +170,7 @@ func TestSnoozedEventsWaitOnDisk(t *testing.T) {
 
 		// A cancel reaches an event on disk, and frees its key.
 		b := w.e.NewBatch(true)
-		_, err := timeline.ApplyCancel(b, base.TimestampAt(w.nowMS), &base.TopicPolicy{},
+		_, err := timeline.ApplyCancel(eventEnv(b, w.nowMS),
 			&timeline.Cancel{Partition: modelParts[0], Events: []timeline.Ref{{Position: snoozed[7]}}})
 		must(t, err)
 		must(t, b.Commit(false))
@@ -307,7 +307,7 @@ func TestInheritedRetryListIsIndexedAtItsNextEntry(t *testing.T) {
 			timeline.Failure{Position: pos, Kind: timeline.FailureNack, Attempt: 1, DelayMS: 60_000})
 	}
 	b := w.e.NewBatch(true)
-	_, err := timeline.ApplySettle(b, base.TimestampAt(w.nowMS),
+	_, err := timeline.ApplySettle(timeline.NewEnv(b, base.TimestampAt(w.nowMS), nil, timeline.FlowLevel-1, false),
 		&timeline.Settle{Batches: []timeline.SettleBatch{inherited}})
 	must(t, err)
 	must(t, b.Commit(false))

@@ -103,7 +103,7 @@ func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 func eachPart(
 	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
 ) error {
-	f, err := timeline.NewForecast(r, st.Clock, &st.Policy, b)
+	f, err := timeline.NewForecast(r, st.Clock, &st.Policy, st.FeatureLevel, b)
 	if err != nil {
 		return err
 	}

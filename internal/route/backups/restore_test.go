@@ -154,11 +154,12 @@ func TestTargetDropsRecordsOfDeletedGroups(t *testing.T) {
 		create := &timeline.CreateGroup{
 			Group: id + 1, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: partitions,
 		}
-		if err := timeline.ApplyCreateGroup(view, 1, create); err != nil {
+		if err := timeline.ApplyCreateGroup(timeline.NewEnv(view, 1, nil, timeline.Level, false), create); err != nil {
 			t.Fatal(err)
 		}
 	}
-	err := timeline.ApplyChangeGroup(view, 1, &timeline.ChangeGroup{Group: 2, Delete: true, Partitions: partitions})
+	err := timeline.ApplyChangeGroup(timeline.NewEnv(view, 1, nil, timeline.Level, false),
+		&timeline.ChangeGroup{Group: 2, Delete: true, Partitions: partitions})
 	if err = cmp.Or(err, view.Commit(false)); err != nil {
 		t.Fatal(err)
 	}

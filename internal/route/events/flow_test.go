@@ -204,7 +204,8 @@ func (w *flowWorld) oracleMS() int64 { return 1000 + time.Duration(w.clock.Mono(
 // settle applies what became of deliveries, and tells the orderers.
 func (w *flowWorld) settle(batches []timeline.SettleBatch) []timeline.Outcome {
 	b := w.e.NewBatch(true)
-	out, err := timeline.ApplySettle(b, base.TimestampAt(w.oracleMS()), &timeline.Settle{Batches: batches})
+	out, err := timeline.ApplySettle(timeline.NewEnv(b, base.TimestampAt(w.oracleMS()), nil, timeline.Level, false),
+		&timeline.Settle{Batches: batches})
 	must(err)
 	must(b.Commit(false))
 	rest := out
@@ -286,7 +287,7 @@ func newFlow(t *testing.T, seed uint64) *flowWorld {
 			parts = append(parts, base.PartitionID{Topic: flowTopic.ID, Partition: from + p})
 		}
 	}
-	must(timeline.ApplyCreateGroup(b, 0, &timeline.CreateGroup{
+	must(timeline.ApplyCreateGroup(timeline.NewEnv(b, 0, nil, timeline.Level, false), &timeline.CreateGroup{
 		Group: flowGroup, Start: timeline.Start{Rule: timeline.StartEarliest}, Partitions: parts,
 	}))
 	must(b.Commit(false))
@@ -324,7 +325,8 @@ func (w *flowWorld) publish(n int) {
 			{MessageID: fmt.Sprint("e", i), Payload: make([]byte, w.rng.IntN(3000))},
 		}})
 	}
-	_, err := timeline.ApplyPublish(b, base.TimestampAt(1000), 1, &base.TopicPolicy{}, &p)
+	_, err := timeline.ApplyPublish(timeline.NewEnv(b, base.TimestampAt(1000), &base.TopicPolicy{}, timeline.Level, false),
+		1, &p)
 	must(err)
 	must(b.Commit(false))
 	for _, d := range w.orderers {

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
@@ -38,6 +39,12 @@ func (a *application) commit() mvcc.Commit {
 		SpanLocks:      &st.SpanLocks,
 		Closed:         st.Closing,
 	}
+}
+
+// eventEnv returns the environment in which package timeline applies the command.
+func (a *application) eventEnv() timeline.Env {
+	st := a.state
+	return timeline.NewEnv(a.view, st.Clock, &st.Policy, st.FeatureLevel, st.Locks > 0)
 }
 
 // Local holds the inputs of Apply that are specific to one replica. These inputs never affect the

@@ -98,10 +98,7 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 			part.New = a.RequestLog.New(partID(batch.Partition.Partition, part), a.Timestamp)
 		}
 	}
-	p.Old, p.Marked = a.legacyEvents(), a.state.Locks > 0
-	p.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
-	p.Workflows = a.state.FeatureLevel >= timeline.WorkflowLevel
-	res.Published, err = timeline.ApplyPublish(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, p)
+	res.Published, err = timeline.ApplyPublish(a.eventEnv(), a.Timestamp, p)
 	if err == nil && a.Effects != nil {
 		a.Effects.published(p, res.Published, a.state.Clock.Millis())
 	}

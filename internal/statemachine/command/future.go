@@ -42,12 +42,9 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 }
 
 func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
-	c.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
-	c.Workflows = a.state.FeatureLevel >= timeline.WorkflowLevel
-	c.Marked = a.state.Locks > 0
 	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
-		changes, err := timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
+		changes, err := timeline.ApplyCancel(a.eventEnv(), c)
 		if err == nil && a.Effects != nil {
 			a.Effects.Cancelled = append(a.Effects.Cancelled,
 				timeline.CancelResults{Partition: c.Partition, Changes: changes})
@@ -71,15 +68,9 @@ func decodeMove(d bodyDecoder) (*timeline.Move, error) {
 }
 
 func applyMove(a application, m *timeline.Move) (res Result, err error) {
-	m.Marked = a.state.Locks > 0
-	m.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
-	policy := a.state.Policy
-	if a.state.FeatureLevel < GrowthLevel {
-		policy.QuotaBytes = 0 // Replicas of earlier releases accept every move.
-	}
 	part := timeline.Part{Request: a.Request, Events: 1}
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
-		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &policy, m)
+		c, err := timeline.ApplyMove(a.eventEnv(), a.Timestamp, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
 			// Assume that the event has a guard (a delivery condition), instead of checking.
 			moved := NewEvents{Partition: m.Partition, Guarded: true}

@@ -40,8 +40,11 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
-				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs", "Item.Record",
+				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
 				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension")...)
+		}
+		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
+			w.Parts = []twophase.Part{{First: []byte("W"), Last: []byte("Y")}}
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}

@@ -100,10 +100,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 		return res, fault.New(fault.Invalid,
 			"a command that settles failed deliveries must carry the leader's current time")
 	}
-	s.Old, s.Marked, s.ReportDead = a.legacyEvents(), a.state.Locks > 0, a.state.FeatureLevel >= JobsLevel
-	s.LongLists = a.state.FeatureLevel >= FlowLevel
-	s.Details = a.state.FeatureLevel >= timeline.WaitingLevel
-	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
+	res.Outcomes, err = timeline.ApplySettle(a.eventEnv(), s)
 	if err == nil && a.Effects != nil {
 		a.Effects.settled(s, res.Outcomes)
 	}
@@ -136,10 +133,7 @@ func decodeDeadLetterOp(d bodyDecoder) (*timeline.DeadLetterOp, error) {
 }
 
 func applyDeadLetterOp(a application, l *timeline.DeadLetterOp) (Result, error) {
-	l.KeepBackoff, l.ClockMS = a.state.FeatureLevel < JobsLevel, a.state.Clock.Millis()
-	l.LongLists = a.state.FeatureLevel >= FlowLevel
-	l.Details = a.state.FeatureLevel >= timeline.WaitingLevel
-	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
+	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.eventEnv(), l)
 	if a.Effects != nil && len(retrying) > 0 {
 		a.Effects.Groups = append(a.Effects.Groups,
 			GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
@@ -166,8 +160,7 @@ func decodeCreateGroup(d bodyDecoder) (*timeline.CreateGroup, error) {
 }
 
 func applyCreateGroup(a application, c *timeline.CreateGroup) (Result, error) {
-	c.Old = a.legacyEvents()
-	err := timeline.ApplyCreateGroup(a.view, a.state.Clock, c)
+	err := timeline.ApplyCreateGroup(a.eventEnv(), c)
 	return a.changed(c.Group, c.Partitions, err)
 }
 
@@ -191,8 +184,7 @@ func decodeChangeGroup(d bodyDecoder) (*timeline.ChangeGroup, error) {
 }
 
 func applyChangeGroup(a application, c *timeline.ChangeGroup) (Result, error) {
-	c.Old = a.legacyEvents()
-	err := timeline.ApplyChangeGroup(a.view, a.state.Clock, c)
+	err := timeline.ApplyChangeGroup(a.eventEnv(), c)
 	return a.changed(c.Group, c.Partitions, err)
 }
 
@@ -250,9 +242,7 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 		return Result{}, fault.New(fault.Invalid,
 			"a command that deletes events past their retention must carry the leader's current time")
 	}
-	s.Old = a.legacyEvents()
-	s.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
-	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)
+	swept, err := timeline.ApplySweep(a.eventEnv(), s)
 	if err == nil && a.Effects != nil {
 		a.Effects.swept(swept)
 	}

@@ -28,9 +28,7 @@ func applyWriteRecords(a application, c *timeline.WriteRecords) (Result, error) 
 		return Result{}, fault.New(fault.Invalid,
 			"a command that writes the records of jobs must carry the leader's current time")
 	}
-	c.Workflows = a.state.FeatureLevel >= timeline.WorkflowLevel
-	c.Marked = a.state.Locks > 0
-	outcomes, effects, err := timeline.ApplyWriteRecords(a.view, a.state.Clock, c)
+	outcomes, effects, err := timeline.ApplyWriteRecords(a.eventEnv(), c)
 	if err == nil && a.Effects != nil {
 		a.Effects.recordsWritten(&effects)
 		for i := range c.Writes {

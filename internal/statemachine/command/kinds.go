@@ -143,14 +143,14 @@ var kinds = [...]kind{
 	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{GrowthLevel},
+		changedAt: levels{timeline.GrowthLevel},
 	}, encodeMove, decodeMove, applyMove),
 	// A prewrite bypasses admission control, because it must not be delayed while its transaction
 	// holds locks in other ranges. Instead, the coordinator goes through admission control once for
 	// the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
-		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, GrowthLevel, timeline.WorkflowLevel},
+		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),
@@ -171,7 +171,7 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 	KindChangeSchedule: withBody(kind{
 		name: "schedule change", needsTimestamp: true, raisesClock: true, gated: true, grows: putsSchedule,
-		level: ScheduleLevel, changedAt: levels{ForgetMovesLevel, GrowthLevel},
+		level: ScheduleLevel, changedAt: levels{timeline.ForgetMovesLevel, timeline.GrowthLevel},
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,

@@ -2,6 +2,7 @@ package command
 
 import (
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Level is the highest feature level that this binary supports (K12). During a rolling upgrade,
@@ -115,10 +116,6 @@ const MergeLevel = 4
 // NextSeqLevel is the feature level that introduced wire.EventRead.NextSeqs.
 const NextSeqLevel = 5
 
-// ForgetMovesLevel is the feature level from which a pause forgets every move of the runs that it
-// deletes. See timeline.ChangeSchedule.Old.
-const ForgetMovesLevel = 5
-
 // WebhookPrefixLevel is the feature level that introduced catalogue.WebhookPrefixes.
 const WebhookPrefixLevel = 5
 
@@ -129,9 +126,7 @@ const IncarnationLevel = 5
 const SnoozeLevel = 5
 
 // JobsLevel is the feature level that introduced wire.MethodJobs and timeline.DeadLetterOp.Retry.
-// From this level on, a replay ends an event's backoff, and an ack of a dead letter has the outcome
-// timeline.Dead.
-const JobsLevel = 5
+const JobsLevel = timeline.JobsLevel
 
 // PublishOutcomesLevel is the feature level that introduced twophase.Prewrite.ReportOutcomes.
 const PublishOutcomesLevel = 5
@@ -141,7 +136,7 @@ const ProtobufLevel = 5
 
 // FlowLevel is the feature level that introduced the flow limits of consumer groups, and
 // timeline.Policy.RetryLimitSet.
-const FlowLevel = 5
+const FlowLevel = timeline.FlowLevel
 
 // SleepLevel is the feature level from which idle Raft groups hibernate.
 const SleepLevel = 5
@@ -171,9 +166,6 @@ const NodeHealthLevel = 6
 
 // SnapshotKeepaliveLevel is the feature level that introduced wire.MethodSnapshotKeepalive.
 const SnapshotKeepaliveLevel = 6
-
-// GrowthLevel is the feature level from which moves and schedules need their topic's quota.
-const GrowthLevel = 6
 
 // ReplaceLevel is the feature level from which an empty range can replace a lost one. See
 // ReplacementEpoch.

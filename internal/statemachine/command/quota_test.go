@@ -25,7 +25,7 @@ func TestGrowthNeedsQuotaFromItsFeatureLevel(t *testing.T) {
 			}
 		},
 	} {
-		for _, level := range []uint32{GrowthLevel - 1, GrowthLevel} {
+		for _, level := range []uint32{timeline.GrowthLevel - 1, timeline.GrowthLevel} {
 			v, st := newView(), newState()
 			st.Descriptor.Span = keys.PartitionSpan(4, 0, 1)
 			st.FeatureLevel = kind.Level(level)
@@ -47,7 +47,8 @@ func TestGrowthNeedsQuotaFromItsFeatureLevel(t *testing.T) {
 				over        bool
 			}{{1000, 1100, true}, {1000, 800, false}, {1, 700, false}, {1, 701, true}, {0, 5000, false}} {
 				st.Policy.QuotaBytes = step.quota
-				if got := rejects(kind, resize(make([]byte, step.size))); got != (step.over && level == GrowthLevel) {
+				got := rejects(kind, resize(make([]byte, step.size)))
+				if got != (step.over && level == timeline.GrowthLevel) {
 					t.Errorf("%v at level %d, %+v: rejected is %v", kind, level, step, got)
 				}
 			}

@@ -39,11 +39,9 @@ func decodeChangeSchedule(d bodyDecoder) (*timeline.ChangeSchedule, error) {
 func putsSchedule(body any) bool { return body.(*timeline.ChangeSchedule).Op == timeline.PutSchedule }
 
 func applyChangeSchedule(a application, c *timeline.ChangeSchedule) (res Result, err error) {
-	c.Marked, c.Old = a.state.Locks > 0, a.state.FeatureLevel < ForgetMovesLevel
-	c.CheckQuota = a.state.FeatureLevel >= GrowthLevel
 	part := timeline.Part{Request: a.Request, Events: 1}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
-		changed, err := timeline.ApplyChangeSchedule(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, c)
+		changed, err := timeline.ApplyChangeSchedule(a.eventEnv(), a.Timestamp, c)
 		if err == nil && a.Effects != nil {
 			a.Effects.Schedules = append(a.Effects.Schedules, ScheduleChange{c.Partition, changed.Position.DueMS})
 		}
@@ -89,9 +87,7 @@ func readPlanStep(r *codec.Reader, s *timeline.PlanStep) {
 }
 
 func applyPlan(a application, plan *timeline.Plan) (Result, error) {
-	plan.Marked = a.state.Locks > 0
-	plan.Seeded = a.state.FeatureLevel >= timeline.WorkflowLevel
-	planned, err := timeline.ApplyPlan(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, plan)
+	planned, err := timeline.ApplyPlan(a.eventEnv(), a.Timestamp, plan)
 	if err == nil && a.Effects != nil {
 		a.Effects.planned(&planned, a.state.Clock.Millis())
 	}

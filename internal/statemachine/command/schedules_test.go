@@ -11,7 +11,7 @@ import (
 
 // Replicas of two releases must reach the same state, so the range's level selects the behaviour.
 func TestPauseForgetsMovesFromItsFeatureLevel(t *testing.T) {
-	for all, wantSpent := range map[uint32]int{ForgetMovesLevel - 1: 1, ForgetMovesLevel: 0} {
+	for all, wantSpent := range map[uint32]int{timeline.ForgetMovesLevel - 1: 1, timeline.ForgetMovesLevel: 0} {
 		v, st := newView(), newState()
 		id := base.PartitionID{Topic: 4}
 		st.Descriptor.Span, st.FeatureLevel = keys.PartitionSpan(4, 0, 1), KindChangeSchedule.Level(all)

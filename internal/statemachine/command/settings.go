@@ -79,13 +79,9 @@ func decodeRaiseFeature(d bodyDecoder) (*RaiseFeature, error) {
 }
 
 func applyRaiseFeature(a application, r *RaiseFeature) (res Result, err error) {
-	if a.legacyEvents() && r.Level >= timeline.Level {
+	if a.state.FeatureLevel < timeline.Level && r.Level >= timeline.Level {
 		err = timeline.IndexDeadLetters(a.view, a.state.Descriptor.Span)
 	}
 	a.state.FeatureLevel = max(a.state.FeatureLevel, r.Level)
 	return res, err
 }
-
-// legacyEvents reports whether the range's feature level is below timeline.Level. In that case,
-// commands on events keep their old semantics.
-func (a application) legacyEvents() bool { return a.state.FeatureLevel < timeline.Level }

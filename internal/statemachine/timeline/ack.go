@@ -4,26 +4,11 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Settle is the command that records acks and failed deliveries in partitions of one range (E7).
 type Settle struct {
 	Batches []SettleBatch
-	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
-	// below timeline.Level. The field is not encoded in the command.
-	Old bool
-	// Marked is true if the command must check for locks, because transactions may hold some in the
-	// range. The field is not part of the encoded command.
-	Marked bool
-	// ReportDead gives an ack of a dead letter the outcome Dead instead of Already. It depends on
-	// the range's feature level, and is not part of the encoded command.
-	ReportDead bool
-	// LongLists lets retry lists be indexed, and grow without bound unless a user has limited them.
-	// It depends on the range's feature level too.
-	LongLists bool
-	// Details is set from WaitingLevel on. The command then records RetryDetails.
-	Details bool
 }
 
 // SettleBatch holds the acks and failures of one group in one partition.
@@ -101,9 +86,9 @@ const (
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of
 // the batches. It never rejects the command as a whole, so every error is fatal.
 //
-// `clock` is the range's replicated current time, which this command has already advanced. Acks and
-// failures apply only to events that are due by that time. Retry delays start at that time.
-func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
+// Acks and failures apply only to events that are due by the range clock. Retry delays start at
+// that time.
+func ApplySettle(env Env, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
 		n += s.Batches[i].Len()
@@ -112,7 +97,7 @@ func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, er
 	rest := outcomes
 	for i := range s.Batches {
 		b := &s.Batches[i]
-		if err := settleBatch(v, clock.Millis(), s, b, rest[:b.Len()]); err != nil {
+		if err := settleBatch(env, b, rest[:b.Len()]); err != nil {
 			return nil, fatal(err)
 		}
 		rest = rest[b.Len():]
@@ -120,9 +105,9 @@ func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, er
 	return outcomes, nil
 }
 
-func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out []Outcome) error {
+func settleBatch(env Env, b *SettleBatch, out []Outcome) error {
 	p := newPartition(b.Partition)
-	g, ok, err := p.readGroup(v, b.Group)
+	g, ok, err := p.readGroup(env.v, b.Group)
 	if err != nil {
 		return err
 	}
@@ -137,13 +122,11 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 		}
 		return nil
 	}
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
-	s.longLists = of.LongLists
-	s.details = of.Details
+	s := newSettler(env, p, &g)
 	if err := s.settle(b, out); err != nil {
 		return err
 	}
-	if err := s.unassignIgnored(b, out); err != nil || !of.ReportDead || s.g.Dead == 0 {
+	if err := s.unassignIgnored(b, out); err != nil || !s.rules.reportDead || s.g.Dead == 0 {
 		return err
 	}
 	return s.reportDead(b.Acks, out)
@@ -199,20 +182,18 @@ type settlement struct {
 //
 // When an ack or failure gets its outcome, the settler removes it from the front of s.pending.
 type settler struct {
-	v            storage.View
+	Env
 	p            *partition
 	g            Group
-	clockMS      int64
-	old          bool   // the range's feature level requires the older behaviour; see Settle.Old
-	mayHaveLocks bool   // transactions may hold locks in the range; see Settle.Marked
 	prevalidated bool   // a transaction's prewrite has already validated the acks
 	generation   uint64 // that of the deliveries
-	longLists    bool   // see Settle.LongLists
-	details      bool   // see Settle.Details
 	pending      []settlement
 	events       *positions
-	marks        *positions // the group's stored out-of-order acks; never nil
+	marks        *positions // the group's stored out-of-order acks; set by openMarks
 }
+
+// newSettler returns a settler that changes its own copy of g.
+func newSettler(env Env, p *partition, g *Group) settler { return settler{Env: env, p: p, g: *g} }
 
 // enqueue adds an ack or failure to s.pending, unless its outcome is already clear. If the event is
 // not due yet, enqueue sets the outcome to NotFound. If a transaction has locked the event, it sets

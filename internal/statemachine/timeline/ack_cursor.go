@@ -13,12 +13,10 @@ func (s *settler) walk() (err error) {
 		return err
 	}
 	defer closeInto(&err, s.events)
-	if s.g.Acked > 0 {
-		if s.marks, err = s.p.acked(s.v, s.g.Group, from, end); err != nil {
-			return err
-		}
-		defer closeInto(&err, s.marks)
+	if err := s.openMarks(end); err != nil {
+		return err
 	}
+	defer closeInto(&err, s.marks)
 	if err := s.advance(); err != nil {
 		return err
 	}
@@ -72,8 +70,8 @@ func (w *positions) withdrawn() (bool, error) {
 // record. An event is withdrawn if it was cancelled or if its guard (a condition on keys) was
 // false. Consumers never ack such events, so the cursor would otherwise stop at them. One call
 // skips at most maxSkipped events.
-func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
+func (p *partition) skipWithdrawn(env Env, g *Group) (Group, error) {
+	s := newSettler(env, p, g)
 	err := s.walk()
 	return s.g, err
 }

@@ -6,6 +6,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
+// noMarks is an exhausted iterator. All settlers can share it, because no method changes it.
+var noMarks = &positions{}
+
+// openMarks points s.marks at the out-of-order acks between the cursor and upTo. The caller must
+// close it.
+func (s *settler) openMarks(upTo base.Position) (err error) {
+	if s.g.Acked == 0 {
+		s.marks = noMarks
+		return nil
+	}
+	s.marks, err = s.p.acked(s.v, s.g.Group, s.g.Cursor, upTo)
+	return err
+}
+
 // markRest applies the acks and failures for events that the group's cursor could not reach, in
 // position order. If the group is finished with such an event, markRest stores an out-of-order ack
 // for it. Policy.Window limits the number of out-of-order acks, but does not reject acks that a

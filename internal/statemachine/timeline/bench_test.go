@@ -32,7 +32,7 @@ func BenchmarkPublish100(b *testing.B) {
 					}
 				}
 				v, clock := e.NewBatch(true), at(int64(1000*(n+1)))
-				if _, err := ApplyPublish(v, clock, clock, &base.TopicPolicy{}, p); err != nil {
+				if _, err := ApplyPublish(testEnv(v, clock, &base.TopicPolicy{}), clock, p); err != nil {
 					b.Fatal(err)
 				}
 				if err := v.Commit(false); err != nil {
@@ -61,7 +61,8 @@ func BenchmarkAck100InOrder(b *testing.B) {
 			v.Close()
 			v = e.NewBatch(true)
 		}
-		if got, err := ApplySettle(v, at(100), acks(chunks[n%len(chunks)]...)); err != nil || got[99] != Done {
+		if got, err := ApplySettle(testEnv(v, at(100), nil),
+			acks(chunks[n%len(chunks)]...)); err != nil || got[99] != Done {
 			b.Fatal(got, err)
 		}
 	}

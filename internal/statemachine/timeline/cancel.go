@@ -1,9 +1,6 @@
 package timeline
 
-import (
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
-)
+import "github.com/almanacdb/almanac/internal/core/base"
 
 // Cancel is the command that cancels events of one partition.
 type Cancel struct {
@@ -11,13 +8,6 @@ type Cancel struct {
 	Events    []Ref
 	First     uint32 // index of Events[0] in the client's request; 0 if the request has no request ID
 	Force     bool   // cancel started workflows like other jobs; requires WorkflowLevel
-	// Marked is true if the range might contain transaction locks. The command then has to check
-	// whether its events are locked. This field is not part of the encoded command.
-	Marked bool
-	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
-	KeepJobs bool
-	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
-	Workflows bool
 }
 
 // Changed is the result of cancelling or moving one event, or of changing a schedule.
@@ -64,8 +54,7 @@ const (
 	ResultCancelling ChangeResult = 11
 )
 
-// ApplyCancel cancels events and returns one result for each, in order. The argument `clock` is the
-// current time on the range's replicated clock.
+// ApplyCancel cancels events and returns one result for each, in order.
 //
 // An event that is not yet due is deleted, but its message ID is kept for deduplication. An event
 // that is already due stays in the partition and gets FlagCancelled. If a consumer group's cursor
@@ -74,18 +63,20 @@ const (
 //
 // If a transaction has locked one of the events, ApplyCancel rejects the whole command with
 // fault.Locked. Every other error is fatal.
-func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, c *Cancel) ([]Changed, error) {
-	if c.Marked {
+func ApplyCancel(env Env, c *Cancel) ([]Changed, error) {
+	if env.mayHaveLocks {
 		items := make([]Item, len(c.Events))
 		for i := range c.Events {
 			items[i] = Item{Partition: c.Partition, Cancel: &c.Events[i]}
 		}
-		if err := lockedFor(v, clock, c.KeepJobs, items); err != nil {
+		if err := lockedFor(env, items); err != nil {
 			return nil, err
 		}
 	}
-	e := editor{v: v, policy: policy, clockMS: clock.Millis(), keepJobs: c.KeepJobs}
-	e.workflows = c.Workflows && !c.Force
+	e := newEditor(env)
+	if c.Force {
+		e.rules.workflows = false // The workflow gets no chance to clean up.
+	}
 	changes, err := e.cancelAll(c.Partition, c.Events)
 	return changes, fatal(err)
 }
@@ -125,7 +116,7 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	if size == 0 {
 		return c, nil
 	}
-	if e.workflows && IsWorkflow(ev.Headers) {
+	if e.rules.workflows && IsWorkflow(ev.Headers) {
 		if asked, err := e.askToCancel(ev.Position); asked || err != nil {
 			return Changed{ResultCancelling, ev.Position}, err
 		}
@@ -165,7 +156,7 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 // an event, ev.Position is the event's former position.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	find := e.p.find
-	if e.keepJobs {
+	if e.rules.keepJobs {
 		find = e.p.findJob
 	}
 	pos, value, taken, err := find(e.v, e.clockMS, ref)
@@ -193,7 +184,7 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 		return err
 	}
 	for _, g := range groups {
-		s := settler{v: e.v, p: e.p, g: g, clockMS: e.clockMS, marks: &positions{}}
+		s := newSettler(e.Env, e.p, &g)
 		for _, pos := range cancelled {
 			if err := e.p.cancelCopies(e.v, &g, pos); err != nil {
 				return err

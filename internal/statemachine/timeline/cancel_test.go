@@ -41,28 +41,31 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 				}
 			}
 			sweep := func(ms int64) {
-				_, err := ApplySweep(v, at(ms), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
+				_, err := ApplySweep(testEnv(v, at(ms), &limits), &Sweep{Partitions: []base.PartitionID{testPartition}})
 				must(err)
 			}
 			cancel := func(ref Ref) ChangeResult {
-				got, err := ApplyCancel(v, at(200), &limits, &Cancel{Partition: testPartition, Events: []Ref{ref}})
+				got, err := ApplyCancel(testEnv(v, at(200), &limits),
+					&Cancel{Partition: testPartition, Events: []Ref{ref}})
 				must(err)
 				return got[0].Result
 			}
 			createGroup1(t, v, 50, StartEarliest)
-			res, err := ApplyPublish(v, at(50), at(50), &limits,
+			res, err := ApplyPublish(testEnv(v, at(50), &limits), at(50),
 				&Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 90}}}}})
 			must(err)
 			stands := res[0].Position
 			if tt.moved {
-				c, err := ApplyMove(v, at(60), at(60), &limits,
+				c, err := ApplyMove(testEnv(v, at(60), &limits), at(60),
 					&Move{Partition: testPartition, Event: Ref{Position: stands}, DueMS: 80})
 				must(err)
 				stands = c.Position
 			}
 			dead := []Failure{{Position: stands, Kind: FailureGiveUp, Attempt: 1}}
-			_, err = ApplySettle(v, at(100),
-				&Settle{Batches: []SettleBatch{{Partition: testPartition, Group: 1, Failures: dead}}, Old: tt.old})
+			env := testEnv(v, at(100), nil)
+			env.rules.indexDeadLetters = !tt.old
+			_, err = ApplySettle(env,
+				&Settle{Batches: []SettleBatch{{Partition: testPartition, Group: 1, Failures: dead}}})
 			must(err)
 			if tt.old {
 				must(IndexDeadLetters(v, keys.PartitionSpan(testPartition.Topic, 0, 100)))
@@ -82,7 +85,7 @@ func TestCancelReachesDeadLetters(t *testing.T) {
 			if g := group1(t, v); g.Dead != 1 {
 				t.Errorf("%d dead letters are left", g.Dead)
 			}
-			_, retrying, err := ApplyDeadLetterOp(v,
+			_, retrying, err := ApplyDeadLetterOp(testEnv(v, 0, nil),
 				&DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 			must(err)
 			if comes := len(retrying) > 0; comes != (tt.answered == ResultNotFound) {
@@ -108,7 +111,7 @@ func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 	for _, p := range publish(t, v, 100, make([]NewEvent, many)...) {
 		c.Events = append(c.Events, Ref{Position: p.Position})
 	}
-	if _, err := ApplyCancel(v, at(100), &limits, c); err != nil {
+	if _, err := ApplyCancel(testEnv(v, at(100), &limits), c); err != nil {
 		t.Fatal(err)
 	}
 	createGroup1(t, v, 101, StartEarliest)
@@ -120,12 +123,13 @@ func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 		if err != nil || (next == 101) != (want > 0) {
 			t.Errorf("the next sweep is due at %d, %v", next, err)
 		}
-		if _, err := ApplySweep(v, at(101), &limits,
+		if _, err := ApplySweep(testEnv(v, at(101), &limits),
 			&Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, err := ApplySweep(v, at(5000), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
+	if _, err := ApplySweep(testEnv(v, at(5000), &limits),
+		&Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
 		t.Fatal(err)
 	}
 	if s, _, err := readStats(v, testPartition); s.Gone.Events == 0 || err != nil {
@@ -137,17 +141,19 @@ func TestCancelledEventsDoNotBlockCursors(t *testing.T) {
 func TestCancelOfDeletedEventIsNotFound(t *testing.T) {
 	v, limits := newView(t), base.TopicPolicy{RetentionMS: 10, DedupWindowMS: 1_000_000}
 	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}}
-	if _, err := ApplyPublish(v, at(100), at(100), &limits, p); err != nil {
+	if _, err := ApplyPublish(testEnv(v, at(100), &limits), at(100), p); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ApplySweep(v, at(200), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
+	if _, err := ApplySweep(testEnv(v, at(200), &limits),
+		&Sweep{Partitions: []base.PartitionID{testPartition}}); err != nil {
 		t.Fatal(err)
 	}
-	got, err := ApplyCancel(v, at(201), &limits, &Cancel{Partition: testPartition, Events: []Ref{{MessageID: "a"}}})
+	got, err := ApplyCancel(testEnv(v, at(201), &limits),
+		&Cancel{Partition: testPartition, Events: []Ref{{MessageID: "a"}}})
 	if err != nil || got[0] != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the cancel is answered %+v, %v", got, err)
 	}
-	moved, err := ApplyMove(v, at(201), at(201), &limits,
+	moved, err := ApplyMove(testEnv(v, at(201), &limits), at(201),
 		&Move{Partition: testPartition, Event: Ref{MessageID: "a"}, DueMS: 300})
 	if err != nil || moved != (Changed{Result: ResultNotFound}) {
 		t.Errorf("the move is answered %+v, %v", moved, err)
@@ -169,18 +175,19 @@ func TestCancelReachesCopyInRetryList(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, err := ApplySettle(v, at(100), s)
+	_, err := ApplySettle(testEnv(v, at(100), nil), s)
 	must(err)
-	_, err = ApplySweep(v, at(200), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
+	_, err = ApplySweep(testEnv(v, at(200), &limits), &Sweep{Partitions: []base.PartitionID{testPartition}})
 	must(err)
-	_, retrying, err := ApplyDeadLetterOp(v,
+	_, retrying, err := ApplyDeadLetterOp(testEnv(v, 0, nil),
 		&DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{0}, Redrive: true})
 	must(err)
 	if _, here, err := ReadEvent(v, testPartition, pos); here || err != nil || len(retrying) != 1 {
 		t.Fatalf("the timeline has the event: %v, %v; the group gets %v again", here, err, retrying)
 	}
 	for _, want := range []ChangeResult{ResultDelivered, ResultNotFound} {
-		got, err := ApplyCancel(v, at(200), &limits, &Cancel{Partition: testPartition, Events: []Ref{{Position: pos}}})
+		got, err := ApplyCancel(testEnv(v, at(200), &limits),
+			&Cancel{Partition: testPartition, Events: []Ref{{Position: pos}}})
 		must(err)
 		if got[0].Result != want {
 			t.Errorf("answered %v, want %d", got, want)

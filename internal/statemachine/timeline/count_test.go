@@ -76,7 +76,7 @@ func counted(t *testing.T, n, due int) engine.Engine {
 		for i := range p.Batches[0].Events {
 			p.Batches[0].Events[i] = NewEvent{DueMS: int64(from + i + 1), Payload: make([]byte, 100)}
 		}
-		if _, err := ApplyPublish(b, at(0), at(0), &base.TopicPolicy{}, &p); err != nil {
+		if _, err := ApplyPublish(testEnv(b, at(0), &base.TopicPolicy{}), at(0), &p); err != nil {
 			t.Fatal(err)
 		}
 		if err := b.Commit(false); err != nil {
@@ -90,7 +90,7 @@ func counted(t *testing.T, n, due int) engine.Engine {
 				{Partition: testPartition, Events: []NewEvent{{DueMS: math.MaxInt32, Payload: make([]byte, 100)}}},
 			},
 		}
-		if _, err := ApplyPublish(b, at(int64(due)), at(int64(due)), &base.TopicPolicy{}, &p); err != nil {
+		if _, err := ApplyPublish(testEnv(b, at(int64(due)), &base.TopicPolicy{}), at(int64(due)), &p); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -132,7 +132,7 @@ func TestCheckpointNeedsNoScanWithoutPendingEvents(t *testing.T) {
 	defer v.Close()
 	p := Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, checkpointEvery+9)}}}
 	for range 2 {
-		if _, err := ApplyPublish(v, at(7000), at(7000), &base.TopicPolicy{}, &p); err != nil {
+		if _, err := ApplyPublish(testEnv(v, at(7000), &base.TopicPolicy{}), at(7000), &p); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -49,12 +49,12 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 	if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
 		return err
 	}
-	if !s.old {
+	if s.rules.indexDeadLetters {
 		if err := s.p.indexCopy(s.v, s.g.Group, d.Number, event, true); err != nil {
 			return err
 		}
 	}
-	if s.details && event.MessageID != "" {
+	if s.rules.retryDetails && event.MessageID != "" {
 		if err := s.v.Set(s.p.deadIDKey(s.g.Group, event.MessageID, d.Number), nil); err != nil {
 			return err
 		}

@@ -1,9 +1,6 @@
 package timeline
 
-import (
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
-)
+import "github.com/almanacdb/almanac/internal/core/base"
 
 // DeadLetterOp is a command on one group's dead letters in one partition. It either redrives
 // (redelivers) them or purges them. It can also replay any of the partition's events to that group.
@@ -19,12 +16,6 @@ type DeadLetterOp struct {
 	// Retry, if set, is an event to deliver now, but only if it is in the retry list or in the
 	// dead-letter queue. The field requires the feature level command.JobsLevel.
 	Retry *base.Position
-
-	// These fields are not part of the encoded command.
-	KeepBackoff bool  // the range's feature level is too low for rounds, and for ending a backoff
-	LongLists   bool  // see Settle.LongLists
-	Details     bool  // see Settle.Details
-	ClockMS     int64 // the range's replicated current time
 }
 
 // Len returns the number of outcomes that the command produces: one for each element of l.Numbers,
@@ -46,16 +37,14 @@ func (l *DeadLetterOp) Len() int {
 //
 // The second result lists the positions of the events whose outcome is Retrying. It is nil if the
 // command changed nothing. Every error is fatal.
-func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
+func ApplyDeadLetterOp(env Env, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
-	g, ok, err := p.readGroup(v, l.Group)
+	g, ok, err := p.readGroup(env.v, l.Group)
 	if err != nil {
 		return nil, nil, fatal(err)
 	}
-	s := redriver{settler: settler{v: v, p: p, g: g, clockMS: l.ClockMS}, keepBackoff: l.KeepBackoff}
-	s.longLists = l.LongLists
-	s.details = l.Details
+	s := newRedriver(env, p, &g)
 	for i := range out {
 		out[i] = NotFound
 		if !ok || g.Deleted() {
@@ -81,14 +70,17 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 	if s.g == g && !s.endedBackoff {
 		return out, nil, nil
 	}
-	return out, retrying, fatal(v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
+	return out, retrying, fatal(env.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
 }
 
 // redriver applies a DeadLetterOp.
 type redriver struct {
 	settler
-	keepBackoff  bool // see DeadLetterOp.KeepBackoff
 	endedBackoff bool // the command has changed an entry of the retry list
+}
+
+func newRedriver(env Env, p *partition, g *Group) redriver {
+	return redriver{settler: newSettler(env, p, g)}
 }
 
 // retry ends the backoff of the event at pos, or else redrives its dead letter. It also returns the
@@ -115,7 +107,7 @@ func (s *redriver) retry(pos base.Position) (Outcome, base.Position, error) {
 // endBackoff makes an entry of the retry list ready for delivery. The entry keeps its counts, so
 // that its next delivery gets a new attempt number.
 func (s *redriver) endBackoff(e *Retry) error {
-	if s.keepBackoff || e.NotBeforeMS <= s.clockMS {
+	if !s.rules.redriveRounds || e.NotBeforeMS <= s.clockMS {
 		return nil
 	}
 	e.NotBeforeMS, s.endedBackoff = s.clockMS, true
@@ -196,10 +188,10 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		return Full, nil
 	}
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
-	if !s.keepBackoff {
+	if s.rules.redriveRounds {
 		entry.Round = newRound(s.clockMS)
 	}
-	if s.details {
+	if s.rules.retryDetails {
 		entry.IDHash = KeyHash([]byte(e.MessageID))
 		entry.Kept = !here
 	}

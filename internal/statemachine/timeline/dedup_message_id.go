@@ -179,7 +179,7 @@ func (a *publisher) findTaken(events []NewEvent) error {
 // findTaken.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
-		if a.keepJobs {
+		if a.rules.keepJobs {
 			a.expired = append(a.expired, expiredID{id, at})
 		}
 		return
@@ -232,7 +232,7 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if bucketAt(level, fromMS) == now {
 			return nil
 		}
-		if !e.keepJobs {
+		if !e.rules.keepJobs {
 			if err := e.deleteBucketsBefore(now); err != nil {
 				return err
 			}

@@ -28,7 +28,8 @@ func TestExpiredMessageIDsAreDeleted(t *testing.T) {
 	const day = 24 * hourMS
 	for i := range int64(60) {
 		p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: fmt.Sprint(i)}}}}}
-		if _, err := ApplyPublish(v, at(1000*day+i*day), at(1000*day+i*day), &base.TopicPolicy{}, p); err != nil {
+		if _, err := ApplyPublish(testEnv(v, at(1000*day+i*day), &base.TopicPolicy{}),
+			at(1000*day+i*day), p); err != nil {
 			t.Fatal(err)
 		}
 		if n := countIDs(t, v); n > 15 {
@@ -80,7 +81,7 @@ func TestIDsAreTakenForTheirWindow(t *testing.T) {
 		v := newView(t)
 		publish := func(atMS int64) PublishOutcome {
 			p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}}
-			got, err := ApplyPublish(v, at(atMS), at(atMS), &base.TopicPolicy{}, p)
+			got, err := ApplyPublish(testEnv(v, at(atMS), &base.TopicPolicy{}), at(atMS), p)
 			if err != nil {
 				t.Fatal(err)
 			}

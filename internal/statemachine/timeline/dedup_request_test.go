@@ -27,7 +27,7 @@ func TestOldRequestRecordsAreDeleted(t *testing.T) {
 	publish := func(atMS, firstMS int64) Published {
 		part := Part{Request: base.RequestID{Client: 1, Number: base.RequestNumberAt(firstMS)}, Events: 1}
 		now := base.TimestampAt(atMS)
-		got, err := ApplyPublish(v, now, now, &untilDue,
+		got, err := ApplyPublish(testEnv(v, now, &untilDue), now,
 			&Publish{Batches: []Batch{{Partition: testPartition, Events: make([]NewEvent, 1), Parts: []Part{part}}}})
 		if err != nil {
 			t.Fatal(err)

@@ -17,5 +17,6 @@
 //  5. sweep.go and retention.go delete it.
 //
 // Files of one subject share a prefix. Each command enters through a function named Apply and the
-// command, such as ApplyPublish. Transactions enter through Prepare and Ending.
+// command, such as ApplyPublish. Transactions enter through Prepare and Ending. They all work in
+// an Env (env.go), whose rules follow from the range's feature level (level_rules.go).
 package timeline

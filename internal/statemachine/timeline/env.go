@@ -1,6 +1,26 @@
 package timeline
 
-import "github.com/almanacdb/almanac/internal/statemachine/storage"
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Env is the environment of one command: all that the command knows about its range. Each type that
+// applies commands has its own copy, so a place that differs can override a rule by name.
+type Env struct {
+	v            storage.View
+	clockMS      int64
+	policy       *base.TopicPolicy
+	rules        rules
+	mayHaveLocks bool
+}
+
+// NewEnv returns the environment of a command. `clock` is the range clock, which the command has
+// already advanced, and `level` is the range's feature level. Commands check for the locks of
+// transactions only if mayHaveLocks is set.
+func NewEnv(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, level uint32, mayHaveLocks bool) Env {
+	return Env{v: v, clockMS: clock.Millis(), policy: policy, rules: rulesAt(level), mayHaveLocks: mayHaveLocks}
+}
 
 // readOnly is a storage view for dry runs. It discards all writes.
 type readOnly struct{ storage.Reader }

@@ -1,24 +1,19 @@
 package timeline
 
-import (
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
-)
+import "github.com/almanacdb/almanac/internal/core/base"
 
 // editor adds and removes events in one partition. It also updates the partition's indexes and meta
 // record to match.
 type editor struct {
-	v       storage.View
-	policy  *base.TopicPolicy
-	clockMS int64
-	p       *partition
-	meta    Stats
-	before  Stats  // a copy of the stored meta record, used to detect changes
-	value   []byte // scratch buffer for encoding values
+	Env
+	p      *partition
+	meta   Stats
+	before Stats  // a copy of the stored meta record, used to detect changes
+	value  []byte // scratch buffer for encoding values
 
-	keepJobs  bool // the range has reached WaitingLevel
-	workflows bool // the rules of workflows apply, which needs WorkflowLevel
 }
+
+func newEditor(env Env) editor { return editor{Env: env} }
 
 // open selects the partition to edit and reads its meta record.
 func (e *editor) open(id base.PartitionID) (err error) {

@@ -28,10 +28,18 @@ type waitingWorld struct {
 
 func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
 	w := &waitingWorld{t: t, v: v, nowMS: 1000, policy: base.TopicPolicy{DedupWindowMS: 1000, RetentionMS: oneDayMS}}
-	w.check(ApplyCreateGroup(v, at(w.nowMS), &CreateGroup{
+	w.check(ApplyCreateGroup(testEnv(v, at(w.nowMS), nil), &CreateGroup{
 		Group: 1, Start: Start{Rule: StartEarliest}, Policy: policy, Partitions: []base.PartitionID{testPartition},
 	}))
 	return w
+}
+
+func (w *waitingWorld) env() Env {
+	level := uint32(WaitingLevel)
+	if w.workflows {
+		level = WorkflowLevel
+	}
+	return NewEnv(w.v, at(w.nowMS), &w.policy, level, true)
 }
 
 func (w *waitingWorld) check(err error) {
@@ -48,8 +56,8 @@ func (w *waitingWorld) group() Group {
 }
 
 func (w *waitingWorld) publish(events ...NewEvent) []Published {
-	out, err := ApplyPublish(w.v, at(w.nowMS), at(w.nowMS), &w.policy,
-		&Publish{KeepJobs: true, Workflows: w.workflows, Batches: []Batch{{Partition: testPartition, Events: events}}})
+	out, err := ApplyPublish(w.env(), at(w.nowMS),
+		&Publish{Batches: []Batch{{Partition: testPartition, Events: events}}})
 	w.check(err)
 	return out
 }
@@ -64,7 +72,7 @@ func (w *waitingWorld) answer(p base.Position, kind FailureKind) {
 	} else {
 		b.Failures = []Failure{{Position: p, Kind: kind, Attempt: e.Deliveries + 1, DelayMS: 100 * oneDayMS}}
 	}
-	_, err = ApplySettle(w.v, at(w.nowMS), &Settle{LongLists: true, Details: true, Batches: []SettleBatch{b}})
+	_, err = ApplySettle(w.env(), &Settle{Batches: []SettleBatch{b}})
 	w.check(err)
 }
 
@@ -77,8 +85,8 @@ func (w *waitingWorld) pass(ms int64) {
 		if next == 0 || next > w.nowMS {
 			return
 		}
-		_, err = ApplySweep(w.v, at(w.nowMS), &w.policy,
-			&Sweep{KeepJobs: true, Partitions: []base.PartitionID{testPartition}})
+		_, err = ApplySweep(w.env(),
+			&Sweep{Partitions: []base.PartitionID{testPartition}})
 		w.check(err)
 	}
 	w.t.Fatal("the sweeps do not end")
@@ -87,7 +95,7 @@ func (w *waitingWorld) pass(ms int64) {
 func (w *waitingWorld) reset(to Start, keep bool) ResetEffect {
 	e, _, err := ReadReset(w.v, testPartition, 1, w.nowMS, &to)
 	w.check(err)
-	w.check(ApplyChangeGroup(w.v, at(w.nowMS),
+	w.check(ApplyChangeGroup(w.env(),
 		&ChangeGroup{Group: 1, To: to, KeepWaiting: keep, Partitions: []base.PartitionID{testPartition}}))
 	return e
 }
@@ -118,8 +126,8 @@ func TestUnfinishedJobsKeepTheirNames(outer *testing.T) {
 			id := fmt.Sprint("job-", i)
 			p := w.publish(NewEvent{MessageID: id, DelayMS: rapid.Int64Range(1000, 9*oneDayMS).Draw(t, "delay")})[0]
 			if rapid.Bool().Draw(t, "move") {
-				moved, err := ApplyMove(w.v, at(w.nowMS), at(w.nowMS), &w.policy,
-					&Move{Partition: testPartition, Event: Ref{MessageID: id}, DelayMS: oneDayMS, KeepJobs: true})
+				moved, err := ApplyMove(w.env(), at(w.nowMS),
+					&Move{Partition: testPartition, Event: Ref{MessageID: id}, DelayMS: oneDayMS})
 				w.check(err)
 				p.Position = moved.Position
 			}
@@ -141,15 +149,16 @@ func TestUnfinishedJobsKeepTheirNames(outer *testing.T) {
 				}
 			}
 			name := rapid.SampledFrom(names(jobs[0])).Draw(t, "name")
-			c, err := ApplyCancel(w.v, at(w.nowMS), &w.policy,
-				&Cancel{Partition: testPartition, Events: []Ref{name}, KeepJobs: true})
+			c, err := ApplyCancel(w.env(),
+				&Cancel{Partition: testPartition, Events: []Ref{name}})
 			if err != nil || c[0].Position != jobs[0].now || c[0].Result > ResultDelivered {
 				t.Fatalf("cancelling %+v returns %+v, %v", name, c, err)
 			}
 			jobs = jobs[1:]
 		}
 		for n := range w.group().NextDead {
-			_, _, err := ApplyDeadLetterOp(w.v, &DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{n}})
+			_, _, err := ApplyDeadLetterOp(w.env(),
+				&DeadLetterOp{Partition: testPartition, Group: 1, Numbers: []uint64{n}})
 			w.check(err)
 		}
 		w.pass(100 * oneDayMS)

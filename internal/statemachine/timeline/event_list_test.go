@@ -115,7 +115,7 @@ func TestListIsBounded(t *testing.T) {
 		p.Batches[0].Events[i].DueMS = int64(i + 1)
 	}
 	p.Batches[0].Events[maxListScans+5].MessageID = "x"
-	if _, err := ApplyPublish(v, 0, 1, &base.TopicPolicy{}, &p); err != nil {
+	if _, err := ApplyPublish(testEnv(v, 0, &base.TopicPolicy{}), 1, &p); err != nil {
 		t.Fatal(err)
 	}
 	l := List{Filter: Filter{States: Pending, IDPrefix: "x"}, Events: 10, Bytes: 1 << 20}
@@ -140,7 +140,8 @@ func TestListDoesNotRescanPartitionsForEachPage(t *testing.T) {
 		for i := range n {
 			b.Events = append(b.Events, NewEvent{DueMS: int64(20_000 - n + i)})
 		}
-		if _, err := ApplyPublish(v, at(1000), at(1000), &untilDue, &Publish{Batches: []Batch{b}}); err != nil {
+		if _, err := ApplyPublish(testEnv(v, at(1000), &untilDue),
+			at(1000), &Publish{Batches: []Batch{b}}); err != nil {
 			t.Fatal(err)
 		}
 		events += n

@@ -33,9 +33,6 @@ type CreateGroup struct {
 	Start      Start
 	Policy     Policy // zero fields mean the defaults
 	Partitions []base.PartitionID
-	// Old makes the command behave as it did in earlier releases. It is not part of the command's
-	// encoding, but is set when the range's feature level is below timeline.Level.
-	Old bool
 }
 
 // ChangeGroup is the command that resets or deletes a consumer group. It applies to a list of
@@ -48,9 +45,6 @@ type ChangeGroup struct {
 	// KeepWaiting makes a reset keep the waiting jobs up to the new cursor. It requires
 	// WaitingLevel.
 	KeepWaiting bool
-	// Old makes the command behave as it did in earlier releases. It is not part of the command's
-	// encoding, but is set when the range's feature level is below timeline.Level.
-	Old bool
 }
 
 // Group is the replicated state of one consumer group in one partition.
@@ -78,8 +72,7 @@ type Group struct {
 // advance.
 func (g *Group) Deleted() bool { return g.Start == 0 }
 
-// ApplyCreateGroup creates a consumer group's cursor in each partition that c lists. The argument
-// `clock` is the range's replicated current time, which this command has already advanced.
+// ApplyCreateGroup creates a consumer group's cursor in each partition that c lists.
 //
 // The command is idempotent. If the group already exists in a partition, the command only replaces
 // its policy, and only if c.Policy has a higher version. A deleted group stays deleted. Changing
@@ -88,18 +81,18 @@ func (g *Group) Deleted() bool { return g.Start == 0 }
 //
 // The command is rejected with fault.Invalid if c.Start or c.Policy is invalid, or if the group ID
 // is 0. Every other error is fatal.
-func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) error {
+func ApplyCreateGroup(env Env, c *CreateGroup) error {
 	if c.Group == 0 {
 		return fault.New(fault.Invalid, "the group ID must not be 0")
 	}
-	if err := c.Start.Check(clock.Millis()); err != nil {
+	if err := c.Start.Check(env.clockMS); err != nil {
 		return err
 	}
 	if err := c.Policy.Check(); err != nil {
 		return err
 	}
 	for _, id := range c.Partitions {
-		if err := createGroup(v, clock.Millis(), newPartition(id), c); err != nil {
+		if err := createGroup(env, newPartition(id), c); err != nil {
 			return fatal(err)
 		}
 	}
@@ -120,15 +113,15 @@ func (s *Start) Check(clockMS int64) error {
 	return nil
 }
 
-func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) error {
-	g, ok, err := p.readGroup(v, c.Group)
+func createGroup(env Env, p *partition, c *CreateGroup) error {
+	g, ok, err := p.readGroup(env.v, c.Group)
 	switch {
 	case err != nil || ok && (g.Deleted() || g.Policy.Version >= c.Policy.Version):
 		return err
 	case !ok:
 		g = Group{Group: c.Group, Start: c.Start.Rule}
-		if g.Cursor, err = p.start(v, clockMS, &c.Start); err == nil && !c.Old {
-			g, err = p.skipWithdrawn(v, clockMS, g)
+		if g.Cursor, err = p.start(env.v, env.clockMS, &c.Start); err == nil && env.rules.skipWithdrawn {
+			g, err = p.skipWithdrawn(env, &g)
 		}
 		if err != nil {
 			return err
@@ -139,7 +132,7 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 		g.Generation++
 	}
 	g.Policy = policy
-	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
+	return env.v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
 // start returns a group's initial cursor according to s. The cursor never points before events that
@@ -168,46 +161,46 @@ func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Posit
 //
 // The command is rejected with fault.Invalid if the new start position is invalid. Every other
 // error is fatal.
-func ApplyChangeGroup(v storage.View, clock base.Timestamp, c *ChangeGroup) error {
+func ApplyChangeGroup(env Env, c *ChangeGroup) error {
 	if !c.Delete {
-		if err := c.To.Check(clock.Millis()); err != nil {
+		if err := c.To.Check(env.clockMS); err != nil {
 			return err
 		}
 	}
 	for _, id := range c.Partitions {
-		if err := changeGroup(v, clock.Millis(), newPartition(id), c); err != nil {
+		if err := changeGroup(env, newPartition(id), c); err != nil {
 			return fatal(err)
 		}
 	}
 	return nil
 }
 
-func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) error {
-	g, ok, err := p.readGroup(v, c.Group)
+func changeGroup(env Env, p *partition, c *ChangeGroup) error {
+	g, ok, err := p.readGroup(env.v, c.Group)
 	if err != nil || !ok && !c.Delete || g.Deleted() && ok {
 		return err
 	}
 	families := []keys.Family{keys.FamilyAcked}
 	if c.Delete {
 		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob)
-	} else if err := p.reset(v, clockMS, &g, c); err != nil {
+	} else if err := p.reset(env, &g, c); err != nil {
 		return err
 	}
-	if err := p.voidAcks(v, c.Group); err != nil {
+	if err := p.voidAcks(env.v, c.Group); err != nil {
 		return err
 	}
 	for _, f := range families {
 		lower := bytes.Clone(p.groupPrefix(f, c.Group))
-		if err := v.DeleteRange(lower, base.PrefixEnd(lower)); err != nil {
+		if err := env.v.DeleteRange(lower, base.PrefixEnd(lower)); err != nil {
 			return err
 		}
 	}
-	if !c.Delete && !c.Old {
-		if g, err = p.skipWithdrawn(v, clockMS, g); err != nil {
+	if !c.Delete && env.rules.skipWithdrawn {
+		if g, err = p.skipWithdrawn(env, &g); err != nil {
 			return err
 		}
 	}
-	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
+	return env.v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
 // ReadGroup returns the record of consumer group g in partition p. The second result is false if

@@ -33,30 +33,31 @@ func (s *Start) needsCopy(e *Retry) bool {
 }
 
 // reset updates a group's record and retry list for a reset.
-func (p *partition) reset(v storage.View, clockMS int64, g *Group, c *ChangeGroup) error {
-	cursor, err := p.start(v, clockMS, &c.To)
+func (p *partition) reset(env Env, g *Group, c *ChangeGroup) error {
+	cursor, err := p.start(env.v, env.clockMS, &c.To)
 	if err != nil {
 		return err
 	}
 	if c.KeepWaiting {
-		if err := p.keepBlockedJobs(v, g, cursor); err != nil {
+		if err := p.keepBlockedJobs(env, g, cursor); err != nil {
 			return err
 		}
 	}
 	g.Cursor = cursor
 	g.Generation++
 	g.Acked = 0
-	return p.resetRetries(v, g, c)
+	return p.resetRetries(env, g, c)
 }
 
 // keepBlockedJobs adds the blocked jobs up to a new cursor to the retry list. The proposer bounds
 // this work, with the help of ReadReset.
-func (p *partition) keepBlockedJobs(v storage.View, g *Group, cursor base.Position) error {
-	blocked, err := p.blockedJobs(v, g, cursor, math.MaxInt)
+func (p *partition) keepBlockedJobs(env Env, g *Group, cursor base.Position) error {
+	blocked, err := p.blockedJobs(env.v, g, cursor, math.MaxInt)
 	if err != nil {
 		return err
 	}
-	s := settler{v: v, p: p, g: *g, longLists: true}
+	s := newSettler(env, p, g)
+	s.rules.longLists = true // KeepWaiting implies the rule, even if the range's level lags.
 	for i := range blocked {
 		if err := s.putRetry(&blocked[i], false); err != nil {
 			return err
@@ -67,13 +68,13 @@ func (p *partition) keepBlockedJobs(v storage.View, g *Group, cursor base.Positi
 }
 
 // resetRetries removes the retry entries that a reset does not keep. g has the new cursor.
-func (p *partition) resetRetries(v storage.View, g *Group, c *ChangeGroup) (err error) {
+func (p *partition) resetRetries(env Env, g *Group, c *ChangeGroup) (err error) {
 	keeps := func(e *Retry) bool {
 		return e.Position.Compare(g.Cursor) <= 0 && (c.KeepWaiting || c.To.needsCopy(e))
 	}
 	keepsAny := false
 	if c.KeepWaiting || (g.KeptBytes > 0 && c.To.Rule != StartLatest) {
-		err = ScanRetries(v, p.id, g.Group, func(e Retry) bool {
+		err = ScanRetries(env.v, p.id, g.Group, func(e Retry) bool {
 			keepsAny = keeps(&e)
 			return !keepsAny && e.Position.Compare(g.Cursor) < 0
 		})
@@ -84,14 +85,14 @@ func (p *partition) resetRetries(v storage.View, g *Group, c *ChangeGroup) (err 
 	if !keepsAny {
 		g.Retrying, g.KeptBytes, g.Indexed = 0, 0, false
 		lower := bytes.Clone(p.groupPrefix(keys.FamilyRetry, g.Group))
-		return v.DeleteRange(lower, base.PrefixEnd(lower))
+		return env.v.DeleteRange(lower, base.PrefixEnd(lower))
 	}
-	s := settler{v: v, p: p, g: *g}
+	s := newSettler(env, p, g)
 	var keptUpTo base.Position
 	if c.KeepWaiting {
 		keptUpTo = g.Cursor
 	}
-	failed := ScanRetriesAfter(v, p.id, g.Group, keptUpTo, func(e Retry) bool {
+	failed := ScanRetriesAfter(env.v, p.id, g.Group, keptUpTo, func(e Retry) bool {
 		if !keeps(&e) {
 			err = s.removeRetry(e.Position)
 		}

@@ -16,7 +16,7 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 	for i := range list {
 		items[i] = Item{Index: uint32(i), Partition: testPartition, Decide: &list[i]}
 	}
-	p, err := Prepare(v, at(atMS), &untilDue, true, items)
+	p, err := Prepare(NewEnv(v, at(atMS), &untilDue, WaitingLevel, true), items)
 	if err == nil {
 		err = p.Rejected(base.RequestID{})
 	}
@@ -27,7 +27,7 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 	if _, err := p.Mark(base.Holder{Attempt: id, At: at(atMS)}); err != nil {
 		t.Fatal(err)
 	}
-	e := Ending{View: v, Clock: at(atMS), Policy: &untilDue, Attempt: id, Committed: at(atMS)}
+	e := Ending{Env: testEnv(v, at(atMS), &untilDue), Attempt: id, Committed: at(atMS)}
 	if _, _, err := e.In(base.PointSpan(keys.Partition(testPartition))); err != nil {
 		t.Fatal(err)
 	}
@@ -101,12 +101,12 @@ func TestUndecidedEventsCanBeChanged(t *testing.T) {
 	id := Ref{MessageID: "r"}
 	for name, change := range map[string]func(storage.View) (ChangeResult, error){
 		"cancel": func(v storage.View) (ChangeResult, error) {
-			got, err := ApplyCancel(v, at(150), &untilDue,
+			got, err := ApplyCancel(testEnv(v, at(150), &untilDue),
 				&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(110, 0)}}})
 			return got[0].Result, err
 		},
 		"move": func(v storage.View) (ChangeResult, error) {
-			got, err := ApplyMove(v, at(150), at(150), &untilDue,
+			got, err := ApplyMove(testEnv(v, at(150), &untilDue), at(150),
 				&Move{Partition: testPartition, Event: Ref{Position: pos(110, 0)}, DueMS: 400})
 			return got.Result, err
 		},
@@ -129,7 +129,7 @@ func TestUndecidedEventsCanBeChanged(t *testing.T) {
 					}},
 				},
 			}
-			if _, err := ApplyPublish(v, at(100), at(100), &long, p); err != nil {
+			if _, err := ApplyPublish(testEnv(v, at(100), &long), at(100), p); err != nil {
 				t.Fatal(err)
 			}
 			ack(t, v, 120, pos(110, 1))
@@ -167,7 +167,7 @@ func TestRetentionWaitsForGuards(t *testing.T) {
 	ps := positionsOf(publish(t, v, 100, NewEvent{}, NewEvent{OnlyIf: []byte("x")}, NewEvent{}))
 	sweep := func(want uint64) {
 		t.Helper()
-		swept, err := ApplySweep(v, at(1000), &limits, &Sweep{Partitions: []base.PartitionID{testPartition}})
+		swept, err := ApplySweep(testEnv(v, at(1000), &limits), &Sweep{Partitions: []base.PartitionID{testPartition}})
 		if err != nil || swept[0].Freed.Events != want {
 			t.Errorf("retention deleted %+v, %v, want %d", swept, err, want)
 		}

@@ -47,7 +47,7 @@ func (s *settler) cancelRecord(pos base.Position) error {
 // purgeDeadLetters deletes the dead letters of a job that has succeeded after a replay or a reset.
 // A redrive would repeat its steps.
 func (s *settler) purgeDeadLetters(pos base.Position) error {
-	purger := redriver{settler: *s}
+	purger := newRedriver(s.Env, s.p, &s.g)
 	err := s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error {
 		_, _, err := purger.redriveOrPurge(d.Number, false)
 		return err

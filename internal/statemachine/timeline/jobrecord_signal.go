@@ -9,7 +9,7 @@ import (
 // signal stores a signal, and wakes the jobs that wait for it. If no group is left to read it, it
 // stores nothing and returns Already.
 func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
-	ed := editor{v: w.v, clockMS: w.clockMS}
+	ed := newEditor(w.Env)
 	if err := ed.open(write.Partition); err != nil {
 		return 0, err
 	}
@@ -41,7 +41,7 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	signal := write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS))
 	// An earlier attempt of the request may have used the plain name, below WorkflowLevel.
 	first, err := ed.signals().entry(r, signal.Name)
-	if err == nil && !write.resends(first) && w.workflows && IsWorkflow(event.Headers) {
+	if err == nil && !write.resends(first) && w.rules.workflows && IsWorkflow(event.Headers) {
 		signal.Name = write.repeatableName(r.entries)
 		first, err = ed.signals().entry(r, signal.Name)
 	}

@@ -29,8 +29,8 @@ func (w *waitingWorld) delivered(p base.Position, write RecordWrite) RecordWrite
 }
 
 func (w *waitingWorld) apply(write RecordWrite) Outcome {
-	out, _, err := ApplyWriteRecords(w.v, at(w.nowMS),
-		&WriteRecords{Writes: []RecordWrite{write}, Marked: true, Workflows: w.workflows})
+	out, _, err := ApplyWriteRecords(w.env(),
+		&WriteRecords{Writes: []RecordWrite{write}})
 	w.check(err)
 	return out[0]
 }
@@ -52,9 +52,7 @@ func (w *waitingWorld) job(ref Ref) JobView {
 
 func (w *waitingWorld) deadLetterOp(op DeadLetterOp) Outcome {
 	op.Partition, op.Group = testPartition, 1
-	op.ClockMS = w.nowMS
-	op.LongLists, op.Details = true, true
-	out, _, err := ApplyDeadLetterOp(w.v, &op)
+	out, _, err := ApplyDeadLetterOp(w.env(), &op)
 	w.check(err)
 	return out[0]
 }
@@ -66,17 +64,15 @@ func (w *waitingWorld) prewrite(p base.Position, write RecordWrite) (commit func
 
 func (w *waitingWorld) prewriteItem(it Item) (commit func() Ended, err error) {
 	it.Partition = testPartition
-	txn, err := Prepare(w.v, at(w.nowMS), &w.policy, true, []Item{it})
+	txn, err := Prepare(w.env(), []Item{it})
 	w.check(err)
-	txn.Workflows = w.workflows
 	if err := firstOf(txn.Locked(base.RequestID{}), txn.Rejected(base.RequestID{})); err != nil {
 		return nil, err
 	}
 	by := base.Holder{Attempt: base.Attempt{Random: 1}, At: at(w.nowMS)}
 	_, err = txn.Mark(by)
 	return func() Ended {
-		end := Ending{View: w.v, Clock: at(w.nowMS), Policy: &w.policy, Attempt: by.Attempt, Committed: by.At}
-		end.KeepJobs, end.Workflows = true, w.workflows
+		end := Ending{Env: w.env(), Attempt: by.Attempt, Committed: by.At}
 		ended, _, err := end.In(base.PointSpan(keys.Partition(testPartition)))
 		w.check(err)
 		return ended[0]
@@ -315,7 +311,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 			}),
 		})
 		w.records(keys.FamilyJob)
-		w.check(ApplyChangeGroup(w.v, at(w.nowMS), &ChangeGroup{
+		w.check(ApplyChangeGroup(w.env(), &ChangeGroup{
 			Group: 1, Delete: rapid.Bool().Draw(t, "delete"), To: Start{Rule: StartLatest},
 			Partitions: []base.PartitionID{testPartition},
 		}))
@@ -482,8 +478,8 @@ func TestIDNamesTheSameEventForSignalsAndResults(t *testing.T) {
 	expect(newer, StatusSucceeded, Already)
 	w.reset(Start{Rule: StartEarliest}, false)
 	expect(newer, StatusReady, Done)
-	_, err := ApplyCancel(w.v, at(w.nowMS), &w.policy,
-		&Cancel{Partition: testPartition, Events: []Ref{{Position: newer}}, KeepJobs: true})
+	_, err := ApplyCancel(w.env(),
+		&Cancel{Partition: testPartition, Events: []Ref{{Position: newer}}})
 	w.check(err)
 	w.pass(1)
 	expect(newer, StatusCancelled, Already)

@@ -24,7 +24,7 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 	if id := w.Event.MessageID; id != "" { // A committed transaction may be about to publish the event.
 		a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 	}
-	_, e, err := p.resolveJob(t.view, t.clock.Millis(), &w.Event)
+	_, e, err := p.resolveJob(t.v, t.clockMS, &w.Event)
 	if e != nil {
 		a.lockKeys = append(a.lockKeys, p.recordLockKey(noGroup, e.Handle))
 		a.signalled = e.Handle
@@ -42,7 +42,7 @@ func ErrOverLimit() *fault.Error {
 // validateRecordWrite makes a dry run of a step or a signal. A step that exists rejects the
 // transaction, which therefore commits at most once.
 func (t *Preparation) validateRecordWrite(it *Item) (*fault.Error, error) {
-	w := recordWriter{v: readOnly{t.view}, clockMS: t.clock.Millis(), workflows: t.Workflows}
+	w := newRecordWriter(t.dryRun(), 0)
 	outcomes, err := w.apply([]RecordWrite{*it.Record})
 	if err != nil {
 		return nil, err
@@ -72,8 +72,7 @@ func (e *Ending) commitRecordWrites(items []intentItem) (RecordEffects, error) {
 	if len(writes) == 0 {
 		return RecordEffects{}, nil
 	}
-	w := recordWriter{v: e.View, clockMS: e.Clock.Millis(), committed: e.Committed, mayHaveLocks: true}
-	w.workflows = e.Workflows
+	w := newRecordWriter(e.Env, e.Committed)
 	_, err := w.apply(writes)
 	return w.effects, err
 }

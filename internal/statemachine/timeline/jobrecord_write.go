@@ -5,17 +5,12 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // WriteRecords is the command that changes the records of jobs in one range. Each of its writes is
 // idempotent.
 type WriteRecords struct {
 	Writes []RecordWrite
-	// Marked is set if the range may have locks. It is not part of the encoded command.
-	Marked bool
-	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
-	Workflows bool
 }
 
 // RecordAction is the kind of a RecordWrite. The values are stored on disk.
@@ -94,20 +89,24 @@ type JobAt struct {
 // ApplyWriteRecords returns one outcome for each write. An ack or a suspension has those of
 // ApplySettle, and so does any write of a delivery that has ended. The command must have advanced
 // the clock to the oracle's time. Every error is fatal.
-func ApplyWriteRecords(v storage.View, clock base.Timestamp, c *WriteRecords) ([]Outcome, RecordEffects, error) {
-	w := recordWriter{v: v, clockMS: clock.Millis(), mayHaveLocks: c.Marked, workflows: c.Workflows}
+func ApplyWriteRecords(env Env, c *WriteRecords) ([]Outcome, RecordEffects, error) {
+	w := newRecordWriter(env, 0)
 	outcomes, err := w.apply(c.Writes)
 	return outcomes, w.effects, fatal(err)
 }
 
 // recordWriter applies the writes of one command or transaction.
 type recordWriter struct {
-	v            storage.View
-	clockMS      int64
-	mayHaveLocks bool
-	workflows    bool           // the range has reached WorkflowLevel
-	committed    base.Timestamp // set if a transaction has validated and committed the writes
-	effects      RecordEffects
+	Env
+	committed base.Timestamp // set if a transaction has validated and committed the writes
+	effects   RecordEffects
+}
+
+func newRecordWriter(env Env, committed base.Timestamp) recordWriter {
+	// A transaction can bring a write to a range whose level lags. Records imply these rules.
+	env.rules.longLists = true
+	env.rules.retryDetails = true
+	return recordWriter{Env: env, committed: committed}
 }
 
 // pendingWrite is a write with the place of its outcome.
@@ -164,8 +163,7 @@ type groupWriter struct {
 }
 
 func (w *recordWriter) forGroup(p *partition, g Group) *groupWriter {
-	s := settler{v: w.v, p: p, g: g, clockMS: w.clockMS, mayHaveLocks: w.mayHaveLocks, longLists: true, details: true}
-	return &groupWriter{s, w}
+	return &groupWriter{newSettler(w.Env, p, &g), w}
 }
 
 func (w *recordWriter) applyBatch(batch []pendingWrite) error {
@@ -361,7 +359,6 @@ func (s *groupWriter) settleAndReport(acks []base.Position, attempts []uint32, f
 		Acks: acks, Attempts: attempts, Failures: failures,
 	}
 	outcomes := make([]Outcome, b.Len())
-	s.marks = &positions{}
 	if err := s.applyAnswers(&b, outcomes); err != nil {
 		return nil, err
 	}

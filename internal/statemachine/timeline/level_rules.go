@@ -1,18 +1,65 @@
 package timeline
 
-// Level is the lowest feature level (K12) at which commands behave as this package documents. A
-// range at a lower level differs in three ways:
-//   - Cancelling an event does not cancel its copies in dead-letter queues.
-//   - A new group's cursor does not skip cancelled events.
-//   - Replacing an event needs quota for both the old and the new event.
-const Level = 3
+// These are the feature levels (K12) at which commands on events have changed their behaviour.
+const (
+	// Level is the lowest feature level at which cancels and replacements behave as documented.
+	Level = 3
+	// JobsLevel is the feature level from which a replay ends an event's backoff, and an ack of a
+	// dead letter has the outcome Dead.
+	JobsLevel = 5
+	// FlowLevel is the feature level that introduced flow limits and long retry lists.
+	FlowLevel = 5
+	// ForgetMovesLevel is the feature level from which a pause forgets every move of the runs that
+	// it deletes.
+	ForgetMovesLevel = 5
+	// WaitingLevel is the feature level from which a job keeps its ID, and does not stop retention,
+	// however long it waits.
+	WaitingLevel = 6
+	// RecordsLevel is the feature level that introduced the records of jobs.
+	RecordsLevel = 6
+	// GrowthLevel is the feature level from which moves and schedules need their topic's quota.
+	GrowthLevel = 6
+	// WorkflowLevel is the feature level from which commands tell workflows from other jobs.
+	WorkflowLevel = 7
+)
 
-// WaitingLevel is the feature level from which a job keeps its ID, and does not stop retention,
-// however long it waits.
-const WaitingLevel = 6
+// rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
+// must behave exactly as they did before it, so that old logs replay alike.
+type rules struct {
+	indexDeadLetters bool // dead letters are indexed by event, so that a cancel reaches them
+	skipWithdrawn    bool // new groups, resets and sweeps move cursors past withdrawn events
+	creditReplaced   bool // a replacement needs quota only for the bytes that it adds
 
-// RecordsLevel is the feature level that introduced the records of jobs.
-const RecordsLevel = 6
+	reportDead    bool // an ack of a dead letter has the outcome Dead instead of Already
+	redriveRounds bool // a redrive or a replay starts a new round, or ends a backoff
+	longLists     bool // retry lists can be indexed, and are unbounded unless a user limits them
+	forgetMoves   bool // a moved run is no longer spent once a change has deleted its event
 
-// WorkflowLevel is the feature level from which commands tell workflows from other jobs.
-const WorkflowLevel = 7
+	retryDetails     bool // retry entries have RetryDetails, and dead letters are indexed by ID
+	keepJobs         bool // an unfinished job keeps its ID, and does not stop retention
+	growthNeedsQuota bool // moves and schedules need quota for the bytes that they add
+
+	workflows bool // workflows hold their IDs, take repeated signals, and clean up after a cancel
+	seedRuns  bool // each run of a schedule gets a HeaderSeed
+}
+
+// rulesAt is the only function of this package that compares feature levels.
+func rulesAt(level uint32) rules {
+	return rules{
+		indexDeadLetters: level >= Level,
+		skipWithdrawn:    level >= Level,
+		creditReplaced:   level >= Level,
+
+		reportDead:    level >= JobsLevel,
+		redriveRounds: level >= JobsLevel,
+		longLists:     level >= FlowLevel,
+		forgetMoves:   level >= ForgetMovesLevel,
+
+		retryDetails:     level >= WaitingLevel,
+		keepJobs:         level >= WaitingLevel,
+		growthNeedsQuota: level >= GrowthLevel,
+
+		workflows: level >= WorkflowLevel,
+		seedRuns:  level >= WorkflowLevel,
+	}
+}

@@ -121,7 +121,7 @@ func (m *machine) Cancel(t *rapid.T) {
 		want = append(want, mp.cancel(m.clock.Millis(), ref))
 	}
 	m.apply(t, func(v storage.View) error {
-		got, err := ApplyCancel(v, m.clock, &m.limits, c)
+		got, err := ApplyCancel(testEnv(v, m.clock, &m.limits), c)
 		if err == nil && !slices.Equal(got, want) {
 			t.Fatalf("cancel %+v at %d answered %v, want %v", c, m.clock.Millis(), got, want)
 		}
@@ -155,7 +155,7 @@ func (m *machine) Move(t *rapid.T) {
 		n := NewEvent{
 			MessageID: e.MessageID, OrderingKey: e.OrderingKey, Headers: e.Headers, Payload: e.Payload, DueMS: c.DueMS,
 		}
-		if f := (&publisher{editor: editor{policy: &m.limits, clockMS: clockMS}}).check(&n, false); f != nil {
+		if f := new(newPublisher(testEnv(nil, m.clock, &m.limits), 0)).check(&n, false); f != nil {
 			refused = f.Kind
 		} else {
 			mp.remove(i)
@@ -170,7 +170,9 @@ func (m *machine) Move(t *rapid.T) {
 		}
 	}
 	m.apply(t, func(v storage.View) error {
-		got, err := ApplyMove(v, m.clock, m.clock, &m.limits, c)
+		env := testEnv(v, m.clock, &m.limits)
+		env.rules.growthNeedsQuota = true
+		got, err := ApplyMove(env, m.clock, c)
 		if refused != 0 && fault.KindOf(err) == refused {
 			return nil
 		}

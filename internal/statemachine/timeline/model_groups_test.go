@@ -159,7 +159,7 @@ func (m *machine) CreateGroup(t *rapid.T) {
 		Policy:     m.policy,
 		Partitions: m.ids[:rapid.IntRange(1, 2).Draw(t, "partitions")],
 	}
-	m.apply(t, func(v storage.View) error { return ApplyCreateGroup(v, m.clock, &c) })
+	m.apply(t, func(v storage.View) error { return ApplyCreateGroup(testEnv(v, m.clock, nil), &c) })
 	for _, id := range c.Partitions {
 		mp := m.model[id]
 		if mp.groups[c.Group] != nil {
@@ -207,7 +207,7 @@ func (m *machine) ChangeGroup(t *rapid.T) {
 	if !c.Delete {
 		m.checkReset(t, c.Group, &c.To)
 	}
-	m.apply(t, func(v storage.View) error { return ApplyChangeGroup(v, m.clock, &c) })
+	m.apply(t, func(v storage.View) error { return ApplyChangeGroup(testEnv(v, m.clock, nil), &c) })
 	for _, id := range c.Partitions {
 		mp := m.model[id]
 		g := mp.groups[c.Group]
@@ -295,7 +295,7 @@ func (m *machine) AlterGroup(t *rapid.T) {
 	if g == nil {
 		t.Skip()
 	}
-	m.apply(t, func(v storage.View) error { return ApplyCreateGroup(v, m.clock, &c) })
+	m.apply(t, func(v storage.View) error { return ApplyCreateGroup(testEnv(v, m.clock, nil), &c) })
 	if g.start == 0 || c.Policy.Version <= g.policy.Version {
 		return
 	}
@@ -372,7 +372,7 @@ func (m *machine) Settle(t *rapid.T) {
 		s.Batches = append(s.Batches, b)
 	}
 	m.apply(t, func(v storage.View) error {
-		got, err := ApplySettle(v, m.clock, &s)
+		got, err := ApplySettle(testEnv(v, m.clock, nil), &s)
 		if err == nil && !slices.Equal(got, want) {
 			t.Fatalf("%+v at clock %d is answered %v, want %v", s.Batches, m.clock.Millis(), got, want)
 		}
@@ -445,7 +445,9 @@ func (m *machine) DeadLetterOp(t *rapid.T) {
 		want = append(want, mp.replay(g, pos))
 	}
 	m.apply(t, func(v storage.View) error {
-		got, _, err := ApplyDeadLetterOp(v, &l)
+		env := testEnv(v, 0, nil)
+		env.rules.redriveRounds = true
+		got, _, err := ApplyDeadLetterOp(env, &l)
 		if err == nil && !slices.Equal(got, want) {
 			t.Fatalf("%+v is answered %v, want %v", l, got, want)
 		}
@@ -488,7 +490,7 @@ func (m *modelPartition) redrive(g *modelGroup, e *Event) Outcome {
 	case e.Flags != 0, at >= 0 && m.events[at].Flags != 0:
 		return Done // nobody gets it again
 	case listed:
-		known.NotBeforeMS = 0 // DeadLetterOp.ClockMS
+		known.NotBeforeMS = 0 // the clock of the DeadLetterOp
 		g.retries[e.Position] = known
 		return Retrying
 	case e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]:

@@ -95,7 +95,7 @@ func (m *machine) Sweep(t *rapid.T) {
 	s := &Sweep{Partitions: m.ids[:rapid.IntRange(1, 2).Draw(t, "partitions")]}
 	var got []Swept
 	m.apply(t, func(v storage.View) (err error) {
-		got, err = ApplySweep(v, m.clock, &m.limits, s)
+		got, err = ApplySweep(testEnv(v, m.clock, &m.limits), s)
 		return err
 	})
 	for i, id := range s.Partitions {

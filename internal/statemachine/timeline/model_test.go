@@ -186,7 +186,7 @@ func (m *machine) Publish(t *rapid.T) {
 		p.Batches = append(p.Batches, b)
 	}
 	m.apply(t, func(v storage.View) error {
-		got, err := ApplyPublish(v, m.clock, m.clock, &m.limits, &p)
+		got, err := ApplyPublish(testEnv(v, m.clock, &m.limits), m.clock, &p)
 		if err == nil && !slices.EqualFunc(got, want, sameAnswer) {
 			t.Fatalf("published %+v, want %+v", got, want)
 		}

@@ -78,7 +78,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Already, s.removeObsolete(entry.Position, listed)
 	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
-	if s.details {
+	if s.rules.retryDetails {
 		entry.IDHash = KeyHash([]byte(e.MessageID))
 		entry.RetryDetails.add(f.Kind, s.clockMS)
 	}
@@ -92,7 +92,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	// A refused snooze or release would become a missed deadline, and count against the event. The
 	// list can exceed its limit only by the deliveries in flight, because the dispatcher stops
 	// there.
-	case !listed && !s.hasRoom() && f.Kind != FailureSnooze && (f.Kind != FailureUntaken || !s.longLists):
+	case !listed && !s.hasRoom() && f.Kind != FailureSnooze && (f.Kind != FailureUntaken || !s.rules.longLists):
 		return Full, nil
 	}
 	return Retrying, s.putRetry(&entry, listed)
@@ -111,7 +111,7 @@ func (s *settler) failedEvent(pos base.Position, listed bool) (value []byte, ok 
 // removeObsolete removes the entry, if any, of an event that cannot be delivered any more. An event
 // can be set aside before its guard turns out to be false.
 func (s *settler) removeObsolete(pos base.Position, listed bool) error {
-	if !listed || !s.longLists {
+	if !listed || !s.rules.longLists {
 		return nil
 	}
 	return s.removeRetry(pos)

@@ -123,7 +123,7 @@ func retentionPassesBlockedJobs(topic *base.TopicPolicy, g *Group) bool {
 func (l *sweepProbe) blockedCursors() (atMS int64, err error) {
 	for i := range l.groups {
 		g := &l.groups[i]
-		if !l.keepJobs || !retentionPassesBlockedJobs(l.policy, g) {
+		if !l.rules.keepJobs || !retentionPassesBlockedJobs(l.policy, g) {
 			continue
 		}
 		upTo, err := l.p.immutableUpTo(l.r, endOf(l.clockMS))
@@ -146,7 +146,7 @@ func (l *sweepProbe) blockedCursors() (atMS int64, err error) {
 
 // setAsideBlocked moves a group's cursor past the blocked jobs at which retention would stop.
 func (s *sweeper) setAsideBlocked(g *Group, x *expiry) error {
-	if !s.keepJobs || !retentionPassesBlockedJobs(s.policy, g) || s.budgetSpent() {
+	if !s.rules.keepJobs || !retentionPassesBlockedJobs(s.policy, g) || s.budgetSpent() {
 		return nil
 	}
 	expiredMS := x.beforeMS
@@ -171,7 +171,8 @@ func (s *sweeper) setAsideBlocked(g *Group, x *expiry) error {
 	if err != nil {
 		return err
 	}
-	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}, longLists: true, details: true}
+	t := newSettler(s.Env, s.p, g)
+	t.mayHaveLocks = false // A prepared ack does not stop retention. Its commit deletes the entry.
 	err = t.settle(&batch, make([]Outcome, batch.Len()))
 	*g = t.g
 	return err

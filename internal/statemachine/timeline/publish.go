@@ -3,23 +3,12 @@ package timeline
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Publish is the command that adds events to topic partitions. All of those partitions must be in
 // the same range.
 type Publish struct {
 	Batches []Batch
-	// Old makes the command keep its legacy behaviour. It is set if the range's feature level is
-	// below timeline.Level. The field is not encoded in the command.
-	Old bool
-	// Marked is set if transactions might hold locks in the range. The command must then check for
-	// locks. The field is not encoded in the command.
-	Marked bool
-	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
-	KeepJobs bool
-	// Workflows is set from WorkflowLevel on. It is not part of the encoded command.
-	Workflows bool
 }
 
 // Batch holds the events that one publish command adds to one partition.
@@ -75,23 +64,14 @@ const (
 // event is rejected without affecting the others. The exception is an atomic request, whose events
 // are all rejected together. Any returned error is fatal.
 //
-// The parameter `clock` is the range's replicated current time, already advanced for this command.
 // The parameter `revision` is stored with each event.
-func ApplyPublish(
-	v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Publish,
-) ([]Published, error) {
+func ApplyPublish(env Env, revision base.Timestamp, p *Publish) ([]Published, error) {
 	n := 0
 	for i := range p.Batches {
 		n += len(p.Batches[i].Events)
 	}
-	a := publisher{
-		editor:       editor{v: v, policy: policy, clockMS: clock.Millis(), keepJobs: p.KeepJobs},
-		old:          p.Old,
-		mayHaveLocks: p.Marked,
-		revision:     revision,
-		results:      make([]Published, 0, n),
-	}
-	a.workflows = p.Workflows
+	a := newPublisher(env, revision)
+	a.results = make([]Published, 0, n)
 	for i := range p.Batches {
 		if err := a.batch(&p.Batches[i]); err != nil {
 			return nil, fatal(err)
@@ -104,15 +84,17 @@ func ApplyPublish(
 // or apply transactions use it too.
 type publisher struct {
 	editor
-	old          bool // behave like older releases, as the range's feature level requires; see Publish.Old
-	mayHaveLocks bool // transactions may hold locks in the range; see Publish.Marked
-	revision     base.Timestamp
-	results      []Published
-	ids          []string           // sorted message IDs of the events
-	taken        map[string]takenID // deduplication entries by message ID, including those from this command
-	expired      []expiredID        // not written yet
-	quota        quota
-	freed        []base.Position // replaced events that were due but undecided; cursors may wait at them
+	revision base.Timestamp
+	results  []Published
+	ids      []string           // sorted message IDs of the events
+	taken    map[string]takenID // deduplication entries by message ID, including those from this command
+	expired  []expiredID        // not written yet
+	quota    quota
+	freed    []base.Position // replaced events that were due but undecided; cursors may wait at them
+}
+
+func newPublisher(env Env, revision base.Timestamp) publisher {
+	return publisher{editor: newEditor(env), revision: revision}
 }
 
 func (a *publisher) batch(b *Batch) error {
@@ -161,7 +143,7 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 		for i := range events {
 			items[i] = Item{Partition: a.p.id, Publish: &events[i]}
 		}
-		if err := lockedFor(a.v, base.TimestampAt(a.clockMS), a.keepJobs, items); fault.KindOf(err) == fault.Locked {
+		if err := lockedFor(a.Env, items); fault.KindOf(err) == fault.Locked {
 			for range events {
 				a.results = append(a.results, Published{Outcome: OutcomeRejected, Rejection: fault.As(err)})
 			}

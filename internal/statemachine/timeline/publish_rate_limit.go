@@ -11,10 +11,15 @@ import (
 // topic's rate limit. A Forecast does not see commands that have not been applied yet.
 type Forecast struct{ a publisher }
 
-// NewForecast prepares a dry run that publishes the batch b. `clock` is the range's replicated
-// current time.
-func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, b *Batch) (*Forecast, error) {
-	f := &Forecast{publisher{editor: editor{v: readOnly{r}, policy: policy, clockMS: clock.Millis()}}}
+// NewForecast prepares a dry run that publishes the batch b. See NewEnv for the other arguments.
+func NewForecast(
+	r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, level uint32, b *Batch,
+) (*Forecast, error) {
+	env := NewEnv(readOnly{r}, clock, policy, level, false)
+	// With both overrides, the forecast can only count more events than the command will add.
+	env.rules.creditReplaced = true
+	env.rules.workflows = false
+	f := &Forecast{newPublisher(env, 0)}
 	err := f.a.open(b.Partition)
 	if err == nil {
 		err = f.a.findTaken(b.Events)
@@ -56,8 +61,13 @@ func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 // treats later events with the same message IDs as duplicates.
 func (f *Forecast) Pass(events []NewEvent) {
 	for i := range events {
-		if e := &events[i]; e.MessageID != "" {
-			f.a.take(e.MessageID, max(dueMS(f.a.clockMS, e), f.a.clockMS+f.a.policy.Window()), located{})
+		e := &events[i]
+		if e.MessageID == "" {
+			continue
+		}
+		freeMS := max(dueMS(f.a.clockMS, e), f.a.clockMS+f.a.policy.Window())
+		if freeMS > f.a.clockMS {
+			f.a.take(e.MessageID, freeMS, located{})
 		}
 	}
 }

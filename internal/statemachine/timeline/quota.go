@@ -27,7 +27,7 @@ func (a *publisher) openQuota() error {
 // the size of the old event is subtracted. `taken` is the deduplication entry for e's message ID.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
-	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
+	if !a.rules.creditReplaced || taken.replaced || taken.now.DueMS <= a.clockMS {
 		return n, nil
 	}
 	value, _, err := a.v.Get(a.p.eventKey(taken.now))
@@ -74,7 +74,7 @@ func (a *publisher) overQuota(growth int64) *fault.Error {
 	if q.share == 0 {
 		return nil
 	}
-	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
+	if growth <= 0 && a.rules.creditReplaced || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
 		return nil
 	}
 	return fault.New(fault.QuotaExceeded,

@@ -20,7 +20,7 @@ func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 				MessageID: string(rune('a' + i)), DueMS: 1000, Payload: make([]byte, n), Replace: true,
 			})
 		}
-		res, err := ApplyPublish(v, at(100), at(100), &limits, &Publish{Batches: []Batch{b}})
+		res, err := ApplyPublish(testEnv(v, at(100), &limits), at(100), &Publish{Batches: []Batch{b}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,17 +59,17 @@ func TestQuotaCoversAllMovesOfATransaction(t *testing.T) {
 			Event: Ref{MessageID: id}, DueMS: 2000, Replace: true, Payload: make([]byte, 2000),
 		}})
 	}
-	if _, err := ApplyPublish(v, at(100), at(100), &limits, &Publish{Batches: []Batch{b}}); err != nil {
+	if _, err := ApplyPublish(testEnv(v, at(100), &limits), at(100), &Publish{Batches: []Batch{b}}); err != nil {
 		t.Fatal(err)
 	}
-	p, err := Prepare(v, at(200), &limits, true, items)
+	p, err := Prepare(NewEnv(v, at(200), &limits, GrowthLevel-1, true), items)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := p.Rejected(base.RequestID{}); err != nil {
 		t.Errorf("below the feature level: %v", err)
 	}
-	p.CheckQuota = true
+	p.rules = rulesAt(GrowthLevel)
 	err = p.Rejected(base.RequestID{})
 	if fault.KindOf(err) != fault.ItemRefused {
 		t.Fatalf("got %v, want a refused item", err)

@@ -18,24 +18,18 @@ type Move struct {
 	DelayMS   int64  // delay from the range's current time; used if DueMS is 0
 	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
-	// Marked is set if the range might contain transaction locks. Only then does ApplyMove check
-	// whether the event is locked. The field is not part of the command's encoding.
-	Marked bool
-	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
-	KeepJobs bool
 }
 
-// ApplyMove reschedules an event and returns its new position. `clock` is the range's replicated
-// current time, which this command has already advanced. `revision` is the event's new revision.
+// ApplyMove reschedules an event and returns its new position. `revision` is the event's new
+// revision.
 //
 // If the new due time or payload violates the topic's limits, the command is rejected with
 // fault.Invalid, fault.TooLarge or fault.QuotaExceeded. If a transaction has locked the event, the
 // command is rejected with fault.Locked. Every other error is fatal.
-func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
-	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
-	p.keepJobs = m.KeepJobs
-	if m.Marked {
-		if err := lockedFor(v, clock, m.KeepJobs, []Item{{Partition: m.Partition, Move: m}}); err != nil {
+func ApplyMove(env Env, revision base.Timestamp, m *Move) (Changed, error) {
+	p := newPublisher(env, revision)
+	if env.mayHaveLocks {
+		if err := lockedFor(env, []Item{{Partition: m.Partition, Move: m}}); err != nil {
 			return Changed{}, err
 		}
 	}
@@ -56,7 +50,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	if f := p.check(&moved, false); f != nil {
 		return Changed{}, f
 	}
-	if growth := m.growth(&ev); growth > 0 {
+	if growth := m.growth(&ev); growth > 0 && env.rules.growthNeedsQuota {
 		if err := p.checkGrowth(growth); err != nil {
 			return Changed{}, err
 		}

@@ -16,13 +16,13 @@ func TestMoveRetriedAfterEventFallsDue(t *testing.T) {
 			{Partition: testPartition, Events: []NewEvent{{MessageID: "a", DueMS: 2000, Payload: []byte("x")}}},
 		},
 	}
-	if _, err := ApplyPublish(v, at(1000), at(1000), policy, p); err != nil {
+	if _, err := ApplyPublish(testEnv(v, at(1000), policy), at(1000), p); err != nil {
 		t.Fatal(err)
 	}
 	move := func(atMS int64, m Move) Changed {
 		t.Helper()
 		m.Partition, m.Event = testPartition, Ref{MessageID: "a"}
-		c, err := ApplyMove(v, at(atMS), at(atMS), policy, &m)
+		c, err := ApplyMove(testEnv(v, at(atMS), policy), at(atMS), &m)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -85,7 +85,7 @@ func (s *sweeper) retain(groups []Group) error {
 	}
 	if s.policy.RetentionHard {
 		unneeded = settled
-	} else if s.keepJobs {
+	} else if s.rules.keepJobs {
 		unneeded = lesser(settled, lowestCursor(groups, s.clockMS))
 	}
 	if at, total, err = s.skipByEvents(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
@@ -109,7 +109,8 @@ func (s *sweeper) keepRetries(g *Group, to base.Position) (err error) {
 	if g.Retrying == 0 {
 		return nil
 	}
-	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS}
+	t := newSettler(s.Env, s.p, g)
+	t.rules.longLists = false // Copying events maintains a list's indexes, but never builds them.
 	failed := ScanRetriesAfter(s.v, s.p.id, g.Group, s.meta.Floor, func(entry Retry) bool {
 		if entry.Position.Compare(to) > 0 {
 			return false

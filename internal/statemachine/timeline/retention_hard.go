@@ -9,7 +9,7 @@ import (
 // because it deletes events even if a group has not finished with them. The group loses those
 // events, except for events that were copied into its retry list.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
-	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
+	t := newSettler(s.Env, s.p, g)
 	if g.Retrying > 0 {
 		if err := t.dropRetries(s.meta.Floor, to); err != nil {
 			return err
@@ -56,12 +56,10 @@ func (s *settler) skip(to base.Position) (err error) {
 		return err
 	}
 	defer closeInto(&err, s.events)
-	if s.g.Acked > 0 {
-		if s.marks, err = s.p.acked(s.v, s.g.Group, s.g.Cursor, to); err != nil {
-			return err
-		}
-		defer closeInto(&err, s.marks)
+	if err := s.openMarks(to); err != nil {
+		return err
 	}
+	defer closeInto(&err, s.marks)
 	for ; s.events.ok; s.events.next() {
 		settled, err := s.unmark(s.events.at)
 		if err == nil && !settled {

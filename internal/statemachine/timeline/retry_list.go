@@ -107,7 +107,7 @@ func ScanRetriesAfter(
 
 // hasRoom reports whether the group's retry list can take another entry.
 func (s *settler) hasRoom() bool {
-	return s.g.Retrying < s.g.Policy.RetryLimit || s.longLists && !s.g.Policy.LimitsRetries()
+	return s.g.Retrying < s.g.Policy.RetryLimit || s.rules.longLists && !s.g.Policy.LimitsRetries()
 }
 
 // putRetry writes an entry of the retry list. `listed` is true if the event already has one.
@@ -127,7 +127,7 @@ func (s *settler) putRetry(e *Retry, listed bool) (err error) {
 	if s.g.Indexed {
 		return s.index(e)
 	}
-	if s.g.Indexed = s.longLists && int(s.g.Retrying) >= s.g.Policy.LongList(); !s.g.Indexed {
+	if s.g.Indexed = s.rules.longLists && int(s.g.Retrying) >= s.g.Policy.LongList(); !s.g.Indexed {
 		return nil
 	}
 	failed := ScanRetries(s.v, s.p.id, s.g.Group, func(e Retry) bool {

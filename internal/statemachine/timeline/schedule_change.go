@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // ChangeSchedule is the command that puts, pauses, resumes or deletes a schedule.
@@ -17,14 +16,6 @@ type ChangeSchedule struct {
 	// AwaitPlan rejects the change with fault.Conflict if it could discard overdue runs that the
 	// leader has not published yet. The caller then retries after the next Plan.
 	AwaitPlan bool
-	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
-	Marked bool
-	// Old selects the behaviour of earlier releases, in which a moved run stays spent although the
-	// change deletes its event. It depends on the range's feature level, and is not encoded.
-	Old bool
-	// CheckQuota makes a put need quota for the runs that it adds or enlarges. It depends on the
-	// range's feature level, and is not encoded.
-	CheckQuota bool
 }
 
 // ScheduleOp is the operation of a ChangeSchedule. The values are stored on disk; never renumber
@@ -47,14 +38,13 @@ const (
 // headers, but a new rule deletes the next run unless a user has moved it. The command is rejected
 // with fault.Locked if a transaction has locked one, and with fault.TooLarge, fault.Invalid or
 // fault.QuotaExceeded if the definition violates a limit. Every other error is fatal.
-func ApplyChangeSchedule(
-	v storage.View, clock, at base.Timestamp, policy *base.TopicPolicy, c *ChangeSchedule,
-) (Changed, error) {
-	e := editor{v: v, policy: policy, clockMS: clock.Millis()}
+func ApplyChangeSchedule(env Env, at base.Timestamp, c *ChangeSchedule) (Changed, error) {
+	env.rules.keepJobs = false // A change ignores the runs that exist only as copies, and their locks.
+	e := newPublisher(env, at)
 	if err := e.open(c.Partition); err != nil {
 		return Changed{}, fatal(err)
 	}
-	stored, exists, err := e.p.readSchedule(v, c.Name)
+	stored, exists, err := e.p.readSchedule(e.v, c.Name)
 	switch {
 	case err != nil:
 		return Changed{}, fatal(err)
@@ -69,13 +59,12 @@ func ApplyChangeSchedule(
 	}
 	s := c.applyTo(old, e.clockMS, at)
 	if c.Op == PutSchedule {
-		if f := s.checkRuns(policy); f != nil {
+		if f := s.checkRuns(e.policy); f != nil {
 			return Changed{}, f
 		}
 	}
-	if c.Op == PutSchedule && c.CheckQuota {
-		p := publisher{editor: e}
-		if err := p.checkGrowth(s.growth(old)); err != nil {
+	if c.Op == PutSchedule && e.rules.growthNeedsQuota {
+		if err := e.checkGrowth(s.growth(old)); err != nil {
 			return Changed{}, err
 		}
 	}
@@ -83,16 +72,16 @@ func ApplyChangeSchedule(
 		return Changed{}, fault.New(fault.Conflict, "schedule %q may have overdue runs that are not published yet",
 			c.Name)
 	}
-	if c.Marked {
+	if e.mayHaveLocks {
 		var items []Item
 		for _, handle := range stored.handles() {
 			items = append(items, Item{Partition: c.Partition, Cancel: &Ref{Position: handle}})
 		}
-		if err := lockedFor(v, clock, false, items); err != nil {
+		if err := lockedFor(env, items); err != nil {
 			return Changed{}, err
 		}
 	}
-	if err := c.changeRuns(&e, &stored, s); err != nil {
+	if err := c.changeRuns(&e.editor, &stored, s); err != nil {
 		return Changed{}, fatal(err)
 	}
 	if err := e.replaceSchedule(old, s); err != nil {
@@ -153,7 +142,7 @@ func (c *ChangeSchedule) changeRuns(e *editor, old, s *Schedule) error {
 	}
 	// A postponed run is spent only because its event exists. Once the change has deleted that
 	// event, a Plan must publish the run again. The handle of a future run has its scheduled time.
-	if s != nil && !c.Old {
+	if s != nil && e.rules.forgetMoves {
 		s.SpentMS = slices.DeleteFunc(s.SpentMS, func(ms int64) bool { return slices.Contains(deletedMS, ms) })
 	}
 	return nil

@@ -22,16 +22,16 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 	}
 	addGroup := func(start StartRule) action {
 		return func(_ *scheduled, w *waitingWorld) {
-			w.check(ApplyCreateGroup(w.v, at(w.nowMS),
+			w.check(ApplyCreateGroup(w.env(),
 				&CreateGroup{Group: 2, Start: Start{Rule: start}, Partitions: partitions}))
 		}
 	}
 	deleteGroup := func(_ *scheduled, w *waitingWorld) {
-		w.check(ApplyChangeGroup(w.v, at(w.nowMS), &ChangeGroup{Group: 1, Delete: true, Partitions: partitions}))
+		w.check(ApplyChangeGroup(w.env(), &ChangeGroup{Group: 1, Delete: true, Partitions: partitions}))
 	}
 	cancel := func(_ *scheduled, w *waitingWorld) {
-		_, err := ApplyCancel(w.v, at(w.nowMS), &w.policy,
-			&Cancel{Partition: testPartition, Events: []Ref{{Position: first}}, KeepJobs: true})
+		_, err := ApplyCancel(w.env(),
+			&Cancel{Partition: testPartition, Events: []Ref{{Position: first}}})
 		w.check(err)
 	}
 	expire := func(s *scheduled, w *waitingWorld) {

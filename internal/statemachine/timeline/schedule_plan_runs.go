@@ -16,10 +16,6 @@ type Plan struct {
 	// ClockMS is the range clock at which the leader evaluated the rules.
 	ClockMS int64
 	Batches []PlanBatch
-	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
-	Marked bool
-	// Seeded gives each run a HeaderSeed. It depends on the feature level, and is not encoded.
-	Seeded bool
 }
 
 // PlanBatch holds the part of a Plan that belongs to one partition.
@@ -61,11 +57,8 @@ const maxPlanAgeMS = 10_000
 
 // ApplyPlan applies a Plan. The runs are exempt from the topic's quota, rate limit and maximum
 // scheduling delay. The argument `revision` is the command's timestamp. Every error is fatal.
-func ApplyPlan(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Plan) (Planned, error) {
-	a := planner{
-		editor:   editor{v: v, policy: policy, clockMS: clock.Millis()},
-		revision: revision, locks: p.Marked, seeded: p.Seeded,
-	}
+func ApplyPlan(env Env, revision base.Timestamp, p *Plan) (Planned, error) {
+	a := planner{editor: newEditor(env), revision: revision}
 	if a.clockMS-p.ClockMS > maxPlanAgeMS {
 		return Planned{}, nil
 	}
@@ -89,8 +82,6 @@ func ApplyPlan(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 type planner struct {
 	editor
 	revision base.Timestamp
-	locks    bool // see Plan.Marked
-	seeded   bool // see Plan.Seeded
 	result   Planned
 }
 
@@ -103,7 +94,7 @@ func (a *planner) step(step *PlanStep) error {
 		return nil
 	}
 	// A transaction that has locked the ordering key may rely on which event is the key's last.
-	if a.locks {
+	if a.mayHaveLocks {
 		err := a.p.locked(a.v, a.p.orderingLockKey([]byte(step.Name)))
 		if fault.KindOf(err) == fault.Locked {
 			a.result.Deferred++
@@ -140,7 +131,7 @@ func (a *planner) step(step *PlanStep) error {
 // publish adds the event of a run, and returns its handle.
 func (a *planner) publish(s *Schedule, runMS int64) (base.Position, error) {
 	run := s.run(runMS)
-	if a.seeded {
+	if a.rules.seedRuns {
 		run.Headers = append(run.Headers, s.seed(runMS))
 	}
 	ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}

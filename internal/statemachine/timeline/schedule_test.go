@@ -18,6 +18,7 @@ type scheduled struct {
 	*testing.T
 	v         storage.View
 	policy    base.TopicPolicy
+	level     uint32
 	everyMS   int64
 	noOverlap bool
 	headers   []Header
@@ -25,15 +26,17 @@ type scheduled struct {
 }
 
 func newScheduled(t *testing.T) *scheduled {
-	s := &scheduled{T: t, v: newView(t), policy: keyIndexed, everyMS: 1000}
+	s := &scheduled{T: t, v: newView(t), policy: keyIndexed, level: ForgetMovesLevel, everyMS: 1000}
 	s.change(500, PutSchedule, "a", ResultCreated)
 	return s
 }
 
+func (s *scheduled) env(clockMS int64) Env { return NewEnv(s.v, at(clockMS), &s.policy, s.level, true) }
+
 func (s *scheduled) try(clockMS int64, op ScheduleOp, payload string) (Changed, error) {
 	s.ticks++
-	return ApplyChangeSchedule(s.v, at(clockMS), at(clockMS)+s.ticks, &s.policy, &ChangeSchedule{
-		Partition: testPartition, Name: "s", Op: op, Marked: true,
+	return ApplyChangeSchedule(s.env(clockMS), at(clockMS)+s.ticks, &ChangeSchedule{
+		Partition: testPartition, Name: "s", Op: op,
 		Definition: Definition{
 			Rule: recur.Rule{EveryMS: s.everyMS}, Headers: s.headers, Payload: []byte(payload), NoOverlap: s.noOverlap,
 		},
@@ -50,7 +53,7 @@ func (s *scheduled) change(clockMS int64, op ScheduleOp, payload string, want Ch
 // plan returns the Plan that a leader would propose to publish the given runs.
 func (s *scheduled) plan(clockMS int64, runsMS ...int64) *Plan {
 	s.Helper()
-	p := &Plan{ClockMS: clockMS, Marked: true}
+	p := &Plan{ClockMS: clockMS}
 	_, err := ScanUnplanned(s.v, testPartition, 0, clockMS, func(found *Schedule) bool {
 		step := PlanStep{found.Name, found.Version, found.PlannedMS, runsMS[len(runsMS)-1], runsMS, 0}
 		p.Batches = append(p.Batches, PlanBatch{testPartition, []PlanStep{step}})
@@ -64,7 +67,7 @@ func (s *scheduled) plan(clockMS int64, runsMS ...int64) *Plan {
 
 func (s *scheduled) apply(clockMS int64, p *Plan) Planned {
 	s.Helper()
-	planned, err := ApplyPlan(s.v, at(clockMS), at(clockMS), &s.policy, p)
+	planned, err := ApplyPlan(s.env(clockMS), at(clockMS), p)
 	if err != nil {
 		s.Fatal(err)
 	}
@@ -153,7 +156,7 @@ func TestChangeScheduleDeletesOnlyThePendingRun(t *testing.T) {
 		t.Errorf("the schedule is planned up to %d", from)
 	}
 	s.apply(2100, p)
-	_, err := ApplyMove(s.v, at(2200), at(2200), &s.policy,
+	_, err := ApplyMove(s.env(2200), at(2200),
 		&Move{Partition: testPartition, Event: Ref{Position: pos(3000, 3)}, DueMS: 9000})
 	want(t, err, 0)
 	s.wantEvents("1000@1000:b", "2000@2100:c", "3000@9000:c")
@@ -165,7 +168,7 @@ func TestChangeScheduleDeletesOnlyThePendingRun(t *testing.T) {
 func TestChangeScheduleDoesNotRepeatARunThatWasMovedEarlier(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
-	_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+	_, err := ApplyMove(s.env(600), at(600),
 		&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 600})
 	want(t, err, 0)
 	s.change(700, PauseSchedule, "", ResultUpdated)
@@ -180,7 +183,7 @@ func TestChangeScheduleDoesNotRepeatARunThatWasMovedEarlier(t *testing.T) {
 func TestPostponedRunSurvivesAPutButNotAPause(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
-	_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+	_, err := ApplyMove(s.env(600), at(600),
 		&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000})
 	want(t, err, 0)
 	s.apply(1000, s.plan(1000, 2000))
@@ -210,7 +213,7 @@ func TestResumeRepeatsAPostponedRunAfterANewRule(t *testing.T) {
 			func(s *scheduled) { s.apply(800, s.plan(800, 750, 1000)) }, []string{"750@800:a", "1000@1000:a"},
 		},
 		"unless it was cancelled": {func(s *scheduled) {
-			_, err := ApplyCancel(s.v, at(700), &s.policy,
+			_, err := ApplyCancel(s.env(700),
 				&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(1000, 0)}}})
 			want(s.T, err, 0)
 		}, nil},
@@ -218,7 +221,7 @@ func TestResumeRepeatsAPostponedRunAfterANewRule(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newScheduled(t)
 			s.apply(500, s.plan(500, 1000))
-			_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+			_, err := ApplyMove(s.env(600), at(600),
 				&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000})
 			want(t, err, 0)
 			s.everyMS = 250
@@ -236,7 +239,7 @@ func TestResumeRepeatsAPostponedRunAfterANewRule(t *testing.T) {
 func TestChangeScheduleDoesNotRepeatARunWhoseEventIsGone(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
-	_, err := ApplyCancel(s.v, at(500), &s.policy,
+	_, err := ApplyCancel(s.env(500),
 		&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(1000, 0)}}})
 	want(t, err, 0)
 	if got, err := s.try(600, PutSchedule, "b"); err != nil || got.Position.DueMS != 1000 {
@@ -252,7 +255,7 @@ func TestChangeScheduleDoesNotRepeatARunWhoseEventIsGone(t *testing.T) {
 func TestNewRuleKeepsAMovedRunWithItsPayload(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
-	_, err := ApplyMove(s.v, at(600), at(600), &s.policy, &Move{
+	_, err := ApplyMove(s.env(600), at(600), &Move{
 		Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000, Replace: true,
 		Payload: []byte("own"),
 	})
@@ -268,10 +271,10 @@ func TestNewRuleKeepsAMovedRunWithItsPayload(t *testing.T) {
 func TestChangeScheduleCanWaitForOverdueRuns(t *testing.T) {
 	s := newScheduled(t)
 	pause := &ChangeSchedule{Partition: testPartition, Name: "s", Op: PauseSchedule, AwaitPlan: true}
-	_, err := ApplyChangeSchedule(s.v, at(2500), at(2500), &s.policy, pause)
+	_, err := ApplyChangeSchedule(s.env(2500), at(2500), pause)
 	want(t, err, fault.Conflict)
 	s.apply(2500, s.plan(2500, 1000, 2000, 3000))
-	_, err = ApplyChangeSchedule(s.v, at(2600), at(2600), &s.policy, pause)
+	_, err = ApplyChangeSchedule(s.env(2600), at(2600), pause)
 	want(t, err, 0)
 	s.wantEvents("1000@2500:a", "2000@2500:a")
 }
@@ -326,7 +329,10 @@ func TestRepublishedRunKeepsItsSeed(t *testing.T) {
 	// publish returns the seed that a new run has after a change of the schedule's payload.
 	publish := func(s *scheduled, clockMS, runMS int64, seeded bool) string {
 		p := s.plan(clockMS, runMS)
-		p.Seeded = seeded
+		s.level = WorkflowLevel - 1
+		if seeded {
+			s.level = WorkflowLevel
+		}
 		s.apply(clockMS, p)
 		s.change(clockMS, PutSchedule, "changed", ResultUpdated)
 		events, err := newPartition(testPartition).events(s.v, base.Position{}, endOf(math.MaxInt64))
@@ -348,7 +354,7 @@ func TestRepublishedRunKeepsItsSeed(t *testing.T) {
 	if publish(newScheduled(t), 500, 2000, true) == seed {
 		t.Error("two runs share a seed")
 	}
-	unrelated := &scheduled{T: t, v: newView(t), policy: keyIndexed, everyMS: 1000}
+	unrelated := &scheduled{T: t, v: newView(t), policy: keyIndexed, level: ForgetMovesLevel, everyMS: 1000}
 	unrelated.change(499, PutSchedule, "a", ResultCreated)
 	if publish(unrelated, 500, 1000, true) == seed {
 		t.Error("the schedules of two clusters share a seed")

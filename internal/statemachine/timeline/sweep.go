@@ -4,7 +4,6 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Sweep is the command that garbage-collects partitions of one range. It deletes expired request
@@ -12,11 +11,6 @@ import (
 // so a large cleanup takes several commands.
 type Sweep struct {
 	Partitions []base.PartitionID
-	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
-	// below timeline.Level. The field is not part of the encoded command.
-	Old bool
-	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
-	KeepJobs bool
 }
 
 // Swept is the result of a Sweep for one partition.
@@ -39,16 +33,11 @@ const (
 	maxSweepBytes  = 8 << 20
 )
 
-// ApplySweep applies the cleanup command s, and returns one result for each partition. `clock` is
-// the range's replicated current time, which this command has already advanced. The caller must
-// treat every error as fatal.
-func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
-	a := sweeper{
-		editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes,
-	}
+// ApplySweep applies the cleanup command s, and returns one result for each partition. Every
+// error is fatal.
+func ApplySweep(env Env, s *Sweep) ([]Swept, error) {
+	a := sweeper{editor: newEditor(env), events: maxSweepEvents, bytes: maxSweepBytes}
 	out := make([]Swept, len(s.Partitions))
-	a.old = s.Old
-	a.keepJobs = s.KeepJobs
 	for i, id := range s.Partitions {
 		a.result = &out[i]
 		a.result.Partition = id
@@ -62,8 +51,7 @@ func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, 
 // sweeper holds the state for applying one Sweep.
 type sweeper struct {
 	editor
-	old           bool // see Sweep.Old
-	events, bytes int  // the remaining read budget
+	events, bytes int // the remaining read budget
 	result        *Swept
 }
 
@@ -103,7 +91,7 @@ func (s *sweeper) partition(id base.PartitionID) error {
 	if err := records.expire(math.MaxInt64); err != nil {
 		return err
 	}
-	if s.keepJobs {
+	if s.rules.keepJobs {
 		if err := s.dropPassedBuckets(groups); err != nil {
 			return err
 		}
@@ -124,10 +112,10 @@ func (s *sweeper) partition(id base.PartitionID) error {
 // earlier command stopped moving the cursor early, for example because it had already skipped
 // maxSkipped events.
 func (s *sweeper) skipWithdrawn(g *Group) error {
-	if s.old || s.budgetSpent() {
+	if !s.rules.skipWithdrawn || s.budgetSpent() {
 		return nil
 	}
-	moved, err := s.p.skipWithdrawn(s.v, s.clockMS, *g)
+	moved, err := s.p.skipWithdrawn(s.Env, g)
 	if err != nil || moved == *g {
 		return err
 	}

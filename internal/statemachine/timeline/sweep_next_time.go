@@ -13,8 +13,7 @@ import (
 func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
-	l := sweepProbe{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
-	l.keepJobs = level >= WaitingLevel
+	l := sweepProbe{r: r, p: newPartition(id), rules: rulesAt(level), policy: policy, clockMS: clockMS}
 	ok := false
 	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
 		return 0, err
@@ -43,13 +42,11 @@ func NextSweep(
 type sweepProbe struct {
 	r       storage.Reader
 	p       *partition
-	old     bool // the range's feature level is below timeline.Level
+	rules   rules
 	policy  *base.TopicPolicy
 	clockMS int64
 	meta    Stats
 	groups  []Group
-
-	keepJobs bool // the range has reached WaitingLevel
 }
 
 // requests returns the next time at which records for deduplicating publish requests expire.
@@ -59,7 +56,7 @@ func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 // a whole minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	neededMS := int64(math.MaxInt64)
-	if l.keepJobs {
+	if l.rules.keepJobs {
 		if neededMS, err = l.p.firstUnpassed(l.r, l.groups, l.clockMS); err != nil {
 			return 0, err
 		}
@@ -67,7 +64,7 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.p.eachBucket(l.r, func(first bucket) (bucket, error) {
 		end := (first.endMS() + minuteMS - 1) / minuteMS * minuteMS
 		// Below WaitingLevel, a sweep ignores the levels that only a restored backup has filled.
-		swept := l.keepJobs || l.meta.Buckets.has(first) || l.meta.Buckets.has(first.next())
+		swept := l.rules.keepJobs || l.meta.Buckets.has(first) || l.meta.Buckets.has(first.next())
 		if swept && first.endMS() <= neededMS && (atMS == 0 || end < atMS) {
 			atMS = end
 		}
@@ -81,7 +78,10 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 // was false. A Sweep can move the cursor past that event immediately, so the result is then the
 // current time. Otherwise the result is 0.
 func (l *sweepProbe) cancelled() (atMS int64, err error) {
-	for i := 0; i < len(l.groups) && !l.old; i++ {
+	if !l.rules.skipWithdrawn {
+		return 0, nil
+	}
+	for i := range l.groups {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
 		if err != nil {
 			return 0, err
@@ -123,7 +123,7 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	}
 	if !l.policy.RetentionHard && pos.DueMS <= l.clockMS {
 		unneeded := lowestCursor(l.groups, l.clockMS)
-		if !l.keepJobs {
+		if !l.rules.keepJobs {
 			unneeded, err = l.p.unneeded(l.r, &l.meta, l.groups, l.clockMS)
 		}
 		if err != nil || unneeded.Compare(pos) < 0 {

@@ -100,13 +100,18 @@ func newView(tb testing.TB) storage.View {
 
 func at(ms int64) base.Timestamp { return base.TimestampAt(ms) }
 
+// testEnv returns the environment of most tests. A waitingWorld covers the later levels.
+func testEnv(v storage.View, clock base.Timestamp, policy *base.TopicPolicy) Env {
+	return NewEnv(v, clock, policy, Level, false)
+}
+
 // untilDue is the policy of most tests.
 var untilDue = base.TopicPolicy{DedupWindowMS: base.WhilePending}
 
 func publish(tb testing.TB, v storage.View, clockMS int64, events ...NewEvent) []Published {
 	tb.Helper()
 	p := &Publish{Batches: []Batch{{Partition: testPartition, Events: events}}}
-	got, err := ApplyPublish(v, at(clockMS), at(clockMS), &untilDue, p)
+	got, err := ApplyPublish(testEnv(v, at(clockMS), &untilDue), at(clockMS), p)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -116,7 +121,7 @@ func publish(tb testing.TB, v storage.View, clockMS int64, events ...NewEvent) [
 func createGroup1(tb testing.TB, v storage.View, clockMS int64, start StartRule) {
 	tb.Helper()
 	c := &CreateGroup{Group: 1, Start: Start{Rule: start}, Partitions: []base.PartitionID{testPartition}}
-	if err := ApplyCreateGroup(v, at(clockMS), c); err != nil {
+	if err := ApplyCreateGroup(testEnv(v, at(clockMS), nil), c); err != nil {
 		tb.Fatal(err)
 	}
 }
@@ -127,7 +132,7 @@ func acks(ps ...base.Position) *Settle {
 
 func ack(tb testing.TB, v storage.View, clockMS int64, ps ...base.Position) []Outcome {
 	tb.Helper()
-	got, err := ApplySettle(v, at(clockMS), acks(ps...))
+	got, err := ApplySettle(testEnv(v, at(clockMS), nil), acks(ps...))
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -235,7 +240,7 @@ func TestRejectedCreateGroupWritesNothing(t *testing.T) {
 	} {
 		c.Partitions = []base.PartitionID{testPartition}
 		v := &probe{View: newView(t)}
-		if err := ApplyCreateGroup(v, at(1), &c); fault.KindOf(err) != fault.Invalid || v.steps != 0 {
+		if err := ApplyCreateGroup(testEnv(v, at(1), nil), &c); fault.KindOf(err) != fault.Invalid || v.steps != 0 {
 			t.Errorf("%+v: %v after %d steps", c, err, v.steps)
 		}
 	}
@@ -263,7 +268,7 @@ func TestMessageIDIsTakenWhilePending(t *testing.T) {
 	}
 	// Another partition has ids of its own.
 	p := &Publish{Batches: []Batch{{Partition: base.PartitionID{Topic: 7, Partition: 4}, Events: []NewEvent{later}}}}
-	if other, err := ApplyPublish(v, at(100), at(100), &untilDue, p); err != nil || other[0] != made(200, 0) {
+	if other, err := ApplyPublish(testEnv(v, at(100), &untilDue), at(100), p); err != nil || other[0] != made(200, 0) {
 		t.Fatalf("in another partition: %v, %v", other, err)
 	}
 }
@@ -279,7 +284,7 @@ func TestStartLatest(t *testing.T) {
 	}
 	// A group created later skips what is due, not what is pending.
 	c := &CreateGroup{Group: 2, Start: Start{Rule: StartLatest}, Partitions: []base.PartitionID{testPartition}}
-	if err := ApplyCreateGroup(v, at(100), c); err != nil {
+	if err := ApplyCreateGroup(testEnv(v, at(100), nil), c); err != nil {
 		t.Fatal(err)
 	}
 	publish(t, v, 100, NewEvent{})
@@ -297,7 +302,7 @@ func TestStartLatest(t *testing.T) {
 	}
 	// Creating again changes nothing.
 	c.Start.Rule = StartEarliest
-	if err := ApplyCreateGroup(v, at(300), c); err != nil {
+	if err := ApplyCreateGroup(testEnv(v, at(300), nil), c); err != nil {
 		t.Fatal(err)
 	}
 	if again, _, _ := ReadGroup(v, testPartition, 2); again != g {
@@ -338,7 +343,7 @@ func TestAckBatchesOfOneGroup(t *testing.T) {
 	ps := positionsOf(publish(t, v, 100, NewEvent{}, NewEvent{}))
 	a := acks(ps[1])
 	a.Batches = append(a.Batches, acks(ps[1], ps[0]).Batches...)
-	got, err := ApplySettle(v, at(100), a)
+	got, err := ApplySettle(testEnv(v, at(100), nil), a)
 	if err != nil || !slices.Equal(got, []Outcome{Done, Already, Done}) {
 		t.Fatalf("%v, %v", got, err)
 	}
@@ -423,15 +428,15 @@ func TestViewErrorsAreFatal(t *testing.T) {
 	commands := map[string]func(v storage.View) error{
 		"publish": func(v storage.View) error {
 			p := &Publish{Batches: []Batch{{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}}
-			_, err := ApplyPublish(v, at(100), at(100), &untilDue, p)
+			_, err := ApplyPublish(testEnv(v, at(100), &untilDue), at(100), p)
 			return err
 		},
 		"create group": func(v storage.View) error {
 			c := &CreateGroup{Group: 2, Start: Start{Rule: StartLatest}, Partitions: []base.PartitionID{testPartition}}
-			return ApplyCreateGroup(v, at(100), c)
+			return ApplyCreateGroup(testEnv(v, at(100), nil), c)
 		},
 		"ack": func(v storage.View) error {
-			_, err := ApplySettle(v, at(100), acks(ps[0], ps[3]))
+			_, err := ApplySettle(testEnv(v, at(100), nil), acks(ps[0], ps[3]))
 			return err
 		},
 	}
@@ -483,14 +488,14 @@ func TestMalformedStateIsReportedAsCorrupt(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
-		_, err := ApplyPublish(v, at(100), at(100), &untilDue, &Publish{Batches: []Batch{
+		_, err := ApplyPublish(testEnv(v, at(100), &untilDue), at(100), &Publish{Batches: []Batch{
 			{Partition: testPartition, Events: []NewEvent{{MessageID: "a"}}}}})
 		check(err)
 		check(listGroups(v, testPartition, func(Group) bool { return true }))
 		_, err = ScanDue(v, testPartition, pos(0, 0), 100, 0, 0, func(Event) bool { return true })
 		check(err)
 		check(AckedAbove(v, testPartition, 1, pos(0, 0), endOf(100), func(base.Position) bool { return true }))
-		_, err = ApplySettle(v, at(100), acks(ps[1], ps[0]))
+		_, err = ApplySettle(testEnv(v, at(100), nil), acks(ps[1], ps[0]))
 		check(err)
 		if found == 0 {
 			t.Errorf("%s: nothing noticed", name)
@@ -507,7 +512,7 @@ func TestAckMarkersBeyondCountAreCorrupt(t *testing.T) {
 	if err := v.Set(newPartition(testPartition).ackedKey(1, ps[1]), nil); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ApplySettle(v, at(100), acks(ps[0])); fault.KindOf(err) != fault.Corrupt {
+	if _, err := ApplySettle(testEnv(v, at(100), nil), acks(ps[0])); fault.KindOf(err) != fault.Corrupt {
 		t.Fatalf("got %v", err)
 	}
 }
@@ -581,13 +586,13 @@ func TestPartitionsAreIsolated(t *testing.T) {
 	}
 	for i, id := range ids {
 		p := &Publish{Batches: []Batch{{Partition: id, Events: make([]NewEvent, i+1)}}}
-		if _, err := ApplyPublish(v, at(100), at(100), &untilDue, p); err != nil {
+		if _, err := ApplyPublish(testEnv(v, at(100), &untilDue), at(100), p); err != nil {
 			t.Fatal(err)
 		}
 		c := &CreateGroup{
 			Group: base.GroupID(i) + 255, Start: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{id},
 		}
-		if err := ApplyCreateGroup(v, at(100), c); err != nil {
+		if err := ApplyCreateGroup(testEnv(v, at(100), nil), c); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -7,19 +7,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Ending finishes one attempt of a transaction in one range. It commits or aborts the write intents
 // that the attempt's prewrite has stored there.
 type Ending struct {
-	View      storage.View
-	Clock     base.Timestamp // the range's current time, which is part of its replicated state
-	Policy    *base.TopicPolicy
+	Env
 	Attempt   base.Attempt
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
-	KeepJobs  bool           // the range has reached WaitingLevel
-	Workflows bool           // the range has reached WorkflowLevel
 }
 
 // Ended describes the effects of committing or aborting one write intent. The range's leader uses
@@ -63,13 +58,13 @@ func (e *Ending) visitOwn(span base.Span, f func(*partition, *intent)) error {
 	if err == nil && span.ContainsKey(span.Start) &&
 		keys.PartitionSpan(id.Topic, id.Partition, id.Partition+1).Contains(span) {
 		p := newPartition(id)
-		in, ok, err := p.readIntent(e.View, e.Attempt)
+		in, ok, err := p.readIntent(e.v, e.Attempt)
 		if ok {
 			f(p, &in)
 		}
 		return err
 	}
-	return visitIntents(e.View, span, func(p *partition, in *intent) (bool, error) {
+	return visitIntents(e.v, span, func(p *partition, in *intent) (bool, error) {
 		if in.by.Attempt == e.Attempt {
 			f(p, in)
 		}
@@ -82,8 +77,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	if err != nil || e.Committed == 0 {
 		return err
 	}
-	a := publisher{editor: editor{v: e.View, policy: e.Policy, clockMS: e.Clock.Millis()}, revision: e.Committed}
-	a.keepJobs, a.workflows = e.KeepJobs, e.Workflows
+	a := newPublisher(e.Env, e.Committed)
 	if err := a.open(p.id); err != nil {
 		return err
 	}
@@ -98,7 +92,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		return err
 	}
 	for i := range acks {
-		b, err := settlePrepared(e.View, a.clockMS, &acks[i].SettleBatch)
+		b, err := settlePrepared(e.Env, &acks[i].SettleBatch)
 		if err != nil {
 			return err
 		}
@@ -107,7 +101,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	if in.by.Request == (base.RequestID{}) {
 		return nil
 	}
-	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
+	return e.v.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
 // unlock deletes a transaction's write intent and its locks. It returns the acks in the intent,
@@ -124,7 +118,7 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 			continue
 		}
 		key := p.ackLockKey(it.Ack.Group, it.Ack.Position)
-		of, counts, err := p.readLock(e.View, key)
+		of, counts, err := p.readLock(e.v, key)
 		switch {
 		case err != nil:
 			return nil, err
@@ -143,11 +137,11 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 		if others[string(key)] {
 			continue
 		}
-		if err := e.View.Delete(key); err != nil {
+		if err := e.v.Delete(key); err != nil {
 			return nil, err
 		}
 	}
-	return acksOf(p.id, acks), e.View.Delete(p.intentKey(in.by.Attempt))
+	return acksOf(p.id, acks), e.v.Delete(p.intentKey(in.by.Attempt))
 }
 
 // changes applies the event operations of a committed write intent, except for acks. It adds the
@@ -267,15 +261,17 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 
 // settlePrepared applies acks that a transaction's prewrite has already validated. It returns the
 // acks that took effect.
-func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch, err error) {
+func settlePrepared(env Env, b *SettleBatch) (done SettleBatch, err error) {
 	done = *b
 	done.Acks = nil
 	p := newPartition(b.Partition)
-	g, ok, err := p.readGroup(v, b.Group)
+	g, ok, err := p.readGroup(env.v, b.Group)
 	if err != nil || !ok || g.Deleted() {
 		return done, err
 	}
-	s := settler{v: v, p: p, g: g, clockMS: clockMS, prevalidated: true, marks: &positions{}}
+	s := newSettler(env, p, &g)
+	s.prevalidated = true
+	s.mayHaveLocks = false // A committed ack counts even if a cancel has locked its event since.
 	out := make([]Outcome, len(b.Acks))
 	if err := s.settle(b, out); err != nil {
 		return done, err

@@ -97,8 +97,8 @@ func (p *partition) lockedBy(r storage.Reader, of base.Attempt) error {
 
 // lockedFor is the lock check for non-transactional commands. It returns a fault.Locked error if a
 // transaction holds a lock that one of the items needs. Every other error is fatal.
-func lockedFor(v storage.View, clock base.Timestamp, keepJobs bool, items []Item) error {
-	t, err := Prepare(v, clock, nil, keepJobs, items)
+func lockedFor(env Env, items []Item) error {
+	t, err := Prepare(env, items)
 	if err != nil {
 		return err
 	}

@@ -18,7 +18,7 @@ func prepare(t *testing.T, v storage.View, request, attempt uint64, it Item) err
 	t.Helper()
 	it.Partition = testPartition
 	id := base.RequestID{Client: request, Number: base.RequestNumberAt(1000)}
-	p, err := Prepare(v, at(1000), &keyIndexed, true, []Item{it})
+	p, err := Prepare(NewEnv(v, at(1000), &keyIndexed, WaitingLevel, true), []Item{it})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +46,7 @@ func commit(t *testing.T, v storage.View, attempt uint64) {
 func end(t *testing.T, v storage.View, attempt uint64, committed base.Timestamp) {
 	t.Helper()
 	e := Ending{
-		View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: attempt}, Committed: committed,
+		Env: testEnv(v, at(2000), &keyIndexed), Attempt: base.Attempt{Random: attempt}, Committed: committed,
 	}
 	if _, _, err := e.In(base.PointSpan(keys.Partition(testPartition))); err != nil {
 		t.Fatal(err)
@@ -105,7 +105,7 @@ func TestItemRejectionAppliesToRetries(t *testing.T) {
 func resetGroup1(t *testing.T, v storage.View) {
 	t.Helper()
 	reset := &ChangeGroup{Group: 1, To: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{testPartition}}
-	if err := ApplyChangeGroup(v, at(1500), reset); err != nil {
+	if err := ApplyChangeGroup(testEnv(v, at(1500), nil), reset); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -121,7 +121,7 @@ func TestResetVoidsPreparedAcks(t *testing.T) {
 	commit(t, v, 1)
 	again := acks(p)
 	again.Batches[0].Generation = group1(t, v).Generation
-	if got, err := ApplySettle(v, at(2000), again); err != nil || got[0] != Done {
+	if got, err := ApplySettle(testEnv(v, at(2000), nil), again); err != nil || got[0] != Done {
 		t.Errorf("after the reset, an ack of the event is answered %v, %v", got, err)
 	}
 }
@@ -167,7 +167,7 @@ func TestEndingFindsOnlyItsOwnIntentsInTheSpan(t *testing.T) {
 		for attempt := range uint64(3) {
 			want(t, prepare(t, v, attempt+1, attempt+1, Item{Publish: &NewEvent{DueMS: 9000}}), 0)
 		}
-		e := Ending{View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: 2}, Committed: at(1001)}
+		e := Ending{Env: testEnv(v, at(2000), &keyIndexed), Attempt: base.Attempt{Random: 2}, Committed: at(1001)}
 		if ended, _, err := e.In(tc.span); err != nil || len(ended) != tc.want {
 			t.Errorf("%s: %d intents ended, want %d: %v", name, len(ended), tc.want, err)
 		}
@@ -179,18 +179,19 @@ func TestEndingFindsOnlyItsOwnIntentsInTheSpan(t *testing.T) {
 func TestFixOutcomesKeepsDuplicateAfterItsIDExpires(t *testing.T) {
 	v := newView(t)
 	want(t, prepare(t, v, 1, 1, Item{Publish: &NewEvent{MessageID: "a", DueMS: 1500}}), 0)
-	e := Ending{View: v, Clock: at(1000), Policy: &keyIndexed, Attempt: base.Attempt{Random: 1}, Committed: at(1000)}
+	e := Ending{Env: testEnv(v, at(1000), &keyIndexed), Attempt: base.Attempt{Random: 1}, Committed: at(1000)}
 	span := base.PointSpan(keys.Partition(testPartition))
 	_, _, err := e.In(span)
 	want(t, err, 0)
 
-	p, err := Prepare(v, at(1000), &keyIndexed, true, []Item{{Partition: testPartition, Publish: &NewEvent{MessageID: "a"}}})
+	p, err := Prepare(NewEnv(v, at(1000), &keyIndexed, WaitingLevel, true),
+		[]Item{{Partition: testPartition, Publish: &NewEvent{MessageID: "a"}}})
 	want(t, err, 0)
 	want(t, p.Rejected(base.RequestID{}), 0)
 	if got := p.FixOutcomes(); got[0] != OutcomeDuplicate {
 		t.Fatalf("the outcome is %v", got)
 	}
-	e.Clock, e.Attempt.Random, e.Committed = at(2000), 2, at(1001)
+	e.clockMS, e.Attempt.Random, e.Committed = 2000, 2, at(1001)
 	_, err = p.Mark(base.Holder{Attempt: e.Attempt, At: at(1000)})
 	want(t, err, 0)
 	if ended, _, err := e.In(span); err != nil || ended[0].New != 0 {

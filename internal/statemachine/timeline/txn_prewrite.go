@@ -7,23 +7,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Preparation runs the first phase (prewrite) of a two-phase commit for the event operations in one
 // range. Call its methods in this order: AlreadyApplied, Locked, Rejected, Mark.
 type Preparation struct {
-	ReportDead bool // see Settle.ReportDead
-	CheckQuota bool // a move with a larger payload needs quota; depends on the feature level
-	Workflows  bool // the range has reached WorkflowLevel
-
-	view    storage.View
-	clock   base.Timestamp
-	policy  *base.TopicPolicy
+	Env
 	items   []Item   // sorted by partition
 	targets []target // targets[i] belongs to items[i]
 
-	keepJobs bool // the range has reached WaitingLevel
 }
 
 // target identifies everything that one transaction item must lock.
@@ -36,14 +28,9 @@ type target struct {
 }
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
-// they need. It writes nothing. The caller must sort the items by partition. The argument `clock`
-// is the range's replicated current time, and keepJobs is set from WaitingLevel on. Every error is
-// fatal.
-func Prepare(
-	v storage.View, clock base.Timestamp, policy *base.TopicPolicy, keepJobs bool, items []Item,
-) (*Preparation, error) {
-	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
-	t.keepJobs = keepJobs
+// they need. It writes nothing. The caller must sort the items by partition. Every error is fatal.
+func Prepare(env Env, items []Item) (*Preparation, error) {
+	t := &Preparation{Env: env, items: items, targets: make([]target, len(items))}
 	var p *partition
 	for i := range items {
 		if p == nil || p.id != items[i].Partition {
@@ -80,7 +67,7 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 		return 0, nil
 	}
 	err = t.each(func(p *partition, _ []Item, _ []target) error {
-		value, ok, err := t.view.Get(p.requestKey(&Part{Request: id}))
+		value, ok, err := t.v.Get(p.requestKey(&Part{Request: id}))
 		if !ok || at != 0 || err != nil {
 			return err
 		}
@@ -97,15 +84,15 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 // needs. It returns the same error if another attempt of this request is in progress.
 func (t *Preparation) Locked(id base.RequestID) error {
 	return t.each(func(p *partition, items []Item, targets []target) error {
-		if err := p.locked(t.view, p.requestLockKeys(id)...); err != nil {
+		if err := p.locked(t.v, p.requestLockKeys(id)...); err != nil {
 			return err
 		}
 		for i := range targets {
 			event := targets[i].event
-			if ack := items[i].Ack; ack != nil && t.keepJobs {
+			if ack := items[i].Ack; ack != nil && t.rules.keepJobs {
 				event = ack.Position // Another transaction may be cancelling it.
 			}
-			if err := p.locked(t.view, append(targets[i].lockKeys, p.eventLockKey(event))...); err != nil {
+			if err := p.locked(t.v, append(targets[i].lockKeys, p.eventLockKey(event))...); err != nil {
 				return err
 			}
 		}
@@ -141,16 +128,16 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return a, nil
 	}
 	find := p.find
-	if t.keepJobs && it.Publish == nil {
+	if t.rules.keepJobs && it.Publish == nil {
 		find = p.findJob
 	}
-	pos, value, _, err := find(t.view, t.clock.Millis(), ref)
+	pos, value, _, err := find(t.v, t.clockMS, ref)
 	if value == nil || err != nil {
 		return a, err
 	}
 	ev, err := decodeEvent(pos, value)
 	name(ev.MessageID, ev.OrderingKey)
-	a.event, a.mutable = pos, ev.mutable(t.clock.Millis())
+	a.event, a.mutable = pos, ev.mutable(t.clockMS)
 	if it.IfPending && ev.Flags&FlagCancelled != 0 {
 		a.mutable = false
 	}
@@ -210,7 +197,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		for i := range items {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
-			if e := items[i].Publish; e != nil && targets[i].duplicate && t.Workflows && IsWorkflow(e.Headers) {
+			if e := items[i].Publish; e != nil && targets[i].duplicate && t.rules.workflows && IsWorkflow(e.Headers) {
 				in.items[i].dropPublish() // The commit does not search for expired IDs.
 			}
 			if handle := targets[i].signalled; handle != (base.Position{}) { // The event may move meanwhile.
@@ -230,13 +217,13 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		marks = slices.CompactFunc(marks, bytes.Equal)
 		value := appendLock(nil, by.Attempt, false)
 		for _, key := range marks {
-			if err := t.view.Set(key, value); err != nil {
+			if err := t.v.Set(key, value); err != nil {
 				return err
 			}
 			in.lockKeys = append(in.lockKeys, key[shared:])
 		}
 		records += in.records()
-		return t.view.Set(p.intentKey(by.Attempt), appendIntent(nil, &in))
+		return t.v.Set(p.intentKey(by.Attempt), appendIntent(nil, &in))
 	})
 	return records, fatal(err)
 }

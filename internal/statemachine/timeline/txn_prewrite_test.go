@@ -22,7 +22,7 @@ func TestPrepareExcludesOtherAttemptsOfSameRequest(t *testing.T) {
 		t.Run(x.name, func(t *testing.T) {
 			v := newView(t)
 			prepare := func() *Preparation {
-				p, err := Prepare(v, at(1000), &untilDue, true,
+				p, err := Prepare(NewEnv(v, at(1000), &untilDue, WaitingLevel, true),
 					[]Item{{Partition: testPartition, Publish: &NewEvent{Payload: []byte("x")}}})
 				if err != nil {
 					t.Fatal(err)

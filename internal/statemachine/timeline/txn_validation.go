@@ -5,7 +5,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Rejected validates the items, and returns a fault.ItemRefused error for the first one that cannot
@@ -22,7 +21,7 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 			return fatal(err)
 		}
 		if named {
-			if err := t.view.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
+			if err := t.v.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
 				return fatal(err)
 			}
 		}
@@ -46,12 +45,19 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 	return nil
 }
 
+// dryRun returns an environment that discards all writes.
+func (t *Preparation) dryRun() Env {
+	env := t.Env
+	env.v = readOnly{t.v}
+	env.mayHaveLocks = false // The outcome Locked would hide a reason for rejecting an item.
+	return env
+}
+
 // validatePartition validates a transaction's items in one partition, and returns the first
 // rejection or nil. It does so with a dry run: it applies each item as a standalone command would,
 // but discards the writes.
 func (t *Preparation) validatePartition(p *partition, items []Item, targets []target) (*fault.Error, error) {
-	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
-	a.keepJobs, a.workflows = t.keepJobs, t.Workflows
+	a := newPublisher(t.dryRun(), 0)
 	if err := a.open(p.id); err != nil {
 		return nil, err
 	}
@@ -73,13 +79,13 @@ func (t *Preparation) validatePartition(p *partition, items []Item, targets []ta
 		case it.Decide != nil:
 			f, err = a.validateDecision(it)
 		case it.Ack == nil && !it.IfPending:
-			f, err = a.validateChange(it, t.CheckQuota)
+			f, err = a.validateChange(it)
 		}
 		if f != nil || err != nil {
 			return f, err
 		}
 	}
-	return t.validateAcks(a.v, p.id, items)
+	return validateAcks(a.Env, p.id, items)
 }
 
 func published(items []Item) (events []NewEvent) {
@@ -107,7 +113,7 @@ func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) 
 	return nil, nil
 }
 
-func (a *publisher) validateChange(it *Item, checkQuota bool) (*fault.Error, error) {
+func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	ref, _ := it.ref()
 	ev, size, c, err := a.changeable(ref)
 	if err != nil {
@@ -128,7 +134,7 @@ func (a *publisher) validateChange(it *Item, checkQuota bool) (*fault.Error, err
 	if it.Move != nil {
 		moved := it.Move.apply(&ev)
 		f := a.check(&moved, false)
-		if f == nil && checkQuota {
+		if f == nil && a.rules.growthNeedsQuota {
 			f = a.admit(it.Move.growth(&ev))
 		}
 		if f != nil {
@@ -140,12 +146,11 @@ func (a *publisher) validateChange(it *Item, checkQuota bool) (*fault.Error, err
 
 // validateAcks checks a transaction's acks in the same way as a Settle command, which records acks
 // outside transactions. It checks the acks of each group together, and returns the first rejection
-// or nil. The caller must pass a storage view that discards writes.
-func (t *Preparation) validateAcks(v storage.View, id base.PartitionID, items []Item) (*fault.Error, error) {
-	of := &Settle{ReportDead: t.ReportDead}
+// or nil. The caller must pass the environment of a dry run.
+func validateAcks(env Env, id base.PartitionID, items []Item) (*fault.Error, error) {
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
-		if err := settleBatch(v, t.clock.Millis(), of, &batch.SettleBatch, out); err != nil {
+		if err := settleBatch(env, &batch.SettleBatch, out); err != nil {
 			return nil, err
 		}
 		for i, o := range out {

@@ -78,7 +78,9 @@ func (s *groupWriter) workflowSuspensionMS(r *jobRecord, seen *Suspension) (int6
 }
 
 // startsWorkflow reports whether the rules of workflows apply to a new event.
-func (e *editor) startsWorkflow(ev *NewEvent) bool { return e.workflows && IsWorkflow(ev.Headers) }
+func (e *editor) startsWorkflow(ev *NewEvent) bool {
+	return e.rules.workflows && IsWorkflow(ev.Headers)
+}
 
 // checkWorkflowID returns the result of publishing a workflow whose ID belongs to an unfinished or
 // dead job, even if the ID has expired. The result is zero if no such job is in the way.

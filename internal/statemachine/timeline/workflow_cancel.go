@@ -10,7 +10,7 @@ func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 		return false, err
 	}
 	for _, g := range groups {
-		s := settler{v: e.v, p: e.p, g: g, clockMS: e.clockMS, longLists: true, details: true}
+		s := newSettler(e.Env, e.p, &g)
 		r, err := s.startedRecord(pos)
 		if err != nil {
 			return false, err
@@ -68,7 +68,8 @@ func (s *settler) flagCancelling(r *jobRecord) error {
 // That cancels the event, unless another group still has to clean up. The group's ack has shown
 // that no transaction has locked the event.
 func (w *recordWriter) completeCancel(write *RecordWrite) error {
-	e := editor{v: w.v, clockMS: w.clockMS, keepJobs: true, workflows: true}
+	e := newEditor(w.Env)
+	e.rules.workflows = true // A restored range can have a cancelling workflow below WorkflowLevel.
 	changes, err := e.cancelAll(write.Partition, []Ref{write.Event})
 	w.effects.Cancelled = append(w.effects.Cancelled, CancelResults{write.Partition, changes})
 	return err

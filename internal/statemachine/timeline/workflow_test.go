@@ -23,8 +23,8 @@ type modelWorkflow struct {
 }
 
 func (w *waitingWorld) cancel(ref Ref, force bool) ChangeResult {
-	changes, err := ApplyCancel(w.v, at(w.nowMS), &w.policy, &Cancel{
-		Partition: testPartition, Events: []Ref{ref}, Force: force, KeepJobs: true, Workflows: w.workflows,
+	changes, err := ApplyCancel(w.env(), &Cancel{
+		Partition: testPartition, Events: []Ref{ref}, Force: force,
 	})
 	w.check(err)
 	return changes[0].Result
@@ -176,7 +176,7 @@ func TestWorkflowSuspensionsCountAgainstNoLimit(t *testing.T) {
 func TestWorkflowIsCancelledOnceAllGroupsHaveCleanedUp(t *testing.T) {
 	w := newWaitingWorld(t, newView(t), Policy{})
 	w.workflows = true
-	w.check(ApplyCreateGroup(w.v, at(w.nowMS),
+	w.check(ApplyCreateGroup(w.env(),
 		&CreateGroup{Group: 2, Start: Start{Rule: StartEarliest}, Partitions: []base.PartitionID{testPartition}}))
 	p := w.startWorkflow()
 	second := w.delivered(p, RecordWrite{Action: ActionStep, Name: "#0"})

@@ -25,12 +25,13 @@ type Range struct {
 	LastTimestamp *base.Timestamp
 	Locks         *uint64           // number of locks in the range, on keys or on events
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
-	ReportDead    bool              // see timeline.Settle.ReportDead
-	KeepJobs      bool              // the range has reached timeline.WaitingLevel
-	Workflows     bool              // the range has reached timeline.WorkflowLevel
-	CheckQuota    bool              // see timeline.Preparation.CheckQuota
-	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
-	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
+	FeatureLevel  uint32
+	Ended         []timeline.Ended // output: the event changes made by the transactions that this command resolved
+	TxnTable      *TxnTable        // in-memory index of the range's transactions; may be nil
+}
+
+func (r *Range) eventEnv() timeline.Env {
+	return timeline.NewEnv(r.View, r.Clock, r.Policy, r.FeatureLevel, *r.Locks > 0)
 }
 
 // Apply executes the prewrite: it validates and locks the transaction's writes in this range.
@@ -49,13 +50,10 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
 	var outcomes []timeline.PublishOutcome
 	if r.Policy != nil {
-		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, r.KeepJobs, p.Items)
+		t, err := timeline.Prepare(r.eventEnv(), p.Items)
 		if err != nil {
 			return Response{}, err
 		}
-		t.ReportDead = r.ReportDead
-		t.CheckQuota = r.CheckQuota
-		t.Workflows = r.Workflows
 		events := partitioned{Preparation: t}
 		if p.ReportOutcomes {
 			events.outcomes = &outcomes
@@ -304,8 +302,7 @@ func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	if r.Policy == nil {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
 	}
-	e := timeline.Ending{View: r.View, Clock: r.Clock, Policy: r.Policy, Attempt: o.Attempt, Committed: o.Committed}
-	e.KeepJobs, e.Workflows = r.KeepJobs, r.Workflows
+	e := timeline.Ending{Env: r.eventEnv(), Attempt: o.Attempt, Committed: o.Committed}
 	ended, n, err := e.In(span)
 	r.Ended = append(r.Ended, ended...)
 	return n, err

@@ -122,7 +122,8 @@ func (w *world) judge() {
 func (w *world) took(q *request) (at base.Timestamp) {
 	for i := range q.items {
 		r := w.owner(keys.Partition(q.items[i].Partition))
-		t, err := timeline.Prepare(w.view, r.state.Clock, &r.state.Policy, true, q.items[i:i+1])
+		t, err := timeline.Prepare(timeline.NewEnv(w.view, r.state.Clock, &r.state.Policy, timeline.WaitingLevel, false),
+			q.items[i:i+1])
 		if err != nil {
 			w.fail("%v", err)
 			return 0
