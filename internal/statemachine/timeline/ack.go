@@ -35,10 +35,20 @@ func (b *SettleBatch) Attempt(i int) uint32 {
 	return b.Attempts[min(i, len(b.Attempts)-1)]
 }
 
+// delivery identifies the delivery of the i-th outcome, and reports whether the batch ends it.
+func (b *SettleBatch) delivery(i int) (pos base.Position, attempt uint32, ended bool) {
+	if i < len(b.Acks) {
+		return b.Acks[i], b.Attempt(i), true
+	}
+	f := &b.Failures[i-len(b.Acks)]
+	return f.Position, f.Attempt, f.Kind != FailureAside
+}
+
 // Join adds the acks of another batch for the same partition, group and generation.
 func (b *SettleBatch) Join(o *SettleBatch) {
 	if len(b.Acks) == 0 {
-		b.Acks, b.Attempts = slices.Clip(o.Acks), slices.Clip(o.Attempts)
+		b.Acks = slices.Clip(o.Acks)
+		b.Attempts = slices.Clip(o.Attempts)
 		return
 	}
 	if len(b.Attempts) > 1 || len(o.Attempts) > 1 || b.Attempt(0) != o.Attempt(0) {
@@ -126,8 +136,11 @@ func settleBatch(env Env, b *SettleBatch, out []Outcome) error {
 	if err := s.settle(b, out); err != nil {
 		return err
 	}
-	if err := s.unassignIgnored(b, out); err != nil || !s.rules.reportDead || s.g.Dead == 0 {
+	if err := s.unassignIgnored(b, out); err != nil {
 		return err
+	}
+	if !s.rules.reportDead || s.g.Dead == 0 {
+		return nil
 	}
 	return s.reportDead(b.Acks, out)
 }
@@ -139,10 +152,13 @@ func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	if err := s.applyAnswers(b, out); err != nil {
 		return err
 	}
-	if err := s.endSettledRecords(b, out); err != nil || s.g == before {
+	if err := s.endSettledRecords(b, out); err != nil {
 		return err
 	}
-	return s.v.Set(s.p.groupKey(s.g.Group), appendGroup(nil, &s.g))
+	if s.g == before {
+		return nil
+	}
+	return s.p.writeGroup(s.v, &s.g)
 }
 
 // applyAnswers is like settle, but writes neither the group's record nor those of its jobs.

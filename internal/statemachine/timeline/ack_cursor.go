@@ -8,8 +8,10 @@ import (
 // walk advances the group's cursor as far as possible. It then applies the remaining acks and
 // failures, which are for events above the new cursor.
 func (s *settler) walk() (err error) {
-	from, end := s.g.Cursor, endOf(s.clockMS)
-	if s.events, err = s.p.events(s.v, from, end); err != nil {
+	from := s.g.Cursor
+	end := endOf(s.clockMS)
+	s.events, err = s.p.events(s.v, from, end)
+	if err != nil {
 		return err
 	}
 	defer closeInto(&err, s.events)
@@ -34,13 +36,17 @@ func (s *settler) advance() error {
 		if err != nil {
 			return err
 		}
-		if settled, err = s.settleAt(pos, settled); err != nil {
+		settled, err = s.settleAt(pos, settled)
+		if err != nil {
 			return err
 		}
 		if !settled {
 			skip, err := s.events.withdrawn()
-			if !skip || err != nil {
+			if err != nil {
 				return err
+			}
+			if !skip {
+				return nil
 			}
 			cancelled++
 		}

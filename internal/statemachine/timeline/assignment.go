@@ -82,22 +82,31 @@ func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
 // outlive it while the next member gets the same number.
 func (s *settler) replaced(f *Failure) (bool, error) {
 	a, err := s.assignment(f.Position)
+	if err != nil {
+		return false, err
+	}
 	otherHolder := a.LeftMS != 0 && f.Member != 0 && a.Member != f.Member
-	return a.Attempt > f.Attempt || a.Attempt == f.Attempt && otherHolder, err
+	return a.Attempt > f.Attempt || (a.Attempt == f.Attempt && otherHolder), nil
 }
 
 // assignment returns an event's assignment, or the zero value if it has none of the deliveries'
 // generation.
 func (s *settler) assignment(pos base.Position) (Assignment, error) {
 	value, ok, err := s.v.Get(s.p.assignmentKey(s.g.Group, pos))
-	if !ok || err != nil {
+	if err != nil {
 		return Assignment{}, err
+	}
+	if !ok {
+		return Assignment{}, nil
 	}
 	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, pos), value)
-	if GroupGeneration(a.Generation) != s.g.Generation || !SameRound(RoundOf(s.generation), RoundOf(a.Generation)) {
+	if err != nil {
 		return Assignment{}, err
 	}
-	return a, err
+	if GroupGeneration(a.Generation) != s.g.Generation || !SameRound(RoundOf(s.generation), RoundOf(a.Generation)) {
+		return Assignment{}, nil
+	}
+	return a, nil
 }
 
 // unassignIgnored deletes the assignments of the deliveries whose acks or failures had no effect.
@@ -107,22 +116,21 @@ func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
 		return nil
 	}
 	for i := range out {
-		var pos base.Position
-		var attempt uint32
 		if out[i] != Already {
 			continue
-		} else if i < len(b.Acks) {
-			pos, attempt = b.Acks[i], b.Attempt(i)
-		} else if f := &b.Failures[i-len(b.Acks)]; f.Kind != FailureAside {
-			pos, attempt = f.Position, f.Attempt
-		} else {
+		}
+		pos, attempt, ended := b.delivery(i)
+		if !ended {
 			continue
 		}
 		a, err := s.assignment(pos)
-		if err == nil && a.Attempt != 0 && (attempt == 0 || attempt == a.Attempt) {
-			err = s.v.Delete(s.p.assignmentKey(s.g.Group, pos))
-		}
 		if err != nil {
+			return err
+		}
+		if a.Attempt == 0 || (attempt != 0 && attempt != a.Attempt) {
+			continue
+		}
+		if err := s.v.Delete(s.p.assignmentKey(s.g.Group, pos)); err != nil {
 			return err
 		}
 	}
@@ -133,7 +141,7 @@ func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
 func ApplyAssign(v storage.View, c *Assign) (err error) {
 	var p *partition
 	var value []byte
-	for i := 0; i < len(c.List) && err == nil; i++ {
+	for i := range c.List {
 		a := &c.List[i]
 		if p == nil || p.id != a.Partition {
 			p = newPartition(a.Partition)
@@ -144,13 +152,17 @@ func ApplyAssign(v storage.View, c *Assign) (err error) {
 			value = AppendAssignment(append(value[:0], assignmentFormat), a)
 			err = v.Set(key, value)
 		}
+		if err != nil {
+			return fatal(err)
+		}
 	}
-	return fatal(err)
+	return nil
 }
 
 // AppendAssignment appends the fields of an assignment that are not part of its key.
 func AppendAssignment(b []byte, a *Assignment) []byte {
-	if b = codec.AppendNumbers(b, uint64(a.Attempt)); a.Attempt == 0 {
+	b = codec.AppendNumbers(b, uint64(a.Attempt))
+	if a.Attempt == 0 {
 		return b
 	}
 	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
@@ -170,11 +182,16 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 
 // ReadAssignment is the inverse of AppendAssignment.
 func ReadAssignment(r *codec.Reader, a *Assignment) {
-	if a.Attempt = r.Uint32(); a.Attempt == 0 {
+	a.Attempt = r.Uint32()
+	if a.Attempt == 0 {
 		return
 	}
-	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
-	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
+	a.Generation = r.Uvarint()
+	a.KeyHash = r.Uvarint()
+	a.Member = r.Uvarint()
+	a.SinceMS = int64(r.Uvarint())
+	a.AtMS = int64(r.Uvarint())
+	a.LeftMS = int64(r.Uvarint())
 	kind := r.Byte()
 	a.Kind = MemberKind(kind &^ (termsFollow | custodyFollows))
 	if kind&termsFollow != 0 {
@@ -222,9 +239,11 @@ func decodeAssignment(id base.PartitionID, suffix, value []byte) (a Assignment, 
 		return a, err
 	}
 	a.GroupPartition = GroupPartition{id, base.GroupID(group)}
-	if a.Position, rest, err = keys.DecodePosition(rest); err != nil || len(rest) > 0 {
+	pos, valid := decodeFinalPosition(rest)
+	if !valid {
 		return a, fault.New(fault.Corrupt, "the key does not end in a position")
 	}
+	a.Position = pos
 	r := codec.NewReader(value)
 	r.Format(assignmentFormat, "an assignment")
 	ReadAssignment(&r, &a)

@@ -88,13 +88,13 @@ func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) 
 	changes := make([]Changed, len(events))
 	var due []base.Position
 	for i := range events {
-		var err error
-		if changes[i], err = e.cancel(&events[i]); err != nil {
+		c, err := e.cancel(&events[i])
+		if err != nil {
 			return nil, err
 		}
-		if changes[i].Position.DueMS <= e.clockMS &&
-			(changes[i].Result == ResultDelivered || changes[i].Result == ResultCancelled) {
-			due = append(due, changes[i].Position)
+		changes[i] = c
+		if c.Position.DueMS <= e.clockMS && (c.Result == ResultDelivered || c.Result == ResultCancelled) {
+			due = append(due, c.Position)
 		}
 	}
 	if len(due) > 0 {
@@ -117,8 +117,12 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 		return c, nil
 	}
 	if e.rules.workflows && IsWorkflow(ev.Headers) {
-		if asked, err := e.askToCancel(ev.Position); asked || err != nil {
-			return Changed{ResultCancelling, ev.Position}, err
+		asked, err := e.askToCancel(ev.Position)
+		if err != nil {
+			return Changed{}, err
+		}
+		if asked {
+			return Changed{ResultCancelling, ev.Position}, nil
 		}
 	}
 	if ev.Position.Compare(e.meta.Floor) <= 0 {
@@ -128,7 +132,8 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	if ev.mutable(e.clockMS) {
 		return c, e.remove(&ev, size)
 	}
-	c.Result, ev.Flags = ResultDelivered, ev.Flags|FlagCancelled
+	c.Result = ResultDelivered
+	ev.Flags |= FlagCancelled
 	e.value = appendEvent(e.value[:0], &ev)
 	return c, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
@@ -138,14 +143,19 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 // still be delivered, so it must be cancelled.
 func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	groups, err := e.p.liveGroups(e.v)
-	for i := 0; i < len(groups) && err == nil; i++ {
-		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
+	if err != nil {
+		return Changed{}, err
+	}
+	for i := range groups {
+		at, found, err := e.p.copyOf(e.v, &groups[i], pos)
+		if err != nil {
+			return Changed{}, err
+		}
 		if found { // cancel the copy now, in case this command names the same event again
 			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
-		err = failed
 	}
-	return Changed{Result: ResultNotFound}, err
+	return Changed{Result: ResultNotFound}, nil
 }
 
 // changeable looks up an event so that the caller can cancel or move it. It returns the event and
@@ -165,11 +175,14 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	}
 	if value != nil {
 		ev, err = decodeEvent(pos, value)
-		if err != nil || ev.Flags&FlagCancelled == 0 {
-			return ev, len(value), c, err
+		if err != nil {
+			return ev, 0, c, err
+		}
+		if ev.Flags&FlagCancelled == 0 {
+			return ev, len(value), c, nil
 		}
 	}
-	if value != nil || taken && pos.Compare(e.meta.Floor) > 0 {
+	if value != nil || (taken && pos.Compare(e.meta.Floor) > 0) {
 		return ev, 0, Changed{ResultAlreadyCancelled, pos}, nil
 	}
 	return Event{Position: pos}, 0, Changed{Result: ResultNotFound}, nil
@@ -196,10 +209,13 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 				continue
 			}
 			_, listed, err := e.p.readRetry(e.v, g.Group, pos)
-			if err == nil && listed {
-				err = s.removeRetry(pos)
-			}
 			if err != nil {
+				return err
+			}
+			if !listed {
+				continue
+			}
+			if err := s.removeRetry(pos); err != nil {
 				return err
 			}
 		}
@@ -207,7 +223,7 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 			return err
 		}
 		if s.g != g {
-			if err := e.v.Set(e.p.groupKey(g.Group), appendGroup(nil, &s.g)); err != nil {
+			if err := e.p.writeGroup(e.v, &s.g); err != nil {
 				return err
 			}
 		}

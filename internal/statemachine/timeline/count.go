@@ -104,13 +104,16 @@ type counter struct {
 
 func (c *counter) partition() error {
 	meta, ok, err := c.p.readMeta(c.r)
-	if !ok || err != nil {
+	if err != nil {
 		return err
+	}
+	if !ok {
+		return nil
 	}
 	after, upTo := c.bounds(c.clockMS)
 	now := endOf(c.clockMS)
-	if c.StepMS > 0 || c.Outcomes || !c.All() || after.Compare(now) > 0 ||
-		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
+	boundInFuture := after.Compare(now) > 0 || (upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64)
+	if c.StepMS > 0 || c.Outcomes || !c.All() || boundInFuture {
 		return c.scan(&meta, after, upTo, c.add)
 	}
 	// Fast path: avoid a full scan by using stored totals. The partition's meta record holds the
@@ -118,7 +121,8 @@ func (c *counter) partition() error {
 	// position that is already due.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
-		if total, err = c.upTo(&meta, upTo); err != nil {
+		total, err = c.upTo(&meta, upTo)
+		if err != nil {
 			return err
 		}
 	}
@@ -142,13 +146,18 @@ func (c *counter) upTo(meta *Stats, pos base.Position) (total Step, err error) {
 		return total, err
 	}
 	known.sub(meta.Gone)
-	total.Events, total.Bytes = known.Events, known.Bytes
-	return total, c.scan(meta, from, pos, func(s Step) { total.add(&s) })
+	total.Events = known.Events
+	total.Bytes = known.Bytes
+	err = c.scan(meta, from, pos, func(s Step) { total.add(&s) })
+	return total, err
 }
 
 func (s *Step) add(t *Step) {
-	s.Events, s.Bytes, s.Estimated = s.Events+t.Events, s.Bytes+t.Bytes, s.Estimated || t.Estimated
-	s.Waiting, s.Dead = s.Waiting+t.Waiting, s.Dead+t.Dead
+	s.Events += t.Events
+	s.Bytes += t.Bytes
+	s.Estimated = s.Estimated || t.Estimated
+	s.Waiting += t.Waiting
+	s.Dead += t.Dead
 }
 
 func (c *counter) add(s Step) {
@@ -175,7 +184,8 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 	defer closeInto(&err, w)
 	var groups outcomes
 	if c.Outcomes {
-		if groups, err = c.p.outcomes(c.r, after, endOf(c.clockMS)); err != nil {
+		groups, err = c.p.outcomes(c.r, after, endOf(c.clockMS))
+		if err != nil {
 			return err
 		}
 		defer closeInto(&err, groups)
@@ -185,7 +195,9 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 		if len(c.steps) > maxSteps {
 			return tooManySteps()
 		}
-		if c.left--; !c.Exact && (c.left < 0 || c.All() && seen%fewEvents == fewEvents-1) {
+		c.left--
+		sampled := c.All() && seen%fewEvents == fewEvents-1
+		if !c.Exact && (c.left < 0 || sampled) {
 			end := c.endOfStep(w.at, upTo)
 			share, err := c.share(w.at, end)
 			if err != nil {
@@ -216,11 +228,13 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 		}
 		e := Event{}
 		if !c.All() {
-			if e, err = decodeEvent(w.at, value); err != nil {
+			e, err = decodeEvent(w.at, value)
+			if err != nil {
 				return err
 			}
 		}
-		if seen++; c.selects(&e) {
+		seen++
+		if c.selects(&e) {
 			found++
 			s := Step{FromMS: w.at.DueMS, Events: 1, Bytes: uint64(len(value))}
 			if w.at.DueMS <= c.clockMS {
@@ -263,8 +277,11 @@ func (c *counter) share(from, upTo base.Position) (float64, error) {
 		return c.sizes(lower, append(c.p.eventKey(upTo), 0))
 	}
 	part, err := size(from, upTo)
-	if err != nil || part < fewBytes {
+	if err != nil {
 		return 0, err
+	}
+	if part < fewBytes {
+		return 0, nil
 	}
 	whole, err := size(base.Position{}, endOf(math.MaxInt64))
 	return float64(part) / float64(max(part, whole)), err

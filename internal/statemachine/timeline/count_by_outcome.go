@@ -68,8 +68,8 @@ func (p *partition) deadEvents(r storage.Reader, g base.GroupID) (dead map[uint6
 	defer closeInto(&err, it)
 	dead = make(map[uint64]bool)
 	for ok := it.First(); ok && len(dead) < maxDeadSeen; ok = it.Next() {
-		seq, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
-		if err != nil || len(rest) > 0 {
+		seq, valid := decodeFinalNumber(it.Key()[len(lower):])
+		if !valid {
 			return nil, fault.New(fault.Corrupt, "key %x of partition %v is not a valid key of the dead letter index",
 				it.Key(), p.id)
 		}
@@ -92,15 +92,20 @@ func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 		o := &list[i]
 		o.retries.seek(pos)
 		o.acked.seek(pos)
-		waits = waits || o.retries.ok && o.retries.at == pos ||
-			pos.Compare(o.cursor) > 0 && !(o.acked.ok && o.acked.at == pos)
+		retrying := o.retries.ok && o.retries.at == pos
+		passed := pos.Compare(o.cursor) <= 0 || (o.acked.ok && o.acked.at == pos)
+		waits = waits || retrying || !passed
 		dead = dead || o.dead[pos.Seq]
 	}
 	if !waits && !dead {
 		return nil
 	}
-	if flags, err := eventFlags(pos, value); flags.Withdrawn() || err != nil {
+	flags, err := eventFlags(pos, value)
+	if err != nil {
 		return err
+	}
+	if flags.Withdrawn() {
+		return nil
 	}
 	if waits {
 		to.Waiting++

@@ -36,9 +36,11 @@ func (e *editor) writeNextCheckpoint() error {
 	if err != nil {
 		return err
 	}
-	if _, pending, err := NextDue(e.v, e.p.id, e.clockMS); err != nil {
+	_, pending, err := NextDue(e.v, e.p.id, e.clockMS)
+	if err != nil {
 		return err
-	} else if !pending && now == endOf(e.clockMS) {
+	}
+	if !pending && now == endOf(e.clockMS) {
 		// All events are due, so the partition's totals in e.meta can serve as the checkpoint.
 		return e.setCheckpoint(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.cumulative())
 	}
@@ -61,8 +63,11 @@ func (e *editor) writeNextCheckpoint() error {
 		last = w.at
 		w.next()
 	}
-	if err := w.Close(); err != nil || last == from {
+	if err := w.Close(); err != nil {
 		return err
+	}
+	if last == from {
+		return nil
 	}
 	return e.setCheckpoint(last, total)
 }
@@ -77,8 +82,11 @@ func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS in
 		return 0, nil
 	}
 	last, total, err := p.checkpointBefore(r, meta, endOf(clockMS))
-	if err != nil || meta.cumulative().Events-total.Events < 2*checkpointEvery {
+	if err != nil {
 		return 0, err
+	}
+	if meta.cumulative().Events-total.Events < 2*checkpointEvery {
+		return 0, nil
 	}
 	w, err := p.events(r, last, endOf(math.MaxInt64))
 	if err != nil {
@@ -102,15 +110,19 @@ func (s *Stats) cumulative() Sum {
 // sumOf reads the event that the iterator points to. It returns a Sum that counts only this event,
 // and the event's encoded value.
 func (e *editor) sumOf(w *positions) (one Sum, value []byte, err error) {
-	if value, err = w.value(); err != nil {
+	value, err = w.value()
+	if err != nil {
 		return one, nil, err
 	}
 	one = Sum{Events: 1, Bytes: uint64(len(value))}
 	found, err := indexed(e.policy, w.at, value)
+	if err != nil {
+		return one, nil, err
+	}
 	if found {
 		one.Indexed = 1
 	}
-	return one, value, err
+	return one, value, nil
 }
 
 func (e *editor) setCheckpoint(at base.Position, total Sum) error {
@@ -126,7 +138,8 @@ func (e *editor) setCheckpoint(at base.Position, total Sum) error {
 func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {
-	at, total = meta.Floor, meta.Gone
+	at = meta.Floor
+	total = meta.Gone
 	if pos.Compare(at) <= 0 {
 		return at, total, nil
 	}
@@ -145,8 +158,8 @@ func (p *partition) checkpointBefore(
 // readCheckpoint decodes the count checkpoint that the iterator points to. The checkpoint's
 // position is encoded in the key, starting at the byte offset `prefix`.
 func (p *partition) readCheckpoint(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
-	at, rest, err := keys.DecodePosition(it.Key()[prefix:])
-	if err != nil || len(rest) > 0 {
+	at, valid := decodeFinalPosition(it.Key()[prefix:])
+	if !valid {
 		return at, total, fault.New(fault.Corrupt, "key %x of partition %v is not a valid count checkpoint key",
 			it.Key(), p.id)
 	}

@@ -74,7 +74,11 @@ func (s *settler) reportDead(acks []base.Position, out []Outcome) error {
 		if out[i] != Already {
 			continue
 		}
-		if err := s.p.eachCopy(s.v, &s.g, pos, func(*DeadLetter) error { out[i] = Dead; return nil }); err != nil {
+		err := s.p.eachCopy(s.v, &s.g, pos, func(*DeadLetter) error {
+			out[i] = Dead
+			return nil
+		})
+		if err != nil {
 			return err
 		}
 	}
@@ -105,12 +109,16 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 		Error:      r.Text(),
 	}
 	event := r.Bytes()
-	err := r.End("a dead letter")
-	if err == nil {
-		d.Event, err = decodeEvent(pos, event)
+	corrupt := func(err error) error {
+		return corruptRecord(err, "cannot decode dead letter %d in partition %v", number, p)
 	}
+	err := r.End("a dead letter")
 	if err != nil {
-		return DeadLetter{}, corruptRecord(err, "cannot decode dead letter %d in partition %v", number, p)
+		return DeadLetter{}, corrupt(err)
+	}
+	d.Event, err = decodeEvent(pos, event)
+	if err != nil {
+		return DeadLetter{}, corrupt(err)
 	}
 	return d, nil
 }
@@ -118,8 +126,11 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 // ReadDead returns the group's dead letter with the given number, or false if there is none.
 func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint64) (d DeadLetter, ok bool, err error) {
 	value, ok, err := r.Get(newPartition(p).deadKey(g, number))
-	if !ok || err != nil {
+	if err != nil {
 		return DeadLetter{}, false, err
+	}
+	if !ok {
+		return DeadLetter{}, false, nil
 	}
 	d, err = decodeDead(p, number, value)
 	return d, err == nil, err
@@ -130,7 +141,10 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
 	return newPartition(p).scanDeadLetters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
-		return err == nil && fn(d), err
+		if err != nil {
+			return false, err
+		}
+		return fn(d), nil
 	})
 }
 
@@ -147,16 +161,20 @@ func (p *partition) scanDeadLetters(
 	}
 	defer closeInto(&err, it)
 	for ok := it.First(); ok; ok = it.Next() {
-		number, rest, err := keys.DecodeOrdered(it.Key()[len(prefix):])
-		if err != nil || len(rest) > 0 {
+		number, valid := decodeFinalNumber(it.Key()[len(prefix):])
+		if !valid {
 			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid dead letter key", it.Key(), p.id)
 		}
 		value, err := it.Value()
 		if err != nil {
 			return err
 		}
-		if more, err := fn(number, value); !more || err != nil {
+		more, err := fn(number, value)
+		if err != nil {
 			return err
+		}
+		if !more {
+			return nil
 		}
 	}
 	return it.Error()

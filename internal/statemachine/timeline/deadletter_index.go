@@ -34,8 +34,11 @@ func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
 // event is identified by its sequence number, seq.
 func (p *partition) copies(r storage.Reader, g base.GroupID, seq uint64) ([]uint64, error) {
 	value, ok, err := r.Get(p.copiesKey(g, seq))
-	if !ok || err != nil {
+	if err != nil {
 		return nil, err
+	}
+	if !ok {
+		return nil, nil
 	}
 	return decodeCopies(p.id, value)
 }
@@ -97,11 +100,19 @@ func (e *Event) sequences() []uint64 {
 // found, copyOf returns its position and true.
 func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at base.Position, ok bool, err error) {
 	if g.Retrying > 0 {
-		if _, ok, err = p.readRetry(r, g.Group, pos); ok || err != nil {
-			return pos, ok, err
+		_, listed, err := p.readRetry(r, g.Group, pos)
+		if err != nil {
+			return at, false, err
+		}
+		if listed {
+			return pos, true, nil
 		}
 	}
-	err = p.eachCopy(r, g, pos, func(d *DeadLetter) error { at, ok = d.Event.Position, true; return nil })
+	err = p.eachCopy(r, g, pos, func(d *DeadLetter) error {
+		at = d.Event.Position
+		ok = true
+		return nil
+	})
 	return at, ok, err
 }
 
@@ -113,15 +124,23 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 		return nil
 	}
 	numbers, err := p.copies(r, g.Group, pos.Seq)
-	for i := 0; i < len(numbers) && err == nil; i++ {
-		var d DeadLetter
-		var ok bool
-		d, ok, err = ReadDead(r, p.id, g.Group, numbers[i])
-		if e := &d.Event; ok && (e.Position == pos || e.Handle == pos) && !e.Flags.Withdrawn() {
-			err = fn(&d)
+	if err != nil {
+		return err
+	}
+	for _, number := range numbers {
+		d, ok, err := ReadDead(r, p.id, g.Group, number)
+		if err != nil {
+			return err
+		}
+		matches := ok && (d.Event.Position == pos || d.Event.Handle == pos)
+		if !matches || d.Event.Flags.Withdrawn() {
+			continue
+		}
+		if err := fn(&d); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 // cancelCopies finds the group's dead letters that hold a copy of the event at pos, and sets
@@ -141,17 +160,20 @@ func IndexDeadLetters(v storage.View, span base.Span) error {
 		return p.groups(v, func(g Group) error {
 			return p.scanDeadLetters(v, g.Group, 0, func(number uint64, value []byte) (bool, error) {
 				d, err := decodeDead(id, number, bytes.Clone(value))
-				if err == nil {
-					err = p.indexCopy(v, g.Group, number, &d.Event, true)
-				}
 				if err != nil {
 					return false, err
 				}
-				e, here, err := ReadEvent(v, id, d.Event.Position)
-				if here && e.Flags.Withdrawn() {
-					err = p.cancelCopies(v, &g, e.Position)
+				if err := p.indexCopy(v, g.Group, number, &d.Event, true); err != nil {
+					return false, err
 				}
-				return true, err
+				e, here, err := ReadEvent(v, id, d.Event.Position)
+				if err != nil {
+					return false, err
+				}
+				if here && e.Flags.Withdrawn() {
+					return true, p.cancelCopies(v, &g, e.Position)
+				}
+				return true, nil
 			})
 		})
 	}))
@@ -191,6 +213,6 @@ func isDeadID(rest []byte) bool {
 	if len(rest) <= prefix || rest[0] != byEvent || rest[1] != byID {
 		return false
 	}
-	_, rest, err := keys.DecodeOrdered(rest[prefix:])
-	return err == nil && len(rest) == 0
+	_, valid := decodeFinalNumber(rest[prefix:])
+	return valid
 }

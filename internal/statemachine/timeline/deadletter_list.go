@@ -24,7 +24,7 @@ func ReadDeadLetters(
 	err = ScanDead(r, id, g, from, func(d DeadLetter) bool {
 		size := d.Event.Weight() + len(d.Error)
 		n := len(page.DeadLetters)
-		if n > 0 && (n >= MaxPageEvents || limit > 0 && n >= limit || bytes+size > MaxPageBytes) {
+		if n > 0 && (n >= MaxPageEvents || (limit > 0 && n >= limit) || bytes+size > MaxPageBytes) {
 			page.Next = d.Number
 			return false
 		}
@@ -49,10 +49,11 @@ func ReadDeadLettersBackward(
 		return page, err
 	}
 	defer closeInto(&err, it)
-	prefixBytes, size := len(p.groupPrefix(keys.FamilyDead, g)), 0
+	prefixBytes := len(p.groupPrefix(keys.FamilyDead, g))
+	size := 0
 	for ok := it.Last(); ok; ok = it.Prev() {
-		number, rest, err := keys.DecodeOrdered(it.Key()[prefixBytes:])
-		if err != nil || len(rest) > 0 {
+		number, valid := decodeFinalNumber(it.Key()[prefixBytes:])
+		if !valid {
 			return page, fault.New(fault.Corrupt, "key %x of partition %v is not a valid dead letter key", it.Key(), id)
 		}
 		if len(page.DeadLetters) >= min(limit, MaxPageEvents) || size >= MaxPageBytes {

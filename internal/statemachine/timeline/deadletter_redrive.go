@@ -70,7 +70,7 @@ func ApplyDeadLetterOp(env Env, l *DeadLetterOp) (out []Outcome, retrying []base
 	if s.g == g && !s.endedBackoff {
 		return out, nil, nil
 	}
-	return out, retrying, fatal(env.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
+	return out, retrying, fatal(p.writeGroup(env.v, &s.g))
 }
 
 // redriver applies a DeadLetterOp.
@@ -97,9 +97,15 @@ func (s *redriver) retry(pos base.Position) (Outcome, base.Position, error) {
 		return Retrying, pos, s.endBackoff(&e)
 	}
 	var number *uint64
-	err = s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error { number = new(d.Number); return nil })
-	if number == nil || err != nil {
-		return NotFound, pos, err
+	err = s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error {
+		number = new(d.Number)
+		return nil
+	})
+	if err != nil {
+		return 0, pos, err
+	}
+	if number == nil {
+		return NotFound, pos, nil
 	}
 	return s.redriveOrPurge(*number, true)
 }
@@ -110,15 +116,19 @@ func (s *redriver) endBackoff(e *Retry) error {
 	if !s.rules.redriveRounds || e.NotBeforeMS <= s.clockMS {
 		return nil
 	}
-	e.NotBeforeMS, s.endedBackoff = s.clockMS, true
+	e.NotBeforeMS = s.clockMS
+	s.endedBackoff = true
 	return s.putRetry(e, true)
 }
 
 // redriveOrPurge redrives or purges one dead letter. It also returns the position of the event.
 func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
 	value, ok, err := s.v.Get(s.p.deadKey(s.g.Group, number))
-	if !ok || err != nil {
-		return NotFound, base.Position{}, err
+	if err != nil {
+		return 0, base.Position{}, err
+	}
+	if !ok {
+		return NotFound, base.Position{}, nil
 	}
 	d, err := decodeDead(s.p.id, number, value)
 	if err != nil {
@@ -126,8 +136,12 @@ func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Po
 	}
 	outcome := Done
 	if redrive {
-		if outcome, err = s.redrive(&d.Event); outcome == Full || err != nil {
-			return outcome, base.Position{}, err
+		outcome, err = s.redrive(&d.Event)
+		if err != nil {
+			return 0, base.Position{}, err
+		}
+		if outcome == Full {
+			return outcome, base.Position{}, nil
 		}
 	}
 	s.g.Dead--
@@ -145,8 +159,11 @@ func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Po
 // dead-lettered it.
 func (s *redriver) replay(pos base.Position) (Outcome, error) {
 	e, ok, err := ReadEvent(s.v, s.p.id, pos)
-	if !ok || err != nil {
-		return NotFound, err
+	if err != nil {
+		return 0, err
+	}
+	if !ok {
+		return NotFound, nil
 	}
 	return s.redrive(&e)
 }
@@ -164,8 +181,12 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		return 0, err
 	}
 	if here {
-		if flags, err := eventFlags(e.Position, value); flags.Withdrawn() || err != nil {
-			return Done, err
+		flags, err := eventFlags(e.Position, value)
+		if err != nil {
+			return 0, err
+		}
+		if flags.Withdrawn() {
+			return Done, nil
 		}
 	}
 	comes := e.Position.Compare(s.g.Cursor) > 0
@@ -177,9 +198,10 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		comes = !marked
 	}
 	known, listed, err := s.p.readRetry(s.v, s.g.Group, e.Position)
-	switch {
-	case err != nil:
+	if err != nil {
 		return 0, err
+	}
+	switch {
 	case listed:
 		return Retrying, s.endBackoff(&known)
 	case comes:

@@ -113,9 +113,11 @@ func (p *partition) findID(
 	r storage.Reader, used buckets, clockMS int64, id string,
 ) (taken takenID, ok bool, err error) {
 	found := make(map[string]takenID)
-	err = p.findIDs(r, used, clockMS, []string{id}, found)
+	if err := p.findIDs(r, used, clockMS, []string{id}, found); err != nil {
+		return taken, false, err
+	}
 	taken, ok = found[id]
-	return taken, ok, err
+	return taken, ok, nil
 }
 
 // findIDs adds the unexpired deduplication entries of the given message IDs to `found`. Entries are
@@ -150,12 +152,18 @@ func (p *partition) findIDs(
 
 func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenID, ok bool, err error) {
 	value, ok, err := r.Get(p.idKey(in, id))
-	if !ok {
+	if err != nil {
 		return taken, false, err
 	}
+	if !ok {
+		return taken, false, nil
+	}
 	taken, err = decodeID(p.id, value)
+	if err != nil {
+		return taken, false, err
+	}
 	taken.in = in
-	return taken, err == nil, err
+	return taken, true, nil
 }
 
 // findTaken looks up which of the events' message IDs are already in use. It stores the IDs in
@@ -211,7 +219,7 @@ func (a *publisher) writeTaken() error {
 	a.expired = nil
 	for i, id := range a.ids {
 		t := a.taken[id]
-		if !t.fresh || i > 0 && id == a.ids[i-1] {
+		if !t.fresh || (i > 0 && id == a.ids[i-1]) {
 			continue
 		}
 		a.meta.Buckets |= t.in.bit()
@@ -296,16 +304,28 @@ func (p *partition) eachBucket(r storage.Reader, fn func(bucket) (bucket, error)
 	}
 	defer closeInto(&err, it)
 	for next := (bucket{}); it.SeekGE(bytes.Clone(p.bucketKey(next))); {
-		suffix := it.Key()[len(prefix):]
-		number, _, err := keys.DecodeOrdered(suffix[1:])
-		if err != nil || suffix[0] >= bucketLevels {
+		stored, valid := decodeBucket(it.Key()[len(prefix):])
+		if !valid {
 			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid message ID key", it.Key(), p.id)
 		}
-		if next, err = fn(bucket{suffix[0], number}); err != nil {
+		next, err = fn(stored)
+		if err != nil {
 			return err
 		}
 	}
 	return it.Error()
+}
+
+// decodeBucket returns the bucket with which the suffix of a message ID's key starts.
+func decodeBucket(suffix []byte) (b bucket, valid bool) {
+	if len(suffix) == 0 {
+		return bucket{}, false
+	}
+	number, _, err := keys.DecodeOrdered(suffix[1:])
+	if err != nil {
+		return bucket{}, false
+	}
+	return bucket{suffix[0], number}, suffix[0] < bucketLevels
 }
 
 func appendID(b []byte, t *takenID) []byte {

@@ -29,8 +29,12 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 		}
 	}
 	first := len(a.results)
-	if done, err := a.unlessLocked(part.Atomic, events); !done || err != nil {
-		return err // store no deduplication record, so that a retry can still publish the events
+	done, err := a.unlessLocked(part.Atomic, events)
+	if err != nil {
+		return err
+	}
+	if !done {
+		return nil // Store no deduplication record, so that a retry can still publish the events.
 	}
 	a.value = appendPublishResults(a.value[:0], a.results[first:])
 	return a.v.Set(a.p.requestKey(part), a.value)
@@ -94,7 +98,8 @@ func AppendChanges(b []byte, changes []Changed) []byte {
 // ReadChanges decodes the results that AppendChanges encoded.
 func ReadChanges(d *codec.Reader) []Changed {
 	return codec.List(d, 3, func(d *codec.Reader, c *Changed) {
-		c.Result, c.Position = ChangeResult(d.Byte()), d.Position()
+		c.Result = ChangeResult(d.Byte())
+		c.Position = d.Position()
 	})
 }
 
@@ -130,7 +135,10 @@ func VisitCommitted(
 	r storage.Reader, span base.Span, requests []base.RequestID, f func(base.RequestID, base.Timestamp),
 ) error {
 	id, err := keys.DecodePartition(span.Start)
-	for ; err == nil && span.ContainsKey(keys.Partition(id)); id.Partition++ {
+	if err != nil {
+		return err
+	}
+	for ; span.ContainsKey(keys.Partition(id)); id.Partition++ {
 		p := newPartition(id)
 		for _, request := range requests {
 			value, ok, err := r.Get(p.requestKey(&Part{Request: request}))
@@ -149,7 +157,7 @@ func VisitCommitted(
 			}
 		}
 	}
-	return err
+	return nil
 }
 
 // appendEnded encodes a transaction's deduplication record and appends it to b. The record holds
@@ -163,7 +171,8 @@ func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
 func decodeEnded(p base.PartitionID, value []byte) (at base.Timestamp, cause *fault.Error, err error) {
 	r := codec.NewReader(value)
 	r.Format(endedFormat, "the record of a transaction's request")
-	at, cause = base.Timestamp(r.Uvarint()), r.Fault()
+	at = base.Timestamp(r.Uvarint())
+	cause = r.Fault()
 	if (at == 0) != (cause != nil) {
 		r.Fail("exactly one of the commit timestamp (%d) and the rejection (%v) must be set", at, cause)
 	}
@@ -183,14 +192,17 @@ const (
 // expireDedupRecords deletes the expired deduplication records of requests and of message IDs. It
 // runs at most once per minute, as measured by the range's replicated clock.
 func (e *editor) expireDedupRecords() error {
-	last, minute := e.meta.Minute, uint64(e.clockMS/minuteMS)
+	last := e.meta.Minute
+	minute := uint64(e.clockMS / minuteMS)
 	if minute <= last {
 		return nil
 	}
 	e.meta.Minute = minute
-	if old, err := e.p.oldRequests(e.v); err != nil {
+	expiryMS, err := e.p.oldRequests(e.v)
+	if err != nil {
 		return err
-	} else if old != 0 && old <= e.clockMS {
+	}
+	if expiryMS != 0 && expiryMS <= e.clockMS {
 		lower := bytes.Clone(e.p.minuteKey(0))
 		if err := e.v.DeleteRange(lower, e.p.minuteKey(minute-keptMinutes)); err != nil {
 			return err
@@ -203,8 +215,11 @@ func (e *editor) expireDedupRecords() error {
 // in Unix milliseconds. It returns 0 if there are no such records.
 func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
 	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
-	if suffix == nil || err != nil {
+	if err != nil {
 		return 0, err
+	}
+	if suffix == nil {
+		return 0, nil
 	}
 	minute, _, err := keys.DecodeOrdered(suffix)
 	return int64(minute+keptMinutes+1) * minuteMS, err

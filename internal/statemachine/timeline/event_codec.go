@@ -24,7 +24,8 @@ func appendEvent(b []byte, e *Event) []byte {
 // published. The parameter `at` is the event's current position. If the two positions are equal,
 // the handle takes only one byte.
 func AppendHandle(b []byte, handle, at base.Position) []byte {
-	if b = codec.AppendBool(b, handle != at); handle == at {
+	b = codec.AppendBool(b, handle != at)
+	if handle == at {
 		return b
 	}
 	return codec.AppendPosition(b, handle)
@@ -88,7 +89,8 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	e := Event{Position: pos, Flags: Flags(r.Byte())}
 	e.Handle = ReadHandle(&r, pos)
 	e.Revision = base.Timestamp(r.Uvarint())
-	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
+	e.MessageID = r.Text()
+	e.OrderingKey = r.Bytes()
 	e.Headers = ReadHeaders(&r)
 	e.Payload = r.Bytes()
 	ReadOnlyIf(&r, &e)
@@ -102,9 +104,12 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 // indexed reports whether an encoded event might have an entry in a secondary index. There are two
 // such indexes: one by ordering key, and one for rescheduled events.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
-	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
-		return false, corruptRecord(err,
-			"cannot decode the event at %v: its value is truncated or has an unknown format version", pos)
+	_, err := eventFlags(pos, value)
+	if err != nil {
+		return false, err
+	}
+	if len(value) < 3 {
+		return false, fault.New(fault.Corrupt, "cannot decode the event at %v: its value is truncated", pos)
 	}
 	return policy.KeyIndex || value[2] != 0, nil
 }
@@ -132,9 +137,9 @@ func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	b = AppendHeaders(b, e.Headers)
 	b = codec.AppendBytes(b, e.Payload)
 	b = binary.AppendVarint(binary.AppendVarint(b, e.DueMS), e.DelayMS)
-	b = append(b, codec.Flag(flagReplace, e.Replace)|codec.Flag(flagExpects, e.Expects)|codec.Flag(flagLimited,
-		e.RetryAfterMS != 0)|
-		codec.Flag(flagGuarded, len(e.OnlyIf) > 0))
+	flags := codec.Flag(flagReplace, e.Replace) | codec.Flag(flagExpects, e.Expects) |
+		codec.Flag(flagLimited, e.RetryAfterMS != 0) | codec.Flag(flagGuarded, len(e.OnlyIf) > 0)
+	b = append(b, flags)
 	if e.Expects {
 		b = binary.AppendVarint(b, e.LastSeq)
 	}
@@ -158,25 +163,30 @@ const (
 // ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's
 // input. The headers of the previous event in a list, if any, save allocations.
 func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
-	e.MessageID, e.OrderingKey = r.Text(), r.Bytes()
+	e.MessageID = r.Text()
+	e.OrderingKey = r.Bytes()
 	e.Headers = readHeadersAfter(r, previous)
 	e.Payload = r.Bytes()
-	e.DueMS, e.DelayMS = r.Varint(), r.Varint()
+	e.DueMS = r.Varint()
+	e.DelayMS = r.Varint()
 	flags := r.Byte()
 	if flags > flagReplace|flagExpects|flagLimited|flagGuarded {
 		r.Fail("an event has the unknown flags %x", flags)
 	}
-	e.Replace, e.Expects = flags&flagReplace != 0, flags&flagExpects != 0
+	e.Replace = flags&flagReplace != 0
+	e.Expects = flags&flagExpects != 0
 	if e.Expects {
 		e.LastSeq = r.Varint()
 	}
 	if flags&flagLimited != 0 {
-		if e.RetryAfterMS = r.Varint(); e.RetryAfterMS == 0 {
+		e.RetryAfterMS = r.Varint()
+		if e.RetryAfterMS == 0 {
 			r.Fail("a rate-limited event has a retry delay of 0")
 		}
 	}
 	if flags&flagGuarded != 0 {
-		if e.OnlyIf = r.Bytes(); len(e.OnlyIf) == 0 {
+		e.OnlyIf = r.Bytes()
+		if len(e.OnlyIf) == 0 {
 			r.Fail("an event has an empty guard")
 		}
 	}
@@ -188,4 +198,7 @@ func AppendRef(b []byte, ref *Ref) []byte {
 }
 
 // ReadRef decodes a reference to an event.
-func ReadRef(r *codec.Reader, ref *Ref) { ref.MessageID, ref.Position = r.Text(), r.Position() }
+func ReadRef(r *codec.Reader, ref *Ref) {
+	ref.MessageID = r.Text()
+	ref.Position = r.Position()
+}

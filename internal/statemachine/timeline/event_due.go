@@ -57,7 +57,8 @@ func ScanDue(
 		if err != nil {
 			return false, err
 		}
-		if size += e.Weight(); maxBytes > 0 && size > maxBytes && n > 0 {
+		size += e.Weight()
+		if maxBytes > 0 && size > maxBytes && n > 0 {
 			return true, nil
 		}
 		n++

@@ -19,8 +19,11 @@ func newEditor(env Env) editor { return editor{Env: env} }
 func (e *editor) open(id base.PartitionID) (err error) {
 	e.p = newPartition(id)
 	e.meta, _, err = e.p.readMeta(e.v)
+	if err != nil {
+		return err
+	}
 	e.before = e.meta
-	return err
+	return nil
 }
 
 // close writes the partition's meta record if it has changed. After every checkpointEvery events,
@@ -112,8 +115,11 @@ func (e *editor) unindex(ev *Event) error {
 // read returns the event at pos and the length of its encoded value.
 func (e *editor) read(pos base.Position) (ev Event, size int, ok bool, err error) {
 	value, ok, err := e.v.Get(e.p.eventKey(pos))
-	if !ok || err != nil {
+	if err != nil {
 		return Event{}, 0, false, err
+	}
+	if !ok {
+		return Event{}, 0, false, nil
 	}
 	ev, err = decodeEvent(pos, value)
 	return ev, len(value), err == nil, err

@@ -43,11 +43,15 @@ const (
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
 	pos, value, _, err := p.findJob(r, clockMS, ref)
-	if value == nil || err != nil {
+	if err != nil {
 		return Found{}, false, err
 	}
+	if value == nil {
+		return Found{}, false, nil
+	}
 	f.Listed = Listed{Partition: id.Partition, Size: len(value), State: stateAt(clockMS, pos)}
-	if f.Event, err = decodeEvent(pos, value); err != nil {
+	f.Event, err = decodeEvent(pos, value)
+	if err != nil {
 		return Found{}, false, err
 	}
 	groups, err := p.liveGroups(r)
@@ -70,14 +74,23 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 	settled := pos.Compare(g.Cursor) <= 0
 	if !settled && g.Acked > 0 {
 		_, settled, err = r.Get(p.ackedKey(g.Group, pos))
+		if err != nil {
+			return s, err
+		}
 	}
-	if !settled || err != nil {
-		return s, err
+	if !settled {
+		return s, nil
 	}
 	if g.Retrying > 0 {
-		if e, failed, err := p.readRetry(r, g.Group, pos); failed || err != nil {
-			s.DeliveryState, s.Failures, s.NextMS = Retried, e.Failures, e.NotBeforeMS
+		e, listed, err := p.readRetry(r, g.Group, pos)
+		if err != nil {
 			return s, err
+		}
+		if listed {
+			s.DeliveryState = Retried
+			s.Failures = e.Failures
+			s.NextMS = e.NotBeforeMS
+			return s, nil
 		}
 	}
 	s.DeliveryState = Acked
@@ -85,10 +98,13 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 		return s, nil
 	}
 	dead, err := p.hasDeadLetter(r, g.Group, pos)
+	if err != nil {
+		return s, err
+	}
 	if dead {
 		s.DeliveryState = DeadLettered
 	}
-	return s, err
+	return s, nil
 }
 
 // find returns the position and the encoded value of the event that ref identifies. If there is no
@@ -103,21 +119,32 @@ func (p *partition) find(
 			return pos, nil, false, err
 		}
 		id, taken, err := p.findID(r, meta.Buckets, clockMS, ref.MessageID)
-		if !taken || err != nil {
+		if err != nil {
 			return pos, nil, false, err
+		}
+		if !taken {
+			return pos, nil, false, nil
 		}
 		value, _, err = r.Get(p.eventKey(id.now))
 		return id.now, value, true, err
 	}
-	if pos = ref.Position; pos.DueMS < 0 {
+	pos = ref.Position
+	if pos.DueMS < 0 {
 		return pos, nil, false, nil
 	}
 	value, ok, err := r.Get(p.eventKey(pos))
-	if ok || err != nil {
+	if err != nil {
 		return pos, value, false, err
 	}
-	if pos, ok, err = p.movedTo(r, pos.Seq); !ok || err != nil {
+	if ok {
+		return pos, value, false, nil
+	}
+	pos, ok, err = p.movedTo(r, pos.Seq)
+	if err != nil {
 		return pos, nil, false, err
+	}
+	if !ok {
+		return pos, nil, false, nil
 	}
 	value, _, err = r.Get(p.eventKey(pos))
 	return pos, value, false, err

@@ -1,8 +1,6 @@
 package timeline
 
 import (
-	"cmp"
-
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -19,11 +17,15 @@ func (p *partition) findJob(
 	r storage.Reader, clockMS int64, ref *Ref,
 ) (pos base.Position, value []byte, taken bool, err error) {
 	pos, value, taken, err = p.find(r, clockMS, ref)
-	if value != nil || err != nil {
+	if err != nil {
 		return pos, value, taken, err
 	}
+	if value != nil {
+		return pos, value, taken, nil
+	}
 	s := jobSearch{r: r, p: p}
-	if s.groups, err = p.liveGroups(r); err != nil {
+	s.groups, err = p.liveGroups(r)
+	if err != nil {
 		return pos, nil, false, err
 	}
 	switch {
@@ -34,8 +36,11 @@ func (p *partition) findJob(
 	default:
 		err = s.byID(ref.MessageID)
 	}
-	if s.newest == nil || err != nil {
+	if err != nil {
 		return pos, nil, taken, err
+	}
+	if s.newest == nil {
+		return pos, nil, taken, nil
 	}
 	return s.newest.Position, appendEvent(nil, s.newest), taken, nil
 }
@@ -43,8 +48,11 @@ func (p *partition) findJob(
 // findEvent is like findJob, but decodes the event. It returns nil if there is none.
 func (p *partition) findEvent(r storage.Reader, clockMS int64, ref *Ref) (*Event, error) {
 	pos, value, _, err := p.findJob(r, clockMS, ref)
-	if value == nil || err != nil {
+	if err != nil {
 		return nil, err
+	}
+	if value == nil {
+		return nil, nil
 	}
 	e, err := decodeEvent(pos, value)
 	if err != nil {
@@ -119,7 +127,10 @@ func (s *jobSearch) byID(id string) error {
 	add := func(e Event) bool { return s.addIfNamed(e, id) }
 	for i := range s.groups {
 		g := &s.groups[i]
-		if err := cmp.Or(s.eachRetry(g, byID, hash, add), s.eachDead(g, hash, add)); err != nil {
+		if err := s.eachRetry(g, byID, hash, add); err != nil {
+			return err
+		}
+		if err := s.eachDead(g, hash, add); err != nil {
 			return err
 		}
 	}
@@ -129,12 +140,18 @@ func (s *jobSearch) byID(id string) error {
 // inBucket adds the event to which a bucket maps the ID, unless all groups have finished it.
 func (s *jobSearch) inBucket(in bucket, id string) error {
 	entry, ok, err := s.p.readID(s.r, in, id)
-	if !ok || err != nil {
+	if err != nil {
 		return err
 	}
+	if !ok {
+		return nil
+	}
 	e, ok, err := ReadEvent(s.r, s.p.id, entry.now)
-	if !ok || err != nil {
+	if err != nil {
 		return err
+	}
+	if !ok {
+		return nil
 	}
 	for i := range s.groups {
 		state, err := s.p.deliveryState(s.r, &s.groups[i], e.Position)
@@ -162,7 +179,10 @@ func (s *jobSearch) eachRetry(g *Group, index byte, number uint64, found func(Ev
 			return false, err
 		}
 		e, ok, err := RetriedEvent(s.r, s.p.id, g.Group, pos)
-		return ok && found(e), err
+		if err != nil {
+			return false, err
+		}
+		return ok && found(e), nil
 	})
 }
 
@@ -177,6 +197,9 @@ func (s *jobSearch) eachDead(g *Group, hash uint64, found func(Event) bool) erro
 			return false, err
 		}
 		d, ok, err := ReadDead(s.r, s.p.id, g.Group, number)
-		return ok && found(d.Event), err
+		if err != nil {
+			return false, err
+		}
+		return ok && found(d.Event), nil
 	})
 }

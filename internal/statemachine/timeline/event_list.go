@@ -42,7 +42,8 @@ func (f *Filter) All() bool {
 // bounds converts the filter's states and due times to the interval of event positions (after,
 // upTo].
 func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
-	first, last := f.FromMS, int64(math.MaxInt64)
+	first := f.FromMS
+	last := int64(math.MaxInt64)
 	if f.ToMS > 0 {
 		last = f.ToMS - 1
 	}
@@ -155,13 +156,16 @@ const maxListScans = 100_000
 // ReadPage returns one page of the events in the partitions [from, to) of a topic. clockMS is the
 // range's replicated current time.
 func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS int64, l *List) (Page, error) {
-	page, clamped := Page{Next: EndOfList}, *l
+	page := Page{Next: EndOfList}
+	clamped := *l
 	l = &clamped
-	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
+	l.Events = min(max(l.Events, 1), MaxPageEvents)
+	l.Bytes = min(max(l.Bytes, 1), MaxPageBytes)
 	// Read first the partition in which the previous page ended, because it probably has the most
 	// events here. Once its events fill the page, the page's end is known. The other partitions
 	// then need to be read only up to that end.
-	n, first := to-from, base.Partition(0)
+	n := to - from
+	first := base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
 	}
@@ -215,17 +219,23 @@ func (page *Page) run(
 		}
 		if l.selects(&e) {
 			if l.Bare {
-				e.OrderingKey, e.Headers, e.Payload = nil, nil, nil
-			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil {
-				// copy the bytes, because the iterator reuses its buffer
-				return nil, err
+				e.OrderingKey = nil
+				e.Headers = nil
+				e.Payload = nil
+			} else {
+				// Copy the bytes, because the iterator reuses its buffer.
+				e, err = decodeEvent(w.at, bytes.Clone(value))
+				if err != nil {
+					return nil, err
+				}
 			}
 			run = append(run, Listed{
 				Partition: id.Partition, Size: len(value), State: stateAt(clockMS, w.at), Event: e,
 			})
 			size += e.Weight()
 		}
-		if scans--; scans == 0 || len(run) == l.Events || size >= l.Bytes {
+		scans--
+		if scans == 0 || len(run) == l.Events || size >= l.Bytes {
 			page.Next = at.next()
 			break
 		}

@@ -12,8 +12,11 @@ import (
 // there.
 func ReadEvent(r storage.Reader, p base.PartitionID, pos base.Position) (e Event, ok bool, err error) {
 	value, ok, err := r.Get(newPartition(p).eventKey(pos))
-	if !ok || err != nil {
+	if err != nil {
 		return Event{}, false, err
+	}
+	if !ok {
+		return Event{}, false, nil
 	}
 	e, err = decodeEvent(pos, value)
 	return e, err == nil, err

@@ -115,16 +115,23 @@ func (s *Start) Check(clockMS int64) error {
 
 func createGroup(env Env, p *partition, c *CreateGroup) error {
 	g, ok, err := p.readGroup(env.v, c.Group)
-	switch {
-	case err != nil || ok && (g.Deleted() || g.Policy.Version >= c.Policy.Version):
+	if err != nil {
 		return err
-	case !ok:
+	}
+	if ok && (g.Deleted() || g.Policy.Version >= c.Policy.Version) {
+		return nil
+	}
+	if !ok {
 		g = Group{Group: c.Group, Start: c.Start.Rule}
-		if g.Cursor, err = p.start(env.v, env.clockMS, &c.Start); err == nil && env.rules.skipWithdrawn {
-			g, err = p.skipWithdrawn(env, &g)
-		}
+		g.Cursor, err = p.start(env.v, env.clockMS, &c.Start)
 		if err != nil {
 			return err
+		}
+		if env.rules.skipWithdrawn {
+			g, err = p.skipWithdrawn(env, &g)
+			if err != nil {
+				return err
+			}
 		}
 	}
 	policy := c.Policy.WithDefaults()
@@ -132,7 +139,7 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 		g.Generation++
 	}
 	g.Policy = policy
-	return env.v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
+	return p.writeGroup(env.v, &g)
 }
 
 // start returns a group's initial cursor according to s. The cursor never points before events that
@@ -143,8 +150,11 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 // published in the same millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)
-	if err != nil || meta.NextSeq == 0 && s.Rule == StartLatest {
+	if err != nil {
 		return base.Position{}, err
+	}
+	if meta.NextSeq == 0 && s.Rule == StartLatest {
+		return base.Position{}, nil
 	}
 	if s.Rule != StartLatest {
 		return higher(s.Behind, meta.Floor), nil
@@ -177,12 +187,16 @@ func ApplyChangeGroup(env Env, c *ChangeGroup) error {
 
 func changeGroup(env Env, p *partition, c *ChangeGroup) error {
 	g, ok, err := p.readGroup(env.v, c.Group)
-	if err != nil || !ok && !c.Delete || g.Deleted() && ok {
+	if err != nil {
 		return err
+	}
+	if (!ok && !c.Delete) || (ok && g.Deleted()) {
+		return nil
 	}
 	families := []keys.Family{keys.FamilyAcked}
 	if c.Delete {
-		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob)
+		g = Group{}
+		families = append(families, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob)
 	} else if err := p.reset(env, &g, c); err != nil {
 		return err
 	}
@@ -196,7 +210,8 @@ func changeGroup(env Env, p *partition, c *ChangeGroup) error {
 		}
 	}
 	if !c.Delete && env.rules.skipWithdrawn {
-		if g, err = p.skipWithdrawn(env, &g); err != nil {
+		g, err = p.skipWithdrawn(env, &g)
+		if err != nil {
 			return err
 		}
 	}
@@ -212,16 +227,26 @@ func ReadGroup(r storage.Reader, p base.PartitionID, g base.GroupID) (rec Group,
 
 func (p *partition) readGroup(r storage.Reader, g base.GroupID) (Group, bool, error) {
 	value, ok, err := r.Get(p.groupKey(g))
-	if !ok || err != nil {
+	if err != nil {
 		return Group{}, false, err
+	}
+	if !ok {
+		return Group{}, false, nil
 	}
 	rec, err := decodeGroup(p.id, g, value)
 	return rec, err == nil, err
 }
 
+func (p *partition) writeGroup(v storage.View, g *Group) error {
+	return v.Set(p.groupKey(g.Group), appendGroup(nil, g))
+}
+
 // liveGroups returns the groups of the partition that have not been deleted.
 func (p *partition) liveGroups(r storage.Reader) (groups []Group, err error) {
-	err = p.groups(r, func(g Group) error { groups = append(groups, g); return nil })
+	err = p.groups(r, func(g Group) error {
+		groups = append(groups, g)
+		return nil
+	})
 	return groups, err
 }
 
@@ -235,8 +260,8 @@ func (p *partition) groups(r storage.Reader, fn func(Group) error) (err error) {
 	}
 	defer closeInto(&err, it)
 	for ok := it.First(); ok; ok = it.Next() {
-		id, rest, err := keys.DecodeOrdered(it.Key()[len(lower):])
-		if err != nil || len(rest) != 0 {
+		id, valid := decodeFinalNumber(it.Key()[len(lower):])
+		if !valid {
 			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid group key", it.Key(), p.id)
 		}
 		value, err := it.Value()

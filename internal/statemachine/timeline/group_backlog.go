@@ -33,7 +33,9 @@ type Backlog struct {
 // Add adds the backlog o, which belongs to other partitions, to b.
 func (b *Backlog) Add(o Backlog) {
 	b.Unfailed += o.Unfailed
-	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
+	b.Lag += o.Lag
+	b.Retrying += o.Retrying
+	b.Dead += o.Dead
 	b.LastDeadMS = max(b.LastDeadMS, o.LastDeadMS)
 	b.OldestMS = earliest(b.OldestMS, o.OldestMS)
 	b.ReadyMS = earliest(b.ReadyMS, o.ReadyMS)
@@ -58,20 +60,26 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 		Count: &Count{Filter: Filter{States: Pending | Due | Cancelled}, Exact: true}, r: r, clockMS: clockMS, p: p,
 	}
 	due := Step{Events: meta.Events}
-	if _, pending, err := NextDue(r, id, clockMS); err != nil {
+	_, pending, err := NextDue(r, id, clockMS)
+	if err != nil {
 		return err
-	} else if pending {
-		if due, err = c.upTo(&meta, endOf(clockMS)); err != nil {
+	}
+	if pending {
+		due, err = c.upTo(&meta, endOf(clockMS))
+		if err != nil {
 			return err
 		}
 	}
 	s.Pending += meta.Events - due.Events
 	return p.groups(r, func(g Group) error {
 		one, err := c.backlog(&meta, &g, due.Events)
+		if err != nil {
+			return err
+		}
 		all := s.Groups[g.Group]
 		all.Add(one)
 		s.Groups[g.Group] = all
-		return err
+		return nil
 	})
 }
 
@@ -79,21 +87,31 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 // due events in that partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
 	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
-	if b.Unfailed, err = c.p.unfailed(c.r, g); err != nil {
+	b.Unfailed, err = c.p.unfailed(c.r, g)
+	if err != nil {
 		return b, err
 	}
-	if b.LastDeadMS, err = c.p.lastDead(c.r, g); err != nil {
+	b.LastDeadMS, err = c.p.lastDead(c.r, g)
+	if err != nil {
 		return b, err
 	}
-	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
+	b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS)
+	if err != nil {
 		return b, err
 	}
-	if b.ReadyMS, err = c.p.readySince(c.r, g, c.clockMS); err != nil {
+	if b.OldestMS == 0 {
+		return b, nil
+	}
+	b.ReadyMS, err = c.p.readySince(c.r, g, c.clockMS)
+	if err != nil {
 		return b, err
 	}
 	passed, err := c.upTo(meta, g.Cursor)
+	if err != nil {
+		return b, err
+	}
 	b.Lag += due - passed.Events - uint64(g.Acked)
-	return b, err
+	return b, nil
 }
 
 // lastDead returns when a group's newest dead letter was created, or 0 if the group has none.
@@ -171,7 +189,10 @@ func (p *partition) unfailed(r storage.Reader, g *Group) (uint64, error) {
 	err := ScanRetriesByTime(r, p.id, g.Group, RetryTurn{NotBeforeMS: 1}, func(t RetryTurn, _ uint64) bool {
 		var e Retry
 		e, _, readErr = p.readRetry(r, g.Group, t.Position)
-		return readErr == nil && probe(e)
+		if readErr != nil {
+			return false
+		}
+		return probe(e)
 	})
 	return count, cmp.Or(err, readErr)
 }

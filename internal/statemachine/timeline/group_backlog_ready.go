@@ -19,42 +19,56 @@ func (p *partition) readySince(r storage.Reader, g *Group, clockMS int64) (ms in
 	s := readySearch{keyHeads: keyHeads{r: r, p: p, g: g}}
 	if g.Indexed {
 		// Entries without a retry time sort first, and may all be blocked.
-		err = cmp.Or(s.longList(RetryTurn{}), s.longList(RetryTurn{NotBeforeMS: 1}))
+		if err := s.longList(RetryTurn{}); err != nil {
+			return 0, err
+		}
+		if err := s.longList(RetryTurn{NotBeforeMS: 1}); err != nil {
+			return 0, err
+		}
 	} else if g.Retrying > 0 {
-		err = s.shortList()
+		if err := s.shortList(); err != nil {
+			return 0, err
+		}
 	}
-	if err == nil {
-		err = s.afterCursor(clockMS)
+	if err := s.afterCursor(clockMS); err != nil {
+		return 0, err
 	}
-	return s.ms, err
+	return s.ms, nil
 }
 
 // add counts a job, unless it is behind an earlier retry of its key. It reports whether it did.
 func (s *readySearch) add(job RetryTurn, key uint64) (added bool, err error) {
-	if blocked, err := s.blocks(key, job.Position); blocked || err != nil {
+	blocked, err := s.blocks(key, job.Position)
+	if err != nil {
 		return false, err
+	}
+	if blocked {
+		return false, nil
 	}
 	s.ms = earliest(s.ms, max(job.NotBeforeMS, job.Position.DueMS))
 	return true, nil
 }
 
 func (s *readySearch) shortList() (err error) {
-	failed := ScanRetries(s.r, s.p.id, s.g.Group, func(e Retry) bool {
+	scanErr := ScanRetries(s.r, s.p.id, s.g.Group, func(e Retry) bool {
 		_, err = s.add(RetryTurn{e.NotBeforeMS, e.Position}, e.KeyHash)
 		return err == nil
 	})
-	return cmp.Or(err, failed)
+	return cmp.Or(err, scanErr)
 }
 
 func (s *readySearch) longList(after RetryTurn) (err error) {
 	left := maxBlockedJobs
-	failed := ScanRetriesByTime(s.r, s.p.id, s.g.Group, after, func(job RetryTurn, key uint64) bool {
+	scanErr := ScanRetriesByTime(s.r, s.p.id, s.g.Group, after, func(job RetryTurn, key uint64) bool {
 		var added bool
 		added, err = s.add(job, key)
+		if err != nil {
+			return false
+		}
 		left--
-		return !added && err == nil && left > 0
+		return !added && left > 0
 	})
-	return cmp.Or(err, failed)
+	return cmp.Or(err, scanErr)
 }
 
 func (s *readySearch) afterCursor(clockMS int64) error {

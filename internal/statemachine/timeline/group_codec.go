@@ -43,9 +43,14 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 	start := r.Byte()
 	g := Group{Group: id, Start: StartRule(start &^ (indexedFlag | sizeFlags)), Indexed: start&indexedFlag != 0}
 	if !g.Deleted() {
-		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
-		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()
-		g.DeadBytes, g.Dropped = r.Uvarint(), r.Uvarint()
+		g.Generation = r.Uvarint()
+		g.Cursor = readPosition(&r)
+		g.Acked = r.Uint32()
+		g.Retrying = r.Uint32()
+		g.Dead = r.Uvarint()
+		g.NextDead = r.Uvarint()
+		g.DeadBytes = r.Uvarint()
+		g.Dropped = r.Uvarint()
 		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
 		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
 		g.Policy = ReadPolicy(&r)
@@ -81,7 +86,8 @@ func AppendPolicy(b []byte, p *Policy) []byte {
 	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
 	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
 		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
-	if b = binary.AppendVarint(b, p.DeadRetentionMS); !p.LimitsFlow() {
+	b = binary.AppendVarint(b, p.DeadRetentionMS)
+	if !p.LimitsFlow() {
 		return b
 	}
 	return codec.AppendNumbers(b, uint64(p.KeyInFlight), uint64(p.MaxInFlight), math.Float64bits(p.RateEvents))
@@ -104,9 +110,13 @@ func ReadPolicy(r *codec.Reader) Policy {
 	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
 		r.Fail("a group's policy has the unknown flags %#x", flags)
 	}
-	p.Paused, p.RetryLimitSet, p.DeadRetentionMS = flags&policyPaused != 0, flags&policyRetryLimitSet != 0, r.Varint()
+	p.Paused = flags&policyPaused != 0
+	p.RetryLimitSet = flags&policyRetryLimitSet != 0
+	p.DeadRetentionMS = r.Varint()
 	if flags&policyLimitsFlow != 0 {
-		p.KeyInFlight, p.MaxInFlight, p.RateEvents = r.Uint32(), r.Uint32(), math.Float64frombits(r.Uvarint())
+		p.KeyInFlight = r.Uint32()
+		p.MaxInFlight = r.Uint32()
+		p.RateEvents = math.Float64frombits(r.Uvarint())
 		if !p.LimitsFlow() || math.IsNaN(p.RateEvents) {
 			r.Fail("a group's policy has invalid flow limits")
 		}

@@ -60,8 +60,11 @@ func RateMark(first base.PartitionID, g base.GroupID, untilMS int64) *Assign {
 func ReadRateMark(r storage.Reader, first base.PartitionID, g base.GroupID) (untilMS int64, err error) {
 	suffix := keys.AppendPosition(keys.AppendOrdered(nil, uint64(g)), base.Position{})
 	value, ok, err := r.Get(append(newPartition(first).intentPrefix(kindAssignment), suffix...))
-	if !ok || err != nil {
+	if err != nil {
 		return 0, err
+	}
+	if !ok {
+		return 0, nil
 	}
 	a, err := decodeAssignment(first, suffix, value)
 	return a.AtMS, err

@@ -83,7 +83,9 @@ func (p *partition) resetRetries(env Env, g *Group, c *ChangeGroup) (err error) 
 		}
 	}
 	if !keepsAny {
-		g.Retrying, g.KeptBytes, g.Indexed = 0, 0, false
+		g.Retrying = 0
+		g.KeptBytes = 0
+		g.Indexed = false
 		lower := bytes.Clone(p.groupPrefix(keys.FamilyRetry, g.Group))
 		return env.v.DeleteRange(lower, base.PrefixEnd(lower))
 	}
@@ -92,14 +94,17 @@ func (p *partition) resetRetries(env Env, g *Group, c *ChangeGroup) (err error) 
 	if c.KeepWaiting {
 		keptUpTo = g.Cursor
 	}
-	failed := ScanRetriesAfter(env.v, p.id, g.Group, keptUpTo, func(e Retry) bool {
+	scanErr := ScanRetriesAfter(env.v, p.id, g.Group, keptUpTo, func(e Retry) bool {
 		if !keeps(&e) {
 			err = s.removeRetry(e.Position)
 		}
 		return err == nil
 	})
+	if err := cmp.Or(err, scanErr); err != nil {
+		return err
+	}
 	*g = s.g
-	return cmp.Or(err, failed)
+	return nil
 }
 
 // GoneMS checks whether a reset reaches back to events that retention has already deleted. If so,
@@ -119,11 +124,15 @@ func ReadReset(
 ) (e ResetEffect, ok bool, err error) {
 	p := newPartition(id)
 	g, ok, err := p.readGroup(r, group)
-	if !ok || g.Deleted() || err != nil {
+	if err != nil {
 		return e, false, err
 	}
+	if !ok || g.Deleted() {
+		return e, false, nil
+	}
 	e.Partition = id.Partition
-	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
+	e.Cursor, err = p.start(r, clockMS, to)
+	if err != nil {
 		return e, false, err
 	}
 	// Count the events between the old and the new cursor. Normally, the group has processed
@@ -168,10 +177,14 @@ func ReadReset(
 	if err != nil {
 		return e, false, err
 	}
-	e.Again, e.Skipped = uint64(max(again, 0)), uint64(max(skipped, 0))
+	e.Again = uint64(max(again, 0))
+	e.Skipped = uint64(max(skipped, 0))
 	blocked, err := p.blockedJobs(r, &g, lesser(e.Cursor, endOf(clockMS)), MaxResetScan)
+	if err != nil {
+		return e, false, err
+	}
 	e.Dropped += uint64(len(blocked))
-	return e, err == nil, err
+	return e, true, nil
 }
 
 // between counts the due events whose positions are in the interval (after, upTo].

@@ -22,11 +22,16 @@ const maxLag = 100_000
 func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64) (s GroupStatus, ok bool, err error) {
 	p := newPartition(id)
 	s.Partition = id.Partition
-	if s.Group, ok, err = p.readGroup(r, g); !ok || s.Group.Deleted() || err != nil {
+	s.Group, ok, err = p.readGroup(r, g)
+	if err != nil {
 		return s, false, err
 	}
+	if !ok || s.Group.Deleted() {
+		return s, false, nil
+	}
 	s.Lag = uint64(s.Group.Retrying)
-	if s.OldestMS, err = p.oldest(r, &s.Group, clockMS); err != nil {
+	s.OldestMS, err = p.oldest(r, &s.Group, clockMS)
+	if err != nil {
 		return s, false, err
 	}
 	behind, err := p.events(r, s.Group.Cursor, endOf(clockMS))

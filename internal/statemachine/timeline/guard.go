@@ -51,7 +51,9 @@ func ReadOnlyIf(r *codec.Reader, e *Event) {
 	if e.Flags&FlagGuarded == 0 {
 		return
 	}
-	if e.OnlyIf, e.Decided = r.Bytes(), base.Timestamp(r.Uvarint()); len(e.OnlyIf) == 0 {
+	e.OnlyIf = r.Bytes()
+	e.Decided = base.Timestamp(r.Uvarint())
+	if len(e.OnlyIf) == 0 {
 		r.Fail("an event has an empty guard")
 	}
 }
@@ -86,11 +88,14 @@ func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn fu
 	defer closeInto(&err, w)
 	for ; w.ok; w.next() {
 		e, ok, err := ReadEvent(r, id, w.at)
-		if err == nil && !ok {
-			err = fault.New(fault.Corrupt, "the guard index of partition %v refers to a missing event at %v", id, w.at)
-		}
-		if err != nil || !fn(&e) {
+		if err != nil {
 			return err
+		}
+		if !ok {
+			return fault.New(fault.Corrupt, "the guard index of partition %v refers to a missing event at %v", id, w.at)
+		}
+		if !fn(&e) {
+			return nil
 		}
 	}
 	return nil
@@ -112,9 +117,10 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 // not exist, is not due or has already been decided.
 func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
+	}
+	switch {
 	case !ok:
 		return it.rejection(uint8(ResultNotFound), nil, "the event does not exist"), nil
 	case !ev.Undecided(), ev.Position.DueMS > a.clockMS:
@@ -131,7 +137,8 @@ func (a *publisher) decide(ev *Event, size int, skip bool) error {
 		return err
 	}
 	a.meta.sub(a.sum(ev, size))
-	if ev.Decided = a.revision; skip {
+	ev.Decided = a.revision
+	if skip {
 		ev.Flags |= FlagSkipped
 	}
 	a.value = appendEvent(a.value[:0], ev)

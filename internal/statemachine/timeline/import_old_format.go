@@ -25,8 +25,11 @@ func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(
 func (i *Import) Event(e *Event) error {
 	value := appendEvent(nil, e)
 	i.meta.add(Sum{Events: 1, Bytes: uint64(len(value))})
-	if err := i.set(i.p.eventKey(e.Position), value); err != nil || e.MessageID == "" || e.Position.DueMS <= i.clockMS {
+	if err := i.set(i.p.eventKey(e.Position), value); err != nil {
 		return err
+	}
+	if e.MessageID == "" || e.Position.DueMS <= i.clockMS {
+		return nil
 	}
 	in := bucketFor(i.clockMS, e.Position.DueMS)
 	i.meta.Buckets |= in.bit()

@@ -85,16 +85,22 @@ func ReadSucceeded(
 // addIfSucceeded adds the group's job if it has succeeded at `end`. It returns the bytes read.
 func (page *SucceededPage) addIfSucceeded(r storage.Reader, p *partition, g *Group, end JobEnd) (int, error) {
 	record, err := p.readRecord(r, g.Group, end.Position)
-	if record == nil {
+	if err != nil {
 		return 0, err
+	}
+	if record == nil {
+		return 0, nil
 	}
 	size := len(record.result) + len(record.progress)
 	if record.outcome != StatusSucceeded || record.endedMS != end.MS {
 		return size, nil
 	}
 	state, err := p.deliveryState(r, g, end.Position)
-	if state.DeliveryState != Acked || err != nil { // A replay or a reset has restarted the job.
+	if err != nil {
 		return size, err
+	}
+	if state.DeliveryState != Acked { // A replay or a reset has restarted the job.
+		return size, nil
 	}
 	event, ok, err := ReadEvent(r, p.id, end.Position)
 	if err != nil {
@@ -167,7 +173,8 @@ func (page *SucceededPage) Merge(other *SucceededPage) {
 	for i := range jobs {
 		size += jobs[i].Event.Weight()
 		if size >= MaxPageBytes {
-			page.Jobs, page.Next = jobs[:i+1], jobs[i].End
+			page.Jobs = jobs[:i+1]
+			page.Next = jobs[i].End
 			return
 		}
 	}

@@ -43,8 +43,11 @@ func ReadUnfinished(
 	page.NowMS = max(clockMS, q.NowMS)
 	p := newPartition(id)
 	g, ok, err := p.readGroup(r, q.Group)
-	if !ok || g.Deleted() || err != nil {
+	if err != nil {
 		return page, err
+	}
+	if !ok || g.Deleted() {
+		return page, nil
 	}
 	retries, err := newPositions(r, id, p.groupPrefix(keys.FamilyRetry, q.Group), q.After, endOf(math.MaxInt64))
 	if err != nil {
@@ -64,7 +67,8 @@ func ReadUnfinished(
 	}
 	defer closeInto(&err, marks)
 
-	for examined, size := 0, 0; retries.ok || events.ok; examined++ {
+	size := 0
+	for examined := 0; retries.ok || events.ok; examined++ {
 		if examined == MaxPageEvents || size >= MaxPageBytes {
 			return page, nil
 		}
@@ -72,13 +76,16 @@ func ReadUnfinished(
 		if retries.ok && (!events.ok || retries.at.Compare(events.at) <= 0) {
 			page.Next = retries.at
 			u, ok, err = unfinishedRetry(r, q.Group, retries)
+			if err != nil {
+				return page, err
+			}
 			retries.next()
 		} else {
 			page.Next = events.at
 			u, ok, err = unfinishedEvent(events, marks)
-		}
-		if err != nil {
-			return page, err
+			if err != nil {
+				return page, err
+			}
 		}
 		if events.at == page.Next {
 			events.next()

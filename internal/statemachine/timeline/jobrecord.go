@@ -145,8 +145,11 @@ func (p *partition) timeKey(owner base.GroupID, r *jobRecord) []byte {
 // readRecord returns nil if there is no such record.
 func (p *partition) readRecord(r storage.Reader, owner base.GroupID, pos base.Position) (*jobRecord, error) {
 	value, ok, err := r.Get(p.recordKey(owner, pos))
-	if !ok || err != nil {
+	if err != nil {
 		return nil, err
+	}
+	if !ok {
+		return nil, nil
 	}
 	return decodeRecord(pos, value)
 }
@@ -154,16 +157,22 @@ func (p *partition) readRecord(r storage.Reader, owner base.GroupID, pos base.Po
 // readEntry returns nil if there is no such entry.
 func (p *partition) readEntry(r storage.Reader, owner base.GroupID, pos base.Position, name string) (*Entry, error) {
 	value, ok, err := r.Get(p.entryKey(owner, pos, name))
-	if !ok || err != nil {
+	if err != nil {
 		return nil, err
+	}
+	if !ok {
+		return nil, nil
 	}
 	return decodeEntry(name, value)
 }
 
 func (p *partition) countSignals(r storage.Reader, handle base.Position) (uint32, error) {
 	signals, err := p.readRecord(r, noGroup, handle)
-	if signals == nil {
+	if err != nil {
 		return 0, err
+	}
+	if signals == nil {
+		return 0, nil
 	}
 	return signals.entries, nil
 }
@@ -222,12 +231,16 @@ func (s recordSet) put(r *jobRecord) error {
 	index := func(key []byte) error { return s.v.Set(key, nil) }
 	switch {
 	case old == nil:
-		err = s.eachIndexKey(r, index)
+		if err := s.eachIndexKey(r, index); err != nil {
+			return err
+		}
 	case old.checkMS != r.checkMS || old.endedMS != r.endedMS:
-		err = cmp.Or(s.v.Delete(s.p.timeKey(s.owner, old)), index(s.p.timeKey(s.owner, r)))
-	}
-	if err != nil {
-		return err
+		if err := s.v.Delete(s.p.timeKey(s.owner, old)); err != nil {
+			return err
+		}
+		if err := index(s.p.timeKey(s.owner, r)); err != nil {
+			return err
+		}
 	}
 	if old != nil {
 		*s.bytes -= old.size()
@@ -248,21 +261,28 @@ func (s recordSet) remove(r *jobRecord) error {
 		}
 	}
 	*s.bytes -= r.size()
-	return cmp.Or(s.eachIndexKey(r, s.v.Delete), s.v.Delete(s.p.recordKey(s.owner, r.position)))
+	if err := s.eachIndexKey(r, s.v.Delete); err != nil {
+		return err
+	}
+	return s.v.Delete(s.p.recordKey(s.owner, r.position))
 }
 
 func (s recordSet) eachIndexKey(r *jobRecord, fn func(key []byte) error) error {
 	alias := func(index byte, number uint64) error {
 		return fn(keys.AppendPosition(s.p.recordIndexPrefix(s.owner, index, number), r.position))
 	}
-	err := fn(s.p.timeKey(s.owner, r))
-	if err == nil && r.messageID != "" {
-		err = alias(indexByID, KeyHash([]byte(r.messageID)))
+	if err := fn(s.p.timeKey(s.owner, r)); err != nil {
+		return err
 	}
-	if err == nil && r.handle != r.position {
-		err = alias(indexByHandle, r.handle.Seq)
+	if r.messageID != "" {
+		if err := alias(indexByID, KeyHash([]byte(r.messageID))); err != nil {
+			return err
+		}
 	}
-	return err
+	if r.handle != r.position {
+		return alias(indexByHandle, r.handle.Seq)
+	}
+	return nil
 }
 
 // entry returns nil if the name is free.
@@ -282,7 +302,10 @@ func (s recordSet) add(r *jobRecord, e *Entry) (Outcome, error) {
 	r.entries++
 	r.nameBytes += uint64(len(e.Name))
 	r.valueBytes += uint64(len(e.Value))
-	return Done, cmp.Or(s.putEntry(r, e), s.put(r))
+	if err := s.putEntry(r, e); err != nil {
+		return 0, err
+	}
+	return Done, s.put(r)
 }
 
 func (s recordSet) putEntry(r *jobRecord, e *Entry) error {

@@ -31,7 +31,8 @@ func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 	var wakesOnChange, cancelling bool
 	if len(value) > 0 && value[0] == jobRecordFormatWorkflow {
 		d.Byte()
-		wakesOnChange, cancelling = d.Bool(), d.Bool()
+		wakesOnChange = d.Bool()
+		cancelling = d.Bool()
 		if !wakesOnChange && !cancelling {
 			d.Fail("the record of a workflow must have a flag")
 		}
@@ -107,9 +108,9 @@ func decodeTimeEntry(b []byte) (e timeEntry, ok bool) {
 		return e, false
 	}
 	pos, rest, _ := keys.DecodePosition(b[8:])
-	owner, rest, err := keys.DecodeOrdered(rest)
+	owner, valid := decodeFinalNumber(rest)
 	e = timeEntry{int64(binary.BigEndian.Uint64(b)), pos, base.GroupID(owner)}
-	return e, err == nil && len(rest) == 0 && e.ms > 0
+	return e, valid && e.ms > 0
 }
 
 // checkJobRecord is like checkOfGroup, for keys.FamilyJob.
@@ -118,20 +119,26 @@ func checkJobRecord(key, value []byte, bad error) (err error) {
 		return bad
 	}
 	pos, rest, _ := keys.DecodePosition(key[1:])
-	valid := false
 	switch key[0] {
 	case kindRecord:
-		valid = len(rest) == 0
+		if len(rest) > 0 {
+			return bad
+		}
 		_, err = decodeRecord(pos, value)
 	case kindEntry:
-		valid = len(rest) > 0
+		if len(rest) == 0 {
+			return bad
+		}
 		_, err = decodeEntry(string(rest), value)
 	case indexByID, indexByHandle:
-		valid = len(key) == 1+8+positionBytes
+		if len(key) != 1+8+positionBytes || len(value) > 0 {
+			return bad
+		}
 	case indexByCheck, indexByEnd:
-		_, valid = decodeTimeEntry(key[1:])
-	}
-	if !valid || (key[0] > kindEntry && len(value) > 0) {
+		if _, valid := decodeTimeEntry(key[1:]); !valid || len(value) > 0 {
+			return bad
+		}
+	default:
 		return bad
 	}
 	return err
@@ -211,7 +218,8 @@ func ReadJobView(d *codec.Reader, j *JobView) {
 		Error: d.Text(), Progress: d.Bytes(),
 	}
 	flags := d.Byte()
-	j.HasResult, j.Cancelling = flags&viewHasResult != 0, flags&viewCancelling != 0
+	j.HasResult = flags&viewHasResult != 0
+	j.Cancelling = flags&viewCancelling != 0
 	if flags&viewHasSignalCount != 0 {
 		j.SignalCount = d.Uint32()
 	}

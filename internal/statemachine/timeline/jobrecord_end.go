@@ -10,14 +10,18 @@ import (
 // end starts the record's retention. An earlier outcome stays.
 func (r *jobRecord) end(outcome JobStatus, nowMS int64) {
 	r.outcome = cmp.Or(r.outcome, outcome)
-	r.checkMS, r.endedMS = 0, max(nowMS, 1)
+	r.checkMS = 0
+	r.endedMS = max(nowMS, 1)
 }
 
 // endRecord gives a job's record its outcome, if it has none.
 func (s *settler) endRecord(pos base.Position, outcome JobStatus) error {
 	r, err := s.records().get(pos)
-	if r == nil || r.outcome != 0 {
+	if err != nil {
 		return err
+	}
+	if r == nil || r.outcome != 0 {
+		return nil
 	}
 	return s.setOutcome(r, outcome)
 }
@@ -26,21 +30,30 @@ func (s *settler) endRecord(pos base.Position, outcome JobStatus) error {
 // of an idle range stands still.
 func (s *settler) setOutcome(r *jobRecord, outcome JobStatus) error {
 	r.outcome = outcome
-	r.checkMS, r.endedMS = max(s.clockMS, 1), 0
+	r.checkMS = max(s.clockMS, 1)
+	r.endedMS = 0
 	return s.records().put(r)
 }
 
 // cancelRecord marks a job's record as cancelled, unless the job had already ended.
 func (s *settler) cancelRecord(pos base.Position) error {
 	r, err := s.records().get(pos)
-	if r == nil {
+	if err != nil {
 		return err
+	}
+	if r == nil {
+		return nil
 	}
 	state, err := s.p.deliveryState(s.v, &s.g, pos)
-	if state.DeliveryState == Acked || err != nil {
+	if err != nil {
 		return err
 	}
-	r.hasResult, r.result = false, nil // A replayed job may still have that of its earlier run.
+	if state.DeliveryState == Acked {
+		return nil
+	}
+	// A replayed job may still have the result of its earlier run.
+	r.hasResult = false
+	r.result = nil
 	return s.setOutcome(r, StatusCancelled)
 }
 
@@ -52,8 +65,11 @@ func (s *settler) purgeDeadLetters(pos base.Position) error {
 		_, _, err := purger.redriveOrPurge(d.Number, false)
 		return err
 	})
+	if err != nil {
+		return err
+	}
 	s.g = purger.g
-	return err
+	return nil
 }
 
 // endSettledRecords updates the records of the jobs that a batch has acked or dead-lettered.
@@ -68,19 +84,31 @@ func (s *settler) endSettledRecords(b *SettleBatch, outcomes []Outcome) error {
 		default:
 			continue
 		}
-		r, err := s.records().get(pos)
-		switch {
-		case r == nil || r.outcome == StatusCancelled:
-		case r.outcome != 0: // The record is from before a replay, whose run has written nothing.
-			err = s.records().remove(r)
-		case outcomes[i] == Done:
-			err = cmp.Or(s.endRecord(pos, StatusSucceeded), s.purgeDeadLetters(pos))
-		}
-		if err != nil {
+		if err := s.endSettledRecord(pos, outcomes[i]); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (s *settler) endSettledRecord(pos base.Position, outcome Outcome) error {
+	r, err := s.records().get(pos)
+	if err != nil {
+		return err
+	}
+	if r == nil || r.outcome == StatusCancelled {
+		return nil
+	}
+	if r.outcome != 0 { // The record is from before a replay, whose run has written nothing.
+		return s.records().remove(r)
+	}
+	if outcome != Done {
+		return nil
+	}
+	if err := s.endRecord(pos, StatusSucceeded); err != nil {
+		return err
+	}
+	return s.purgeDeadLetters(pos)
 }
 
 // endPurgedRecord ends the record of a job whose dead letter was deleted, unless a replay has
@@ -90,8 +118,11 @@ func (s *settler) endPurgedRecord(pos base.Position) error {
 		return nil
 	}
 	state, err := s.p.deliveryState(s.v, &s.g, pos)
-	if state.DeliveryState != Acked || err != nil {
+	if err != nil {
 		return err
+	}
+	if state.DeliveryState != Acked {
+		return nil
 	}
 	return s.endRecord(pos, StatusFinished)
 }
@@ -104,8 +135,11 @@ func (p *partition) mayRun(r storage.Reader, groups []Group, e *Event) (bool, er
 	}
 	for i := range groups {
 		state, err := p.deliveryState(r, &groups[i], e.Position)
-		if state.DeliveryState != Acked || err != nil {
-			return err == nil, err
+		if err != nil {
+			return false, err
+		}
+		if state.DeliveryState != Acked {
+			return true, nil
 		}
 	}
 	return len(groups) == 0, nil

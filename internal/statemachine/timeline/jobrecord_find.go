@@ -36,14 +36,19 @@ func (p *partition) resolveJob(r storage.Reader, clockMS int64, ref *Ref) (base.
 // newestRecord returns the highest position at which some group has a record with the given name,
 // or the zero position.
 func (p *partition) newestRecord(r storage.Reader, ref *Ref) (newest base.Position, err error) {
-	index, number := byte(indexByHandle), ref.Position.Seq
+	index := byte(indexByHandle)
+	number := ref.Position.Seq
 	if ref.MessageID != "" {
-		index, number = indexByID, KeyHash([]byte(ref.MessageID))
+		index = indexByID
+		number = KeyHash([]byte(ref.MessageID))
 	}
 	try := func(g base.GroupID, pos base.Position) (bool, error) {
 		record, err := p.readRecord(r, g, pos)
-		if record == nil || !record.hasName(ref) {
+		if err != nil {
 			return false, err
+		}
+		if record == nil || !record.hasName(ref) {
+			return false, nil
 		}
 		newest = higher(newest, pos)
 		return true, nil
@@ -52,8 +57,12 @@ func (p *partition) newestRecord(r storage.Reader, ref *Ref) (newest base.Positi
 		if g.RecordBytes == 0 {
 			return nil
 		}
-		if found, err := try(g.Group, ref.Position); found || err != nil {
+		found, err := try(g.Group, ref.Position)
+		if err != nil {
 			return err
+		}
+		if found {
+			return nil
 		}
 		return searchBackwards(r, p.recordIndexPrefix(g.Group, index, number), func(suffix []byte) (bool, error) {
 			pos, _, err := keys.DecodePosition(suffix)

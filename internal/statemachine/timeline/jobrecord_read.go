@@ -98,8 +98,11 @@ func (x *recordReader) open(p base.Partition) (ok bool, err error) {
 	if x.p == nil || x.p.id.Partition != p {
 		x.p = newPartition(base.PartitionID{Topic: x.topic, Partition: p})
 		x.g, _, err = x.p.readGroup(x.r, x.Group)
+		if err != nil {
+			return false, err
+		}
 	}
-	return err == nil && !x.g.Deleted(), err
+	return !x.g.Deleted(), nil
 }
 
 // SettledJobs returns the indexes of the jobs that are acked or dead, or whose group is deleted.
@@ -107,15 +110,19 @@ func (x *recordReader) open(p base.Partition) (ok bool, err error) {
 func SettledJobs(r storage.Reader, topic base.TopicID, group base.GroupID, jobs []JobRef) (settled []int, err error) {
 	x := recordReader{RecordQuery: &RecordQuery{Group: group}, r: r, topic: topic}
 	for i, job := range jobs {
-		var state GroupState
 		exists, err := x.open(job.Partition)
-		if exists {
-			state, err = x.p.deliveryState(r, &x.g, job.Position)
-		}
 		if err != nil {
 			return nil, err
 		}
-		if !exists || state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
+		if !exists {
+			settled = append(settled, i)
+			continue
+		}
+		state, err := x.p.deliveryState(r, &x.g, job.Position)
+		if err != nil {
+			return nil, err
+		}
+		if state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
 			settled = append(settled, i)
 		}
 	}
@@ -133,16 +140,21 @@ func ReadRecords(
 	}
 	defer memory.Release(MaxValueBytes)
 	x := recordReader{RecordQuery: q, r: r, topic: topic, clockMS: clockMS, memory: memory}
-	for i, size := 0, 0; i < len(q.Jobs) && size <= q.Bytes; i++ {
-		if ok, err := x.open(q.Jobs[i].Partition); !ok {
+	size := 0
+	for i := 0; i < len(q.Jobs) && size <= q.Bytes; i++ {
+		ok, err := x.open(q.Jobs[i].Partition)
+		if err != nil {
 			return page, err
 		}
-		j, err := x.view(&q.Jobs[i].Ref)
-		outOfMemory := fault.KindOf(err) == fault.Busy || fault.KindOf(err) == fault.TooLarge
-		if outOfMemory && size > 0 {
-			break
+		if !ok {
+			return page, nil
 		}
+		j, err := x.view(&q.Jobs[i].Ref)
 		if err != nil {
+			outOfMemory := fault.KindOf(err) == fault.Busy || fault.KindOf(err) == fault.TooLarge
+			if outOfMemory && size > 0 {
+				break
+			}
 			return page, err
 		}
 		if q.Selects(&j) {
@@ -155,8 +167,11 @@ func ReadRecords(
 
 func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 	pos, event, err := x.p.resolveJob(x.r, x.clockMS, ref)
-	if pos == (base.Position{}) || err != nil {
-		return JobView{Status: StatusUnknown}, err
+	if err != nil {
+		return j, err
+	}
+	if pos == (base.Position{}) {
+		return JobView{Status: StatusUnknown}, nil
 	}
 	record, err := x.p.readRecord(x.r, x.Group, pos)
 	if err != nil {
@@ -173,15 +188,20 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 	default:
 		j, err = x.viewOfDeleted(pos)
 	}
+	if err != nil {
+		return j, err
+	}
 	if record != nil && record.outcome != 0 && !j.Status.Ended() {
 		record = nil // A replay or a reset has restarted the job.
 	}
 	j.addRecord(record)
-	if x.CountSignals && err == nil {
+	if x.CountSignals {
 		j.SignalCount, err = x.p.countSignals(x.r, handle)
+		if err != nil {
+			return j, err
+		}
 	}
 	switch {
-	case err != nil:
 	case !x.Selects(&j):
 		j = JobView{Status: j.Status, Position: j.Position}
 	case x.Entries:
@@ -198,42 +218,56 @@ func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 	j.Seed = string(headerValue(e.Headers, HeaderSeed))
 	nowMS := max(x.clockMS, x.NowMS)
 	state, err := x.p.deliveryState(x.r, &x.g, e.Position)
+	if err != nil {
+		return j, err
+	}
 	switch {
-	case err != nil:
 	case e.Flags.Withdrawn():
 		j.Status = StatusCancelled
 	case e.Position.DueMS > nowMS:
-		j.Status, j.NextMS = StatusPending, e.Position.DueMS
+		j.Status = StatusPending
+		j.NextMS = e.Position.DueMS
 	case state.DeliveryState == Acked:
 		j.Status = StatusFinished
 	case state.DeliveryState == DeadLettered:
 		j.Status = StatusDead
 		err = x.p.eachCopy(x.r, &x.g, e.Position, func(d *DeadLetter) error {
-			j.Error, j.Failures = d.Error, d.Failures
+			j.Error = d.Error
+			j.Failures = d.Failures
 			j.EndedMS = d.DiedMS
 			return nil
 		})
+		if err != nil {
+			return j, err
+		}
 	case state.DeliveryState == Retried:
-		var entry Retry
-		entry, _, err = x.p.readRetry(x.r, x.Group, e.Position)
-		j.Error, j.Failures = entry.Error, entry.Failures
+		entry, _, err := x.p.readRetry(x.r, x.Group, e.Position)
+		if err != nil {
+			return j, err
+		}
+		j.Error = entry.Error
+		j.Failures = entry.Failures
 		if entry.NotBeforeMS > nowMS {
-			j.Status, j.NextMS = StatusBackoff, entry.NotBeforeMS
+			j.Status = StatusBackoff
+			j.NextMS = entry.NotBeforeMS
 			if entry.Snoozed {
 				j.Status = StatusSnoozed
 			}
 		}
 	}
-	return j, err
+	return j, nil
 }
 
 // viewOfDeleted describes a job that has neither an event nor a record.
 func (x *recordReader) viewOfDeleted(pos base.Position) (JobView, error) {
 	meta, _, err := x.p.readMeta(x.r)
-	if pos.Compare(meta.Floor) > 0 {
-		return JobView{Status: StatusCancelled, Position: pos}, err
+	if err != nil {
+		return JobView{}, err
 	}
-	return JobView{Status: StatusFinished, Position: pos}, err
+	if pos.Compare(meta.Floor) > 0 {
+		return JobView{Status: StatusCancelled, Position: pos}, nil
+	}
+	return JobView{Status: StatusFinished, Position: pos}, nil
 }
 
 func (j *JobView) addRecord(r *jobRecord) {
@@ -245,9 +279,12 @@ func (j *JobView) addRecord(r *jobRecord) {
 		j.Cancelling = r.cancelling && !j.Status.Ended()
 		return
 	}
-	j.Status, j.EndedMS = r.outcome, r.endedMS
-	j.HasResult, j.Result = r.hasResult, r.result
-	j.Error, j.Failures = "", 0
+	j.Status = r.outcome
+	j.EndedMS = r.endedMS
+	j.HasResult = r.hasResult
+	j.Result = r.result
+	j.Error = ""
+	j.Failures = 0
 }
 
 // entriesWeight returns what the record's entries add to the weight of a view. r may be nil.

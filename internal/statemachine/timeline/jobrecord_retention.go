@@ -2,7 +2,6 @@ package timeline
 
 import (
 	"bytes"
-	"cmp"
 	"math"
 	"slices"
 
@@ -63,16 +62,21 @@ func (s recordSweep) walk(index byte, due func(ms int64) bool) (err error) {
 			break
 		}
 		// The key outlives its record if the group was deleted.
-		if err := cmp.Or(s.v.Delete(bytes.Clone(it.Key())), s.visit(e)); err != nil {
+		if err := s.v.Delete(bytes.Clone(it.Key())); err != nil {
+			return err
+		}
+		if err := s.visit(e); err != nil {
 			return err
 		}
 	}
 	for i := range s.groups {
 		if g := &s.groups[i]; *g != before[i] {
-			err = cmp.Or(err, s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g)))
+			if err := s.p.writeGroup(s.v, g); err != nil {
+				return err
+			}
 		}
 	}
-	return cmp.Or(err, it.Error())
+	return it.Error()
 }
 
 // recordVisitCost is what a record takes from a sweep's budget, in events. It needs several reads
@@ -82,7 +86,8 @@ const recordVisitCost = 10
 // visit postpones a record's check, starts its retention, or deletes it.
 func (s recordSweep) visit(e timeEntry) error {
 	s.events -= recordVisitCost
-	set, readers := s.signals(), s.groups
+	set := s.signals()
+	readers := s.groups
 	if e.owner != noGroup {
 		i := slices.IndexFunc(s.groups, func(g Group) bool { return g.Group == e.owner })
 		if i < 0 {
@@ -92,16 +97,21 @@ func (s recordSweep) visit(e timeEntry) error {
 		readers = s.groups[i : i+1]
 	}
 	r, err := set.get(e.position)
-	if r == nil {
+	if err != nil {
 		return err
 	}
+	if r == nil {
+		return nil
+	}
 	needed, err := s.needed(e.owner, r, readers)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+	switch {
 	case needed:
 		r.outcome = 0
-		r.checkMS, r.endedMS = s.clockMS+checkIntervalMS, 0
+		r.checkMS = s.clockMS + checkIntervalMS
+		r.endedMS = 0
 	case r.endedMS == 0:
 		r.end(StatusFinished, s.clockMS)
 	default:
@@ -119,8 +129,11 @@ func (s recordSweep) needed(owner base.GroupID, r *jobRecord, groups []Group) (b
 		return false, nil
 	}
 	e, err := s.p.findEvent(s.v, s.clockMS, &Ref{Position: r.position})
-	if e == nil {
+	if err != nil {
 		return false, err
+	}
+	if e == nil {
+		return false, nil
 	}
 	s.charge(e.Weight())
 	return s.p.mayRun(s.v, groups, e)
@@ -132,9 +145,12 @@ func (l *sweepProbe) recordChecks() (int64, error) { return l.firstRecordTime(in
 // endedRecords returns when retention can delete the record that ended first.
 func (l *sweepProbe) endedRecords() (int64, error) {
 	endedMS, err := l.firstRecordTime(indexByEnd)
+	if err != nil {
+		return 0, err
+	}
 	switch {
 	case endedMS == 0 || l.meta.expiry(l.policy, l.groups, l.clockMS).surplusBytes > 0:
-		return endedMS, err
+		return endedMS, nil
 	case l.policy.RetentionMS == 0:
 		return 0, nil
 	}
@@ -143,6 +159,9 @@ func (l *sweepProbe) endedRecords() (int64, error) {
 
 func (l *sweepProbe) firstRecordTime(index byte) (int64, error) {
 	suffix, err := firstUnder(l.r, l.p.jobPrefix(noGroup, index))
+	if err != nil {
+		return 0, err
+	}
 	first, _ := decodeTimeEntry(suffix)
-	return first.ms, err
+	return first.ms, nil
 }

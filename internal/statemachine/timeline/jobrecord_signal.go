@@ -14,22 +14,33 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 		return 0, err
 	}
 	// A committed transaction may be about to publish the event.
-	if held, err := w.locked(ed.p, ed.p.idLockKey(write.Event.MessageID)); held || err != nil {
-		return Locked, err
+	held, err := w.locked(ed.p, ed.p.idLockKey(write.Event.MessageID))
+	if err != nil {
+		return 0, err
+	}
+	if held {
+		return Locked, nil
 	}
 	groups, err := ed.p.liveGroups(w.v)
 	if err != nil {
 		return 0, err
 	}
 	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, &write.Event)
-	if pos == (base.Position{}) || err != nil {
-		return NotFound, err
+	if err != nil {
+		return 0, err
+	}
+	if pos == (base.Position{}) {
+		return NotFound, nil
 	}
 	if event == nil {
 		return Already, nil
 	}
-	if held, err := w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle)); held || err != nil {
-		return Locked, err
+	held, err = w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle))
+	if err != nil {
+		return 0, err
+	}
+	if held {
+		return Locked, nil
 	}
 	r, err := ed.signals().get(event.Handle)
 	if err != nil {
@@ -41,24 +52,38 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	signal := write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS))
 	// An earlier attempt of the request may have used the plain name, below WorkflowLevel.
 	first, err := ed.signals().entry(r, signal.Name)
-	if err == nil && !write.resends(first) && w.rules.workflows && IsWorkflow(event.Headers) {
+	if err != nil {
+		return 0, err
+	}
+	if !write.resends(first) && w.rules.workflows && IsWorkflow(event.Headers) {
 		signal.Name = write.repeatableName(r.entries)
 		first, err = ed.signals().entry(r, signal.Name)
+		if err != nil {
+			return 0, err
+		}
 	}
 	switch {
-	case err != nil:
-		return 0, err
 	case write.resends(first):
 		return Done, nil
 	case first != nil:
 		return Duplicate, nil
 	}
-	if mayRun, err := ed.p.mayRun(w.v, groups, event); !mayRun {
-		return Already, err
+	mayRun, err := ed.p.mayRun(w.v, groups, event)
+	if err != nil {
+		return 0, err
+	}
+	if !mayRun {
+		return Already, nil
 	}
 	outcome, err := ed.signals().add(r, signal)
-	if err := cmp.Or(err, ed.close()); outcome != Done || err != nil {
-		return outcome, err
+	if err != nil {
+		return 0, err
+	}
+	if err := ed.close(); err != nil {
+		return 0, err
+	}
+	if outcome != Done {
+		return outcome, nil
 	}
 	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
 }
@@ -71,11 +96,13 @@ func (w *RecordWrite) resends(signal *Entry) bool {
 func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, name string) error {
 	for _, g := range groups {
 		s := w.forGroup(p, g)
-		err := s.wake(pos, name)
-		if err == nil && s.g != g {
-			err = w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
+		if err := s.wake(pos, name); err != nil {
+			return err
 		}
-		if err != nil {
+		if s.g == g {
+			continue
+		}
+		if err := p.writeGroup(w.v, &s.g); err != nil {
 			return err
 		}
 	}
@@ -85,15 +112,21 @@ func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, 
 // wake ends a job's wait for a signal that has arrived, and its suspension.
 func (s *groupWriter) wake(pos base.Position, name string) error {
 	r, err := s.records().get(pos)
-	if r == nil || r.outcome != 0 {
+	if err != nil {
 		return err
+	}
+	if r == nil || r.outcome != 0 {
+		return nil
 	}
 	if r.wakesOnChange {
 		return s.endSuspension(r)
 	}
 	wait, err := s.records().entry(r, name)
-	if wait == nil || wait.State != EntryWaiting {
+	if err != nil {
 		return err
+	}
+	if wait == nil || wait.State != EntryWaiting {
+		return nil
 	}
 	if _, err := s.checkWait(r, wait); err != nil {
 		return err

@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -66,7 +67,7 @@ func (w *waitingWorld) prewriteItem(it Item) (commit func() Ended, err error) {
 	it.Partition = testPartition
 	txn, err := Prepare(w.env(), []Item{it})
 	w.check(err)
-	if err := firstOf(txn.Locked(base.RequestID{}), txn.Rejected(base.RequestID{})); err != nil {
+	if err := cmp.Or(txn.Locked(base.RequestID{}), txn.Rejected(base.RequestID{})); err != nil {
 		return nil, err
 	}
 	by := base.Holder{Attempt: base.Attempt{Random: 1}, At: at(w.nowMS)}

@@ -25,11 +25,14 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 		a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 	}
 	_, e, err := p.resolveJob(t.v, t.clockMS, &w.Event)
+	if err != nil {
+		return a, err
+	}
 	if e != nil {
 		a.lockKeys = append(a.lockKeys, p.recordLockKey(noGroup, e.Handle))
 		a.signalled = e.Handle
 	}
-	return a, err
+	return a, nil
 }
 
 // ErrOverLimit explains the outcome OverLimit.

@@ -13,15 +13,20 @@ func (s *groupWriter) checkWait(r *jobRecord, e *Entry) (Outcome, error) {
 	}
 	if e.State == EntryWaiting {
 		signal, err := s.p.readEntry(s.v, noGroup, r.handle, e.Name)
-		switch {
-		case err != nil:
+		if err != nil {
 			return 0, err
+		}
+		switch {
 		case signal != nil && (e.UntilMS == 0 || signal.AtMS <= e.UntilMS):
 			e.State = EntrySignalled
 		case elapsed:
 			// A transaction may have committed the signal in time.
-			if held, err := s.parent.locked(s.p, s.p.recordLockKey(noGroup, r.handle)); held || err != nil {
-				return Locked, err
+			held, err := s.parent.locked(s.p, s.p.recordLockKey(noGroup, r.handle))
+			if err != nil {
+				return 0, err
+			}
+			if held {
+				return Locked, nil
 			}
 			e.State = EntryTimedOut
 		}
@@ -55,11 +60,18 @@ func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
 	}
 	for _, name := range w.Awaited {
 		e, err := s.records().entry(w.record, name)
-		if e == nil {
+		if err != nil {
 			return 0, err
 		}
-		if outcome, err := s.checkWait(w.record, e); outcome != Waiting || err != nil {
+		if e == nil {
+			return 0, nil
+		}
+		outcome, err := s.checkWait(w.record, e)
+		if err != nil {
 			return 0, err
+		}
+		if outcome != Waiting {
+			return 0, nil
 		}
 		if e.UntilMS != 0 {
 			delay = min(delay, e.UntilMS-s.clockMS)
@@ -71,9 +83,12 @@ func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
 // endSuspension makes a job ready if its last suspension still delays it.
 func (s *groupWriter) endSuspension(r *jobRecord) error {
 	entry, _, err := s.p.readRetry(s.v, s.g.Group, r.position)
+	if err != nil {
+		return err
+	}
 	suspended := entry.Snoozed && entry.NotBeforeMS == r.wakeMS && r.wakeMS > s.clockMS
 	if !suspended {
-		return err
+		return nil
 	}
 	entry.NotBeforeMS = s.clockMS
 	return s.updateRetry(&entry)

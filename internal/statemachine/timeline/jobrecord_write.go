@@ -192,10 +192,13 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 			return err
 		}
 	}
-	if err := s.answer(answers); err != nil || s.g == g {
+	if err := s.answer(answers); err != nil {
 		return err
 	}
-	return w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
+	if s.g == g {
+		return nil
+	}
+	return p.writeGroup(w.v, &s.g)
 }
 
 // locked reports whether a transaction holds a lock.
@@ -213,21 +216,31 @@ func (s *groupWriter) fence(pos base.Position) (Outcome, error) {
 	if pos.DueMS > s.clockMS {
 		return NotFound, nil
 	}
-	if held, err := s.parent.locked(s.p, s.p.recordLockKey(s.g.Group, pos)); held || err != nil {
-		return Locked, err
+	held, err := s.parent.locked(s.p, s.p.recordLockKey(s.g.Group, pos))
+	if err != nil {
+		return 0, err
+	}
+	if held {
+		return Locked, nil
 	}
 	state, err := s.p.deliveryState(s.v, &s.g, pos)
+	if err != nil {
+		return 0, err
+	}
 	switch {
-	case err != nil || state.DeliveryState == Acked:
-		return Already, err
+	case state.DeliveryState == Acked:
+		return Already, nil
 	case s.parent.committed != 0: // A redrive must not repeat the transaction.
 		return 0, nil
 	case state.DeliveryState == DeadLettered:
 		return Dead, nil
 	case state.DeliveryState == Retried:
 		entry, _, err := s.p.readRetry(s.v, s.g.Group, pos)
-		if err != nil || !SameRound(RoundOf(s.generation), entry.Round) {
-			return Expired, err
+		if err != nil {
+			return 0, err
+		}
+		if !SameRound(RoundOf(s.generation), entry.Round) {
+			return Expired, nil
 		}
 	}
 	return 0, nil
@@ -236,32 +249,47 @@ func (s *groupWriter) fence(pos base.Position) (Outcome, error) {
 // open returns the record of a job's current run, which may not be stored yet. If the delivery may
 // not write, it returns nil and the reason.
 func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
-	if refusal, err := s.fence(pos); refusal != 0 || err != nil {
-		return nil, refusal, err
+	refusal, err := s.fence(pos)
+	if err != nil {
+		return nil, 0, err
+	}
+	if refusal != 0 {
+		return nil, refusal, nil
 	}
 	old, err := s.records().get(pos)
-	if err != nil || (old != nil && old.outcome == 0) {
-		return old, 0, err
+	if err != nil {
+		return nil, 0, err
+	}
+	if old != nil && old.outcome == 0 {
+		return old, 0, nil
 	}
 	e, err := s.p.findEvent(s.v, s.clockMS, &Ref{Position: pos})
+	if err != nil {
+		return nil, 0, err
+	}
 	if e == nil || e.Position != pos || e.Undecided() {
-		return nil, NotFound, err
+		return nil, NotFound, nil
 	}
 	if e.Flags.Withdrawn() {
 		return nil, Already, nil
 	}
 	if old != nil { // A replay or a reset has restarted the job.
-		err = s.records().remove(old)
+		if err := s.records().remove(old); err != nil {
+			return nil, 0, err
+		}
 	}
 	r := &jobRecord{position: pos, handle: e.Handle, messageID: e.MessageID, checkMS: s.clockMS + checkIntervalMS}
-	return r, 0, err
+	return r, 0, nil
 }
 
 // write applies a write that leaves its delivery running.
 func (s *groupWriter) write(w *RecordWrite) (Outcome, error) {
 	r, refusal, err := s.open(w.Event.Position)
-	if r == nil || err != nil {
-		return refusal, err
+	if err != nil {
+		return 0, err
+	}
+	if r == nil {
+		return refusal, nil
 	}
 	if w.Action == ActionProgress {
 		r.progress = w.Value
@@ -276,16 +304,23 @@ func (s *groupWriter) write(w *RecordWrite) (Outcome, error) {
 	}
 	if e == nil {
 		e = w.newEntry(s.clockMS)
-		if outcome, err := s.records().add(r, e); outcome != Done || err != nil {
-			return outcome, err
+		outcome, err := s.records().add(r, e)
+		if err != nil {
+			return 0, err
+		}
+		if outcome != Done {
+			return outcome, nil
 		}
 		if r.wakesOnChange {
 			if err := s.endSuspension(r); err != nil {
 				return 0, err
 			}
 		}
-		if err := s.resetCounts(w); err != nil || w.Action == ActionStep {
-			return Done, err
+		if err := s.resetCounts(w); err != nil {
+			return 0, err
+		}
+		if w.Action == ActionStep {
+			return Done, nil
 		}
 	}
 	return s.checkWait(r, e)
@@ -300,7 +335,8 @@ func (w *RecordWrite) newEntry(clockMS int64) *Entry {
 		e.State = EntryWaiting
 	default:
 		e.State = EntryValue
-		e.Value, e.Sender = w.Value, w.Sender
+		e.Value = w.Value
+		e.Sender = w.Sender
 		return e
 	}
 	if w.DurationMS >= 0 {
@@ -325,20 +361,29 @@ func (s *groupWriter) resetCounts(w *RecordWrite) error {
 	}
 	pos := w.Event.Position
 	entry, listed, err := s.p.readRetry(s.v, s.g.Group, pos)
-	if err == nil && !listed { // Only the leader's memory has counted the earlier deliveries.
+	if err != nil {
+		return err
+	}
+	if !listed { // Only the leader's memory has counted the earlier deliveries.
 		_, err = s.settleAndReport(nil, nil, []Failure{{Position: pos, Kind: FailureAside, Attempt: w.Attempt}})
-		if err == nil {
-			entry, listed, err = s.p.readRetry(s.v, s.g.Group, pos)
+		if err != nil {
+			return err
+		}
+		entry, listed, err = s.p.readRetry(s.v, s.g.Group, pos)
+		if err != nil {
+			return err
 		}
 	}
-	if err != nil || !listed || !SameRound(RoundOf(w.Generation), entry.Round) {
-		return err
+	if !listed || !SameRound(RoundOf(w.Generation), entry.Round) {
+		return nil
 	}
 	reset := entry
 	reset.Deliveries = max(entry.Deliveries, w.Attempt-1)
 	reset.Untaken = reset.Deliveries
-	reset.Failures, reset.Overdue = 0, 0
-	reset.Error, reset.FailedMS = "", 0
+	reset.Failures = 0
+	reset.Overdue = 0
+	reset.Error = ""
+	reset.FailedMS = 0
 	if reset == entry {
 		return nil
 	}
@@ -379,15 +424,18 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 	for _, w := range writes {
 		pos := w.Event.Position
 		w.record, *w.outcome, err = s.open(pos)
-		switch {
-		case err != nil:
+		if err != nil {
 			return err
+		}
+		switch {
 		case w.record == nil && *w.outcome != Already:
+			continue // The write is refused.
 		case w.Action == ActionCancel && w.record != nil && !w.record.cancelling:
 			*w.outcome = NotCancelling
 		case w.Action.acks():
 			finishes = append(finishes, w)
-			b.Acks, b.Attempts = append(b.Acks, pos), append(b.Attempts, w.Attempt)
+			b.Acks = append(b.Acks, pos)
+			b.Attempts = append(b.Attempts, w.Attempt)
 		default:
 			delay, err := s.suspensionMS(w)
 			if err != nil {
@@ -409,16 +457,21 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		*w.outcome = outcomes[i]
 		switch outcomes[i] {
 		case Done:
-			w.record.hasResult, w.record.result = w.HasValue, w.Value
+			w.record.hasResult = w.HasValue
+			w.record.result = w.Value
 			w.record.end(w.endStatus(), s.clockMS)
-			err = cmp.Or(s.records().put(w.record), s.purgeDeadLetters(w.Event.Position))
+			if err := s.records().put(w.record); err != nil {
+				return err
+			}
+			if err := s.purgeDeadLetters(w.Event.Position); err != nil {
+				return err
+			}
 		case Retrying:
 			w.record.wakeMS = s.clockMS + b.Failures[i-len(b.Acks)].DelayMS
 			w.record.wakesOnChange = w.Action == ActionSuspendWorkflow
-			err = s.records().put(w.record)
-		}
-		if err != nil {
-			return err
+			if err := s.records().put(w.record); err != nil {
+				return err
+			}
 		}
 	}
 	return nil

@@ -57,8 +57,12 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Full, nil // no delivery has this number, and the entry could not be decoded
 	}
 	if f.Kind != FailureAside {
-		if replaced, err := s.replaced(f); replaced || err != nil {
-			return Expired, err
+		replaced, err := s.replaced(f)
+		if err != nil {
+			return 0, err
+		}
+		if replaced {
+			return Expired, nil
 		}
 	}
 	value, ok, err := s.failedEvent(entry.Position, listed)
@@ -66,7 +70,8 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return 0, err
 	}
 	if !ok {
-		if value = []byte(entry.Event); len(value) == 0 {
+		value = []byte(entry.Event)
+		if len(value) == 0 {
 			return NotFound, s.removeObsolete(entry.Position, listed)
 		}
 	}

@@ -30,11 +30,14 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	for _, l := range o.Partitions {
 		p := newPartition(l.Partition)
 		g, ok, err := p.readGroup(v, l.Group)
-		if err == nil && ok && g.Policy.Mode == Ordered {
-			g.Generation++
-			err = v.Set(p.groupKey(l.Group), appendGroup(nil, &g))
-		}
 		if err != nil {
+			return fatal(err)
+		}
+		if !ok || g.Policy.Mode != Ordered {
+			continue
+		}
+		g.Generation++
+		if err := p.writeGroup(v, &g); err != nil {
 			return fatal(err)
 		}
 	}

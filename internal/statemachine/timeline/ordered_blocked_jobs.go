@@ -30,9 +30,11 @@ func (h *keyHeads) blocks(key uint64, pos base.Position) (bool, error) {
 	if key == 0 || !h.g.mayHaveBlockedJobs() {
 		return false, nil
 	}
-	err := h.load(key)
+	if err := h.load(key); err != nil {
+		return false, err
+	}
 	first, ok := h.first[key]
-	return ok && first.Compare(pos) < 0, err
+	return ok && first.Compare(pos) < 0, nil
 }
 
 func (h *keyHeads) load(key uint64) error {
@@ -75,8 +77,11 @@ func (h *keyHeads) scanUnsettled(upTo base.Position, limit int, fn func(e *Event
 			continue
 		}
 		blocked, err := h.blocks(KeyHash(e.OrderingKey), w.at)
-		if err != nil || !fn(&e, blocked) {
+		if err != nil {
 			return err
+		}
+		if !fn(&e, blocked) {
+			return nil
 		}
 	}
 	return nil
@@ -84,8 +89,12 @@ func (h *keyHeads) scanUnsettled(upTo base.Position, limit int, fn func(e *Event
 
 // unsettled returns the iterator's event; ok is false if it does not hold back the cursor.
 func (h *keyHeads) unsettled(w *positions) (e Event, ok bool, err error) {
-	if passed, err := Passed(h.r, h.p.id, h.g, w.at); passed || err != nil {
+	passed, err := Passed(h.r, h.p.id, h.g, w.at)
+	if err != nil {
 		return e, false, err
+	}
+	if passed {
+		return e, false, nil
 	}
 	value, err := w.value()
 	if err != nil {
@@ -131,10 +140,12 @@ func (l *sweepProbe) blockedCursors() (atMS int64, err error) {
 			return 0, err
 		}
 		first, err := l.p.blockedJobs(l.r, g, upTo, 1)
-		switch {
-		case err != nil:
+		if err != nil {
 			return 0, err
+		}
+		switch {
 		case len(first) == 0:
+			continue
 		case l.meta.expiry(l.policy, l.groups, l.clockMS).surplusBytes > 0:
 			return l.clockMS, nil
 		case l.policy.RetentionMS > 0:
@@ -173,7 +184,9 @@ func (s *sweeper) setAsideBlocked(g *Group, x *expiry) error {
 	}
 	t := newSettler(s.Env, s.p, g)
 	t.mayHaveLocks = false // A prepared ack does not stop retention. Its commit deletes the entry.
-	err = t.settle(&batch, make([]Outcome, batch.Len()))
+	if err := t.settle(&batch, make([]Outcome, batch.Len())); err != nil {
+		return err
+	}
 	*g = t.g
-	return err
+	return nil
 }

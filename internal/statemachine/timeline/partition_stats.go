@@ -14,12 +14,16 @@ type Sum struct {
 }
 
 func (s *Sum) add(t Sum) {
-	s.Events, s.Bytes, s.Indexed = s.Events+t.Events, s.Bytes+t.Bytes, s.Indexed+t.Indexed
+	s.Events += t.Events
+	s.Bytes += t.Bytes
+	s.Indexed += t.Indexed
 }
 
 // sub subtracts the totals t from s. Every event that t counts must also be counted in s.
 func (s *Sum) sub(t Sum) {
-	s.Events, s.Bytes, s.Indexed = s.Events-t.Events, s.Bytes-t.Bytes, s.Indexed-t.Indexed
+	s.Events -= t.Events
+	s.Bytes -= t.Bytes
+	s.Indexed -= t.Indexed
 }
 
 // Stats holds the counters of one partition. It is stored as the partition's metadata record.
@@ -36,8 +40,11 @@ type Stats struct {
 
 func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
 	value, ok, err := r.Get(p.metaKey())
-	if !ok || err != nil {
+	if err != nil {
 		return Stats{}, false, err
+	}
+	if !ok {
+		return Stats{}, false, nil
 	}
 	s, err := decodeMeta(p.id, value)
 	return s, err == nil, err

@@ -143,13 +143,14 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 		for i := range events {
 			items[i] = Item{Partition: a.p.id, Publish: &events[i]}
 		}
-		if err := lockedFor(a.Env, items); fault.KindOf(err) == fault.Locked {
+		if err := lockedFor(a.Env, items); err != nil {
+			if fault.KindOf(err) != fault.Locked {
+				return false, err
+			}
 			for range events {
 				a.results = append(a.results, Published{Outcome: OutcomeRejected, Rejection: fault.As(err)})
 			}
 			return false, nil
-		} else if err != nil {
-			return false, err
 		}
 	}
 	return true, a.part(atomic, events)
@@ -162,10 +163,13 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
 			j, err := a.evaluate(&events[i], true)
-			if err != nil || j.result.Rejection != nil {
+			if err != nil {
+				return err
+			}
+			if j.result.Rejection != nil {
 				a.quota.reserved = 0
 				a.rejectAll(len(events), i, j.result)
-				return err
+				return nil
 			}
 			if j.result.Outcome == 0 {
 				a.reserve(&events[i], &j)
@@ -216,15 +220,19 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	}
 	j.dueMS = dueMS(a.clockMS, e)
 	if e.MessageID != "" {
-		ok := false
-		if j.taken, ok = a.taken[e.MessageID]; ok && !e.Replace {
+		var ok bool
+		j.taken, ok = a.taken[e.MessageID]
+		if ok && !e.Replace {
 			j.result = Published{Outcome: OutcomeDuplicate, Position: j.taken.now, Handle: j.taken.handle}
 			return j, nil
 		}
 		if a.startsWorkflow(e) {
 			j.result, err = a.checkWorkflowID(e, expects)
-			if j.result.Outcome != 0 || err != nil {
+			if err != nil {
 				return j, err
+			}
+			if j.result.Outcome != 0 {
+				return j, nil
 			}
 		}
 	}
@@ -232,7 +240,8 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 		return j, nil
 	}
 	if a.quota.share > 0 {
-		if j.growth, err = a.growth(e, &j.taken); err != nil {
+		j.growth, err = a.growth(e, &j.taken)
+		if err != nil {
 			return j, err
 		}
 		if f := a.overQuota(j.growth); f != nil {
@@ -242,10 +251,12 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	}
 	if e.Expects {
 		last, err := a.p.lastOf(a.v, e.OrderingKey)
-		if err == nil && last != e.LastSeq {
+		if err != nil {
+			return j, err
+		}
+		if last != e.LastSeq {
 			j.result = conflict(e.LastSeq, last)
 		}
-		return j, err
 	}
 	return j, nil
 }
@@ -271,7 +282,8 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		OnlyIf:      e.OnlyIf,
 	}
 	if j.taken.freeMS != 0 {
-		if ev.Handle, err = a.removeReplaced(e.MessageID, &j.taken); err != nil {
+		ev.Handle, err = a.removeReplaced(e.MessageID, &j.taken)
+		if err != nil {
 			return err
 		}
 	}
@@ -302,8 +314,11 @@ func (a *publisher) removeReplaced(id string, taken *takenID) (handle base.Posit
 		return handle, err
 	}
 	old, size, ok, err := a.read(taken.now)
-	if !ok || err != nil || !old.mutable(a.clockMS) { // already cancelled or due
+	if err != nil {
 		return handle, err
+	}
+	if !ok || !old.mutable(a.clockMS) { // already cancelled or due
+		return handle, nil
 	}
 	if taken.now.DueMS <= a.clockMS {
 		a.freed = append(a.freed, taken.now)

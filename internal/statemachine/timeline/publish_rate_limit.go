@@ -20,14 +20,16 @@ func NewForecast(
 	env.rules.creditReplaced = true
 	env.rules.workflows = false
 	f := &Forecast{newPublisher(env, 0)}
-	err := f.a.open(b.Partition)
-	if err == nil {
-		err = f.a.findTaken(b.Events)
+	if err := f.a.open(b.Partition); err != nil {
+		return nil, err
 	}
-	if err == nil {
-		err = f.a.openQuota()
+	if err := f.a.findTaken(b.Events); err != nil {
+		return nil, err
 	}
-	return f, err
+	if err := f.a.openQuota(); err != nil {
+		return nil, err
+	}
+	return f, nil
 }
 
 // Known reports whether `part` is a duplicate: an earlier attempt of the same request has already
@@ -47,11 +49,15 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.evaluate(&events[i], true)
-		if err != nil || j.result.Outcome == OutcomeRejected {
+		if err != nil {
 			return 0, 0, err
 		}
+		if j.result.Outcome == OutcomeRejected {
+			return 0, 0, nil
+		}
 		if j.result.Outcome != OutcomeDuplicate {
-			n, bytes = n+1, bytes+events[i].Contents()
+			n++
+			bytes += events[i].Contents()
 		}
 	}
 	return n, bytes, nil

@@ -19,8 +19,11 @@ func (a *publisher) openQuota() error {
 		return nil
 	}
 	groups, err := a.p.liveGroups(a.v)
+	if err != nil {
+		return err
+	}
 	a.quota.dead = a.meta.jobBytes(groups)
-	return err
+	return nil
 }
 
 // growth returns how many bytes the event e adds to the partition. If e replaces a pending event,
@@ -74,7 +77,10 @@ func (a *publisher) overQuota(growth int64) *fault.Error {
 	if q.share == 0 {
 		return nil
 	}
-	if growth <= 0 && a.rules.creditReplaced || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
+	if growth <= 0 && a.rules.creditReplaced {
+		return nil
+	}
+	if int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
 		return nil
 	}
 	return fault.New(fault.QuotaExceeded,

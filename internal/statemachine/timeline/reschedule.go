@@ -37,8 +37,11 @@ func ApplyMove(env Env, revision base.Timestamp, m *Move) (Changed, error) {
 		return Changed{}, fatal(err)
 	}
 	ev, size, result, err := p.changeable(&m.Event)
-	if size == 0 || err != nil {
-		return result, fatal(err)
+	if err != nil {
+		return Changed{}, fatal(err)
+	}
+	if size == 0 {
+		return result, nil
 	}
 	if !ev.mutable(p.clockMS) {
 		if m.alreadyApplied(&ev) {
@@ -107,9 +110,13 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 		return err
 	}
 	due := dueMS(a.clockMS, to)
-	ev.Revision, ev.Payload = a.revision, to.Payload
-	if err := a.add(due, ev); err != nil || ev.MessageID == "" {
+	ev.Revision = a.revision
+	ev.Payload = to.Payload
+	if err := a.add(due, ev); err != nil {
 		return err
+	}
+	if ev.MessageID == "" {
+		return nil
 	}
 	if err := a.findTaken([]NewEvent{*to}); err != nil {
 		return err
@@ -130,7 +137,10 @@ func AppendMove(b []byte, m *Move) []byte {
 // ReadMove decodes a reschedule operation (a Move) that AppendMove encoded.
 func ReadMove(r *codec.Reader, m *Move) {
 	ReadRef(r, &m.Event)
-	m.DueMS, m.DelayMS, m.Replace, m.Payload = r.Varint(), r.Varint(), r.Bool(), r.Bytes()
+	m.DueMS = r.Varint()
+	m.DelayMS = r.Varint()
+	m.Replace = r.Bool()
+	m.Payload = r.Bytes()
 }
 
 // movedKey returns the key of a rescheduled event's index entry. The entry maps the event's
@@ -144,8 +154,11 @@ func (p *partition) movedKey(first uint64) []byte {
 // position. ok is false if no event with that sequence number has been rescheduled.
 func (p *partition) movedTo(r storage.Reader, first uint64) (pos base.Position, ok bool, err error) {
 	value, ok, err := r.Get(p.movedKey(first))
-	if !ok || err != nil {
+	if err != nil {
 		return pos, false, err
+	}
+	if !ok {
+		return pos, false, nil
 	}
 	pos, err = decodeMoved(p.id, value)
 	return pos, err == nil, err

@@ -20,7 +20,10 @@ func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bo
 	n, _, _ := keys.DecodeOrdered(suffix)
 	if f == keys.FamilyGroup {
 		g, err := decodeGroup(base.PartitionID{}, base.GroupID(n), value)
-		tombstone = err == nil && g.Deleted()
+		if err != nil {
+			return base.GroupID(n), false
+		}
+		tombstone = g.Deleted()
 	}
 	return base.GroupID(n), tombstone
 }
@@ -45,34 +48,54 @@ func FenceDeliveries(value []byte) ([]byte, error) {
 // passes the guard's bytes to the callback `edit`. Those bytes alias `value`, so the callback
 // changes the record in place.
 func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, decided bool)) error {
-	visit := func(e Event, err error) error {
-		if err == nil && len(e.OnlyIf) > 0 {
+	visit := func(e *Event) {
+		if len(e.OnlyIf) > 0 {
 			edit(e.OnlyIf, !e.Undecided())
 		}
-		return err
 	}
 	switch f {
 	case keys.FamilyTimeline:
-		return visit(decodeEvent(base.Position{}, value))
-	case keys.FamilyDead:
-		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || len(rest) == 0 || rest[0] == byEvent {
+		e, err := decodeEvent(base.Position{}, value)
+		if err != nil {
 			return err
+		}
+		visit(&e)
+	case keys.FamilyDead:
+		_, rest, err := keys.DecodeOrdered(suffix)
+		if err != nil {
+			return err
+		}
+		if len(rest) == 0 || rest[0] == byEvent {
+			return nil
 		}
 		letter, err := decodeDead(base.PartitionID{}, 0, value)
-		return visit(letter.Event, err)
-	case keys.FamilyRetry:
-		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || isRetryIndex(rest) {
+		if err != nil {
 			return err
+		}
+		visit(&letter.Event)
+	case keys.FamilyRetry:
+		_, rest, err := keys.DecodeOrdered(suffix)
+		if err != nil {
+			return err
+		}
+		if isRetryIndex(rest) {
+			return nil
 		}
 		retry, err := decodeRetry(base.PartitionID{}, base.Position{}, value)
-		if err != nil || retry.Event == "" {
+		if err != nil {
 			return err
 		}
+		if retry.Event == "" {
+			return nil
+		}
 		event := []byte(retry.Event)
-		err = visit(decodeEvent(base.Position{}, event))
+		e, err := decodeEvent(base.Position{}, event)
+		if err != nil {
+			return err
+		}
+		visit(&e)
 		retry.Event = string(event)
 		copy(value, appendRetry(nil, &retry))
-		return err
 	}
 	return nil
 }

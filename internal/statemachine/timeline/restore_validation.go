@@ -24,18 +24,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		}
 		return checkOfGroup(p, f, base.GroupID(group), rest, value, bad)
 	case keys.FamilyTimeline, keys.FamilyCountCheckpoint, keys.FamilyGuard:
-		at, rest, err := keys.DecodePosition(suffix)
-		switch {
-		case err != nil || len(rest) > 0 ||
-			at.DueMS < 0 || f == keys.FamilyGuard && !bytes.Equal(value, []byte{guardFormat}):
-			return bad
-		case f == keys.FamilyGuard:
-		case f == keys.FamilyCountCheckpoint:
-			_, err = decodeCheckpoint(p, value)
-		default:
-			_, err = decodeEvent(at, value)
-		}
-		return err
+		return checkOfPosition(p, f, suffix, value, bad)
 	case keys.FamilyPartition:
 		if len(suffix) > 0 {
 			return bad
@@ -52,7 +41,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		_, err := decodeID(p, value)
 		return err
 	case keys.FamilyMoved:
-		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || len(rest) > 0 {
+		if _, valid := decodeFinalNumber(suffix); !valid {
 			return bad
 		}
 		_, err := decodeMoved(p, value)
@@ -63,10 +52,13 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		return checkRequest(p, suffix, value, bad)
 	case keys.FamilyKeyIndex:
 		n, rest, err := keys.DecodeOrdered(suffix)
-		if err != nil || n > uint64(len(rest)) {
+		if err != nil {
 			return bad
 		}
-		if _, rest, err = keys.DecodeOrdered(rest[n:]); err != nil || len(rest) > 0 {
+		if n > uint64(len(rest)) {
+			return bad
+		}
+		if _, valid := decodeFinalNumber(rest[n:]); !valid {
 			return bad
 		}
 		d := codec.NewReader(value)
@@ -101,9 +93,9 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 		if !letter {
 			rest = rest[1:]
 		}
-		number, rest, err := keys.DecodeOrdered(rest)
+		number, valid := decodeFinalNumber(rest)
 		switch {
-		case err != nil || len(rest) > 0:
+		case !valid:
 			return bad
 		case letter:
 			_, err = decodeDead(p, number, value)
@@ -115,12 +107,30 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 	if f == keys.FamilyRetry && isRetryIndex(rest) && len(value) == 8 {
 		return nil
 	}
-	at, rest, err := keys.DecodePosition(rest)
-	switch {
-	case err != nil || len(rest) > 0 || at.DueMS < 0 || f == keys.FamilyAcked && len(value) > 0:
+	return checkOfPosition(p, f, rest, value, bad)
+}
+
+// checkOfPosition validates a record whose key must end with a position, which `rest` holds.
+func checkOfPosition(p base.PartitionID, f keys.Family, rest, value []byte, bad error) (err error) {
+	at, valid := decodeFinalPosition(rest)
+	if !valid || at.DueMS < 0 {
 		return bad
-	case f == keys.FamilyRetry:
+	}
+	switch f {
+	case keys.FamilyTimeline:
+		_, err = decodeEvent(at, value)
+	case keys.FamilyCountCheckpoint:
+		_, err = decodeCheckpoint(p, value)
+	case keys.FamilyRetry:
 		_, err = decodeRetry(p, at, value)
+	case keys.FamilyGuard:
+		if !bytes.Equal(value, []byte{guardFormat}) {
+			return bad
+		}
+	case keys.FamilyAcked:
+		if len(value) > 0 {
+			return bad
+		}
 	}
 	return err
 }
@@ -128,18 +138,25 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 // checkRequest checks a request deduplication record. See partition.requestKey for its key.
 func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 	_, rest, err := keys.DecodeOrdered(suffix)
-	if err != nil || len(rest) < 16 {
+	if err != nil {
 		return bad
 	}
-	if _, rest, err = keys.DecodeOrdered(rest[16:]); err != nil {
+	if len(rest) < 16 {
+		return bad
+	}
+	_, rest, err = keys.DecodeOrdered(rest[16:])
+	if err != nil {
 		return bad
 	}
 	events, rest, err := keys.DecodeOrdered(rest)
-	if err == nil && len(rest) == 1 && rest[0] == changesSuffix {
+	if err != nil {
+		return bad
+	}
+	if len(rest) == 1 && rest[0] == changesSuffix {
 		_, err = decodeChanges(p, events, value)
 		return err
 	}
-	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each event adds over one byte to the value
+	if len(rest) > 0 || events > uint64(len(value)) { // each event adds over one byte to the value
 		return bad
 	}
 	// A record with zero events and a value longer than one byte comes from a transaction. A

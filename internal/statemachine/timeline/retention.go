@@ -32,7 +32,9 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 	if policy.RetentionMS > 0 {
 		x.beforeMS = clockMS - policy.RetentionMS
 	}
-	if share, used := policy.Share(policy.RetentionBytes), m.used(groups); share > 0 && used > share {
+	share := policy.Share(policy.RetentionBytes)
+	used := m.used(groups)
+	if share > 0 && used > share {
 		x.surplusBytes = used - share
 	}
 	return x
@@ -88,8 +90,12 @@ func (s *sweeper) retain(groups []Group) error {
 	} else if s.rules.keepJobs {
 		unneeded = lesser(settled, lowestCursor(groups, s.clockMS))
 	}
-	if at, total, err = s.skipByEvents(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
+	at, total, err = s.skipByEvents(&x, at, total, unneeded)
+	if err != nil {
 		return err
+	}
+	if at == s.meta.Floor {
+		return nil
 	}
 	pass := s.keepRetries
 	if s.policy.RetentionHard {
@@ -111,25 +117,31 @@ func (s *sweeper) keepRetries(g *Group, to base.Position) (err error) {
 	}
 	t := newSettler(s.Env, s.p, g)
 	t.rules.longLists = false // Copying events maintains a list's indexes, but never builds them.
-	failed := ScanRetriesAfter(s.v, s.p.id, g.Group, s.meta.Floor, func(entry Retry) bool {
+	scanErr := ScanRetriesAfter(s.v, s.p.id, g.Group, s.meta.Floor, func(entry Retry) bool {
 		if entry.Position.Compare(to) > 0 {
 			return false
 		}
 		err = t.keep(&entry)
 		return err == nil
 	})
-	if err = cmp.Or(err, failed); err != nil || t.g == *g {
+	if err := cmp.Or(err, scanErr); err != nil {
 		return err
 	}
+	if t.g == *g {
+		return nil
+	}
 	*g = t.g
-	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
+	return s.p.writeGroup(s.v, g)
 }
 
 // keep gives a retry entry its own copy of its event.
 func (s *settler) keep(entry *Retry) error {
 	e, ok, err := ReadEvent(s.v, s.p.id, entry.Position)
-	if !ok || err != nil {
+	if err != nil {
 		return err
+	}
+	if !ok {
+		return nil
 	}
 	entry.Event = string(appendEvent(nil, &e))
 	entry.Kept = true
@@ -153,7 +165,8 @@ func lowestCursor(groups []Group, clockMS int64) base.Position {
 // The result is a checkpoint at or before the position `limit`. The search stops before any event
 // that has index entries, because those entries must be deleted one by one.
 func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
-	at, total = s.meta.Floor, s.meta.Gone
+	at = s.meta.Floor
+	total = s.meta.Gone
 	if limit.Compare(at) <= 0 {
 		return at, total, nil
 	}
@@ -169,10 +182,12 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 		if err != nil {
 			return at, total, err
 		}
-		if sum.Indexed != total.Indexed || pos.DueMS > x.beforeMS && sum.Bytes-x.gone.Bytes > x.surplusBytes {
+		expired := pos.DueMS <= x.beforeMS || sum.Bytes-x.gone.Bytes <= x.surplusBytes
+		if !expired || sum.Indexed != total.Indexed {
 			break
 		}
-		at, total = pos, sum
+		at = pos
+		total = sum
 		s.charge(0)
 	}
 	return at, total, it.Error()
@@ -184,28 +199,31 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 // it found. It also returns the count and size of all events up to that position.
 func (s *sweeper) skipByEvents(
 	x *expiry, from base.Position, total Sum, limit base.Position,
-) (base.Position, Sum, error) {
+) (_ base.Position, _ Sum, err error) {
 	w, err := s.p.events(s.v, from, limit)
 	if err != nil {
 		return from, total, err
 	}
+	defer closeInto(&err, w)
 	for ; w.ok && !s.budgetSpent() && x.covers(w.at, total); w.next() {
 		one, value, err := s.sumOf(w)
-		if err == nil && one.Indexed > 0 {
-			var ev Event
-			if ev, err = decodeEvent(w.at, value); err == nil {
-				err = s.unindex(&ev)
-			}
-		}
 		if err != nil {
-			_ = w.Close()
 			return from, total, err
+		}
+		if one.Indexed > 0 {
+			ev, err := decodeEvent(w.at, value)
+			if err != nil {
+				return from, total, err
+			}
+			if err := s.unindex(&ev); err != nil {
+				return from, total, err
+			}
 		}
 		s.charge(len(value))
 		total.add(one)
 		from = w.at
 	}
-	return from, total, w.Close()
+	return from, total, nil
 }
 
 // raiseFloor deletes all events up to the position `to`, and records that position in meta.Floor.
@@ -222,7 +240,8 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	s.result.Freed = total
 	s.result.Freed.sub(s.meta.Gone)
 	s.meta.sub(s.result.Freed)
-	s.meta.Gone, s.meta.Floor = total, to
+	s.meta.Gone = total
+	s.meta.Floor = to
 	return nil
 }
 

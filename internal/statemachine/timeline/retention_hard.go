@@ -29,7 +29,7 @@ func (s *sweeper) overtake(g *Group, to base.Position) error {
 	s.result.Dropped += t.g.Dropped - g.Dropped
 	s.result.Overtaken = append(s.result.Overtaken, g.Group)
 	*g = t.g
-	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
+	return s.p.writeGroup(s.v, g)
 }
 
 // dropRetries deletes the group's retry entries with positions in (after, upTo], and counts their
@@ -52,7 +52,8 @@ func (s *settler) dropRetries(after, upTo base.Position) error {
 // skip moves the group's cursor to the position `to`, even past events that the group has not
 // finished with. It counts those events in Group.Dropped.
 func (s *settler) skip(to base.Position) (err error) {
-	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
+	s.events, err = s.p.events(s.v, s.g.Cursor, to)
+	if err != nil {
 		return err
 	}
 	defer closeInto(&err, s.events)
@@ -62,13 +63,17 @@ func (s *settler) skip(to base.Position) (err error) {
 	defer closeInto(&err, s.marks)
 	for ; s.events.ok; s.events.next() {
 		settled, err := s.unmark(s.events.at)
-		if err == nil && !settled {
-			settled, err = s.events.withdrawn()
-		}
 		if err != nil {
 			return err
 		}
-		if !settled {
+		if settled {
+			continue
+		}
+		withdrawn, err := s.events.withdrawn()
+		if err != nil {
+			return err
+		}
+		if !withdrawn {
 			s.g.Dropped++
 		}
 	}

@@ -13,7 +13,8 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 		e.Deliveries = max(f.Attempt, 1) - 1
 		return 0
 	}
-	e.Deliveries, e.NotBeforeMS = f.Attempt, clockMS
+	e.Deliveries = f.Attempt
+	e.NotBeforeMS = clockMS
 	if f.Kind == FailureUntaken {
 		e.Untaken++
 		return 0

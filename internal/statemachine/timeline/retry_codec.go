@@ -56,14 +56,16 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 		Replayed:    r.Bool(),
 	}
 	if format >= retryFormatUntaken {
-		if e.Untaken = r.Uint32(); e.Untaken == 0 && format == retryFormatUntaken || e.Untaken > e.Deliveries {
+		e.Untaken = r.Uint32()
+		if (e.Untaken == 0 && format == retryFormatUntaken) || e.Untaken > e.Deliveries {
 			r.Fail("the retry entry counts %d deliveries that no application received, but that count must be "+
 				"between 1 and the total number of deliveries (%d)", e.Untaken, e.Deliveries)
 		}
 	}
 	if format >= retryFormatRound {
 		round := r.Uint32()
-		if e.Round = uint16(round); (round == 0 && format == retryFormatRound) || round >= AnyRound {
+		e.Round = uint16(round)
+		if (round == 0 && format == retryFormatRound) || round >= AnyRound {
 			r.Fail("the round %d is out of range", round)
 		}
 	}

@@ -49,8 +49,11 @@ func (p *partition) retryIndexKey(g base.GroupID, index byte, number uint64, pos
 func (s *settler) index(e *Retry) error {
 	ms := uint64(e.NotBeforeMS)
 	err := s.v.Set(s.p.retryIndexKey(s.g.Group, byTime, ms, e.Position), binary.BigEndian.AppendUint64(nil, e.KeyHash))
-	if e.KeyHash == 0 || err != nil {
+	if err != nil {
 		return err
+	}
+	if e.KeyHash == 0 {
+		return nil
 	}
 	return s.v.Set(s.p.retryIndexKey(s.g.Group, byKey, e.KeyHash, e.Position), binary.BigEndian.AppendUint64(nil, ms))
 }
@@ -66,8 +69,11 @@ func (s *settler) eachAlias(e *Retry, fn func(key []byte) error) error {
 		return nil
 	}
 	event, err := decodeEvent(e.Position, []byte(e.Event))
-	if err != nil || event.Handle == e.Position {
+	if err != nil {
 		return err
+	}
+	if event.Handle == e.Position {
+		return nil
 	}
 	return fn(s.p.retryIndexKey(s.g.Group, byHandle, event.Handle.Seq, e.Position))
 }
@@ -79,12 +85,18 @@ func (s *settler) unindex(pos base.Position) error {
 		return err
 	}
 	s.g.KeptBytes -= e.keptBytes()
-	if err := s.eachAlias(&e, s.v.Delete); err != nil || !s.g.Indexed {
+	if err := s.eachAlias(&e, s.v.Delete); err != nil {
 		return err
 	}
+	if !s.g.Indexed {
+		return nil
+	}
 	err = s.v.Delete(s.p.retryIndexKey(s.g.Group, byTime, uint64(e.NotBeforeMS), pos))
-	if e.KeyHash == 0 || err != nil {
+	if err != nil {
 		return err
+	}
+	if e.KeyHash == 0 {
+		return nil
 	}
 	return s.v.Delete(s.p.retryIndexKey(s.g.Group, byKey, e.KeyHash, pos))
 }

@@ -39,12 +39,19 @@ type RetryDetails struct {
 func RetriedEvent(
 	r storage.Reader, id base.PartitionID, g base.GroupID, pos base.Position,
 ) (e Event, ok bool, err error) {
-	if e, ok, err = ReadEvent(r, id, pos); ok || err != nil {
-		return e, ok, err
+	e, ok, err = ReadEvent(r, id, pos)
+	if err != nil {
+		return Event{}, false, err
+	}
+	if ok {
+		return e, true, nil
 	}
 	entry, ok, err := ReadRetry(r, id, g, pos)
-	if !ok || entry.Event == "" || err != nil {
+	if err != nil {
 		return Event{}, false, err
+	}
+	if !ok || entry.Event == "" {
+		return Event{}, false, nil
 	}
 	e, err = decodeEvent(pos, []byte(entry.Event))
 	return e, err == nil, err
@@ -65,8 +72,11 @@ func (e *Retry) keptBytes() uint64 {
 
 func (p *partition) readRetry(r storage.Reader, g base.GroupID, pos base.Position) (Retry, bool, error) {
 	value, ok, err := r.Get(p.retryKey(g, pos))
-	if !ok || err != nil {
+	if err != nil {
 		return Retry{}, false, err
+	}
+	if !ok {
+		return Retry{}, false, nil
 	}
 	e, err := decodeRetry(p.id, pos, value)
 	return e, err == nil, err
@@ -98,8 +108,11 @@ func ScanRetriesAfter(
 			return err
 		}
 		e, err := decodeRetry(p, w.at, value)
-		if err != nil || !fn(e) {
+		if err != nil {
 			return err
+		}
+		if !fn(e) {
+			return nil
 		}
 	}
 	return nil
@@ -107,7 +120,7 @@ func ScanRetriesAfter(
 
 // hasRoom reports whether the group's retry list can take another entry.
 func (s *settler) hasRoom() bool {
-	return s.g.Retrying < s.g.Policy.RetryLimit || s.rules.longLists && !s.g.Policy.LimitsRetries()
+	return s.g.Retrying < s.g.Policy.RetryLimit || (s.rules.longLists && !s.g.Policy.LimitsRetries())
 }
 
 // putRetry writes an entry of the retry list. `listed` is true if the event already has one.
@@ -127,14 +140,15 @@ func (s *settler) putRetry(e *Retry, listed bool) (err error) {
 	if s.g.Indexed {
 		return s.index(e)
 	}
-	if s.g.Indexed = s.rules.longLists && int(s.g.Retrying) >= s.g.Policy.LongList(); !s.g.Indexed {
+	s.g.Indexed = s.rules.longLists && int(s.g.Retrying) >= s.g.Policy.LongList()
+	if !s.g.Indexed {
 		return nil
 	}
-	failed := ScanRetries(s.v, s.p.id, s.g.Group, func(e Retry) bool {
+	scanErr := ScanRetries(s.v, s.p.id, s.g.Group, func(e Retry) bool {
 		err = s.index(&e)
 		return err == nil
 	})
-	return cmp.Or(err, failed)
+	return cmp.Or(err, scanErr)
 }
 
 // removeRetry removes an event from the retry list.

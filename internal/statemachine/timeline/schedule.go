@@ -160,8 +160,11 @@ func (p *partition) planIndexKey(plannedMS int64, name string) []byte {
 
 func (p *partition) readSchedule(r storage.Reader, name string) (s Schedule, ok bool, err error) {
 	value, ok, err := r.Get(p.scheduleKey(name))
-	if !ok || err != nil {
+	if err != nil {
 		return s, false, err
+	}
+	if !ok {
+		return s, false, nil
 	}
 	s, err = decodeSchedule(p.id, name, value)
 	return s, err == nil, err

@@ -45,17 +45,20 @@ func ApplyChangeSchedule(env Env, at base.Timestamp, c *ChangeSchedule) (Changed
 		return Changed{}, fatal(err)
 	}
 	stored, exists, err := e.p.readSchedule(e.v, c.Name)
-	switch {
-	case err != nil:
+	if err != nil {
 		return Changed{}, fatal(err)
+	}
+	switch {
 	case !exists && c.Op != PutSchedule:
 		return Changed{Result: ResultNotFound}, nil
 	case exists && c.isNoop(&stored):
 		return Changed{Result: ResultUnchanged}, nil
 	}
-	old, result := &stored, Changed{Result: ResultUpdated}
+	old := &stored
+	result := Changed{Result: ResultUpdated}
 	if !exists {
-		old, result.Result = nil, ResultCreated
+		old = nil
+		result.Result = ResultCreated
 	}
 	s := c.applyTo(old, e.clockMS, at)
 	if c.Op == PutSchedule {
@@ -94,8 +97,15 @@ func ApplyChangeSchedule(env Env, at base.Timestamp, c *ChangeSchedule) (Changed
 }
 
 func (c *ChangeSchedule) isNoop(s *Schedule) bool {
-	return c.Op == PutSchedule && c.Definition.equal(&s.Definition) ||
-		c.Op == PauseSchedule && s.Paused || c.Op == ResumeSchedule && !s.Paused
+	switch c.Op {
+	case PutSchedule:
+		return c.Definition.equal(&s.Definition)
+	case PauseSchedule:
+		return s.Paused
+	case ResumeSchedule:
+		return !s.Paused
+	}
+	return false
 }
 
 // keepsPlan reports whether the change affects neither the times of a schedule's runs nor when they
@@ -109,12 +119,17 @@ func (c *ChangeSchedule) keepsPlan(old *Schedule) bool {
 func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp) *Schedule {
 	s := &Schedule{Name: c.Name, Version: at, PlannedMS: clockMS}
 	if old != nil {
-		s.Definition, s.Paused, s.Skipped, s.SpentMS = old.Definition, old.Paused, old.Skipped, old.SpentMS
+		s.Definition = old.Definition
+		s.Paused = old.Paused
+		s.Skipped = old.Skipped
+		s.SpentMS = old.SpentMS
 	}
 	switch c.Op {
 	case PutSchedule:
-		if s.Definition = c.Definition; old != nil && c.keepsPlan(old) {
-			s.PlannedMS, s.Pending = old.PlannedMS, old.Pending
+		s.Definition = c.Definition
+		if old != nil && c.keepsPlan(old) {
+			s.PlannedMS = old.PlannedMS
+			s.Pending = old.Pending
 		}
 	case PauseSchedule, ResumeSchedule:
 		s.Paused = c.Op == PauseSchedule
@@ -159,7 +174,7 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 	// it again.
 	replanned := handle == old.Pending && old.PlannedMS > e.clockMS && !c.keepsPlan(old)
 	pending := size > 0 && ev.mutable(e.clockMS)
-	if pending && (c.Op != PutSchedule || replanned && ev.Position == ev.Handle) {
+	if pending && (c.Op != PutSchedule || (replanned && ev.Position == ev.Handle)) {
 		return true, e.remove(&ev, size)
 	}
 	// A user has moved or cancelled such a run. A run that fired early looks like a cancelled one
@@ -174,7 +189,8 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 		return false, nil
 	}
 	// The run stays where it is, and gets the new payload and headers.
-	ev.Revision, ev.Payload = s.Version, s.Payload
+	ev.Revision = s.Version
+	ev.Payload = s.Payload
 	ev.Headers = slices.Concat(s.Headers, automaticHeaders(ev.Headers))
 	e.value = appendEvent(e.value[:0], &ev)
 	e.meta.sub(e.sum(&ev, size))
@@ -200,7 +216,8 @@ func (s *Schedule) checkRuns(policy *base.TopicPolicy) *fault.Error {
 		return f
 	}
 	run := s.run(s.PlannedMS)
-	if n, limit := uint64(run.Contents()), policy.MaxEventBytes; limit > 0 && n > limit {
+	n := uint64(run.Contents())
+	if limit := policy.MaxEventBytes; limit > 0 && n > limit {
 		return fault.New(fault.TooLarge,
 			"each run would be an event of %d bytes, which exceeds the topic's limit of %d", n, limit).
 			WithRemedy("use a smaller payload, or raise max_event_bytes")

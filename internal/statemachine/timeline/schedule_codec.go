@@ -88,7 +88,10 @@ func HasNoOverlap(suffix, value []byte) bool {
 		return false
 	}
 	s, err := decodeSchedule(base.PartitionID{}, "", value)
-	return err == nil && s.NoOverlap
+	if err != nil {
+		return false
+	}
+	return s.NoOverlap
 }
 
 // checkTimer validates a record of keys.FamilyTimer. If the key is malformed, it returns `bad`.

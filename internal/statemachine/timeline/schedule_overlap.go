@@ -18,10 +18,13 @@ func (a *planner) publishUnlessOverlapping(s *Schedule, runMS int64) error {
 		return nil
 	}
 	s.LastRun, err = a.publish(s, runMS)
+	if err != nil {
+		return err
+	}
 	if runMS == s.PlannedMS {
 		s.Pending = s.LastRun
 	}
-	return err
+	return nil
 }
 
 // unfinished reports whether some group has yet to finish a run. A dead run counts as finished,
@@ -31,8 +34,11 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 		return false, nil
 	}
 	run, exists, err := Find(a.v, a.p.id, a.clockMS, &Ref{Position: handle})
-	if err != nil || !exists || run.Flags.Withdrawn() {
+	if err != nil {
 		return false, err
+	}
+	if !exists || run.Flags.Withdrawn() {
+		return false, nil
 	}
 	if len(run.Groups) == 0 {
 		return true, nil // Otherwise the runs would pile up for the topic's first group.

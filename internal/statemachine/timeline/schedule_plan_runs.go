@@ -64,14 +64,15 @@ func ApplyPlan(env Env, revision base.Timestamp, p *Plan) (Planned, error) {
 	}
 	for i := range p.Batches {
 		b := &p.Batches[i]
-		err := a.open(b.Partition)
-		for j := 0; j < len(b.Steps) && err == nil; j++ {
-			err = a.step(&b.Steps[j])
+		if err := a.open(b.Partition); err != nil {
+			return Planned{}, fatal(err)
 		}
-		if err == nil {
-			err = a.close()
+		for j := range b.Steps {
+			if err := a.step(&b.Steps[j]); err != nil {
+				return Planned{}, fatal(err)
+			}
 		}
-		if err != nil {
+		if err := a.close(); err != nil {
 			return Planned{}, fatal(err)
 		}
 	}
@@ -105,9 +106,11 @@ func (a *planner) step(step *PlanStep) error {
 		}
 	}
 	s := old
-	s.PlannedMS, s.Skipped = step.ToMS, old.Skipped+step.Skipped
+	s.PlannedMS = step.ToMS
+	s.Skipped = old.Skipped + step.Skipped
 	a.result.Skipped += step.Skipped
-	if s.Postponed, err = a.stillPending(old.handles()); err != nil {
+	s.Postponed, err = a.stillPending(old.handles())
+	if err != nil {
 		return err
 	}
 	s.Pending = base.Position{}

@@ -36,7 +36,8 @@ func ReadSchedules(
 		name string
 		in   base.Partition
 	}
-	page, limit := []entry{{q.Name, from}}, min(q.Limit, MaxSchedulePage)
+	page := []entry{{q.Name, from}}
+	limit := min(q.Limit, MaxSchedulePage)
 	if limit > 0 {
 		page = nil
 	}
@@ -62,7 +63,8 @@ func ReadSchedules(
 			return nil, err
 		}
 		if limit > 0 {
-			s.Headers, s.Payload = nil, nil
+			s.Headers = nil
+			s.Payload = nil
 		}
 		if ok {
 			list = append(list, s)
@@ -91,8 +93,12 @@ func (p *partition) scheduleNames(r storage.Reader, after, before string, limit 
 }
 
 func (p *partition) findSchedule(r storage.Reader, clockMS int64, name string) (s FoundSchedule, ok bool, err error) {
-	if s.Schedule, ok, err = p.readSchedule(r, name); !ok {
+	s.Schedule, ok, err = p.readSchedule(r, name)
+	if err != nil {
 		return s, false, err
+	}
+	if !ok {
+		return s, false, nil
 	}
 	for _, handle := range s.handles() {
 		pos, value, _, err := p.find(r, clockMS, &Ref{Position: handle})

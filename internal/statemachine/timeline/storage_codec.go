@@ -94,9 +94,12 @@ func ReadPublished(r *codec.Reader, p *Published) {
 	switch p.Outcome {
 	case OutcomePublished, OutcomeDuplicate, OutcomeReplaced:
 		at := readLocated(r)
-		p.Position, p.Handle = at.now, at.handle
+		p.Position = at.now
+		p.Handle = at.handle
 	case OutcomeConflict, OutcomeRejected:
-		if p.LastSeq, p.Rejection = r.Varint(), r.Fault(); p.Rejection == nil {
+		p.LastSeq = r.Varint()
+		p.Rejection = r.Fault()
+		if p.Rejection == nil {
 			r.Fail("the result of a rejected event has no error")
 		}
 	default:

@@ -6,7 +6,10 @@ import "github.com/almanacdb/almanac/internal/core/fault"
 // rejected command. A command can be rejected only during validation, before its first write. fatal
 // returns a fault.Corrupt error unchanged.
 func fatal(err error) error {
-	if err == nil || fault.KindOf(err) == fault.Corrupt {
+	if err == nil {
+		return nil
+	}
+	if fault.KindOf(err) == fault.Corrupt {
 		return err
 	}
 	return fault.Wrap(fault.Internal, err, "cannot read or write the range's state")

@@ -55,13 +55,14 @@ func newPositions(
 
 // decodeCurrent updates w.at, w.ok and w.err after the underlying iterator has moved.
 func (w *positions) decodeCurrent(valid bool) {
-	if w.ok = valid; !valid {
+	w.ok = valid
+	if !valid {
 		w.err = w.it.Error()
 		return
 	}
 	k := w.it.Key()
-	pos, rest, err := keys.DecodePosition(k[len(w.prefix):])
-	if err != nil || len(rest) != 0 || pos.DueMS < 0 {
+	pos, wellFormed := decodeFinalPosition(k[len(w.prefix):])
+	if !wellFormed || pos.DueMS < 0 {
 		w.ok = false
 		w.err = fault.New(fault.Corrupt, "key %x of partition %v does not end in a valid event position",
 			k, w.partition)
@@ -144,8 +145,12 @@ func searchBackwards(r storage.Reader, prefix []byte, found func(suffix []byte) 
 	}
 	defer closeInto(&err, it)
 	for ok := it.Last(); ok; ok = it.Prev() {
-		if done, err := found(it.Key()[len(prefix):]); done || err != nil {
+		done, err := found(it.Key()[len(prefix):])
+		if err != nil {
 			return err
+		}
+		if done {
+			return nil
 		}
 	}
 	return it.Error()
@@ -153,7 +158,8 @@ func searchBackwards(r storage.Reader, prefix []byte, found func(suffix []byte) 
 
 // closeInto closes c, and stores the error of Close in *err unless *err is already set.
 func closeInto(err *error, c interface{ Close() error }) {
-	if e := c.Close(); *err == nil {
-		*err = e
+	closeErr := c.Close()
+	if *err == nil {
+		*err = closeErr
 	}
 }

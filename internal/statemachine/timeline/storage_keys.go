@@ -20,7 +20,8 @@ func newPartition(p base.PartitionID) *partition {
 	own := &partition{id: p}
 	own.logical = keys.AppendPartition(own.first[:0], p)
 	n := len(own.logical)
-	own.logical, own.buf = own.logical[:n:n], own.first[n:n]
+	own.logical = own.logical[:n:n]
+	own.buf = own.first[n:n]
 	return own
 }
 
@@ -76,4 +77,22 @@ func (p *partition) retryKey(g base.GroupID, pos base.Position) []byte {
 func (p *partition) deadKey(g base.GroupID, number uint64) []byte {
 	p.buf = keys.AppendOrdered(p.groupPrefix(keys.FamilyDead, g), number)
 	return p.buf
+}
+
+// decodeFinalNumber decodes the last part of a key, and reports whether that is exactly one number.
+func decodeFinalNumber(b []byte) (n uint64, valid bool) {
+	n, rest, err := keys.DecodeOrdered(b)
+	if err != nil {
+		return 0, false
+	}
+	return n, len(rest) == 0
+}
+
+// decodeFinalPosition is like decodeFinalNumber, for a position.
+func decodeFinalPosition(b []byte) (pos base.Position, valid bool) {
+	pos, rest, err := keys.DecodePosition(b)
+	if err != nil {
+		return base.Position{}, false
+	}
+	return pos, len(rest) == 0
 }

@@ -59,12 +59,18 @@ type sweeper struct {
 func (s *sweeper) budgetSpent() bool { return s.events <= 0 || s.bytes <= 0 }
 
 // charge deducts one record of the given size from the read budget.
-func (s *sweeper) charge(size int) { s.events, s.bytes = s.events-1, s.bytes-size }
+func (s *sweeper) charge(size int) {
+	s.events--
+	s.bytes -= size
+}
 
 func (s *sweeper) partition(id base.PartitionID) error {
-	if err := s.open(id); err != nil || s.budgetSpent() {
-		s.result.More = true
+	if err := s.open(id); err != nil {
 		return err
+	}
+	if s.budgetSpent() {
+		s.result.More = true
+		return nil
 	}
 	if err := s.expireDedupRecords(); err != nil {
 		return err
@@ -96,15 +102,18 @@ func (s *sweeper) partition(id base.PartitionID) error {
 			return err
 		}
 	}
-	if at, err := s.p.nextCheckpointTime(s.v, &s.meta, s.clockMS); err != nil {
+	checkpointMS, err := s.p.nextCheckpointTime(s.v, &s.meta, s.clockMS)
+	if err != nil {
 		return err
-	} else if at != 0 && at <= s.clockMS {
+	}
+	if checkpointMS != 0 && checkpointMS <= s.clockMS {
 		if err := s.writeNextCheckpoint(); err != nil {
 			return err
 		}
 		s.charge(0)
 	}
-	s.result.Floor, s.result.More = s.meta.Floor, s.budgetSpent()
+	s.result.Floor = s.meta.Floor
+	s.result.More = s.budgetSpent()
 	return s.close()
 }
 
@@ -116,10 +125,13 @@ func (s *sweeper) skipWithdrawn(g *Group) error {
 		return nil
 	}
 	moved, err := s.p.skipWithdrawn(s.Env, g)
-	if err != nil || moved == *g {
+	if err != nil {
 		return err
+	}
+	if moved == *g {
+		return nil
 	}
 	s.events -= maxSkipped
 	*g = moved
-	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
+	return s.p.writeGroup(s.v, g)
 }

@@ -14,24 +14,27 @@ func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
 	l := sweepProbe{r: r, p: newPartition(id), rules: rulesAt(level), policy: policy, clockMS: clockMS}
-	ok := false
-	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
+	var ok bool
+	l.meta, ok, err = l.p.readMeta(r)
+	if err != nil {
 		return 0, err
 	}
-	if l.groups, err = l.p.liveGroups(r); err != nil {
+	if !ok {
+		return 0, nil
+	}
+	l.groups, err = l.p.liveGroups(r)
+	if err != nil {
 		return 0, err
 	}
-	for _, old := range []func() (int64, error){
+	for _, nextTime := range []func() (int64, error){
 		l.requests, l.ids, l.deadLetters, l.cancelled, l.events, l.checkpoint, l.recordChecks, l.endedRecords,
 		l.blockedCursors,
 	} {
-		ms, err := old()
+		ms, err := nextTime()
 		if err != nil {
 			return 0, err
 		}
-		if ms != 0 && (atMS == 0 || ms < atMS) {
-			atMS = ms
-		}
+		atMS = earliest(atMS, ms)
 	}
 	return atMS, nil
 }
@@ -57,7 +60,8 @@ func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	neededMS := int64(math.MaxInt64)
 	if l.rules.keepJobs {
-		if neededMS, err = l.p.firstUnpassed(l.r, l.groups, l.clockMS); err != nil {
+		neededMS, err = l.p.firstUnpassed(l.r, l.groups, l.clockMS)
+		if err != nil {
 			return 0, err
 		}
 	}
@@ -82,22 +86,28 @@ func (l *sweepProbe) cancelled() (atMS int64, err error) {
 		return 0, nil
 	}
 	for i := range l.groups {
-		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
+		waits, err := l.withdrawnAfter(l.groups[i].Cursor)
 		if err != nil {
 			return 0, err
 		}
-		skip := false
-		if next.ok {
-			skip, err = next.withdrawn()
-		}
-		if closed := next.Close(); err == nil {
-			err = closed
-		}
-		if skip || err != nil {
-			return l.clockMS, err
+		if waits {
+			return l.clockMS, nil
 		}
 	}
 	return 0, nil
+}
+
+// withdrawnAfter reports whether the first due event after a cursor is withdrawn.
+func (l *sweepProbe) withdrawnAfter(cursor base.Position) (withdrawn bool, err error) {
+	next, err := l.p.events(l.r, cursor, endOf(l.clockMS))
+	if err != nil {
+		return false, err
+	}
+	defer closeInto(&err, next)
+	if !next.ok {
+		return false, nil
+	}
+	return next.withdrawn()
 }
 
 // maxSweepDelayMS is how long the deletion of an expired event can be delayed, so that several
@@ -110,7 +120,7 @@ const maxSweepDelayMS = 10_000
 // yet, and the result is 0.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
-	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
+	if l.meta.Events == 0 || (l.policy.RetentionMS == 0 && x.surplusBytes == 0) {
 		return 0, nil
 	}
 	first, err := l.p.events(l.r, l.meta.Floor, endOf(math.MaxInt64))
@@ -125,9 +135,12 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 		unneeded := lowestCursor(l.groups, l.clockMS)
 		if !l.rules.keepJobs {
 			unneeded, err = l.p.unneeded(l.r, &l.meta, l.groups, l.clockMS)
+			if err != nil {
+				return 0, err
+			}
 		}
-		if err != nil || unneeded.Compare(pos) < 0 {
-			return 0, err
+		if unneeded.Compare(pos) < 0 {
+			return 0, nil
 		}
 	}
 	if x.surplusBytes > 0 {

@@ -40,29 +40,37 @@ func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var intents []intent
 	err = e.visitOwn(span, func(p *partition, in *intent) {
 		if e.Committed == 0 || in.by.At <= e.Committed {
-			found, intents = append(found, p), append(intents, *in)
+			found = append(found, p)
+			intents = append(intents, *in)
 		}
 	})
-	for i := 0; i < len(found) && err == nil; i++ {
-		done := Ended{Partition: found[i].id}
-		err = e.end(found[i], &intents[i], &done)
-		ended, records = append(ended, done), records+intents[i].records()
+	if err != nil {
+		return nil, 0, fatal(err)
 	}
-	return ended, records, fatal(err)
+	for i, p := range found {
+		done := Ended{Partition: p.id}
+		if err := e.end(p, &intents[i], &done); err != nil {
+			return nil, 0, fatal(err)
+		}
+		ended = append(ended, done)
+		records += intents[i].records()
+	}
+	return ended, records, nil
 }
 
 // visitOwn calls f for each intent of the attempt in a span. Most spans are a single partition, and
 // need only a point read. A scan decodes the intents of all concurrent transactions.
 func (e *Ending) visitOwn(span base.Span, f func(*partition, *intent)) error {
-	id, err := keys.DecodePartition(span.Start)
-	if err == nil && span.ContainsKey(span.Start) &&
-		keys.PartitionSpan(id.Topic, id.Partition, id.Partition+1).Contains(span) {
+	if id, single := singlePartition(span); single {
 		p := newPartition(id)
 		in, ok, err := p.readIntent(e.v, e.Attempt)
+		if err != nil {
+			return err
+		}
 		if ok {
 			f(p, &in)
 		}
-		return err
+		return nil
 	}
 	return visitIntents(e.v, span, func(p *partition, in *intent) (bool, error) {
 		if in.by.Attempt == e.Attempt {
@@ -72,10 +80,23 @@ func (e *Ending) visitOwn(span base.Span, f func(*partition, *intent)) error {
 	})
 }
 
+// singlePartition reports whether a span starts at a partition and contains no other.
+func singlePartition(span base.Span) (id base.PartitionID, single bool) {
+	id, err := keys.DecodePartition(span.Start)
+	if err != nil {
+		return id, false
+	}
+	own := keys.PartitionSpan(id.Topic, id.Partition, id.Partition+1)
+	return id, span.ContainsKey(span.Start) && own.Contains(span)
+}
+
 func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	acks, err := e.unlock(p, in)
-	if err != nil || e.Committed == 0 {
+	if err != nil {
 		return err
+	}
+	if e.Committed == 0 {
+		return nil
 	}
 	a := newPublisher(e.Env, e.Committed)
 	if err := a.open(p.id); err != nil {
@@ -85,7 +106,7 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 		return err
 	}
 	done.Guarded = slices.ContainsFunc(in.items, func(it intentItem) bool {
-		return it.Move != nil || it.Publish != nil && len(it.Publish.OnlyIf) > 0
+		return it.Move != nil || (it.Publish != nil && len(it.Publish.OnlyIf) > 0)
 	})
 	done.Records, err = e.commitRecordWrites(in.items)
 	if err != nil {
@@ -119,9 +140,10 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 		}
 		key := p.ackLockKey(it.Ack.Group, it.Ack.Position)
 		of, counts, err := p.readLock(e.v, key)
-		switch {
-		case err != nil:
+		if err != nil {
 			return nil, err
+		}
+		switch {
 		case of != in.by.Attempt:
 			if others == nil {
 				others = make(map[string]bool)
@@ -148,7 +170,8 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 // events that it publishes or reschedules to *done.
 func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	// old[i] is the stored event that items[i] refers to
-	old, sizes := make([]Event, len(items)), make([]int, len(items))
+	old := make([]Event, len(items))
+	sizes := make([]int, len(items))
 	var named []NewEvent
 	var due []base.Position
 	decided := false
@@ -171,8 +194,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			}
 			continue
 		}
-		ok := false
-		if old[i], sizes[i], ok, err = a.read(it.at); err != nil {
+		var ok bool
+		old[i], sizes[i], ok, err = a.read(it.at)
+		if err != nil {
 			return err
 		}
 		if !ok {
@@ -183,7 +207,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		if it.Move != nil {
 			named = append(named, NewEvent{MessageID: old[i].MessageID})
 		}
-		if decided = decided || it.Decide != nil; it.Decide == nil && it.at.DueMS <= a.clockMS {
+		if it.Decide != nil {
+			decided = true
+		} else if it.at.DueMS <= a.clockMS {
 			due = append(due, it.at)
 		}
 	}
@@ -191,7 +217,8 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		return err
 	}
 	for i := range items {
-		it, ev := &items[i], &old[i]
+		it := &items[i]
+		ev := &old[i]
 		if it.Publish != nil {
 			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.Replace {
 				continue // a duplicate of an event that is already published
@@ -228,15 +255,20 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		if err := a.place(ev, &to); err != nil {
 			return err
 		}
-		if done.Placed = append(done.Placed, ev.Position); it.Publish != nil {
-			done.New, done.Bytes = done.New+1, done.Bytes+to.Contents()
+		done.Placed = append(done.Placed, ev.Position)
+		if it.Publish != nil {
+			done.New++
+			done.Bytes += to.Contents()
 		}
 	}
 	if err := a.writeTaken(); err != nil {
 		return err
 	}
-	if err := a.close(); err != nil || len(due) == 0 && !decided {
+	if err := a.close(); err != nil {
 		return err
+	}
+	if len(due) == 0 && !decided {
+		return nil
 	}
 	return a.releaseGroups(due) // a group's cursor may have been waiting at an event that is now removed or decided
 }
@@ -247,10 +279,14 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if to.DueMS == 0 && to.DelayMS > 0 {
 		to.DueMS = min(a.revision.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)
 	}
-	ev.Revision, ev.Payload = a.revision, to.Payload
+	ev.Revision = a.revision
+	ev.Payload = to.Payload
 	due := dueMS(a.clockMS, to)
-	if err := a.add(due, ev); err != nil || ev.MessageID == "" {
+	if err := a.add(due, ev); err != nil {
 		return err
+	}
+	if ev.MessageID == "" {
+		return nil
 	}
 	if err := a.free(ev.MessageID); err != nil {
 		return err
@@ -266,8 +302,11 @@ func settlePrepared(env Env, b *SettleBatch) (done SettleBatch, err error) {
 	done.Acks = nil
 	p := newPartition(b.Partition)
 	g, ok, err := p.readGroup(env.v, b.Group)
-	if err != nil || !ok || g.Deleted() {
+	if err != nil {
 		return done, err
+	}
+	if !ok || g.Deleted() {
+		return done, nil
 	}
 	s := newSettler(env, p, &g)
 	s.prevalidated = true

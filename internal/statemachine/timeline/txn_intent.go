@@ -76,8 +76,11 @@ func (in *intent) lockedError() error {
 
 func (p *partition) readIntent(r storage.Reader, of base.Attempt) (in intent, ok bool, err error) {
 	value, ok, err := r.Get(p.intentKey(of))
-	if !ok || err != nil {
+	if err != nil {
 		return in, false, err
+	}
+	if !ok {
+		return in, false, nil
 	}
 	in, err = decodeIntent(p.id, value)
 	return in, err == nil, err
@@ -142,8 +145,12 @@ func visitIntents(r storage.Reader, span base.Span, f func(*partition, *intent) 
 		if err != nil {
 			return err
 		}
-		if more, err := f(p, &in); !more || err != nil {
+		more, err := f(p, &in)
+		if err != nil {
 			return err
+		}
+		if !more {
+			return nil
 		}
 		ok = it.Next()
 	}
@@ -152,7 +159,10 @@ func visitIntents(r storage.Reader, span base.Span, f func(*partition, *intent) 
 
 // CountIntents returns the total number of intent and lock records in span.
 func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
-	err = VisitIntents(r, span, func(_ *base.Holder, records uint64) bool { n += records; return true })
+	err = VisitIntents(r, span, func(_ *base.Holder, records uint64) bool {
+		n += records
+		return true
+	})
 	return n, err
 }
 
@@ -168,16 +178,12 @@ func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 			}
 			return locked == nil, nil
 		})
-		if err = firstOf(err, locked); err != nil {
+		if err != nil {
 			return err
+		}
+		if locked != nil {
+			return locked
 		}
 	}
 	return nil
-}
-
-func firstOf(a, b error) error {
-	if a != nil {
-		return a
-	}
-	return b
 }

@@ -73,14 +73,17 @@ func ValidateItems(items []Item) error {
 				i, set)
 		}
 		if it.Ack != nil {
-			one.group, one.Position = it.Ack.Group, it.Ack.Position
+			one.group = it.Ack.Group
+			one.Position = it.Ack.Position
 		} else if it.Record != nil {
-			one.group, one.Ref = it.Record.Group, it.Record.Event
+			one.group = it.Record.Group
+			one.Ref = it.Record.Event
 		} else if it.Decide != nil {
 			one.Position = it.Decide.Position
 		} else {
 			ref, _ := it.ref()
-			if one.Ref = *ref; it.Publish != nil && ref.MessageID == "" {
+			one.Ref = *ref
+			if it.Publish != nil && ref.MessageID == "" {
 				continue
 			}
 			if ref.MessageID != "" {
@@ -136,7 +139,8 @@ func AppendItem(b []byte, it *Item) []byte {
 
 // ReadItem decodes a transaction item, and sets the item's partition to p.
 func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
-	it.Partition, it.Index = p, r.Uint32()
+	it.Partition = p
+	it.Index = r.Uint32()
 	switch kind := r.Byte(); kind {
 	case itemPublish:
 		it.Publish = new(NewEvent)

@@ -47,7 +47,8 @@ func appendLock(b []byte, of base.Attempt, void bool) []byte {
 func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 	r := codec.NewReader(value)
 	r.Format(lockFormat, "a lock")
-	void, of = r.Bool(), r.Attempt()
+	void = r.Bool()
+	of = r.Attempt()
 	if err := r.End("a lock"); err != nil {
 		return of, false, corruptRecord(err, "cannot decode the lock on an event")
 	}
@@ -58,11 +59,17 @@ func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 // exist or is void. A lock on an ack becomes void when the consumer group is reset or deleted.
 func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
 	value, ok, err := r.Get(key)
-	if !ok || err != nil {
+	if err != nil {
 		return of, false, err
 	}
+	if !ok {
+		return of, false, nil
+	}
 	of, void, err := decodeLock(value)
-	return of, err == nil && !void, err
+	if err != nil {
+		return of, false, err
+	}
+	return of, !void, nil
 }
 
 // locked checks the locks that are stored under the given keys. It returns a fault.Locked error if
@@ -102,7 +109,8 @@ func lockedFor(env Env, items []Item) error {
 	if err != nil {
 		return err
 	}
-	if err = t.Locked(base.RequestID{}); fault.KindOf(err) == fault.Locked {
+	err = t.Locked(base.RequestID{})
+	if fault.KindOf(err) == fault.Locked {
 		return err
 	}
 	return fatal(err)
@@ -116,9 +124,13 @@ func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Positio
 
 func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (bool, error) {
 	_, marked, err := p.readLock(r, p.eventLockKey(pos))
-	if !marked && err == nil {
-		_, marked, err = p.readLock(r, p.ackLockKey(g, pos))
+	if err != nil {
+		return false, err
 	}
+	if marked {
+		return true, nil
+	}
+	_, marked, err = p.readLock(r, p.ackLockKey(g, pos))
 	return marked, err
 }
 
@@ -138,12 +150,18 @@ func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Po
 		return upTo, err
 	}
 	suffix, err := firstUnder(r, p.intentPrefix(kindEvent))
-	if suffix == nil || err != nil {
+	if err != nil {
 		return upTo, err
 	}
+	if suffix == nil {
+		return upTo, nil
+	}
 	first, _, err := keys.DecodePosition(suffix)
-	if err != nil || upTo.Compare(first) < 0 {
+	if err != nil {
 		return upTo, err
+	}
+	if upTo.Compare(first) < 0 {
+		return upTo, nil
 	}
 	return before(first), nil
 }
@@ -151,25 +169,37 @@ func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Po
 // voidAcks invalidates the acks that uncommitted transactions have prepared for a group. It marks
 // their locks as void, so that the acks have no effect when the transactions commit.
 func (p *partition) voidAcks(v storage.View, g base.GroupID) error {
-	lower := bytes.Clone(keys.AppendOrdered(p.intentPrefix(kindAck), uint64(g)))
-	marks := make(map[string][]byte)
-	it, err := v.NewIter(lower, base.PrefixEnd(lower))
+	holders, err := p.ackLocks(v, g)
 	if err != nil {
 		return err
 	}
-	for ok := it.First(); ok && err == nil; ok = it.Next() {
-		var value []byte
-		var of base.Attempt
-		if value, err = it.Value(); err == nil {
-			of, _, err = decodeLock(value)
-		}
-		marks[string(it.Key())] = appendLock(nil, of, true)
-	}
-	closeInto(&err, it)
-	for key, value := range marks {
-		if err == nil {
-			err = v.Set([]byte(key), value)
+	for key, of := range holders {
+		if err := v.Set([]byte(key), appendLock(nil, of, true)); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
+}
+
+// ackLocks maps the key of each lock on an ack of a group to the attempt that holds it.
+func (p *partition) ackLocks(r storage.Reader, g base.GroupID) (holders map[string]base.Attempt, err error) {
+	lower := bytes.Clone(keys.AppendOrdered(p.intentPrefix(kindAck), uint64(g)))
+	it, err := r.NewIter(lower, base.PrefixEnd(lower))
+	if err != nil {
+		return nil, err
+	}
+	defer closeInto(&err, it)
+	holders = make(map[string]base.Attempt)
+	for ok := it.First(); ok; ok = it.Next() {
+		value, err := it.Value()
+		if err != nil {
+			return nil, err
+		}
+		of, _, err := decodeLock(value)
+		if err != nil {
+			return nil, err
+		}
+		holders[string(it.Key())] = of
+	}
+	return holders, it.Error()
 }

@@ -37,7 +37,8 @@ func Prepare(env Env, items []Item) (*Preparation, error) {
 			p = newPartition(items[i].Partition)
 		}
 		var err error
-		if t.targets[i], err = t.findTarget(p, &items[i]); err != nil {
+		t.targets[i], err = t.findTarget(p, &items[i])
+		if err != nil {
 			return nil, fatal(err)
 		}
 	}
@@ -47,7 +48,8 @@ func Prepare(env Env, items []Item) (*Preparation, error) {
 // each calls f once for each partition, with that partition's items and their targets.
 func (t *Preparation) each(f func(*partition, []Item, []target) error) error {
 	for from := 0; from < len(t.items); {
-		to, id := from+1, t.items[from].Partition
+		to := from + 1
+		id := t.items[from].Partition
 		for to < len(t.items) && t.items[to].Partition == id {
 			to++
 		}
@@ -68,14 +70,21 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 	}
 	err = t.each(func(p *partition, _ []Item, _ []target) error {
 		value, ok, err := t.v.Get(p.requestKey(&Part{Request: id}))
-		if !ok || at != 0 || err != nil {
+		if err != nil {
 			return err
 		}
+		if !ok || at != 0 {
+			return nil
+		}
 		var cause *fault.Error
-		if at, cause, err = decodeEnded(p.id, value); cause != nil {
+		at, cause, err = decodeEnded(p.id, value)
+		if err != nil {
+			return err
+		}
+		if cause != nil {
 			return cause
 		}
-		return err
+		return nil
 	})
 	return at, err
 }
@@ -111,7 +120,8 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return t.recordTarget(p, it.Record)
 	}
 	if it.Decide != nil {
-		a.event, a.mutable = it.Decide.Position, true
+		a.event = it.Decide.Position
+		a.mutable = true
 		return a, nil
 	}
 	name := func(id string, key []byte) {
@@ -132,16 +142,23 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		find = p.findJob
 	}
 	pos, value, _, err := find(t.v, t.clockMS, ref)
-	if value == nil || err != nil {
+	if err != nil {
 		return a, err
 	}
+	if value == nil {
+		return a, nil
+	}
 	ev, err := decodeEvent(pos, value)
+	if err != nil {
+		return a, err
+	}
 	name(ev.MessageID, ev.OrderingKey)
-	a.event, a.mutable = pos, ev.mutable(t.clockMS)
+	a.event = pos
+	a.mutable = ev.mutable(t.clockMS)
 	if it.IfPending && ev.Flags&FlagCancelled != 0 {
 		a.mutable = false
 	}
-	return a, err
+	return a, nil
 }
 
 // ref identifies the event that the item publishes, cancels or reschedules. For a publish, it also
@@ -182,7 +199,8 @@ func (t *Preparation) FixOutcomes() []PublishOutcome {
 
 // dropPublish turns a publish into an item that does nothing.
 func (it *Item) dropPublish() {
-	it.Cancel, it.IfPending = &Ref{MessageID: it.Publish.MessageID}, true
+	it.Cancel = &Ref{MessageID: it.Publish.MessageID}
+	it.IfPending = true
 	it.Publish = nil
 }
 
@@ -196,7 +214,8 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		shared := len(p.prefix(keys.FamilyIntent))
 		for i := range items {
 			at := targets[i].event
-			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
+			in.items[i].Item = items[i]
+			marks = append(marks, targets[i].lockKeys...)
 			if e := items[i].Publish; e != nil && targets[i].duplicate && t.rules.workflows && IsWorkflow(e.Headers) {
 				in.items[i].dropPublish() // The commit does not search for expired IDs.
 			}

@@ -17,8 +17,11 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 			return err
 		}
 		f, err := t.validatePartition(p, items, targets)
-		if err != nil || f == nil {
+		if err != nil {
 			return fatal(err)
+		}
+		if f == nil {
+			return nil
 		}
 		if named {
 			if err := t.v.Set(p.requestKey(&Part{Request: id}), appendEnded(nil, 0, f)); err != nil {
@@ -81,8 +84,11 @@ func (t *Preparation) validatePartition(p *partition, items []Item, targets []ta
 		case it.Ack == nil && !it.IfPending:
 			f, err = a.validateChange(it)
 		}
-		if f != nil || err != nil {
-			return f, err
+		if err != nil {
+			return nil, err
+		}
+		if f != nil {
+			return f, nil
 		}
 	}
 	return validateAcks(a.Env, p.id, items)
@@ -99,9 +105,10 @@ func published(items []Item) (events []NewEvent) {
 
 func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) {
 	j, err := a.evaluate(it.Publish, true)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
+	}
+	switch {
 	case j.result.Rejection != nil:
 		f := it.rejection(uint8(j.result.Outcome), j.result.Rejection, "cannot publish the event")
 		f.Item.LastSeq = j.result.LastSeq
@@ -193,8 +200,9 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 			})
 		}
 		b := list[at]
-		b.Acks, b.Attempts, b.items = append(b.Acks, it.Ack.Position), append(b.Attempts, it.Ack.Attempt),
-			append(b.items, it)
+		b.Acks = append(b.Acks, it.Ack.Position)
+		b.Attempts = append(b.Attempts, it.Ack.Attempt)
+		b.items = append(b.items, it)
 	}
 	return list
 }
@@ -206,7 +214,8 @@ func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.
 	f.Item = &fault.Item{Index: it.Index, Result: result}
 	if cause != nil {
 		f.Text += ": " + cause.Text
-		f.Remedy, f.Item.Reason = cause.Remedy, cause.Kind
+		f.Remedy = cause.Remedy
+		f.Item.Reason = cause.Kind
 	}
 	return f
 }

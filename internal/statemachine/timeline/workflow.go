@@ -66,9 +66,10 @@ type Suspension struct {
 // missed a change.
 func (s *groupWriter) workflowSuspensionMS(r *jobRecord, seen *Suspension) (int64, error) {
 	signals, err := s.p.countSignals(s.v, r.handle)
-	switch {
-	case err != nil:
+	if err != nil {
 		return 0, err
+	}
+	switch {
 	case r.entries > seen.Steps, signals > seen.Signals, r.cancelling && !seen.Cancelling:
 		return 0, nil
 	case seen.UntilMS == 0:
@@ -88,9 +89,12 @@ func (e *editor) startsWorkflow(ev *NewEvent) bool {
 // An atomic request cannot be rejected once it has written an event, so it then clears mayReject.
 func (a *publisher) checkWorkflowID(e *NewEvent, mayReject bool) (Published, error) {
 	holder, err := a.unfinishedJob(e.MessageID)
+	if err != nil {
+		return Published{}, err
+	}
 	switch {
 	case holder == nil, e.Replace && holder.mutable(a.clockMS):
-		return Published{}, err
+		return Published{}, nil
 	case e.Replace && mayReject:
 		// The outbox relays of earlier releases would retry any other kind of error forever.
 		f := fault.New(fault.Invalid, "cannot replace the job %q with a workflow, because it is already due",
@@ -115,11 +119,18 @@ func (a *publisher) unfinishedJob(id string) (*Event, error) {
 		return search.newest, nil
 	}
 	e, err := a.p.findEvent(a.v, a.clockMS, &Ref{Position: taken.now})
-	if e == nil {
+	if err != nil {
 		return nil, err
 	}
-	if mayRun, err := a.p.mayRun(a.v, groups, e); !mayRun {
+	if e == nil {
+		return nil, nil
+	}
+	mayRun, err := a.p.mayRun(a.v, groups, e)
+	if err != nil {
 		return nil, err
+	}
+	if !mayRun {
+		return nil, nil
 	}
 	return e, nil
 }

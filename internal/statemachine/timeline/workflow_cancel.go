@@ -25,7 +25,7 @@ func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 		if s.g == g {
 			continue
 		}
-		if err := e.v.Set(e.p.groupKey(g.Group), appendGroup(nil, &s.g)); err != nil {
+		if err := e.p.writeGroup(e.v, &s.g); err != nil {
 			return false, err
 		}
 	}
@@ -36,12 +36,18 @@ func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 // otherwise nil.
 func (s *settler) startedRecord(pos base.Position) (*jobRecord, error) {
 	r, err := s.records().get(pos)
-	if r == nil || r.outcome != 0 || r.entries == 0 {
+	if err != nil {
 		return nil, err
 	}
+	if r == nil || r.outcome != 0 || r.entries == 0 {
+		return nil, nil
+	}
 	state, err := s.p.deliveryState(s.v, &s.g, pos)
-	if err != nil || state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
+	if err != nil {
 		return nil, err
+	}
+	if state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
+		return nil, nil
 	}
 	return r, nil
 }
@@ -57,8 +63,11 @@ func (s *settler) flagCancelling(r *jobRecord) error {
 		return err
 	}
 	entry, _, err := s.p.readRetry(s.v, s.g.Group, r.position)
-	if entry.NotBeforeMS <= s.clockMS || err != nil {
+	if err != nil {
 		return err
+	}
+	if entry.NotBeforeMS <= s.clockMS {
+		return nil
 	}
 	entry.NotBeforeMS = s.clockMS
 	return s.putRetry(&entry, true)
@@ -71,6 +80,9 @@ func (w *recordWriter) completeCancel(write *RecordWrite) error {
 	e := newEditor(w.Env)
 	e.rules.workflows = true // A restored range can have a cancelling workflow below WorkflowLevel.
 	changes, err := e.cancelAll(write.Partition, []Ref{write.Event})
+	if err != nil {
+		return err
+	}
 	w.effects.Cancelled = append(w.effects.Cancelled, CancelResults{write.Partition, changes})
-	return err
+	return nil
 }
