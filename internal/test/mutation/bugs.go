@@ -674,6 +674,31 @@ const (
 	// Liveness: a snapshot that waits for the rate limit counts as silent.
 	SnapshotWaitIsSilence
 
+	// E15: a forced cancel only asks a workflow to cancel.
+	ForcedCancelAsks
+	// K12: a change of a schedule waits for the locks of a run that exists only as a copy.
+	ScheduleFindsCopies
+	// K12: retention starts to index a retry list.
+	RetentionIndexesRetries
+	// K12: a reset that keeps waiting jobs builds no index in a range whose level lags.
+	ResetOmitsIndex
+	// K12: a step builds no index of a retry list in a range whose level lags.
+	StepOmitsIndex
+	// K12: a step omits the details of a retry entry in a range whose level lags.
+	StepOmitsDetails
+	// E15: in a restored range, the end of one group's cleanup prevents that of the others.
+	CleanupEndsOtherGroups
+	// K12: a prepared ack keeps retention from setting a blocked job aside.
+	RetentionWaitsForAck
+	// K13: a prewrite accepts an invalid ack of a locked event.
+	LockHidesRejection
+	// K13: a committed ack is lost if another transaction has locked its event.
+	CommittedAckLocked
+	// E10: at an old level, the forecast of a replacement needs quota for both events.
+	ForecastOmitsCredit
+	// E10: the forecast of a publish searches for the expired IDs of workflows.
+	ForecastSearchesJobs
+
 	// E14: a later write of a step replaces its value.
 	StepOverwritten
 	// E14: a suspension overlooks a signal that has overtaken it.
