@@ -985,7 +985,9 @@ type JobsChangeRequest struct {
 	// Maximum number of jobs to change per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	// For a cancel: end started workflows at once, without their cleanup.
-	Force         bool `protobuf:"varint,8,opt,name=force,proto3" json:"force,omitempty"`
+	Force bool `protobuf:"varint,8,opt,name=force,proto3" json:"force,omitempty"`
+	// For a retry: first discard the end of each workflow's history.
+	Rewind        *JobRewind `protobuf:"bytes,9,opt,name=rewind,proto3" json:"rewind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1076,6 +1078,81 @@ func (x *JobsChangeRequest) GetForce() bool {
 	return false
 }
 
+func (x *JobsChangeRequest) GetRewind() *JobRewind {
+	if x != nil {
+		return x.Rewind
+	}
+	return nil
+}
+
+// JobRewind takes a workflow back to one of its calls. Nothing that the discarded calls did is undone.
+// A call is named as in the history, such as "step ship", or without its kind, such as "ship".
+type JobRewind struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The call from which the workflow continues; required. If it has failed, its failure and all calls
+	// that began after that failure are discarded. Otherwise, the call itself is discarded, with all calls
+	// that began with it or later.
+	FromStep string `protobuf:"bytes,1,opt,name=from_step,json=fromStep,proto3" json:"from_step,omitempty"`
+	// Must name each other step, transaction, timer and list of children that is discarded, and also
+	// from_step itself if that is a transaction or a list of children. It may name more.
+	Discard []string `protobuf:"bytes,2,rep,name=discard,proto3" json:"discard,omitempty"`
+	// Delete the signal that from_step has received. Otherwise, that signal becomes unread.
+	DropSignal    bool `protobuf:"varint,3,opt,name=drop_signal,json=dropSignal,proto3" json:"drop_signal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobRewind) Reset() {
+	*x = JobRewind{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobRewind) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobRewind) ProtoMessage() {}
+
+func (x *JobRewind) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobRewind.ProtoReflect.Descriptor instead.
+func (*JobRewind) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *JobRewind) GetFromStep() string {
+	if x != nil {
+		return x.FromStep
+	}
+	return ""
+}
+
+func (x *JobRewind) GetDiscard() []string {
+	if x != nil {
+		return x.Discard
+	}
+	return nil
+}
+
+func (x *JobRewind) GetDropSignal() bool {
+	if x != nil {
+		return x.DropSignal
+	}
+	return false
+}
+
 // JobsChangeResponse is the result of one batch.
 type JobsChangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1089,14 +1166,17 @@ type JobsChangeResponse struct {
 	// that were published, or that have failed, started or become ready, since the dry run began.
 	StartToken []byte `protobuf:"bytes,4,opt,name=start_token,json=startToken,proto3" json:"start_token,omitempty"`
 	// The number of started workflows that were asked to cancel. `changed` does not include them.
-	Cancelling    uint64 `protobuf:"varint,5,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
+	Cancelling uint64 `protobuf:"varint,5,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
+	// For a rewind: the discarded steps, transactions, timers and lists of children of the changed jobs,
+	// each once, and at most 1,000.
+	Discarded     []string `protobuf:"bytes,6,rep,name=discarded,proto3" json:"discarded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobsChangeResponse) Reset() {
 	*x = JobsChangeResponse{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1108,7 +1188,7 @@ func (x *JobsChangeResponse) String() string {
 func (*JobsChangeResponse) ProtoMessage() {}
 
 func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1121,7 +1201,7 @@ func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsChangeResponse.ProtoReflect.Descriptor instead.
 func (*JobsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *JobsChangeResponse) GetChanged() uint64 {
@@ -1159,6 +1239,13 @@ func (x *JobsChangeResponse) GetCancelling() uint64 {
 	return 0
 }
 
+func (x *JobsChangeResponse) GetDiscarded() []string {
+	if x != nil {
+		return x.Discarded
+	}
+	return nil
+}
+
 // JobsLeft counts the jobs that a change has left alone for one reason.
 type JobsLeft struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1166,16 +1253,24 @@ type JobsLeft struct {
 	// "running" to which the action does not apply. A cancel also reports the jobs that match the
 	// filters, and may still run because their state was not selected. After a start_token, "changed"
 	// means that the job may not have matched in the dry run.
+	//
+	// A rewind adds "no_history" (the job is no started workflow), "invalid_history", "no_such_step",
+	// "ambiguous_step", "needs_discard", "past_cancel" (the workflow has since seen a cancel),
+	// "open_children", "no_signal" (there is none to drop), "shared_signals" (another group runs the job
+	// too), "history_full" and "history_changed" (a worker has written to it meanwhile).
 	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The number of jobs.
-	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	Count uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	// For "needs_discard", "ambiguous_step" and "open_children": the calls concerned, each once, and at
+	// most 1,000.
+	Calls         []string `protobuf:"bytes,3,rep,name=calls,proto3" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobsLeft) Reset() {
 	*x = JobsLeft{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1282,7 @@ func (x *JobsLeft) String() string {
 func (*JobsLeft) ProtoMessage() {}
 
 func (x *JobsLeft) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1295,7 @@ func (x *JobsLeft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsLeft.ProtoReflect.Descriptor instead.
 func (*JobsLeft) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *JobsLeft) GetReason() string {
@@ -1215,6 +1310,13 @@ func (x *JobsLeft) GetCount() uint64 {
 		return x.Count
 	}
 	return 0
+}
+
+func (x *JobsLeft) GetCalls() []string {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
 }
 
 var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
@@ -1301,7 +1403,7 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\apattern\x18\x01 \x01(\tR\apattern\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12$\n" +
-	"\x0elast_failed_ms\x18\x04 \x01(\x03R\flastFailedMs\"\x84\x02\n" +
+	"\x0elast_failed_ms\x18\x04 \x01(\x03R\flastFailedMs\"\xbb\x02\n" +
 	"\x11JobsChangeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x123\n" +
@@ -1310,7 +1412,13 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x06action\x18\x05 \x01(\x0e2\x15.almanac.v1.JobActionR\x06action\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x12\n" +
 	"\x04rate\x18\a \x01(\rR\x04rate\x12\x1c\n" +
-	"\x05force\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x05force\"\xaf\x01\n" +
+	"\x05force\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x05force\x125\n" +
+	"\x06rewind\x18\t \x01(\v2\x15.almanac.v1.JobRewindB\x06\xc0\xb6\xa8\x9a\x02\bR\x06rewind\"c\n" +
+	"\tJobRewind\x12\x1b\n" +
+	"\tfrom_step\x18\x01 \x01(\tR\bfromStep\x12\x18\n" +
+	"\adiscard\x18\x02 \x03(\tR\adiscard\x12\x1f\n" +
+	"\vdrop_signal\x18\x03 \x01(\bR\n" +
+	"dropSignal\"\xcd\x01\n" +
 	"\x12JobsChangeResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
 	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
@@ -1319,10 +1427,12 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"startToken\x12\x1e\n" +
 	"\n" +
 	"cancelling\x18\x05 \x01(\x04R\n" +
-	"cancelling\"8\n" +
+	"cancelling\x12\x1c\n" +
+	"\tdiscarded\x18\x06 \x03(\tR\tdiscarded\"N\n" +
 	"\bJobsLeft\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count*\xdb\x01\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x14\n" +
+	"\x05calls\x18\x03 \x03(\tR\x05calls*\xdb\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x01\x12\x16\n" +
@@ -1357,7 +1467,7 @@ func file_almanac_v1_jobs_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_almanac_v1_jobs_proto_goTypes = []any{
 	(JobState)(0),              // 0: almanac.v1.JobState
 	(JobAction)(0),             // 1: almanac.v1.JobAction
@@ -1371,39 +1481,41 @@ var file_almanac_v1_jobs_proto_goTypes = []any{
 	(*JobsCountResponse)(nil),  // 9: almanac.v1.JobsCountResponse
 	(*JobErrorGroup)(nil),      // 10: almanac.v1.JobErrorGroup
 	(*JobsChangeRequest)(nil),  // 11: almanac.v1.JobsChangeRequest
-	(*JobsChangeResponse)(nil), // 12: almanac.v1.JobsChangeResponse
-	(*JobsLeft)(nil),           // 13: almanac.v1.JobsLeft
-	(*Header)(nil),             // 14: almanac.v1.Header
-	(*StoredEvent)(nil),        // 15: almanac.v1.StoredEvent
-	(*EventRef)(nil),           // 16: almanac.v1.EventRef
+	(*JobRewind)(nil),          // 12: almanac.v1.JobRewind
+	(*JobsChangeResponse)(nil), // 13: almanac.v1.JobsChangeResponse
+	(*JobsLeft)(nil),           // 14: almanac.v1.JobsLeft
+	(*Header)(nil),             // 15: almanac.v1.Header
+	(*StoredEvent)(nil),        // 16: almanac.v1.StoredEvent
+	(*EventRef)(nil),           // 17: almanac.v1.EventRef
 }
 var file_almanac_v1_jobs_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.JobSelector.states:type_name -> almanac.v1.JobState
-	14, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
-	15, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
+	15, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
+	16, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
 	0,  // 3: almanac.v1.Job.state:type_name -> almanac.v1.JobState
 	0,  // 4: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
 	2,  // 5: almanac.v1.JobsListRequest.selector:type_name -> almanac.v1.JobSelector
 	3,  // 6: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
-	16, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
+	17, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
 	2,  // 8: almanac.v1.JobsCountRequest.selector:type_name -> almanac.v1.JobSelector
 	10, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
 	2,  // 10: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
 	1,  // 11: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
-	13, // 12: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
-	4,  // 13: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
-	6,  // 14: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
-	8,  // 15: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
-	11, // 16: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
-	5,  // 17: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	7,  // 18: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	9,  // 19: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
-	12, // 20: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
-	17, // [17:21] is the sub-list for method output_type
-	13, // [13:17] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	12, // 12: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
+	14, // 13: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	4,  // 14: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
+	6,  // 15: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
+	8,  // 16: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
+	11, // 17: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	5,  // 18: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 19: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 20: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	13, // 21: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_jobs_proto_init() }
@@ -1421,7 +1533,7 @@ func file_almanac_v1_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_jobs_proto_rawDesc), len(file_almanac_v1_jobs_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

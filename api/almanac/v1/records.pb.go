@@ -44,6 +44,9 @@ const (
 	// End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED. It needs feature
 	// level 7.
 	RecordAction_RECORD_ACTION_CANCEL RecordAction = 7
+	// End a workflow's delivery, replace all its steps with the step "#0", which has `value`, and make
+	// the job ready. It needs `restart`, and feature level 8.
+	RecordAction_RECORD_ACTION_RESTART RecordAction = 8
 )
 
 // Enum value maps for RecordAction.
@@ -57,6 +60,7 @@ var (
 		5: "RECORD_ACTION_PROGRESS",
 		6: "RECORD_ACTION_FINISH",
 		7: "RECORD_ACTION_CANCEL",
+		8: "RECORD_ACTION_RESTART",
 	}
 	RecordAction_value = map[string]int32{
 		"RECORD_ACTION_UNSPECIFIED": 0,
@@ -67,6 +71,7 @@ var (
 		"RECORD_ACTION_PROGRESS":    5,
 		"RECORD_ACTION_FINISH":      6,
 		"RECORD_ACTION_CANCEL":      7,
+		"RECORD_ACTION_RESTART":     8,
 	}
 )
 
@@ -339,7 +344,9 @@ type RecordWrite struct {
 	// The names of the sleeps and waits that had the outcome RECORD_OUTCOME_WAITING.
 	Awaited []string `protobuf:"bytes,6,rep,name=awaited,proto3" json:"awaited,omitempty"`
 	// Suspends a workflow, instead of `awaited` and duration_ms.
-	Suspension    *WorkflowSuspension `protobuf:"bytes,7,opt,name=suspension,proto3" json:"suspension,omitempty"`
+	Suspension *WorkflowSuspension `protobuf:"bytes,7,opt,name=suspension,proto3" json:"suspension,omitempty"`
+	// For RECORD_ACTION_RESTART.
+	Restart       *WorkflowRestart `protobuf:"bytes,8,opt,name=restart,proto3" json:"restart,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -423,6 +430,69 @@ func (x *RecordWrite) GetSuspension() *WorkflowSuspension {
 	return nil
 }
 
+func (x *RecordWrite) GetRestart() *WorkflowRestart {
+	if x != nil {
+		return x.Restart
+	}
+	return nil
+}
+
+// WorkflowRestart states what the run that restarts has seen.
+type WorkflowRestart struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of steps in the record. If the record has another number, nothing changes, and the
+	// outcome is RECORD_OUTCOME_DUPLICATE.
+	Steps uint32 `protobuf:"varint,1,opt,name=steps,proto3" json:"steps,omitempty"`
+	// The indexes of the signals to delete. The other signals keep their order, and move up.
+	Signals       []uint32 `protobuf:"varint,2,rep,packed,name=signals,proto3" json:"signals,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowRestart) Reset() {
+	*x = WorkflowRestart{}
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowRestart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowRestart) ProtoMessage() {}
+
+func (x *WorkflowRestart) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowRestart.ProtoReflect.Descriptor instead.
+func (*WorkflowRestart) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WorkflowRestart) GetSteps() uint32 {
+	if x != nil {
+		return x.Steps
+	}
+	return 0
+}
+
+func (x *WorkflowRestart) GetSignals() []uint32 {
+	if x != nil {
+		return x.Signals
+	}
+	return nil
+}
+
 // WorkflowSuspension states what a workflow's attempt has seen. The suspension ends as soon as the
 // record has more steps or signals, or a cancel that the attempt has not seen.
 type WorkflowSuspension struct {
@@ -441,7 +511,7 @@ type WorkflowSuspension struct {
 
 func (x *WorkflowSuspension) Reset() {
 	*x = WorkflowSuspension{}
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -453,7 +523,7 @@ func (x *WorkflowSuspension) String() string {
 func (*WorkflowSuspension) ProtoMessage() {}
 
 func (x *WorkflowSuspension) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -466,7 +536,7 @@ func (x *WorkflowSuspension) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkflowSuspension.ProtoReflect.Descriptor instead.
 func (*WorkflowSuspension) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *WorkflowSuspension) GetSteps() uint32 {
@@ -512,7 +582,7 @@ type RecordsWriteRequest struct {
 
 func (x *RecordsWriteRequest) Reset() {
 	*x = RecordsWriteRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -524,7 +594,7 @@ func (x *RecordsWriteRequest) String() string {
 func (*RecordsWriteRequest) ProtoMessage() {}
 
 func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -537,7 +607,7 @@ func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteRequest.ProtoReflect.Descriptor instead.
 func (*RecordsWriteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *RecordsWriteRequest) GetTopic() string {
@@ -572,7 +642,7 @@ type RecordsWriteResponse struct {
 
 func (x *RecordsWriteResponse) Reset() {
 	*x = RecordsWriteResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -584,7 +654,7 @@ func (x *RecordsWriteResponse) String() string {
 func (*RecordsWriteResponse) ProtoMessage() {}
 
 func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -597,7 +667,7 @@ func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteResponse.ProtoReflect.Descriptor instead.
 func (*RecordsWriteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RecordsWriteResponse) GetResults() []*RecordWritten {
@@ -620,7 +690,7 @@ type RecordWritten struct {
 
 func (x *RecordWritten) Reset() {
 	*x = RecordWritten{}
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -632,7 +702,7 @@ func (x *RecordWritten) String() string {
 func (*RecordWritten) ProtoMessage() {}
 
 func (x *RecordWritten) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -645,7 +715,7 @@ func (x *RecordWritten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordWritten.ProtoReflect.Descriptor instead.
 func (*RecordWritten) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RecordWritten) GetOutcome() RecordOutcome {
@@ -682,7 +752,7 @@ type TxnStep struct {
 
 func (x *TxnStep) Reset() {
 	*x = TxnStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -694,7 +764,7 @@ func (x *TxnStep) String() string {
 func (*TxnStep) ProtoMessage() {}
 
 func (x *TxnStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -707,7 +777,7 @@ func (x *TxnStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnStep.ProtoReflect.Descriptor instead.
 func (*TxnStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TxnStep) GetTopic() string {
@@ -784,7 +854,7 @@ type JobRecord struct {
 
 func (x *JobRecord) Reset() {
 	*x = JobRecord{}
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -796,7 +866,7 @@ func (x *JobRecord) String() string {
 func (*JobRecord) ProtoMessage() {}
 
 func (x *JobRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -809,7 +879,7 @@ func (x *JobRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRecord.ProtoReflect.Descriptor instead.
 func (*JobRecord) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JobRecord) GetIndex() uint32 {
@@ -929,7 +999,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1011,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1024,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *JobStep) GetName() string {
@@ -1009,7 +1079,7 @@ type RecordsLoadRequest struct {
 
 func (x *RecordsLoadRequest) Reset() {
 	*x = RecordsLoadRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +1091,7 @@ func (x *RecordsLoadRequest) String() string {
 func (*RecordsLoadRequest) ProtoMessage() {}
 
 func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +1104,7 @@ func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadRequest.ProtoReflect.Descriptor instead.
 func (*RecordsLoadRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RecordsLoadRequest) GetTopic() string {
@@ -1077,7 +1147,7 @@ type RecordsLoadResponse struct {
 
 func (x *RecordsLoadResponse) Reset() {
 	*x = RecordsLoadResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1089,7 +1159,7 @@ func (x *RecordsLoadResponse) String() string {
 func (*RecordsLoadResponse) ProtoMessage() {}
 
 func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1102,7 +1172,7 @@ func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadResponse.ProtoReflect.Descriptor instead.
 func (*RecordsLoadResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RecordsLoadResponse) GetRecords() []*JobRecord {
@@ -1129,7 +1199,7 @@ type RecordsAwaitRequest struct {
 
 func (x *RecordsAwaitRequest) Reset() {
 	*x = RecordsAwaitRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1211,7 @@ func (x *RecordsAwaitRequest) String() string {
 func (*RecordsAwaitRequest) ProtoMessage() {}
 
 func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1224,7 @@ func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitRequest.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RecordsAwaitRequest) GetTopic() string {
@@ -1198,7 +1268,7 @@ type RecordsAwaitResponse struct {
 
 func (x *RecordsAwaitResponse) Reset() {
 	*x = RecordsAwaitResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1210,7 +1280,7 @@ func (x *RecordsAwaitResponse) String() string {
 func (*RecordsAwaitResponse) ProtoMessage() {}
 
 func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1223,7 +1293,7 @@ func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitResponse.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RecordsAwaitResponse) GetRecords() []*JobRecord {
@@ -1260,7 +1330,7 @@ type RecordsDescribeRequest struct {
 
 func (x *RecordsDescribeRequest) Reset() {
 	*x = RecordsDescribeRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1342,7 @@ func (x *RecordsDescribeRequest) String() string {
 func (*RecordsDescribeRequest) ProtoMessage() {}
 
 func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1355,7 @@ func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RecordsDescribeRequest) GetTopic() string {
@@ -1336,7 +1406,7 @@ type RecordsDescribeResponse struct {
 
 func (x *RecordsDescribeResponse) Reset() {
 	*x = RecordsDescribeResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1418,7 @@ func (x *RecordsDescribeResponse) String() string {
 func (*RecordsDescribeResponse) ProtoMessage() {}
 
 func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1431,7 @@ func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecordsDescribeResponse) GetRecord() *JobRecord {
@@ -1397,7 +1467,7 @@ type RecordsSignalRequest struct {
 
 func (x *RecordsSignalRequest) Reset() {
 	*x = RecordsSignalRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1479,7 @@ func (x *RecordsSignalRequest) String() string {
 func (*RecordsSignalRequest) ProtoMessage() {}
 
 func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1492,7 @@ func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalRequest.ProtoReflect.Descriptor instead.
 func (*RecordsSignalRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RecordsSignalRequest) GetTopic() string {
@@ -1471,7 +1541,7 @@ type RecordsSignalResponse struct {
 
 func (x *RecordsSignalResponse) Reset() {
 	*x = RecordsSignalResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1483,7 +1553,7 @@ func (x *RecordsSignalResponse) String() string {
 func (*RecordsSignalResponse) ProtoMessage() {}
 
 func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1496,7 +1566,7 @@ func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalResponse.ProtoReflect.Descriptor instead.
 func (*RecordsSignalResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordsSignalResponse) GetOutcome() RecordOutcome {
@@ -1511,7 +1581,7 @@ var File_almanac_v1_records_proto protoreflect.FileDescriptor
 const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/records.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xb1\x02\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xf0\x02\n" +
 	"\vRecordWrite\x12\x1f\n" +
 	"\vdelivery_id\x18\x01 \x01(\tR\n" +
 	"deliveryId\x120\n" +
@@ -1523,9 +1593,13 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\aawaited\x18\x06 \x03(\tR\aawaited\x12F\n" +
 	"\n" +
 	"suspension\x18\a \x01(\v2\x1e.almanac.v1.WorkflowSuspensionB\x06\xc0\xb6\xa8\x9a\x02\aR\n" +
-	"suspensionB\b\n" +
+	"suspension\x12=\n" +
+	"\arestart\x18\b \x01(\v2\x1b.almanac.v1.WorkflowRestartB\x06\xc0\xb6\xa8\x9a\x02\bR\arestartB\b\n" +
 	"\x06_valueB\x0e\n" +
-	"\f_duration_ms\"\x7f\n" +
+	"\f_duration_ms\"A\n" +
+	"\x0fWorkflowRestart\x12\x14\n" +
+	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
+	"\asignals\x18\x02 \x03(\rR\asignals\"\x7f\n" +
 	"\x12WorkflowSuspension\x12\x14\n" +
 	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
 	"\asignals\x18\x02 \x01(\rR\asignals\x12\x1e\n" +
@@ -1610,7 +1684,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"L\n" +
 	"\x15RecordsSignalResponse\x123\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xe1\x01\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xfc\x01\n" +
 	"\fRecordAction\x12\x1d\n" +
 	"\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12RECORD_ACTION_STEP\x10\x01\x12\x17\n" +
@@ -1619,7 +1693,8 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x15RECORD_ACTION_SUSPEND\x10\x04\x12\x1a\n" +
 	"\x16RECORD_ACTION_PROGRESS\x10\x05\x12\x18\n" +
 	"\x14RECORD_ACTION_FINISH\x10\x06\x12\x18\n" +
-	"\x14RECORD_ACTION_CANCEL\x10\a*\xd5\x01\n" +
+	"\x14RECORD_ACTION_CANCEL\x10\a\x12\x19\n" +
+	"\x15RECORD_ACTION_RESTART\x10\b*\xd5\x01\n" +
 	"\rRecordOutcome\x12\x1e\n" +
 	"\x1aRECORD_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RECORD_OUTCOME_DONE\x10\x01\x12\x1c\n" +
@@ -1670,70 +1745,72 @@ func file_almanac_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_almanac_v1_records_proto_goTypes = []any{
 	(RecordAction)(0),               // 0: almanac.v1.RecordAction
 	(RecordOutcome)(0),              // 1: almanac.v1.RecordOutcome
 	(JobStatus)(0),                  // 2: almanac.v1.JobStatus
 	(StepState)(0),                  // 3: almanac.v1.StepState
 	(*RecordWrite)(nil),             // 4: almanac.v1.RecordWrite
-	(*WorkflowSuspension)(nil),      // 5: almanac.v1.WorkflowSuspension
-	(*RecordsWriteRequest)(nil),     // 6: almanac.v1.RecordsWriteRequest
-	(*RecordsWriteResponse)(nil),    // 7: almanac.v1.RecordsWriteResponse
-	(*RecordWritten)(nil),           // 8: almanac.v1.RecordWritten
-	(*TxnStep)(nil),                 // 9: almanac.v1.TxnStep
-	(*JobRecord)(nil),               // 10: almanac.v1.JobRecord
-	(*JobStep)(nil),                 // 11: almanac.v1.JobStep
-	(*RecordsLoadRequest)(nil),      // 12: almanac.v1.RecordsLoadRequest
-	(*RecordsLoadResponse)(nil),     // 13: almanac.v1.RecordsLoadResponse
-	(*RecordsAwaitRequest)(nil),     // 14: almanac.v1.RecordsAwaitRequest
-	(*RecordsAwaitResponse)(nil),    // 15: almanac.v1.RecordsAwaitResponse
-	(*RecordsDescribeRequest)(nil),  // 16: almanac.v1.RecordsDescribeRequest
-	(*RecordsDescribeResponse)(nil), // 17: almanac.v1.RecordsDescribeResponse
-	(*RecordsSignalRequest)(nil),    // 18: almanac.v1.RecordsSignalRequest
-	(*RecordsSignalResponse)(nil),   // 19: almanac.v1.RecordsSignalResponse
-	(*Error)(nil),                   // 20: almanac.v1.Error
-	(*EventRef)(nil),                // 21: almanac.v1.EventRef
-	(*RequestId)(nil),               // 22: almanac.v1.RequestId
+	(*WorkflowRestart)(nil),         // 5: almanac.v1.WorkflowRestart
+	(*WorkflowSuspension)(nil),      // 6: almanac.v1.WorkflowSuspension
+	(*RecordsWriteRequest)(nil),     // 7: almanac.v1.RecordsWriteRequest
+	(*RecordsWriteResponse)(nil),    // 8: almanac.v1.RecordsWriteResponse
+	(*RecordWritten)(nil),           // 9: almanac.v1.RecordWritten
+	(*TxnStep)(nil),                 // 10: almanac.v1.TxnStep
+	(*JobRecord)(nil),               // 11: almanac.v1.JobRecord
+	(*JobStep)(nil),                 // 12: almanac.v1.JobStep
+	(*RecordsLoadRequest)(nil),      // 13: almanac.v1.RecordsLoadRequest
+	(*RecordsLoadResponse)(nil),     // 14: almanac.v1.RecordsLoadResponse
+	(*RecordsAwaitRequest)(nil),     // 15: almanac.v1.RecordsAwaitRequest
+	(*RecordsAwaitResponse)(nil),    // 16: almanac.v1.RecordsAwaitResponse
+	(*RecordsDescribeRequest)(nil),  // 17: almanac.v1.RecordsDescribeRequest
+	(*RecordsDescribeResponse)(nil), // 18: almanac.v1.RecordsDescribeResponse
+	(*RecordsSignalRequest)(nil),    // 19: almanac.v1.RecordsSignalRequest
+	(*RecordsSignalResponse)(nil),   // 20: almanac.v1.RecordsSignalResponse
+	(*Error)(nil),                   // 21: almanac.v1.Error
+	(*EventRef)(nil),                // 22: almanac.v1.EventRef
+	(*RequestId)(nil),               // 23: almanac.v1.RequestId
 }
 var file_almanac_v1_records_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.RecordWrite.action:type_name -> almanac.v1.RecordAction
-	5,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
-	4,  // 2: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
-	8,  // 3: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
-	1,  // 4: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
-	20, // 5: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
-	2,  // 6: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
-	11, // 7: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
-	11, // 8: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
-	3,  // 9: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
-	21, // 10: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
-	10, // 11: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
-	21, // 12: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
-	10, // 13: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
-	21, // 14: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
-	10, // 15: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
-	21, // 16: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
-	21, // 17: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
-	22, // 18: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 19: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
-	6,  // 20: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
-	12, // 21: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
-	14, // 22: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	14, // 23: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
-	16, // 24: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	18, // 25: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	7,  // 26: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	13, // 27: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	15, // 28: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	15, // 29: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
-	17, // 30: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	19, // 31: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	26, // [26:32] is the sub-list for method output_type
-	20, // [20:26] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	6,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
+	5,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
+	4,  // 3: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
+	9,  // 4: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
+	1,  // 5: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
+	21, // 6: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
+	2,  // 7: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
+	12, // 8: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
+	12, // 9: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
+	3,  // 10: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
+	22, // 11: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
+	11, // 12: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
+	22, // 13: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
+	11, // 14: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
+	22, // 15: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
+	11, // 16: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
+	22, // 17: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
+	22, // 18: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
+	23, // 19: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 20: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
+	7,  // 21: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
+	13, // 22: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
+	15, // 23: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
+	15, // 24: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	17, // 25: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	19, // 26: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	8,  // 27: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	14, // 28: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	16, // 29: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	16, // 30: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	18, // 31: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	20, // 32: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	27, // [27:33] is the sub-list for method output_type
+	21, // [21:27] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_records_proto_init() }
@@ -1746,15 +1823,15 @@ func file_almanac_v1_records_proto_init() {
 	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_records_proto_msgTypes[0].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[6].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[10].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[7].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_records_proto_rawDesc), len(file_almanac_v1_records_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1803,7 +1803,14 @@ class JobsChangeRequest(Message):
     dry_run: b.bool
     rate: b.int
     force: b.bool
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., action: b.int | None = ..., dry_run: b.bool | None = ..., rate: b.int | None = ..., force: b.bool | None = ...) -> None: ...
+    rewind: JobRewind
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., action: b.int | None = ..., dry_run: b.bool | None = ..., rate: b.int | None = ..., force: b.bool | None = ..., rewind: JobRewind | None = ...) -> None: ...
+
+class JobRewind(Message):
+    from_step: b.str
+    discard: MutableSequence[b.str]
+    drop_signal: b.bool
+    def __init__(self, *, from_step: b.str | None = ..., discard: Iterable[b.str] | None = ..., drop_signal: b.bool | None = ...) -> None: ...
 
 class JobsChangeResponse(Message):
     changed: b.int
@@ -1811,12 +1818,14 @@ class JobsChangeResponse(Message):
     token: b.bytes
     start_token: b.bytes
     cancelling: b.int
-    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ..., cancelling: b.int | None = ...) -> None: ...
+    discarded: MutableSequence[b.str]
+    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ..., cancelling: b.int | None = ..., discarded: Iterable[b.str] | None = ...) -> None: ...
 
 class JobsLeft(Message):
     reason: b.str
     count: b.int
-    def __init__(self, *, reason: b.str | None = ..., count: b.int | None = ...) -> None: ...
+    calls: MutableSequence[b.str]
+    def __init__(self, *, reason: b.str | None = ..., count: b.int | None = ..., calls: Iterable[b.str] | None = ...) -> None: ...
 
 class Jobs:
     List: _Method[JobsListRequest, JobsListResponse]
@@ -1932,6 +1941,7 @@ RECORD_ACTION_SUSPEND: Final = 4
 RECORD_ACTION_PROGRESS: Final = 5
 RECORD_ACTION_FINISH: Final = 6
 RECORD_ACTION_CANCEL: Final = 7
+RECORD_ACTION_RESTART: Final = 8
 RECORD_OUTCOME_UNSPECIFIED: Final = 0
 RECORD_OUTCOME_DONE: Final = 1
 RECORD_OUTCOME_DUPLICATE: Final = 2
@@ -1966,7 +1976,13 @@ class RecordWrite(Message):
     duration_ms: b.int
     awaited: MutableSequence[b.str]
     suspension: WorkflowSuspension
-    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ...) -> None: ...
+    restart: WorkflowRestart
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ...) -> None: ...
+
+class WorkflowRestart(Message):
+    steps: b.int
+    signals: MutableSequence[b.int]
+    def __init__(self, *, steps: b.int | None = ..., signals: Iterable[b.int] | None = ...) -> None: ...
 
 class WorkflowSuspension(Message):
     steps: b.int

@@ -13,7 +13,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/jobs.proto.
  */
 export const file_almanac_v1_jobs: GenFile = /*@__PURE__*/
-  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEi1AMKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBAUIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb24irgIKA0pvYhImCgVldmVudBgBIAEoCzIXLmFsbWFuYWMudjEuU3RvcmVkRXZlbnQSIwoFc3RhdGUYAiABKA4yFC5hbG1hbmFjLnYxLkpvYlN0YXRlEg8KB2F0dGVtcHQYAyABKA0SEAoIZmFpbHVyZXMYBCABKA0SDQoFZXJyb3IYBSABKAkSEAoIc2luY2VfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSDgoGbWVtYmVyGAggASgJEhcKD25leHRfYXR0ZW1wdF9tcxgJIAEoAxIPCgdkaWVkX21zGAogASgDEg4KBm51bWJlchgLIAEoBBIRCglmYWlsZWRfbXMYDCABKAMSEgoKY2FuY2VsbGluZxgNIAEoCBIQCghlbmRlZF9tcxgOIAEoAyL4AQoPSm9ic0xpc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBXN0YXRlGAMgASgOMhQuYWxtYW5hYy52MS5Kb2JTdGF0ZRINCgVsaW1pdBgEIAEoDRINCgV0b2tlbhgFIAEoDBIVCg1wYXlsb2FkX2J5dGVzGAYgASgNEhIKBWVycm9yGAcgASgJSACIAQESMQoIc2VsZWN0b3IYCCABKAsyFy5hbG1hbmFjLnYxLkpvYlNlbGVjdG9yQgbAtqiaAgYSHAoMbmV3ZXN0X2ZpcnN0GAkgASgIQgbAtqiaAgZCCAoGX2Vycm9yIkAKEEpvYnNMaXN0UmVzcG9uc2USHQoEam9icxgBIAMoCzIPLmFsbWFuYWMudjEuSm9iEg0KBXRva2VuGAIgASgMIlUKEEpvYnNSZXRyeVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSIwoFZXZlbnQYAyABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIhMKEUpvYnNSZXRyeVJlc3BvbnNlInwKEEpvYnNDb3VudFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSKQoIc2VsZWN0b3IYAyABKAsyFy5hbG1hbmFjLnYxLkpvYlNlbGVjdG9yEg0KBXRva2VuGAQgASgMEhAKCGJ5X2Vycm9yGAUgASgIIm0KEUpvYnNDb3VudFJlc3BvbnNlEg0KBWNvdW50GAEgASgEEikKBmVycm9ycxgCIAMoCzIZLmFsbWFuYWMudjEuSm9iRXJyb3JHcm91cBINCgV0b2tlbhgDIAEoDBIPCgdzbm9vemVkGAQgASgEIlgKDUpvYkVycm9yR3JvdXASDwoHcGF0dGVybhgBIAEoCRINCgVjb3VudBgCIAEoBBIPCgdleGFtcGxlGAMgASgJEhYKDmxhc3RfZmFpbGVkX21zGAQgASgDIsgBChFKb2JzQ2hhbmdlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIpCghzZWxlY3RvchgDIAEoCzIXLmFsbWFuYWMudjEuSm9iU2VsZWN0b3ISDQoFdG9rZW4YBCABKAwSJQoGYWN0aW9uGAUgASgOMhUuYWxtYW5hYy52MS5Kb2JBY3Rpb24SDwoHZHJ5X3J1bhgGIAEoCBIMCgRyYXRlGAcgASgNEhUKBWZvcmNlGAggASgIQgbAtqiaAgcigQEKEkpvYnNDaGFuZ2VSZXNwb25zZRIPCgdjaGFuZ2VkGAEgASgEEiIKBGxlZnQYAiADKAsyFC5hbG1hbmFjLnYxLkpvYnNMZWZ0Eg0KBXRva2VuGAMgASgMEhMKC3N0YXJ0X3Rva2VuGAQgASgMEhIKCmNhbmNlbGxpbmcYBSABKAQiKQoISm9ic0xlZnQSDgoGcmVhc29uGAEgASgJEg0KBWNvdW50GAIgASgEKtsBCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIVChFKT0JfU1RBVEVfUlVOTklORxABEhYKEkpPQl9TVEFURV9SRVRSWUlORxACEhIKDkpPQl9TVEFURV9ERUFEEAMSFQoRSk9CX1NUQVRFX1BFTkRJTkcQBBITCg9KT0JfU1RBVEVfUkVBRFkQBRIVChFKT0JfU1RBVEVfQkFDS09GRhAGEhUKEUpPQl9TVEFURV9TTk9PWkVEEAcSFwoTSk9CX1NUQVRFX1NVQ0NFRURFRBAIKmoKCUpvYkFjdGlvbhIaChZKT0JfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFAoQSk9CX0FDVElPTl9SRVRSWRABEhUKEUpPQl9BQ1RJT05fQ0FOQ0VMEAISFAoQSk9CX0FDVElPTl9QVVJHRRADMp4CCgRKb2JzEkEKBExpc3QSGy5hbG1hbmFjLnYxLkpvYnNMaXN0UmVxdWVzdBocLmFsbWFuYWMudjEuSm9ic0xpc3RSZXNwb25zZRJECgVSZXRyeRIcLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic1JldHJ5UmVzcG9uc2USRAoFQ291bnQSHC5hbG1hbmFjLnYxLkpvYnNDb3VudFJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNDb3VudFJlc3BvbnNlEkcKBkNoYW5nZRIdLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlcXVlc3QaHi5hbG1hbmFjLnYxLkpvYnNDaGFuZ2VSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_events, file_almanac_v1_level]);
+  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEi1AMKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBAUIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb24irgIKA0pvYhImCgVldmVudBgBIAEoCzIXLmFsbWFuYWMudjEuU3RvcmVkRXZlbnQSIwoFc3RhdGUYAiABKA4yFC5hbG1hbmFjLnYxLkpvYlN0YXRlEg8KB2F0dGVtcHQYAyABKA0SEAoIZmFpbHVyZXMYBCABKA0SDQoFZXJyb3IYBSABKAkSEAoIc2luY2VfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSDgoGbWVtYmVyGAggASgJEhcKD25leHRfYXR0ZW1wdF9tcxgJIAEoAxIPCgdkaWVkX21zGAogASgDEg4KBm51bWJlchgLIAEoBBIRCglmYWlsZWRfbXMYDCABKAMSEgoKY2FuY2VsbGluZxgNIAEoCBIQCghlbmRlZF9tcxgOIAEoAyL4AQoPSm9ic0xpc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBXN0YXRlGAMgASgOMhQuYWxtYW5hYy52MS5Kb2JTdGF0ZRINCgVsaW1pdBgEIAEoDRINCgV0b2tlbhgFIAEoDBIVCg1wYXlsb2FkX2J5dGVzGAYgASgNEhIKBWVycm9yGAcgASgJSACIAQESMQoIc2VsZWN0b3IYCCABKAsyFy5hbG1hbmFjLnYxLkpvYlNlbGVjdG9yQgbAtqiaAgYSHAoMbmV3ZXN0X2ZpcnN0GAkgASgIQgbAtqiaAgZCCAoGX2Vycm9yIkAKEEpvYnNMaXN0UmVzcG9uc2USHQoEam9icxgBIAMoCzIPLmFsbWFuYWMudjEuSm9iEg0KBXRva2VuGAIgASgMIlUKEEpvYnNSZXRyeVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSIwoFZXZlbnQYAyABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIhMKEUpvYnNSZXRyeVJlc3BvbnNlInwKEEpvYnNDb3VudFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSKQoIc2VsZWN0b3IYAyABKAsyFy5hbG1hbmFjLnYxLkpvYlNlbGVjdG9yEg0KBXRva2VuGAQgASgMEhAKCGJ5X2Vycm9yGAUgASgIIm0KEUpvYnNDb3VudFJlc3BvbnNlEg0KBWNvdW50GAEgASgEEikKBmVycm9ycxgCIAMoCzIZLmFsbWFuYWMudjEuSm9iRXJyb3JHcm91cBINCgV0b2tlbhgDIAEoDBIPCgdzbm9vemVkGAQgASgEIlgKDUpvYkVycm9yR3JvdXASDwoHcGF0dGVybhgBIAEoCRINCgVjb3VudBgCIAEoBBIPCgdleGFtcGxlGAMgASgJEhYKDmxhc3RfZmFpbGVkX21zGAQgASgDIvcBChFKb2JzQ2hhbmdlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIpCghzZWxlY3RvchgDIAEoCzIXLmFsbWFuYWMudjEuSm9iU2VsZWN0b3ISDQoFdG9rZW4YBCABKAwSJQoGYWN0aW9uGAUgASgOMhUuYWxtYW5hYy52MS5Kb2JBY3Rpb24SDwoHZHJ5X3J1bhgGIAEoCBIMCgRyYXRlGAcgASgNEhUKBWZvcmNlGAggASgIQgbAtqiaAgcSLQoGcmV3aW5kGAkgASgLMhUuYWxtYW5hYy52MS5Kb2JSZXdpbmRCBsC2qJoCCCJECglKb2JSZXdpbmQSEQoJZnJvbV9zdGVwGAEgASgJEg8KB2Rpc2NhcmQYAiADKAkSEwoLZHJvcF9zaWduYWwYAyABKAgilAEKEkpvYnNDaGFuZ2VSZXNwb25zZRIPCgdjaGFuZ2VkGAEgASgEEiIKBGxlZnQYAiADKAsyFC5hbG1hbmFjLnYxLkpvYnNMZWZ0Eg0KBXRva2VuGAMgASgMEhMKC3N0YXJ0X3Rva2VuGAQgASgMEhIKCmNhbmNlbGxpbmcYBSABKAQSEQoJZGlzY2FyZGVkGAYgAygJIjgKCEpvYnNMZWZ0Eg4KBnJlYXNvbhgBIAEoCRINCgVjb3VudBgCIAEoBBINCgVjYWxscxgDIAMoCSrbAQoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFQoRSk9CX1NUQVRFX1JVTk5JTkcQARIWChJKT0JfU1RBVEVfUkVUUllJTkcQAhISCg5KT0JfU1RBVEVfREVBRBADEhUKEUpPQl9TVEFURV9QRU5ESU5HEAQSEwoPSk9CX1NUQVRFX1JFQURZEAUSFQoRSk9CX1NUQVRFX0JBQ0tPRkYQBhIVChFKT0JfU1RBVEVfU05PT1pFRBAHEhcKE0pPQl9TVEFURV9TVUNDRUVERUQQCCpqCglKb2JBY3Rpb24SGgoWSk9CX0FDVElPTl9VTlNQRUNJRklFRBAAEhQKEEpPQl9BQ1RJT05fUkVUUlkQARIVChFKT0JfQUNUSU9OX0NBTkNFTBACEhQKEEpPQl9BQ1RJT05fUFVSR0UQAzKeAgoESm9icxJBCgRMaXN0EhsuYWxtYW5hYy52MS5Kb2JzTGlzdFJlcXVlc3QaHC5hbG1hbmFjLnYxLkpvYnNMaXN0UmVzcG9uc2USRAoFUmV0cnkSHC5hbG1hbmFjLnYxLkpvYnNSZXRyeVJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNSZXRyeVJlc3BvbnNlEkQKBUNvdW50EhwuYWxtYW5hYy52MS5Kb2JzQ291bnRSZXF1ZXN0Gh0uYWxtYW5hYy52MS5Kb2JzQ291bnRSZXNwb25zZRJHCgZDaGFuZ2USHS5hbG1hbmFjLnYxLkpvYnNDaGFuZ2VSZXF1ZXN0Gh4uYWxtYW5hYy52MS5Kb2JzQ2hhbmdlUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_events, file_almanac_v1_level]);
 
 /**
  * JobSelector selects jobs of a group. A job must match every field that is present. A node rejects
@@ -575,6 +575,13 @@ export type JobsChangeRequest = Message<"almanac.v1.JobsChangeRequest"> & {
    * @generated from field: bool force = 8;
    */
   force: boolean;
+
+  /**
+   * For a retry: first discard the end of each workflow's history.
+   *
+   * @generated from field: almanac.v1.JobRewind rewind = 9;
+   */
+  rewind?: JobRewind | undefined;
 };
 
 /**
@@ -583,6 +590,45 @@ export type JobsChangeRequest = Message<"almanac.v1.JobsChangeRequest"> & {
  */
 export const JobsChangeRequestSchema: GenMessage<JobsChangeRequest> = /*@__PURE__*/
   messageDesc(file_almanac_v1_jobs, 9);
+
+/**
+ * JobRewind takes a workflow back to one of its calls. Nothing that the discarded calls did is undone.
+ * A call is named as in the history, such as "step ship", or without its kind, such as "ship".
+ *
+ * @generated from message almanac.v1.JobRewind
+ */
+export type JobRewind = Message<"almanac.v1.JobRewind"> & {
+  /**
+   * The call from which the workflow continues; required. If it has failed, its failure and all calls
+   * that began after that failure are discarded. Otherwise, the call itself is discarded, with all calls
+   * that began with it or later.
+   *
+   * @generated from field: string from_step = 1;
+   */
+  fromStep: string;
+
+  /**
+   * Must name each other step, transaction, timer and list of children that is discarded, and also
+   * from_step itself if that is a transaction or a list of children. It may name more.
+   *
+   * @generated from field: repeated string discard = 2;
+   */
+  discard: string[];
+
+  /**
+   * Delete the signal that from_step has received. Otherwise, that signal becomes unread.
+   *
+   * @generated from field: bool drop_signal = 3;
+   */
+  dropSignal: boolean;
+};
+
+/**
+ * Describes the message almanac.v1.JobRewind.
+ * Use `create(JobRewindSchema)` to create a new message.
+ */
+export const JobRewindSchema: GenMessage<JobRewind> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 10);
 
 /**
  * JobsChangeResponse is the result of one batch.
@@ -625,6 +671,14 @@ export type JobsChangeResponse = Message<"almanac.v1.JobsChangeResponse"> & {
    * @generated from field: uint64 cancelling = 5;
    */
   cancelling: bigint;
+
+  /**
+   * For a rewind: the discarded steps, transactions, timers and lists of children of the changed jobs,
+   * each once, and at most 1,000.
+   *
+   * @generated from field: repeated string discarded = 6;
+   */
+  discarded: string[];
 };
 
 /**
@@ -632,7 +686,7 @@ export type JobsChangeResponse = Message<"almanac.v1.JobsChangeResponse"> & {
  * Use `create(JobsChangeResponseSchema)` to create a new message.
  */
 export const JobsChangeResponseSchema: GenMessage<JobsChangeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 10);
+  messageDesc(file_almanac_v1_jobs, 11);
 
 /**
  * JobsLeft counts the jobs that a change has left alone for one reason.
@@ -646,6 +700,11 @@ export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
    * filters, and may still run because their state was not selected. After a start_token, "changed"
    * means that the job may not have matched in the dry run.
    *
+   * A rewind adds "no_history" (the job is no started workflow), "invalid_history", "no_such_step",
+   * "ambiguous_step", "needs_discard", "past_cancel" (the workflow has since seen a cancel),
+   * "open_children", "no_signal" (there is none to drop), "shared_signals" (another group runs the job
+   * too), "history_full" and "history_changed" (a worker has written to it meanwhile).
+   *
    * @generated from field: string reason = 1;
    */
   reason: string;
@@ -656,6 +715,14 @@ export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
    * @generated from field: uint64 count = 2;
    */
   count: bigint;
+
+  /**
+   * For "needs_discard", "ambiguous_step" and "open_children": the calls concerned, each once, and at
+   * most 1,000.
+   *
+   * @generated from field: repeated string calls = 3;
+   */
+  calls: string[];
 };
 
 /**
@@ -663,7 +730,7 @@ export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
  * Use `create(JobsLeftSchema)` to create a new message.
  */
 export const JobsLeftSchema: GenMessage<JobsLeft> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 11);
+  messageDesc(file_almanac_v1_jobs, 12);
 
 /**
  * JobState is the state of a job.

@@ -17,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/records.proto.
  */
 export const file_almanac_v1_records: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi7wEKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgdCCAoGX3ZhbHVlQg4KDF9kdXJhdGlvbl9tcyJaChJXb3JrZmxvd1N1c3BlbnNpb24SDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAEoDRISCgpjYW5jZWxsaW5nGAMgASgIEhAKCHVudGlsX21zGAQgASgDIlwKE1JlY29yZHNXcml0ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJwoGd3JpdGVzGAMgAygLMhcuYWxtYW5hYy52MS5SZWNvcmRXcml0ZSJCChRSZWNvcmRzV3JpdGVSZXNwb25zZRIqCgdyZXN1bHRzGAEgAygLMhkuYWxtYW5hYy52MS5SZWNvcmRXcml0dGVuIl0KDVJlY29yZFdyaXR0ZW4SKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZRIgCgVlcnJvchgCIAEoCzIRLmFsbWFuYWMudjEuRXJyb3IiWQoHVHhuU3RlcBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRITCgtkZWxpdmVyeV9pZBgDIAEoCRIMCgRuYW1lGAQgASgJEg0KBXZhbHVlGAUgASgMIsgCCglKb2JSZWNvcmQSDQoFaW5kZXgYASABKA0SJQoGc3RhdHVzGAIgASgOMhUuYWxtYW5hYy52MS5Kb2JTdGF0dXMSEwoGcmVzdWx0GAMgASgMSACIAQESEAoIcHJvZ3Jlc3MYBCABKAwSDQoFZXJyb3IYBSABKAkSEAoIZmFpbHVyZXMYBiABKA0SDwoHbmV4dF9tcxgHIAEoAxIQCghlbmRlZF9tcxgIIAEoAxIOCgZub3dfbXMYCSABKAMSCwoDa2V5GAogASgJEiIKBXN0ZXBzGAsgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEiQKB3NpZ25hbHMYDCADKAsyEy5hbG1hbmFjLnYxLkpvYlN0ZXASEgoKY2FuY2VsbGluZxgNIAEoCBIUCgxzaWduYWxfY291bnQYDiABKA1CCQoHX3Jlc3VsdCJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQiewoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBAUIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIpIBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQiQwoVUmVjb3Jkc1NpZ25hbFJlc3BvbnNlEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUq4QEKDFJlY29yZEFjdGlvbhIdChlSRUNPUkRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFgoSUkVDT1JEX0FDVElPTl9TVEVQEAESFwoTUkVDT1JEX0FDVElPTl9TTEVFUBACEhYKElJFQ09SRF9BQ1RJT05fV0FJVBADEhkKFVJFQ09SRF9BQ1RJT05fU1VTUEVORBAEEhoKFlJFQ09SRF9BQ1RJT05fUFJPR1JFU1MQBRIYChRSRUNPUkRfQUNUSU9OX0ZJTklTSBAGEhgKFFJFQ09SRF9BQ1RJT05fQ0FOQ0VMEAcq1QEKDVJlY29yZE91dGNvbWUSHgoaUkVDT1JEX09VVENPTUVfVU5TUEVDSUZJRUQQABIXChNSRUNPUkRfT1VUQ09NRV9ET05FEAESHAoYUkVDT1JEX09VVENPTUVfRFVQTElDQVRFEAISGgoWUkVDT1JEX09VVENPTUVfV0FJVElORxADEhoKFlJFQ09SRF9PVVRDT01FX0VMQVBTRUQQBBIcChhSRUNPUkRfT1VUQ09NRV9TSUdOQUxMRUQQBRIXChNSRUNPUkRfT1VUQ09NRV9MQVRFEAYqlwIKCUpvYlN0YXR1cxIaChZKT0JfU1RBVFVTX1VOU1BFQ0lGSUVEEAASFgoSSk9CX1NUQVRVU19QRU5ESU5HEAESFAoQSk9CX1NUQVRVU19SRUFEWRACEhYKEkpPQl9TVEFUVVNfUlVOTklORxADEhYKEkpPQl9TVEFUVVNfQkFDS09GRhAEEhYKEkpPQl9TVEFUVVNfU05PT1pFRBAFEhgKFEpPQl9TVEFUVVNfU1VDQ0VFREVEEAYSEwoPSk9CX1NUQVRVU19ERUFEEAcSGAoUSk9CX1NUQVRVU19DQU5DRUxMRUQQCBIXChNKT0JfU1RBVFVTX0ZJTklTSEVEEAkSFgoSSk9CX1NUQVRVU19VTktOT1dOEAoqtwEKCVN0ZXBTdGF0ZRIaChZTVEVQX1NUQVRFX1VOU1BFQ0lGSUVEEAASEwoPU1RFUF9TVEFURV9ET05FEAESFwoTU1RFUF9TVEFURV9TTEVFUElORxACEhQKEFNURVBfU1RBVEVfU0xFUFQQAxIWChJTVEVQX1NUQVRFX1dBSVRJTkcQBBIYChRTVEVQX1NUQVRFX1NJR05BTExFRBAFEhgKFFNURVBfU1RBVEVfVElNRURfT1VUEAYy3wMKB1JlY29yZHMSSgoFV3JpdGUSHy5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlc3BvbnNlEkcKBExvYWQSHi5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVxdWVzdBofLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXNwb25zZRJKCgVBd2FpdBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2USTwoIQXdhaXRBbGwSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlMAESUwoIRGVzY3JpYmUSIi5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlcXVlc3QaIy5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlc3BvbnNlEk0KBlNpZ25hbBIgLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlcXVlc3QaIS5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
+  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEipQIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAghCCAoGX3ZhbHVlQg4KDF9kdXJhdGlvbl9tcyIxCg9Xb3JrZmxvd1Jlc3RhcnQSDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAMoDSJaChJXb3JrZmxvd1N1c3BlbnNpb24SDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAEoDRISCgpjYW5jZWxsaW5nGAMgASgIEhAKCHVudGlsX21zGAQgASgDIlwKE1JlY29yZHNXcml0ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJwoGd3JpdGVzGAMgAygLMhcuYWxtYW5hYy52MS5SZWNvcmRXcml0ZSJCChRSZWNvcmRzV3JpdGVSZXNwb25zZRIqCgdyZXN1bHRzGAEgAygLMhkuYWxtYW5hYy52MS5SZWNvcmRXcml0dGVuIl0KDVJlY29yZFdyaXR0ZW4SKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZRIgCgVlcnJvchgCIAEoCzIRLmFsbWFuYWMudjEuRXJyb3IiWQoHVHhuU3RlcBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRITCgtkZWxpdmVyeV9pZBgDIAEoCRIMCgRuYW1lGAQgASgJEg0KBXZhbHVlGAUgASgMIsgCCglKb2JSZWNvcmQSDQoFaW5kZXgYASABKA0SJQoGc3RhdHVzGAIgASgOMhUuYWxtYW5hYy52MS5Kb2JTdGF0dXMSEwoGcmVzdWx0GAMgASgMSACIAQESEAoIcHJvZ3Jlc3MYBCABKAwSDQoFZXJyb3IYBSABKAkSEAoIZmFpbHVyZXMYBiABKA0SDwoHbmV4dF9tcxgHIAEoAxIQCghlbmRlZF9tcxgIIAEoAxIOCgZub3dfbXMYCSABKAMSCwoDa2V5GAogASgJEiIKBXN0ZXBzGAsgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEiQKB3NpZ25hbHMYDCADKAsyEy5hbG1hbmFjLnYxLkpvYlN0ZXASEgoKY2FuY2VsbGluZxgNIAEoCBIUCgxzaWduYWxfY291bnQYDiABKA1CCQoHX3Jlc3VsdCJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQiewoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBAUIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIpIBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQiQwoVUmVjb3Jkc1NpZ25hbFJlc3BvbnNlEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUq/AEKDFJlY29yZEFjdGlvbhIdChlSRUNPUkRfQUNUSU9OX1VOU1BFQ0lGSUVEEAASFgoSUkVDT1JEX0FDVElPTl9TVEVQEAESFwoTUkVDT1JEX0FDVElPTl9TTEVFUBACEhYKElJFQ09SRF9BQ1RJT05fV0FJVBADEhkKFVJFQ09SRF9BQ1RJT05fU1VTUEVORBAEEhoKFlJFQ09SRF9BQ1RJT05fUFJPR1JFU1MQBRIYChRSRUNPUkRfQUNUSU9OX0ZJTklTSBAGEhgKFFJFQ09SRF9BQ1RJT05fQ0FOQ0VMEAcSGQoVUkVDT1JEX0FDVElPTl9SRVNUQVJUEAgq1QEKDVJlY29yZE91dGNvbWUSHgoaUkVDT1JEX09VVENPTUVfVU5TUEVDSUZJRUQQABIXChNSRUNPUkRfT1VUQ09NRV9ET05FEAESHAoYUkVDT1JEX09VVENPTUVfRFVQTElDQVRFEAISGgoWUkVDT1JEX09VVENPTUVfV0FJVElORxADEhoKFlJFQ09SRF9PVVRDT01FX0VMQVBTRUQQBBIcChhSRUNPUkRfT1VUQ09NRV9TSUdOQUxMRUQQBRIXChNSRUNPUkRfT1VUQ09NRV9MQVRFEAYqlwIKCUpvYlN0YXR1cxIaChZKT0JfU1RBVFVTX1VOU1BFQ0lGSUVEEAASFgoSSk9CX1NUQVRVU19QRU5ESU5HEAESFAoQSk9CX1NUQVRVU19SRUFEWRACEhYKEkpPQl9TVEFUVVNfUlVOTklORxADEhYKEkpPQl9TVEFUVVNfQkFDS09GRhAEEhYKEkpPQl9TVEFUVVNfU05PT1pFRBAFEhgKFEpPQl9TVEFUVVNfU1VDQ0VFREVEEAYSEwoPSk9CX1NUQVRVU19ERUFEEAcSGAoUSk9CX1NUQVRVU19DQU5DRUxMRUQQCBIXChNKT0JfU1RBVFVTX0ZJTklTSEVEEAkSFgoSSk9CX1NUQVRVU19VTktOT1dOEAoqtwEKCVN0ZXBTdGF0ZRIaChZTVEVQX1NUQVRFX1VOU1BFQ0lGSUVEEAASEwoPU1RFUF9TVEFURV9ET05FEAESFwoTU1RFUF9TVEFURV9TTEVFUElORxACEhQKEFNURVBfU1RBVEVfU0xFUFQQAxIWChJTVEVQX1NUQVRFX1dBSVRJTkcQBBIYChRTVEVQX1NUQVRFX1NJR05BTExFRBAFEhgKFFNURVBfU1RBVEVfVElNRURfT1VUEAYy3wMKB1JlY29yZHMSSgoFV3JpdGUSHy5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNXcml0ZVJlc3BvbnNlEkcKBExvYWQSHi5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVxdWVzdBofLmFsbWFuYWMudjEuUmVjb3Jkc0xvYWRSZXNwb25zZRJKCgVBd2FpdBIfLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVxdWVzdBogLmFsbWFuYWMudjEuUmVjb3Jkc0F3YWl0UmVzcG9uc2USTwoIQXdhaXRBbGwSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlMAESUwoIRGVzY3JpYmUSIi5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlcXVlc3QaIy5hbG1hbmFjLnYxLlJlY29yZHNEZXNjcmliZVJlc3BvbnNlEk0KBlNpZ25hbBIgLmFsbWFuYWMudjEuUmVjb3Jkc1NpZ25hbFJlcXVlc3QaIS5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -74,6 +74,13 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
    * @generated from field: almanac.v1.WorkflowSuspension suspension = 7;
    */
   suspension?: WorkflowSuspension | undefined;
+
+  /**
+   * For RECORD_ACTION_RESTART.
+   *
+   * @generated from field: almanac.v1.WorkflowRestart restart = 8;
+   */
+  restart?: WorkflowRestart | undefined;
 };
 
 /**
@@ -82,6 +89,35 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
  */
 export const RecordWriteSchema: GenMessage<RecordWrite> = /*@__PURE__*/
   messageDesc(file_almanac_v1_records, 0);
+
+/**
+ * WorkflowRestart states what the run that restarts has seen.
+ *
+ * @generated from message almanac.v1.WorkflowRestart
+ */
+export type WorkflowRestart = Message<"almanac.v1.WorkflowRestart"> & {
+  /**
+   * The number of steps in the record. If the record has another number, nothing changes, and the
+   * outcome is RECORD_OUTCOME_DUPLICATE.
+   *
+   * @generated from field: uint32 steps = 1;
+   */
+  steps: number;
+
+  /**
+   * The indexes of the signals to delete. The other signals keep their order, and move up.
+   *
+   * @generated from field: repeated uint32 signals = 2;
+   */
+  signals: number[];
+};
+
+/**
+ * Describes the message almanac.v1.WorkflowRestart.
+ * Use `create(WorkflowRestartSchema)` to create a new message.
+ */
+export const WorkflowRestartSchema: GenMessage<WorkflowRestart> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_records, 1);
 
 /**
  * WorkflowSuspension states what a workflow's attempt has seen. The suspension ends as soon as the
@@ -124,7 +160,7 @@ export type WorkflowSuspension = Message<"almanac.v1.WorkflowSuspension"> & {
  * Use `create(WorkflowSuspensionSchema)` to create a new message.
  */
 export const WorkflowSuspensionSchema: GenMessage<WorkflowSuspension> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 1);
+  messageDesc(file_almanac_v1_records, 2);
 
 /**
  * RecordsWriteRequest changes the records of one group's jobs.
@@ -159,7 +195,7 @@ export type RecordsWriteRequest = Message<"almanac.v1.RecordsWriteRequest"> & {
  * Use `create(RecordsWriteRequestSchema)` to create a new message.
  */
 export const RecordsWriteRequestSchema: GenMessage<RecordsWriteRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 2);
+  messageDesc(file_almanac_v1_records, 3);
 
 /**
  * RecordsWriteResponse is the response to RecordsWriteRequest.
@@ -180,7 +216,7 @@ export type RecordsWriteResponse = Message<"almanac.v1.RecordsWriteResponse"> & 
  * Use `create(RecordsWriteResponseSchema)` to create a new message.
  */
 export const RecordsWriteResponseSchema: GenMessage<RecordsWriteResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 3);
+  messageDesc(file_almanac_v1_records, 4);
 
 /**
  * RecordWritten is the result of one write.
@@ -208,7 +244,7 @@ export type RecordWritten = Message<"almanac.v1.RecordWritten"> & {
  * Use `create(RecordWrittenSchema)` to create a new message.
  */
 export const RecordWrittenSchema: GenMessage<RecordWritten> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 4);
+  messageDesc(file_almanac_v1_records, 5);
 
 /**
  * TxnStep stores a step in a transaction. If the name is taken or the job has ended, the whole
@@ -258,7 +294,7 @@ export type TxnStep = Message<"almanac.v1.TxnStep"> & {
  * Use `create(TxnStepSchema)` to create a new message.
  */
 export const TxnStepSchema: GenMessage<TxnStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 5);
+  messageDesc(file_almanac_v1_records, 6);
 
 /**
  * JobRecord is what the cluster knows about one job.
@@ -372,7 +408,7 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
  * Use `create(JobRecordSchema)` to create a new message.
  */
 export const JobRecordSchema: GenMessage<JobRecord> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 6);
+  messageDesc(file_almanac_v1_records, 7);
 
 /**
  * JobStep is a step, sleep, wait or signal.
@@ -421,7 +457,7 @@ export type JobStep = Message<"almanac.v1.JobStep"> & {
  * Use `create(JobStepSchema)` to create a new message.
  */
 export const JobStepSchema: GenMessage<JobStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 7);
+  messageDesc(file_almanac_v1_records, 8);
 
 /**
  * RecordsLoadRequest asks for whole records.
@@ -463,7 +499,7 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
  * Use `create(RecordsLoadRequestSchema)` to create a new message.
  */
 export const RecordsLoadRequestSchema: GenMessage<RecordsLoadRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 8);
+  messageDesc(file_almanac_v1_records, 9);
 
 /**
  * RecordsLoadResponse is the response to RecordsLoadRequest.
@@ -485,7 +521,7 @@ export type RecordsLoadResponse = Message<"almanac.v1.RecordsLoadResponse"> & {
  * Use `create(RecordsLoadResponseSchema)` to create a new message.
  */
 export const RecordsLoadResponseSchema: GenMessage<RecordsLoadResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 9);
+  messageDesc(file_almanac_v1_records, 10);
 
 /**
  * RecordsAwaitRequest waits for the ends of jobs.
@@ -527,7 +563,7 @@ export type RecordsAwaitRequest = Message<"almanac.v1.RecordsAwaitRequest"> & {
  * Use `create(RecordsAwaitRequestSchema)` to create a new message.
  */
 export const RecordsAwaitRequestSchema: GenMessage<RecordsAwaitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 10);
+  messageDesc(file_almanac_v1_records, 11);
 
 /**
  * RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -555,7 +591,7 @@ export type RecordsAwaitResponse = Message<"almanac.v1.RecordsAwaitResponse"> & 
  * Use `create(RecordsAwaitResponseSchema)` to create a new message.
  */
 export const RecordsAwaitResponseSchema: GenMessage<RecordsAwaitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 11);
+  messageDesc(file_almanac_v1_records, 12);
 
 /**
  * RecordsDescribeRequest asks for one job.
@@ -605,7 +641,7 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
  * Use `create(RecordsDescribeRequestSchema)` to create a new message.
  */
 export const RecordsDescribeRequestSchema: GenMessage<RecordsDescribeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 12);
+  messageDesc(file_almanac_v1_records, 13);
 
 /**
  * RecordsDescribeResponse is the response to RecordsDescribeRequest.
@@ -633,7 +669,7 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
  * Use `create(RecordsDescribeResponseSchema)` to create a new message.
  */
 export const RecordsDescribeResponseSchema: GenMessage<RecordsDescribeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 13);
+  messageDesc(file_almanac_v1_records, 14);
 
 /**
  * RecordsSignalRequest sends a signal.
@@ -682,7 +718,7 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
  * Use `create(RecordsSignalRequestSchema)` to create a new message.
  */
 export const RecordsSignalRequestSchema: GenMessage<RecordsSignalRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 14);
+  messageDesc(file_almanac_v1_records, 15);
 
 /**
  * RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -703,7 +739,7 @@ export type RecordsSignalResponse = Message<"almanac.v1.RecordsSignalResponse"> 
  * Use `create(RecordsSignalResponseSchema)` to create a new message.
  */
 export const RecordsSignalResponseSchema: GenMessage<RecordsSignalResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 15);
+  messageDesc(file_almanac_v1_records, 16);
 
 /**
  * RecordAction is the kind of a write.
@@ -769,6 +805,14 @@ export enum RecordAction {
    * @generated from enum value: RECORD_ACTION_CANCEL = 7;
    */
   CANCEL = 7,
+
+  /**
+   * End a workflow's delivery, replace all its steps with the step "#0", which has `value`, and make
+   * the job ready. It needs `restart`, and feature level 8.
+   *
+   * @generated from enum value: RECORD_ACTION_RESTART = 8;
+   */
+  RESTART = 8,
 }
 
 /**
