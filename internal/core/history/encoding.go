@@ -7,7 +7,8 @@ import (
 	"fmt"
 )
 
-// ErrVersion matches the error for an entry whose version is not [Version].
+// ErrVersion matches the error for an entry that has neither [Version], nor [RestartVersion] and a
+// restart.
 var ErrVersion = errors.New("the history has an unknown version")
 
 // Decode decodes an entry, and ignores unknown fields.
@@ -15,7 +16,8 @@ func Decode(data []byte) (*Entry, error) {
 	e := new(Entry)
 	err := json.Unmarshal(data, e)
 	// In another version, a field may have another type. Unmarshal still decodes the other fields.
-	if e.Version != 0 && e.Version != Version {
+	restarts := e.Version == RestartVersion && e.Restart != nil
+	if e.Version != 0 && e.Version != Version && !restarts {
 		return nil, fmt.Errorf("%w: %d", ErrVersion, e.Version)
 	}
 	if err != nil {

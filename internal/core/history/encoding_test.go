@@ -14,6 +14,9 @@ var examples = []string{
 	`{"version":1,"published":{"call":"children a","queue":"q","idPrefix":"p","hashes":["h"],"keys":["aw=="]}}`,
 	`{"version":1,"collected":{"call":"children a","results":[{"index":1,"status":"succeeded","value":null}]}}`,
 	`{"version":1,"forget":["step a"]}`,
+	`{"version":1,"notBefore":{"step a":5}}`,
+	`{"version":1,"rewound":{"from":"step a","discarded":["step b"]}}`,
+	`{"version":2,"restart":{"run":1,"args":{"args":[17]}}}`,
 }
 
 func reencode(t *testing.T, data []byte) []byte {
@@ -39,11 +42,13 @@ func TestEncodeReversesDecode(t *testing.T) {
 
 func TestDecodeDistinguishesOtherVersionsFromCorruption(t *testing.T) {
 	for data, otherVersion := range map[string]bool{
-		`{"version":2}`:            true,
-		`{"began":{},"version":2}`: true,
-		`{"began":{},"version":1}`: false,
-		`null`:                     false,
-		`{`:                        false,
+		`{"version":2}`:                       true,
+		`{"began":{},"version":2}`:            true,
+		`{"began":{},"version":1}`:            false,
+		`{"version":3,"restart":{"run":1}}`:   true,
+		`{"version":2,"restart":{"run":"1"}}`: false,
+		`null`:                                false,
+		`{`:                                   false,
 	} {
 		if _, err := Decode([]byte(data)); err == nil || errors.Is(err, ErrVersion) != otherVersion {
 			t.Errorf("%s: %v", data, err)

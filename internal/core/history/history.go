@@ -9,8 +9,13 @@ import (
 	"strings"
 )
 
-// Version is the only version of the format.
-const Version = 1
+const (
+	// Version is the version of every entry but a restart.
+	Version = 1
+	// RestartVersion is the version of an entry with a [Restart]. A worker that does not know restarts
+	// must refuse that entry, because it would start again from the job's first arguments.
+	RestartVersion = 2
+)
 
 const (
 	// TaskPrefix precedes the name of a workflow in its job's header "task".
@@ -55,6 +60,23 @@ type Entry struct {
 	Published *Published        `json:"published,omitempty"`
 	Collected *Collected        `json:"collected,omitempty"`
 	Forget    []string          `json:"forget,omitempty"` // the calls whose earlier failures a replay skips
+	// NotBefore holds the times before which snoozed steps do not run again, by call. Later entries
+	// override earlier ones.
+	NotBefore map[string]int64 `json:"notBefore,omitempty"`
+	Restart   *Restart         `json:"restart,omitempty"`
+	Rewound   *Rewound         `json:"rewound,omitempty"`
+}
+
+// Restart begins the history of each run but the first.
+type Restart struct {
+	Run  uint32          `json:"run"`  // 1 after the first restart
+	Args json.RawMessage `json:"args"` // the payload that an enqueue of the same arguments has
+}
+
+// Rewound notes a rewind for the readers of a history. Workers ignore it.
+type Rewound struct {
+	From      string   `json:"from"`
+	Discarded []string `json:"discarded,omitempty"`
 }
 
 // Began records that the function has made a call.
