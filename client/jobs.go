@@ -105,18 +105,44 @@ type JobsChanged struct {
 	Left       map[string]uint64 // the jobs that matched but were left alone; see [almanacv1.JobsLeft]
 	// StartToken is set by a dry run. As the Token of the same change, it excludes newer jobs.
 	StartToken []byte
+	// Discarded lists the steps, transactions, timers and lists of children that a rewind has
+	// discarded, each once.
+	Discarded []string
+	// LeftCalls lists the calls because of which a rewind has left jobs alone, each once, by the
+	// reasons in Left.
+	LeftCalls map[string][]string
+}
+
+// maxListedCalls is the number of calls that each list of a [JobsChanged] keeps.
+const maxListedCalls = 1000
+
+// mergeCalls appends the calls that the list lacks.
+func mergeCalls(list, calls []string) []string {
+	for _, call := range calls {
+		if len(list) < maxListedCalls && !slices.Contains(list, call) {
+			list = append(list, call)
+		}
+	}
+	return list
 }
 
 // Change retries, cancels or purges all selected jobs, in batches. The callback `progress`, which
 // may be nil, receives the number of jobs changed so far. After an error, the result counts the
 // completed batches, and another call changes the remaining jobs.
+//
+// A retry with r.Rewind first takes each workflow back to one of its calls. The client does not
+// resend such a batch if its outcome is unknown.
 func (j *Jobs) Change(
 	ctx context.Context, r *almanacv1.JobsChangeRequest, progress func(changed uint64),
 ) (JobsChanged, error) {
-	total := JobsChanged{Left: map[string]uint64{}}
+	class := retry.Rerunnable
+	if r.GetRewind() != nil && !r.GetDryRun() {
+		class = retry.NonIdempotent // A second rewind would discard what the workflow has done since.
+	}
+	total := JobsChanged{Left: map[string]uint64{}, LeftCalls: map[string][]string{}}
 	for next := proto.CloneOf(r); ; {
 		batch := new(almanacv1.JobsChangeResponse)
-		if err := j.c.pool.Unary(ctx, retry.Rerunnable, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
+		if err := j.c.pool.Unary(ctx, class, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
 			return total, err
 		}
 		if total.StartToken == nil {
@@ -124,8 +150,12 @@ func (j *Jobs) Change(
 		}
 		total.Changed += batch.Changed
 		total.Cancelling += batch.Cancelling
+		total.Discarded = mergeCalls(total.Discarded, batch.Discarded)
 		for _, left := range batch.Left {
 			total.Left[left.Reason] += left.Count
+			if len(left.Calls) > 0 {
+				total.LeftCalls[left.Reason] = mergeCalls(total.LeftCalls[left.Reason], left.Calls)
+			}
 		}
 		if progress != nil {
 			progress(total.Changed + total.Cancelling)
