@@ -1,3 +1,4 @@
+import { decodeArgs } from "../core/arguments.js";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
@@ -14,7 +15,7 @@ import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
 import { runWorkflow } from "../workflows/runner.js";
 import type { Backend } from "./backend.js";
-import { decodeArgs, group } from "./format.js";
+import { group } from "./format.js";
 import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";

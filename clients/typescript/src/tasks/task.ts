@@ -1,3 +1,4 @@
+import { encodeArgs } from "../core/arguments.js";
 import { checkHandler } from "../core/callbacks.js";
 import { invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
@@ -19,7 +20,7 @@ import { TransactionRun } from "../transactions/transaction.js";
 import type { Job } from "../worker/job.js";
 import type { ChildList } from "../workflows/calls.js";
 import type { Flow } from "../workflows/flow.js";
-import { encodeArgs, group, newId } from "./format.js";
+import { group, newId } from "./format.js";
 import { TaskHandle } from "./handle.js";
 import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";
 // biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
