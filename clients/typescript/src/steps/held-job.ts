@@ -10,6 +10,7 @@ export interface RecordChange {
   readonly durationMs?: bigint | undefined;
   readonly awaited?: string[];
   readonly suspension?: { steps: number; signals: number; cancelling: boolean; untilMs: bigint };
+  readonly restart?: { steps: number; signals: number[] };
 }
 
 /** What steps need from the worker that holds their job. The worker's Lease implements it. */

@@ -40,8 +40,8 @@ export type ServeOptions = Omit<WorkerOptions, "results"> &
     middleware: readonly Middleware[];
   }>;
 
-/** Runs a handler that has its arguments, and still needs its Job or Flow. */
-type Attempt = (body: (context: unknown) => unknown) => unknown;
+/** Runs a handler, which `bind` gives the arguments in a payload. It then needs only its Job or Flow. */
+type Attempt = (bind: (payload: Uint8Array) => Promise<(context: unknown) => unknown>) => unknown;
 
 /** Returns what a worker needs to run the tasks of some queues. */
 export function taskSources(
@@ -79,7 +79,8 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       const call = { queue: queue.name, task: workflow ? header.slice(workflowPrefix.length) : header, workflow, job };
       const around = (attempt: Attempt): Promise<unknown> => wrap(call, () => invoke(queue, header, job, attempt));
       if (workflow) return runWorkflow({ job, keyspace, around, attempts: attemptsOf(queue, optionsOf(job)) }, run);
-      return runHandler(job, run, keyspace, () => around((body) => body(job)), true);
+      const attempt: Attempt = (bind) => bind(job.payload).then((body) => body(job));
+      return runHandler(job, run, keyspace, () => around(attempt), true);
     },
     results: true,
     prepare(stopping) {
@@ -92,7 +93,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
   };
 }
 
-/** Finds a job's handler, binds it to the job's arguments, and passes it to `attempt`. */
+/** Finds a job's handler, and passes it to `attempt`. */
 async function invoke(queue: Queue, task: string, job: Job, attempt: Attempt): Promise<unknown> {
   if (task === "") throw new GiveUp(`the job has no header "${taskHeader}" with the name of its task`);
   const { handler, options = {} } = queue.tasks.get(task) ?? {};
@@ -101,15 +102,21 @@ async function invoke(queue: Queue, task: string, job: Job, attempt: Attempt): P
     const cause = new AlmanacError("unknown_task", `this worker has no handler for "${task}" in queue "${queue.name}"`);
     throw snoozeUnsupported(job, cause);
   }
-  let args: unknown[];
+  return attempt(async (payload) => {
+    const args = await parseArgs(task, payload, options);
+    return (context) => checkResult(handler(context, ...args));
+  });
+}
+
+async function parseArgs(task: string, payload: Uint8Array, options: TaskOptions): Promise<unknown[]> {
   try {
-    args = decodeArgs(job.payload);
+    let args = decodeArgs(payload);
     if (options.parse) args = await options.parse(args);
     if (!Array.isArray(args)) throw new TypeError("parse must return the array of arguments");
+    return args;
   } catch (error) {
     throw new GiveUp(`cannot decode the arguments of "${task}": ${error}`);
   }
-  return attempt((context) => checkResult(handler(context, ...args)));
 }
 
 function attemptsOf(queue: Queue, task: TaskOptions): number {

@@ -30,7 +30,10 @@ export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
   Optional<{
     /** The time limit of each attempt. The default is the worker's. */
     timeout: Duration;
-    /** Validates the arguments in the worker. If it throws, the job becomes a dead letter. */
+    /**
+     * Validates the arguments in the worker. If it throws, the job becomes a dead letter. A workflow
+     * that has already started is retried instead, so that a deploy can mend it.
+     */
     parse: (args: unknown[]) => Args | PromiseLike<Args>;
   }> &
   ([] extends Args ? unknown : { cron?: undefined; every?: undefined });

@@ -11,6 +11,7 @@ interface Feature {
 export const jobRecords: Feature = { name: "the steps and results of jobs", level: 6 };
 export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
 export const workflows: Feature = { name: "workflows", level: 7 };
+export const restarts: Feature = { name: "restarts of workflows", level: 8 };
 
 /** Throws unless the cluster has a feature, whose fields an older node might silently ignore. */
 export async function requireFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<void> {

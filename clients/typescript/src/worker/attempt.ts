@@ -40,7 +40,7 @@ export class JobAttempt<T> implements Run {
     readonly onError: (error: unknown) => void,
   ) {}
 
-  /** Returns undefined if the handler's transaction has already answered. It never throws. */
+  /** Returns undefined if a transaction or a restart has already answered. It never throws. */
   async run(workerTimeout: number | undefined, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
     const { source, job, lease, stopping } = this;
     try {

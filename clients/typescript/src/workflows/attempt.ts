@@ -1,13 +1,13 @@
 import { settlesWithin } from "../core/clock.js";
-import { AlmanacError } from "../core/errors.js";
+import { AlmanacError, invalid } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
 import type { Open, StepCall } from "./calls.js";
 import { ChildRunner } from "./children.js";
-import { cleanupSkipped, fatal, isCancelled, StepError } from "./errors.js";
-import type { Execution } from "./execution.js";
+import { Cancelled, cleanupSkipped, fatal, isCancelled, StepError } from "./errors.js";
+import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
 import { StepRunner } from "./steps.js";
@@ -224,13 +224,22 @@ export class WorkflowAttempt {
     return { error: new Suspension("the workflow is suspended"), record: { action: RecordAction.SUSPEND, suspension } };
   }
 
-  #succeed(value: unknown): Verdict {
+  #succeed(value: unknown): Verdict | Promise<Verdict> {
+    const { restart } = this.#execution;
+    if (restart && value !== restart) return this.#die(invalid("the function must return the value of flow.restart"));
     const [skipped] = this.#unstarted();
     if (skipped) {
       const message = `"${skipped.id}" has not run, because the workflow had returned`;
       this.#host.onError(new AlmanacError("step_skipped", message, { remedy: "await every step" }));
     }
-    return { value };
+    return restart ? this.#restart(restart) : { value };
+  }
+
+  #restart({ entry, signals }: Restart): Verdict {
+    // The next run would see the cancel again, and could swallow it forever.
+    if (this.#execution.cancelled) return this.#acceptCancel(new Cancelled());
+    const record = { action: RecordAction.RESTART, value: entry, restart: { steps: this.#writer.steps, signals } };
+    return { error: new Suspension("the workflow restarts"), record };
   }
 
   #acceptCancel(error: unknown): Verdict {

@@ -9,6 +9,12 @@ import { type Began, type Entry, type Outcome, requiredCalls } from "./history.j
 
 type Result = { value: unknown } | { error: unknown };
 
+/** The first entry of the next run, and the indexes of the signals that its arguments can reflect. */
+export interface Restart {
+  readonly entry: Uint8Array;
+  readonly signals: number[];
+}
+
 /**
  * One run of a workflow's function. It collects the function's calls, and ends them with the outcomes
  * of stored entries, one at a time. It does no I/O, and treats old and new entries alike.
@@ -30,6 +36,8 @@ export class Execution {
   result: Result | undefined;
   /** The result, once no cleanup is open. From then on, no call begins. */
   end: Result | undefined;
+  /** If it is set, the function must return it. */
+  restart: Restart | undefined;
   /** Called after each call of the function, at its end, and when a step ends. It has one listener. */
   notify = (): void => {};
   readonly #stored: Map<string, Began>;
@@ -90,6 +98,14 @@ export class Execution {
     if (this.inPast) return false;
     this.unstored.push({ call: id, at });
     return true;
+  }
+
+  /** Returns the value with which the function ends its run. It throws for misuse. */
+  requestRestart(entry: Uint8Array): Restart {
+    if (this.restart) throw invalid("restart was called twice", "write return flow.restart(...)");
+    if (this.#made.size === 0) throw invalid("a run must make a call before it restarts, or no cancel could end it");
+    this.restart = { entry, signals: [...this.received] };
+    return this.restart;
   }
 
   hasMade(id: string): boolean {

@@ -1,3 +1,4 @@
+import { encodeArgs } from "../core/arguments.js";
 import { invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { checkName, type Stored } from "../core/stored.js";
@@ -11,6 +12,7 @@ import type { Job } from "../worker/job.js";
 import type { Call, ChildList } from "./calls.js";
 import { fatal } from "./errors.js";
 import type { Execution } from "./execution.js";
+import { encodeRestart } from "./history.js";
 import type { HistoryWriter } from "./writer.js";
 
 export type StepOptions = Optional<{
@@ -185,6 +187,18 @@ export class Flow {
       return this.#execution.changed(name, this.#writer.view.now());
     });
     return isChanged ?? false;
+  }
+
+  /**
+   * Starts the function again with these arguments and an empty history, once it has returned this
+   * call's value: write `return flow.restart(...)`. The job keeps its ID, its unread signals and a
+   * pending cancel. The types of the arguments are not checked.
+   */
+  restart(...args: unknown[]): never {
+    return this.#guard(() => {
+      checkNotNested(this, "restart");
+      return this.#execution.requestRestart(encodeRestart(this.#writer.view.run + 1, encodeArgs(args)));
+    }) as never;
   }
 
   /** Sets a value of up to 4 KiB for the handle's `state`. It may also be called inside a step. */

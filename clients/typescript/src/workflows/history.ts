@@ -1,5 +1,5 @@
 import { AlmanacError } from "../core/errors.js";
-import { decodeStored } from "../core/stored.js";
+import { decodeStored, encodeStored } from "../core/stored.js";
 import type { FailedStatus } from "../events/records.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 
@@ -7,6 +7,8 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 // and the algorithm that this folder implements. Times are the cluster's, in milliseconds.
 
 const version = 1;
+/** Stops the workers that do not know restarts, which would use the job's first arguments. */
+const restartVersion = 2;
 /** A record has room for one more entry, which is reserved for `forget`. */
 export const maxEntries = 999;
 
@@ -27,6 +29,8 @@ export type Entry = Fields<{
   forget: string[];
   /** The function has ended, or has made an invalid call, after its job was suspended. */
   ended: true;
+  /** Begins the history of a later run. `args` is what an enqueue would have as its payload. */
+  restart: { run: number; args: unknown };
 }>;
 
 export type Began = { call: string; at: number } & Fields<{ until: number; names: string[] }>;
@@ -65,6 +69,11 @@ export function requiredCalls({ began = [] }: Entry): string[] {
   return began.map(({ call }) => call).filter((call) => !call.startsWith("changed "));
 }
 
+export function encodeRestart(run: number, payload: Uint8Array): Uint8Array {
+  const entry: Entry = { version: restartVersion, restart: { run, args: decodeStored(payload) } };
+  return encodeStored("the state that is passed to restart", entry);
+}
+
 export function encodeEntry(entry: Entry): Uint8Array {
   const stated = Object.entries(entry).filter(([, field]) => !isEmpty(field));
   return Buffer.from(JSON.stringify({ version, ...Object.fromEntries(stated) }));
@@ -80,8 +89,9 @@ export function decodeHistory(steps: readonly JobStep[]): Entry[] {
   for (const { name, value } of steps) {
     if (name !== entryName(entries.length)) continue;
     const entry = decodeStored<Entry | undefined>(value);
-    if (entry?.version !== version) {
-      const message = `the workflow's history has version ${entry?.version}, but this client supports only ${version}`;
+    const supported = entry?.restart ? restartVersion : version;
+    if (entry?.version !== supported) {
+      const message = `the workflow's history has version ${entry?.version}, but this client expects ${supported}`;
       throw new AlmanacError("unimplemented", message, { remedy: "upgrade the package @almanacdb/client" });
     }
     entries.push(entry);

@@ -1,6 +1,7 @@
 import { now } from "../core/clock.js";
 import type { JobRecord, JobStep } from "../gen/almanac/v1/records_pb.js";
 import type { HeldJob } from "../steps/held-job.js";
+import { decodeHistory, type Entry } from "./history.js";
 
 /** The signals, the cancel and the cluster's time, as of an attempt's last read of its record. */
 export class RecordView {
@@ -11,6 +12,7 @@ export class RecordView {
   #receivedAt = now();
   /** The record's steps at the attempt's start. */
   readonly steps: readonly JobStep[];
+  readonly history: readonly Entry[];
 
   static async load(job: HeldJob): Promise<RecordView> {
     const sentAt = now();
@@ -22,6 +24,7 @@ export class RecordView {
     this.#record = record;
     this.#sentAt = sentAt;
     this.steps = record.steps;
+    this.history = decodeHistory(record.steps);
   }
 
   /** The milliseconds since the last read. */
@@ -29,8 +32,14 @@ export class RecordView {
     return now() - this.#receivedAt;
   }
 
+  /** The number of the workflow's restarts. */
+  get run(): number {
+    return this.history[0]?.restart?.run ?? 0;
+  }
+
+  /** The prefix of all idempotency keys. Each run has its own, because the names of steps repeat. */
   get key(): string {
-    return this.#record.key;
+    return this.run === 0 ? this.#record.key : `${this.#record.key}-${this.run}`;
   }
 
   get signals(): readonly JobStep[] {

@@ -7,15 +7,20 @@ import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
 import type { Answer } from "../worker/updater.js";
 import { type Verdict, WorkflowAttempt } from "./attempt.js";
+import { mismatch, summarize } from "./errors.js";
 import { Execution } from "./execution.js";
 import { Flow } from "./flow.js";
-import { decodeHistory } from "./history.js";
+import type { Entry } from "./history.js";
 import { RecordView } from "./record.js";
 import { replay } from "./replay.js";
+import { writeRestart } from "./restart.js";
 import { HistoryWriter } from "./writer.js";
 
-/** A workflow's function, bound to the job's arguments. */
+/** A workflow's function, bound to its arguments. */
 type Body = (flow: Flow) => unknown;
+
+/** Binds the function to the arguments in a payload. It throws if they are invalid. */
+type Bind = (payload: Uint8Array) => Promise<Body>;
 
 /** A delivery of a workflow, and what its queue knows about it. */
 export interface WorkflowJob {
@@ -23,14 +28,14 @@ export interface WorkflowJob {
   readonly keyspace: string;
   readonly attempts: number;
   /** Runs the attempt inside the worker's middleware, and passes it the function. */
-  around(attempt: (body: Body) => Promise<unknown>): Promise<unknown>;
+  around(attempt: (bind: Bind) => Promise<unknown>): Promise<unknown>;
 }
 
 /** Runs one attempt as the handler of a task, which stores the progress and the result. */
-export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answer> {
+export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answer | undefined> {
   let unfinished: Extract<Verdict, { error: unknown }> | undefined;
-  const next = async (body: Body): Promise<unknown> => {
-    const verdict = await attempt(workflow, run, body).catch((error) => ({
+  const next = async (bind: Bind): Promise<unknown> => {
+    const verdict = await attempt(workflow, run, bind).catch((error) => ({
       error: hasReason(error, "unimplemented") ? snoozeUnsupported(workflow.job, error) : error,
     }));
     unfinished = "error" in verdict ? verdict : undefined;
@@ -48,15 +53,31 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
     if (deliberate && !unfinished.record) throw error;
     if (![error, Object(error).cause].includes(unfinished.error)) run.onError(error);
   }
-  if (unfinished.record) return { record: unfinished.record };
-  throw unfinished.error;
+  const { error, record } = unfinished;
+  if (!record) throw error;
+  if (!record.restart) return { record };
+  await writeRestart(workflow.job, run.lease, record);
+  return undefined;
 }
 
-async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, body: Body): Promise<Verdict> {
+/** Binds the function to the arguments of its current run. */
+async function bindArguments(job: Job, history: readonly Entry[], bind: Bind): Promise<Body> {
+  const restart = history[0]?.restart;
+  try {
+    return await bind(restart ? Buffer.from(JSON.stringify(restart.args ?? {})) : job.payload);
+  } catch (error) {
+    if (history.length === 0) throw error;
+    // The workflow may have had effects, so it must stay alive until a deploy mends it.
+    throw mismatch(summarize(error).message, "deploy code that accepts these arguments");
+  }
+}
+
+async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, bind: Bind): Promise<Verdict> {
   const { lease, stopping, onError } = run;
   await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
   const view = await RecordView.load(lease);
-  const history = decodeHistory(view.steps);
+  const { history } = view;
+  const body = await bindArguments(job, history, bind);
   const execution = new Execution(history, onError);
   const writer = new HistoryWriter(lease, execution, view, keyspace, history);
 
