@@ -30,7 +30,7 @@ const optionNames = {
   work: "concurrency timeout name onError results",
   waitFor: "timeout",
   receive: "timeout",
-  step: "attempts cancellable",
+  step: "attempts cancellable timeout",
   result: call,
   getJob: call,
   sendSignal: call,

@@ -6,9 +6,17 @@ import { checkUsage, markMisuse } from "./permanent.js";
 // A call inside a step is an error: a sleep there would wait for that step, and a replay would skip it.
 // The owner is the attempt, because a step may run the jobs of another worker.
 
+/** What a workflow's step offers to the code that runs inside it. */
+export interface StepContext {
+  readonly idempotencyKey: string;
+  /** Only a step with a time limit of its own has one. */
+  readonly signal: AbortSignal | undefined;
+}
+
 interface StepScope {
   readonly owner: object;
   readonly name: string;
+  readonly context: StepContext | undefined;
   running: boolean;
 }
 
@@ -39,10 +47,10 @@ export function enclose<A>(
   owner: object,
   name: string,
   run: (argument: A) => unknown,
-): (argument: A) => Promise<unknown> {
+): (argument: A, context?: StepContext) => Promise<unknown> {
   if (typeof run !== "function") throw markMisuse(invalid(`the step "${name}" needs a function`));
-  return async (argument) => {
-    const step = { owner, name, running: true };
+  return async (argument, context) => {
+    const step = { owner, name, context, running: true };
     try {
       const result = await scopes.run(step, run, argument);
       return checkUsage(() => checkResult(result));
@@ -56,6 +64,12 @@ export function enclose<A>(
 export function currentStep(owner: object): string | undefined {
   const step = scopes.getStore();
   return step?.owner === owner && step.running ? step.name : undefined;
+}
+
+/** Returns the signal of the owner's step that is making the current call, if it has one. */
+export function stepSignal(owner: object): AbortSignal | undefined {
+  const step = scopes.getStore();
+  return step?.owner === owner ? step.context?.signal : undefined;
 }
 
 export function checkNotNested(owner: object, name: string): void {

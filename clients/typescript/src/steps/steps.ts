@@ -147,7 +147,7 @@ export class Steps {
 
   /** Returns the name of the call that has caused an error, if any has. */
   originOf(error: unknown): string | undefined {
-    if (hasReason(error, "job_timeout")) return [...this.#inFlight.values()][0];
+    if (hasReason(error, "job_timeout") && !this.#errors.has(error)) return [...this.#inFlight.values()][0];
     return this.#errors.get(withCauses(error).find((cause) => this.#errors.has(cause)));
   }
 

@@ -53,7 +53,8 @@ export class Queue {
 
   /**
    * Declares a workflow. Its function receives a Flow, and then the arguments of `enqueue`. The retry
-   * options apply to each step, and `timeout` to each stay on a worker. A task may have the same name.
+   * options apply to each step, and so does `timeout`, unless the step has its own. A task may have the
+   * same name.
    */
   workflow<Args extends unknown[], Result>(
     name: string,

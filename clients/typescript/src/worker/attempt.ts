@@ -29,7 +29,8 @@ export class JobAttempt<T> implements Run {
   running = true;
   timeoutError?: AlmanacError;
   timeoutExcused?: boolean;
-  /** The handler, if it has ignored its time limit and is still running. */
+  limitStart?: () => number;
+  /** The handler or the steps that have ignored their time limits. Together, they keep one slot. */
   abandoned: Promise<unknown> | undefined;
 
   constructor(
@@ -56,13 +57,25 @@ export class JobAttempt<T> implements Run {
       const timeout = source.timeout?.(job) ?? workerTimeout;
       const started = now();
       const result = currentHandler.run(this, source.runner, job, this);
-      if (timeout === undefined || (await settlesWithin(result, started + timeout - now()))) return await result;
+      if (timeout === undefined || (await this.#endsInTime(result, started, timeout))) return await result;
       return await this.#timeOut(result, timeout);
     } catch (error) {
       return this.#answerTo(error);
     } finally {
       this.running = false;
     }
+  }
+
+  abandon(running: Promise<unknown>): void {
+    this.abandoned = Promise.allSettled([this.abandoned, running]);
+  }
+
+  async #endsInTime(handler: Promise<unknown>, started: number, timeout: number): Promise<boolean> {
+    const timeLeft = (): number => (this.limitStart?.() ?? started) + timeout - now();
+    do {
+      if (await settlesWithin(handler, timeLeft())) return true;
+    } while (timeLeft() > 0);
+    return false;
   }
 
   async #timeOut(handler: Promise<unknown>, timeout: number): Promise<Update> {
@@ -72,7 +85,7 @@ export class JobAttempt<T> implements Run {
     this.lease.abort.abort(error);
     this.onError(error);
     // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
-    if (!(await settlesWithin(handler, abandonDelay))) this.abandoned = handler;
+    if (!(await settlesWithin(handler, abandonDelay))) this.abandon(handler);
     return this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
   }
 

@@ -17,6 +17,10 @@ import type { Answer } from "./updater.js";
 export interface Run {
   /** A workflow sets this if it has stored the timeout as the failure of a step. The job then continues. */
   timeoutExcused?: boolean;
+  /** A workflow sets this, because its steps move the time from which the job's limit counts. */
+  limitStart?: () => number;
+  /** Keeps a slot of the worker until a function that has ignored its time limit ends. */
+  abandon(running: Promise<unknown>): void;
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;

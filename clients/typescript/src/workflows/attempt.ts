@@ -10,6 +10,7 @@ import { Cancelled, cleanupSkipped, fatal, isCancelled, StepError } from "./erro
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
+import type { StepLimits } from "./limits.js";
 import { StepRunner } from "./steps.js";
 import { firstFinished, firstTimer } from "./waits.js";
 import type { HistoryWriter } from "./writer.js";
@@ -29,6 +30,7 @@ export interface Host {
   noteOrigin(error: unknown, step: string): void;
   /** Makes the worker answer the exceeded time limit with a snooze, even if a step never returns. */
   excuseTimeout(): void;
+  readonly limits: StepLimits;
   /** The number of earlier deliveries whose worker may have died. */
   readonly unanswered: number;
 }
@@ -50,7 +52,7 @@ export class WorkflowAttempt {
     this.#host = host;
     this.#writer = writer;
     this.#execution = writer.execution;
-    this.#steps = new StepRunner(writer, (error, step) => this.#report(error, step));
+    this.#steps = new StepRunner(writer, host.limits, (error, step) => this.#report(error, step));
     this.#children = new ChildRunner(writer, host.onError);
   }
 
@@ -69,7 +71,7 @@ export class WorkflowAttempt {
       }
       return verdict;
     } finally {
-      await this.#steps.join(); // They keep the worker's slot.
+      await this.#host.limits.join(); // They keep the worker's slot.
     }
   }
 

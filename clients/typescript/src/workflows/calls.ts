@@ -1,6 +1,7 @@
 import { decodeStored } from "../core/stored.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { type Child, type Children, settle } from "../steps/batch.js";
+import type { StepContext } from "../steps/nesting.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { StepError } from "./errors.js";
 import type { ChildResult, Outcome, Published } from "./history.js";
@@ -8,7 +9,9 @@ import type { ChildResult, Outcome, Published } from "./history.js";
 interface StepLike<Kind, Argument> {
   readonly kind: Kind;
   readonly name: string;
-  readonly run: (argument: Argument) => Promise<unknown>;
+  readonly run: (argument: Argument, context: StepContext) => Promise<unknown>;
+  /** The time limit of each attempt, in milliseconds. */
+  readonly timeout: number | undefined;
   readonly attempts: number;
   readonly cancellable: boolean;
 }
@@ -55,6 +58,8 @@ export type Open<C extends Call = Call> = C & {
   resolve(value: unknown): void;
   reject(error: unknown): void;
 };
+
+export type OpenStep = Open<StepCall | TransactionCall>;
 
 export function isCancellable(call: Call): boolean {
   return !("cancellable" in call) || call.cancellable;

@@ -4,12 +4,13 @@ import { rejectUnknown } from "../core/options.js";
 import { checkName, type Stored } from "../core/stored.js";
 import { type Duration, delayMillis, encodeKey, type Optional, timeField } from "../core/values.js";
 import { checkBatch } from "../steps/batch.js";
-import { checkNotNested, currentStep, enclose } from "../steps/nesting.js";
+import { checkNotNested, currentStep, enclose, stepSignal } from "../steps/nesting.js";
 import { hashChild } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Transaction } from "../transactions/transaction.js";
+import { jobTimeout } from "../worker/attempt.js";
 import type { Job } from "../worker/job.js";
-import type { Call, ChildList } from "./calls.js";
+import type { Call, ChildList, StepCall } from "./calls.js";
 import { fatal } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { encodeRestart } from "./history.js";
@@ -20,6 +21,11 @@ export type StepOptions = Optional<{
   attempts: number;
   /** If false, a cancel and the workflow's end wait for the step. Every step that cleans up needs that. */
   cancellable: boolean;
+  /**
+   * The time limit of each attempt, which replaces the workflow's. At the limit, `flow.signal` aborts
+   * inside this step. Unless the step returns within 2.5 s, it has failed with "job_timeout".
+   */
+  timeout: Duration;
 }>;
 
 /** A signal that a workflow has received. The type of its value is not checked. */
@@ -73,11 +79,12 @@ export class Flow {
   }
 
   /**
-   * Aborts when running steps should stop, like `job.signal`. Use it only inside steps. A cancel
-   * without `force` does not abort it.
+   * Aborts when running steps should stop, like `job.signal`. Read it inside the step, because a step
+   * with a `timeout` has its own. A cancel without `force` does not abort it.
    */
   get signal(): AbortSignal {
-    return this.#job.signal;
+    const jobSignal = this.#job.signal; // Reading it checks the job's deadline.
+    return stepSignal(this) ?? jobSignal;
   }
 
   header(name: string): string | undefined {
@@ -228,13 +235,15 @@ export class Flow {
     }
   }
 
-  #settings(name: string, options: StepOptions): { attempts: number; cancellable: boolean } {
+  #settings(name: string, options: StepOptions): Pick<StepCall, "attempts" | "cancellable" | "timeout"> {
     rejectUnknown("step", options);
     const { attempts = this.#attempts, cancellable = true } = options;
-    if (Number.isInteger(attempts) && attempts >= 1 && attempts <= this.#attempts) return { attempts, cancellable };
-    throw invalid(
-      `the attempts of "${name}" must be an integer from 1 to ${this.#attempts}, which is its workflow's limit`,
-    );
+    if (!Number.isInteger(attempts) || attempts < 1 || attempts > this.#attempts) {
+      throw invalid(
+        `the attempts of "${name}" must be an integer from 1 to ${this.#attempts}, which is its workflow's limit`,
+      );
+    }
+    return { attempts, cancellable, timeout: jobTimeout(options.timeout) };
   }
 
   /** Reports whether this job holds an ordering key that one of its children needs. */

@@ -11,6 +11,7 @@ import { mismatch, summarize } from "./errors.js";
 import { Execution } from "./execution.js";
 import { Flow } from "./flow.js";
 import type { Entry } from "./history.js";
+import { StepLimits } from "./limits.js";
 import { RecordView } from "./record.js";
 import { replay } from "./replay.js";
 import { writeRestart } from "./restart.js";
@@ -94,8 +95,9 @@ async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, bind:
   const excuseTimeout = (): void => {
     run.timeoutExcused = true;
   };
+  const limits = new StepLimits(run);
   return new WorkflowAttempt(
-    { stopping, onError, noteOrigin, excuseTimeout, unanswered: job.unanswered },
+    { stopping, onError, noteOrigin, excuseTimeout, limits, unanswered: job.unanswered },
     writer,
   ).run();
 }

@@ -1,23 +1,17 @@
-import { onAbort } from "../core/abort.js";
-import { settlesWithin } from "../core/clock.js";
 import { hasReason } from "../core/errors.js";
 import { countFitting, decodeStored, encodeStored, maxNameBytes } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { Transaction } from "../transactions/transaction.js";
-import { abandonDelay } from "../worker/attempt.js";
 import { truncate } from "../worker/failures.js";
-import type { Open, StepCall, TransactionCall } from "./calls.js";
+import type { Open, OpenStep, StepCall, TransactionCall } from "./calls.js";
 import { fatal, summarize } from "./errors.js";
 import { isInterrupted } from "./failures.js";
 import type { Entry, Outcome } from "./history.js";
+import type { StepLimits } from "./limits.js";
 import type { HistoryWriter } from "./writer.js";
 
 const maxMessageBytes = 4096;
-/** Leaves time to store a failure before the worker abandons the attempt. */
-const timeoutGrace = abandonDelay / 2;
-
-type OpenStep = Open<StepCall | TransactionCall>;
 
 /** Runs the steps and transactions of one attempt, and turns their ends into outcomes. */
 export class StepRunner {
@@ -25,14 +19,15 @@ export class StepRunner {
   running = 0;
   /** Whether the time limit has ended the last attempt of a step. */
   timedOut = false;
-  readonly #functions: Promise<unknown>[] = [];
   /** The outcomes that are not stored yet, in the order in which their steps have ended. */
   #finished: Outcome[] = [];
   readonly #writer: HistoryWriter;
+  readonly #limits: StepLimits;
   readonly #report: (error: unknown, step: string) => void;
 
-  constructor(writer: HistoryWriter, report: (error: unknown, step: string) => void) {
+  constructor(writer: HistoryWriter, limits: StepLimits, report: (error: unknown, step: string) => void) {
     this.#writer = writer;
+    this.#limits = limits;
     this.#report = report;
   }
 
@@ -49,9 +44,11 @@ export class StepRunner {
   }
 
   async transact(call: Open<TransactionCall>): Promise<void> {
-    const start = this.#writer.view.now();
+    const { view } = this.#writer;
+    const start = view.now();
+    const key = idempotencyKey(view.key, call.id);
     const run = async (tx: Transaction): Promise<Entry> => {
-      const value = await this.#limit(call.run(tx));
+      const value = await this.#limits.run(call, (signal) => call.run(tx, { idempotencyKey: key, signal }));
       return { outcomes: [this.#success(call, start, value)] };
     };
     const failure = await this.#writer.commit(run).catch((error) => {
@@ -59,11 +56,6 @@ export class StepRunner {
       throw error;
     });
     if (failure) this.#noteFailure(call, start, failure.error);
-  }
-
-  /** Waits for the functions of all steps, including those that have ignored the time limit. */
-  async join(): Promise<void> {
-    await Promise.allSettled(this.#functions);
   }
 
   /** Stores as many outcomes as fit into one entry. */
@@ -77,24 +69,13 @@ export class StepRunner {
   async #run(call: Open<StepCall>): Promise<void> {
     const { view } = this.#writer;
     const start = view.now();
+    const key = idempotencyKey(view.key, call.id);
     try {
-      const value = await this.#limit(call.run(idempotencyKey(view.key, call.id)));
+      const value = await this.#limits.run(call, (signal) => call.run(key, { idempotencyKey: key, signal }));
       this.#finished.push(this.#success(call, start, value));
     } catch (error) {
       this.#noteFailure(call, start, error);
     }
-  }
-
-  /** Fails a step that ignores the time limit. Otherwise, a step that hangs could never be compensated. */
-  async #limit(result: Promise<unknown>): Promise<unknown> {
-    const { signal } = this.#writer.job.abort;
-    this.#functions.push(result);
-    await new Promise<unknown>((resolve) => {
-      onAbort(signal, () => resolve(undefined));
-      result.then(resolve, resolve);
-    });
-    if (hasReason(signal.reason, "job_timeout") && !(await settlesWithin(result, timeoutGrace))) throw signal.reason;
-    return result;
   }
 
   /** Copies the value through JSON, so that the function sees what a replay will see. */

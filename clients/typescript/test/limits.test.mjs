@@ -1,0 +1,98 @@
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { aborted, deferred, sharedNode, until } from "./support.mjs";
+import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+
+const node = sharedNode();
+const once = { attempts: 1 };
+const hang = () => new Promise(() => {});
+
+describe("the time limit", { concurrency: true }, () => {
+  for (const kind of ["step", "transaction"]) {
+    test(`of a ${kind} fails each attempt that hangs, so that it can be compensated`, async (t) => {
+      const { start, log, errors, logStep } = fixture(t, node.client);
+      const ship = () => log.push("ship") && hang();
+      const handle = await start((flow) =>
+        flow[kind]("ship", ship, { attempts: 2, timeout: 10 }).finally(() => logStep(flow, "refund")),
+      );
+      await assert.rejects(handle.result(), /the step exceeded its time limit of 10 ms.*\(in step "ship"\)/);
+      assert.deepEqual(log, ["ship", "ship", "refund"]);
+      assert.equal(errors[0].reason, "job_timeout");
+    });
+  }
+
+  test("of a step aborts only that step's signal, and replaces its error", async (t) => {
+    const { start, errors } = fixture(t, node.client);
+    const handle = await start((flow) => {
+      const slow = flow
+        .step("slow", () => sleep(600_000, 0, { signal: flow.signal }), { ...once, timeout: 10 })
+        .catch(({ message }) => message);
+      return Promise.all([slow, flow.step("sibling", () => slow.then(() => flow.signal.aborted))]);
+    });
+    assert.deepEqual(await handle.result(), ["the step exceeded its time limit of 10 ms", false]);
+    assert.deepEqual([errors[0].reason, errors[0].cause.name], ["job_timeout", "AbortError"]);
+  });
+
+  test("of a step accepts a value that the step returns when it is signalled", async (t) => {
+    const handle = await fixture(t, node.client).start((flow) =>
+      flow.step("late", () => aborted(flow.signal).then(() => "done"), { ...once, timeout: 10 }),
+    );
+    assert.equal(await handle.result(), "done");
+  });
+
+  test("of a step leaves a slot to the abandoned function", async (t) => {
+    const { queue } = fixture(t, node.client);
+    const workflow = queue.workflow("w", (flow) => flow.step("hang", hang, { ...once, timeout: 10 }));
+    const stuck = assert.rejects(node.client.serve([queue], { onError() {} }).done, { reason: "worker_stuck" });
+    await awaitStatus(await workflow.enqueue(), "dead");
+    await stuck;
+  });
+
+  test("of a step passes on the abort of its job", async (t) => {
+    const { queue, serve } = fixture(t, node.client);
+    const started = deferred();
+    const run = ({ signal }) => {
+      started.resolve(signal);
+      return aborted(signal).then(() => raise(signal.reason));
+    };
+    const workflow = queue.workflow("w", (flow) => flow.step("slow", () => run(flow), { timeout: "1h" }));
+    const worker = serve();
+    await workflow.enqueue();
+    const signal = await started.promise;
+    await worker.stop({ timeout: 0 });
+    assert.equal(signal.reason.reason, "cancelled");
+  });
+
+  test("of a workflow does not sum its steps", async (t) => {
+    const { start, errors } = fixture(t, node.client);
+    const body = async (flow) => {
+      for (let i = 0; i < 12; i++) await flow.step(`${i}`, () => sleep(500), once);
+    };
+    await (await start(body, { timeout: "5s" })).result();
+    assert.deepEqual(errors, []);
+  });
+
+  test("of a workflow rests during a step that has its own", async (t) => {
+    const body = (flow) =>
+      flow.step("long", () => sleep(4000, "slept", { signal: flow.signal }), { ...once, timeout: "1h" });
+    const handle = await fixture(t, node.client).start(body, { timeout: "3s" });
+    assert.equal(await handle.result(), "slept");
+  });
+
+  test("of a workflow ends a step that hangs beside a busy branch", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const body = async (flow) => {
+      flow.step("hang", hang, once).catch(() => log.push("failed"));
+      for (let i = 0; log.length === 0; i++) await flow.step(`${i}`, () => sleep(200));
+    };
+    await start(body, { timeout: "1s" });
+    await until(() => log.length > 0);
+  });
+
+  test("of a workflow applies again after its last step", async (t) => {
+    const body = (flow) => flow.step("quick", () => {}, { timeout: "1h" }).then(hang);
+    const handle = await fixture(t, node.client).start(body, { ...once, timeout: "1s" });
+    await assert.rejects(handle.result(), /the job exceeded its time limit/);
+  });
+});
