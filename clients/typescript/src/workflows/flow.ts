@@ -1,3 +1,4 @@
+import { AsyncResource } from "node:async_hooks";
 import { encodeArgs } from "../core/arguments.js";
 import { invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
@@ -103,7 +104,7 @@ export class Flow {
     return this.#begin(() => ({
       kind: "step",
       name: checkName(name),
-      run: enclose(this, name, run),
+      run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),
     }));
   }
@@ -117,7 +118,7 @@ export class Flow {
     return this.#begin(() => ({
       kind: "transaction",
       name: checkName(name),
-      run: enclose(this, name, run),
+      run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),
     }));
   }
@@ -251,6 +252,12 @@ export class Flow {
     if (!ordered || topic !== this.#writer.job.receipt.topic) return false;
     return events.some(({ key }) => key && Buffer.compare(encodeKey(key), this.#job.keyBytes) === 0);
   }
+}
+
+/** The attempt starts a step later, and would otherwise replace the values of each AsyncLocalStorage. */
+function inCallerContext<Args extends unknown[], Result>(run: (...args: Args) => Result): (...args: Args) => Result {
+  const caller = new AsyncResource("AlmanacStep"); // AsyncResource.bind is many times slower.
+  return (...args) => caller.runInAsyncScope(run, undefined, ...args);
 }
 
 /** Rejects other text, which `Date` would interpret by guessing. */
