@@ -60,6 +60,17 @@ export class RecordView {
     return this.time + Math.ceil(now() - this.#sentAt);
   }
 
+  /** Unlike `refresh`, this leaves the signals and their time alone, and so needs only one request. */
+  async checkCancel(): Promise<void> {
+    if (this.cancelling || this.#job.signal.aborted) return;
+    try {
+      const { cancelling } = await this.#job.load({ summary: true });
+      this.#record = { ...this.#record, cancelling };
+    } catch (error) {
+      if (!this.#job.signal.aborted) throw error; // After the time limit, a step's outcome must still count.
+    }
+  }
+
   async refresh(): Promise<void> {
     const { signals } = this.#record;
     const sentAt = now();

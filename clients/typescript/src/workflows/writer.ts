@@ -75,7 +75,7 @@ export class HistoryWriter {
 
   async append(fields: Entry): Promise<void> {
     const draft = await this.#prepare(fields);
-    await this.#write(draft);
+    await Promise.all([this.#write(draft), this.#checkCancelAfter(draft.entry)]);
     await this.execution.apply(draft.entry, this.view.signals);
   }
 
@@ -108,8 +108,16 @@ export class HistoryWriter {
       if (isPermanent(stored.error)) throw this.#giveUp(stored.error);
       return stored;
     }
-    await this.execution.apply(this.#accept(drafts, stored), this.view.signals);
+    const entry = this.#accept(drafts, stored);
+    await this.#checkCancelAfter(entry);
+    await this.execution.apply(entry, this.view.signals);
     return undefined;
+  }
+
+  /** A cancel that was acknowledged before a step or a transaction has ended must prevent the next one. */
+  #checkCancelAfter({ outcomes = [] }: Entry): Promise<void> | undefined {
+    const endsStep = outcomes.some(({ start }) => start !== undefined);
+    return endsStep && !this.execution.end ? this.view.checkCancel() : undefined;
   }
 
   /** Encodes the next entry. If the unstored calls leave no room, it first stores them separately. */
