@@ -6,7 +6,7 @@ import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
 import type { Open, StepCall } from "./calls.js";
 import { ChildRunner } from "./children.js";
-import { Cancelled, cleanupSkipped, fatal, isCancelled, StepError } from "./errors.js";
+import { Cancelled, cleanupSkipped, fatal, heldErrors, isCancelled, StepError } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
@@ -102,7 +102,7 @@ export class WorkflowAttempt {
     if (end && "value" in end) return this.#succeed(end.value);
     // The job will be delivered again, so forgetting its failures now would repeat their steps.
     if (signal.aborted) return { error: signal.reason };
-    return end ? this.#die(end.error) : this.#leave();
+    return end ? this.#handleThrow(end.error) : this.#leave();
   }
 
   /** An attempt that is no longer active only stores the outcomes of its running steps. */
@@ -250,9 +250,16 @@ export class WorkflowAttempt {
     return { error, record: { action: RecordAction.CANCEL } };
   }
 
+  #handleThrow(error: unknown): Verdict | Promise<Verdict> {
+    const { cancelled, failedCleanups } = this.#execution;
+    if (!cancelled || !isCancelled(error)) return this.#die(error);
+    // A cancel that is joined with a failed refund must leave a dead letter.
+    const failedCleanup = heldErrors(error).find((held) => failedCleanups.has(held));
+    return failedCleanup ? this.#die(failedCleanup) : this.#acceptCancel(error);
+  }
+
   async #die(error: unknown): Promise<Verdict> {
-    const { cancelled, forgettable } = this.#execution;
-    if (cancelled && isCancelled(error)) return this.#acceptCancel(error);
+    const { forgettable } = this.#execution;
     await this.#writer.forget([...forgettable]);
     if (!(error instanceof StepError)) return { error: fatal(error) };
     this.#host.noteOrigin(error, error.step);

@@ -38,6 +38,17 @@ export function isCancelled(error: unknown): boolean {
   return error instanceof Cancelled || (error instanceof Error && error.cause instanceof Cancelled);
 }
 
+/** Returns an error, and all errors that it wraps or joins at any depth. */
+export function heldErrors(error: unknown): unknown[] {
+  const held = new Set([error]); // Causes can form a cycle.
+  for (const outer of held) {
+    if (!(outer instanceof Error)) continue;
+    const joined: unknown[] = outer instanceof AggregateError ? outer.errors : [];
+    for (const inner of [...joined, outer.cause]) held.add(inner);
+  }
+  return [...held];
+}
+
 export function mismatch(
   how: string,
   remedy = "guard the change with flow.changed, or deploy the earlier code",

@@ -28,6 +28,8 @@ export class Execution {
   readonly received = new Set<number>();
   /** The stored failures on which the function has not acted, and which a retry may therefore forget. */
   readonly forgettable = new Set<string>();
+  /** The errors of the steps that are not cancellable, as the function has seen them. */
+  readonly failedCleanups = new Set<unknown>();
   /** Whether an earlier run has made calls beyond this point. */
   inPast: boolean;
   /** Whether the function has seen a cancel. */
@@ -195,6 +197,7 @@ export class Execution {
     try {
       call.resolve(unwrap(call, outcome, signals));
     } catch (error) {
+      if (!isCancellable(call)) this.failedCleanups.add(error);
       // The function can no longer throw this error, but a failed cleanup must make the job dead.
       if (this.#threwCancelled && !isCancellable(call)) this.result = { error };
       call.reject(markHandled(error));
