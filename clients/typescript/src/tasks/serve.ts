@@ -20,6 +20,9 @@ import type { Queue } from "./queue.js";
 import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";
 
+/** The share by which a backoff varies in either direction, as a group's own does. */
+const maxJitter = 0.2;
+
 export interface TaskCall {
   readonly queue: string;
   /** The name of the task or workflow; empty if the job lacks one. */
@@ -78,7 +81,11 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       const workflow = header.startsWith(workflowPrefix);
       const call = { queue: queue.name, task: workflow ? header.slice(workflowPrefix.length) : header, workflow, job };
       const around = (attempt: Attempt): Promise<unknown> => wrap(call, () => invoke(queue, header, job, attempt));
-      if (workflow) return runWorkflow({ job, keyspace, around, attempts: attemptsOf(queue, optionsOf(job)) }, run);
+      if (workflow) {
+        const options = optionsOf(job);
+        const shortestBackoff = (failures: number): number => (1 - maxJitter) * meanBackoff(queue, options, failures);
+        return runWorkflow({ job, keyspace, around, attempts: attemptsOf(queue, options), shortestBackoff }, run);
+      }
       const attempt: Attempt = (bind) => bind(job.payload).then((body) => body(job));
       return runHandler(job, run, keyspace, () => around(attempt), true);
     },
@@ -123,11 +130,15 @@ function attemptsOf(queue: Queue, task: TaskOptions): number {
   return task.attempts ?? queue.options.attempts ?? defaults.attempts;
 }
 
+function meanBackoff(queue: Queue, task: TaskOptions, failures: number): number {
+  const { backoff, maxBackoff } = backoffRange(task, queue.options);
+  return Math.min(backoff * 2 ** (failures - 1), maxBackoff);
+}
+
 function retry(queue: Queue, task: TaskOptions, failures: number): Update {
   if (failures >= attemptsOf(queue, task)) return { action: DeliveryAction.GIVE_UP };
   if (task.backoff === undefined && task.maxBackoff === undefined) return { action: DeliveryAction.NACK };
-  const { backoff, maxBackoff } = backoffRange(task, queue.options);
-  const delay = Math.min(backoff * 2 ** (failures - 1), maxBackoff);
-  const jitter = 0.8 + 0.4 * Math.random(); // as in a group's own backoff
+  const delay = meanBackoff(queue, task, failures);
+  const jitter = 1 + maxJitter * (2 * Math.random() - 1);
   return { action: DeliveryAction.NACK, durationMs: BigInt(Math.min(Math.round(delay * jitter), maxRetryDelay)) };
 }

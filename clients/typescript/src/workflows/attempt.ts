@@ -4,7 +4,7 @@ import { Snooze } from "../core/verdicts.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
-import type { Open, StepCall } from "./calls.js";
+import type { Open } from "./calls.js";
 import { ChildRunner } from "./children.js";
 import { Cancelled, cleanupSkipped, fatal, heldErrors, isCancelled, StepError } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
@@ -31,6 +31,8 @@ export interface Host {
   /** Makes the worker answer the exceeded time limit with a snooze, even if a step never returns. */
   excuseTimeout(): void;
   readonly limits: StepLimits;
+  /** Estimates the shortest delay after which the job would be retried if it failed now. */
+  shortestBackoff(): number;
   /** The number of earlier deliveries whose worker may have died. */
   readonly unanswered: number;
 }
@@ -85,7 +87,7 @@ export class WorkflowAttempt {
       await action;
     }
     // A cancel lets running steps finish, including those whose worker has died.
-    if (this.#active && this.#host.unanswered > 0) this.#startSteps(this.#execution.calls("step"));
+    if (this.#active && this.#host.unanswered > 0) this.#startSteps(this.#unstarted());
   }
 
   async #advance(): Promise<void> {
@@ -125,14 +127,14 @@ export class WorkflowAttempt {
     const progress = this.#cancelPending
       ? (this.#storeOutcomes() ?? this.#cancel())
       : (this.#startCalls() ?? this.#storeOutcomes() ?? this.#endWait() ?? this.#children.collectEarly());
-    return progress ?? this.#awaitChange() ?? this.#catchUp();
+    return progress ?? this.#awaitChange() ?? this.#catchUp() ?? this.#storeSnoozes();
   }
 
   /** Starts all open steps, and one of the calls that commit their own entries. */
   #startCalls(): Promise<void> | undefined {
     const calls = this.#unstarted();
     if (calls.length === 0 || this.#host.stopping.aborted) return undefined;
-    this.#startSteps(calls.filter((call) => call.kind === "step"));
+    this.#startSteps(calls);
     const exclusive = calls.find((call) => call.kind !== "step");
     if (!exclusive) return this.#execution.settle(); // Quick steps end meanwhile, and so need no timer.
     // A loop of transactions must not starve the other branches.
@@ -142,9 +144,10 @@ export class WorkflowAttempt {
     return exclusive.kind === "children" ? this.#children.publish(exclusive) : this.#steps.transact(exclusive);
   }
 
-  #startSteps(calls: Open<StepCall>[]): void {
+  #startSteps(calls: Open[]): void {
     this.#writer.checkNotFull();
     for (const call of calls) {
+      if (call.kind !== "step") continue;
       this.#started.add(call);
       this.#steps.start(call);
     }
@@ -152,7 +155,14 @@ export class WorkflowAttempt {
 
   #unstarted(): Exclude<Open, { kind: "sleep" | "receive" }>[] {
     const calls = this.#execution.calls("step", "transaction", "children");
-    return calls.filter((call) => !this.#started.has(call) && !("published" in call));
+    return calls.filter((call) => !this.#started.has(call) && !("published" in call) && !this.#snoozedUntil(call));
+  }
+
+  /** Returns the end of a step's stored snooze, unless that is over. */
+  #snoozedUntil({ id }: Open): number | undefined {
+    const { notBefore, view } = this.#writer;
+    const until = notBefore[id] ?? 0;
+    return until > view.time ? until : undefined;
   }
 
   #storeOutcomes(): Promise<void> | undefined {
@@ -190,9 +200,36 @@ export class WorkflowAttempt {
     return needed && !isInterrupted(this.#writer.job) ? this.#writer.append({}) : undefined;
   }
 
-  /** A pending cancel overrides all timers. */
+  /**
+   * Turns a snooze into a timer if another timer or the retry of a failed step may wake the job first.
+   * Other snoozes are not stored, because a step that polls would fill the history.
+   */
+  #storeSnoozes(): Promise<void> | undefined {
+    const { failures, view } = this.#writer;
+    const postponed = failures.postponed(this.#execution.open);
+    if (postponed.length === 0 || this.#cancelPending) return undefined;
+    const now = view.now();
+    const failed = postponed.some(({ error }) => !(error instanceof Snooze));
+    // A timer does not shorten a backoff, because it would use up the attempts of the failed step.
+    const untilWake = failed ? this.#host.shortestBackoff() : this.#firstTimer() - now;
+    const notBefore: Record<string, number> = {};
+    for (const { call, error } of postponed) {
+      if (!(error instanceof Snooze) || error.delay <= Math.max(untilWake, 0)) continue;
+      notBefore[call.id] = now + error.delay;
+      failures.withdraw(call);
+      this.#started.delete(call);
+    }
+    return Object.keys(notBefore).length > 0 ? this.#writer.append({ notBefore }) : undefined;
+  }
+
+  /** Includes the stored snoozes of steps. A pending cancel overrides all timers. */
   #firstTimer(): number {
-    return this.#cancelPending ? Infinity : firstTimer(this.#execution);
+    if (this.#cancelPending) return Infinity;
+    const steps = this.#execution.calls("step", "transaction");
+    return steps.reduce(
+      (first, call) => Math.min(first, this.#snoozedUntil(call) ?? Infinity),
+      firstTimer(this.#execution),
+    );
   }
 
   /** Returns the milliseconds until the next read of the record. */

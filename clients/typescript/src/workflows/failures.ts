@@ -39,6 +39,11 @@ export class FailureCounts {
     if (!this.#counts.has(call.id)) this.#counts.set(call.id, 0);
   }
 
+  /** Takes back `postpone` for a snooze whose end the history has. */
+  withdraw(call: Open): void {
+    this.#errors.delete(call);
+  }
+
   /** Returns the postponed calls that are still open: failures first, and then the longest snooze. */
   postponed(open: ReadonlyMap<string, Open>): { call: Open; error: unknown }[] {
     const delay = (error: unknown): number => (error instanceof Snooze ? error.delay : Number.MAX_SAFE_INTEGER);

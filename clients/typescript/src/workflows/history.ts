@@ -23,6 +23,8 @@ export type Entry = Fields<{
   outcomes: Outcome[];
   /** For each open step that has failed, the failures that the job's own count lacks. */
   retrying: Record<string, number>;
+  /** For each step that has snoozed, its earliest next start. Later entries override earlier ones. */
+  notBefore: Record<string, number>;
   published: Published;
   collected: { call: string; results?: ChildResult[] };
   /** The calls whose failures in earlier entries a replay skips. */

@@ -28,6 +28,8 @@ export interface WorkflowJob {
   readonly job: Job;
   readonly keyspace: string;
   readonly attempts: number;
+  /** Returns the shortest delay that the job's settings allow after a number of failures. */
+  shortestBackoff(failures: number): number;
   /** Runs the attempt inside the worker's middleware, and passes it the function. */
   around(attempt: (bind: Bind) => Promise<unknown>): Promise<unknown>;
 }
@@ -73,7 +75,8 @@ async function bindArguments(job: Job, history: readonly Entry[], bind: Bind): P
   }
 }
 
-async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, bind: Bind): Promise<Verdict> {
+async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Verdict> {
+  const { job, keyspace, attempts } = workflow;
   const { lease, stopping, onError } = run;
   await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
   const view = await RecordView.load(lease);
@@ -95,9 +98,10 @@ async function attempt({ job, keyspace, attempts }: WorkflowJob, run: Run, bind:
   const excuseTimeout = (): void => {
     run.timeoutExcused = true;
   };
+  const shortestBackoff = (): number => workflow.shortestBackoff(job.failures + 1);
   const limits = new StepLimits(run);
   return new WorkflowAttempt(
-    { stopping, onError, noteOrigin, excuseTimeout, limits, unanswered: job.unanswered },
+    { stopping, onError, noteOrigin, excuseTimeout, limits, shortestBackoff, unanswered: job.unanswered },
     writer,
   ).run();
 }

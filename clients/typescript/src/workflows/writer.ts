@@ -27,6 +27,8 @@ interface Draft {
  */
 export class HistoryWriter {
   readonly failures: FailureCounts;
+  /** The stored ends of the snoozes of steps. */
+  readonly notBefore: Record<string, number> = {};
   readonly #keyspace: string;
   readonly #otherSteps: number;
   #length: number;
@@ -44,6 +46,7 @@ export class HistoryWriter {
     this.#last = history.at(-1);
     this.#otherSteps = view.steps.length - history.length;
     this.failures = new FailureCounts(this.#last, job.failures);
+    for (const entry of history) Object.assign(this.notBefore, entry.notBefore);
   }
 
   get empty(): boolean {
@@ -157,6 +160,7 @@ export class HistoryWriter {
     if (!own) throw this.execution.fail(new Snooze(0));
     this.#length++;
     this.#last = own.entry;
+    Object.assign(this.notBefore, own.entry.notBefore);
     this.job.failures = 0;
     this.execution.unstored.splice(0, own.entry.began?.length ?? 0);
     return own.entry;
