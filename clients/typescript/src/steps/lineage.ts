@@ -1,6 +1,11 @@
-import { decodeHeaders, encodeHeaders } from "../events/events.js";
+import { decodeHeaders, type EventHeaders, encodeHeaders } from "../events/events.js";
 import type { Child } from "./batch.js";
 import type { HeldJob } from "./held-job.js";
+import { currentStepKey } from "./nesting.js";
+
+const seedHeader = "almanac-seed";
+/** An event may have 1,024 headers, and the client may add its trace context. */
+const maxHeaders = 1023;
 
 /**
  * Adds the headers that name a child's parent, and that seed its idempotency keys. The seed does not
@@ -16,7 +21,18 @@ export function withLineage(parent: HeldJob, callKey: string, children: Child[],
     const stated = decodeHeaders(encodeHeaders(child.headers));
     return {
       ...child,
-      headers: { ...stated, "almanac-parent": address, "almanac-seed": `${callKey}/${hash}/${earlier}` },
+      headers: { ...stated, "almanac-parent": address, [seedHeader]: `${callKey}/${hash}/${earlier}` },
     };
   });
+}
+
+/**
+ * Seeds the idempotency keys of a job that a workflow's step enqueues, so that they are the same if a
+ * restored workflow repeats the step. The ID must be the caller's own: only then are two equal
+ * enqueues one job, which may have one key.
+ */
+export function withSeed(headers: EventHeaders, orderingKey: string, id: string): EventHeaders {
+  const stepKey = currentStepKey();
+  if (stepKey === undefined || seedHeader in headers || Object.keys(headers).length >= maxHeaders) return headers;
+  return { ...headers, [seedHeader]: `${stepKey}/${orderingKey}/${id}` };
 }

@@ -66,6 +66,12 @@ export function currentStep(owner: object): string | undefined {
   return step?.owner === owner && step.running ? step.name : undefined;
 }
 
+/** Returns the idempotency key of the workflow's step that is making the current call, if any is. */
+export function currentStepKey(): string | undefined {
+  const step = scopes.getStore();
+  return step?.running ? step.context?.idempotencyKey : undefined;
+}
+
 /** Returns the signal of the owner's step that is making the current call, if it has one. */
 export function stepSignal(owner: object): AbortSignal | undefined {
   const step = scopes.getStore();

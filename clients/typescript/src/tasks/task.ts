@@ -14,6 +14,7 @@ import {
   workflowPrefix,
 } from "../events/events.js";
 import type { Child } from "../steps/batch.js";
+import { withSeed } from "../steps/lineage.js";
 import { noteEnqueue } from "../steps/nesting.js";
 import { checkUsage } from "../steps/permanent.js";
 import { TransactionRun } from "../transactions/transaction.js";
@@ -86,8 +87,9 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     noteEnqueue(this.name);
     const payload = encodeArgs(args);
     const id = this.#nextId();
+    const headers = this.#headers();
     const { queue } = this;
-    const published = await queue.use(() => queue.client.publish(queue.name, payload, { ...this.#event, id }));
+    const published = await queue.use(() => queue.client.publish(queue.name, payload, { ...this.#event, id, headers }));
     return this.#handle(id, published);
   }
 
@@ -96,7 +98,8 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     noteEnqueue(this.name);
     const { queue } = this;
     const { tx, database } = this.#transaction;
-    const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId() }));
+    const headers = this.#headers();
+    const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId(), headers }));
     if (events.length > 1 && this.#event.id !== undefined) throw invalid("several jobs cannot share one id");
     let published: Published[] = [];
     if (database) {
@@ -149,6 +152,11 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
       if (!Array.isArray(args)) throw invalid("each job needs an array of arguments", "pass [[1], [2]], not [1, 2]");
       return { ...this.#event, payload: encodeArgs(args) };
     });
+  }
+
+  #headers(): EventHeaders {
+    const { id, replace, key = "", headers = {} } = this.#event;
+    return id === undefined || replace ? headers : withSeed(headers, key, id);
   }
 
   #nextId(): string {
