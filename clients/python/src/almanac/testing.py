@@ -1,5 +1,6 @@
 """A development node for tests. With pytest, use the fixture `almanac_node`."""
 
+import asyncio
 import os
 import re
 import shutil
@@ -37,6 +38,9 @@ __all__ = ["DevNode"]
 
 _START_TIMEOUT = 60
 _POLL_INTERVAL = 0.005
+# A worker's last write may still be on its way when its event loop is blocked.
+_BLOCKED_PATIENCE = 3
+_BLOCKED_REMEDY = "in a coroutine, use `await advance_job_async(...)`, which calls it through asyncio.to_thread"
 
 
 def _program() -> str:
@@ -49,6 +53,18 @@ def _program() -> str:
 def _forget_cluster(client: AsyncAlmanac) -> None:
     for queue in client._queues.values():
         queue.forget_cluster()
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def _serves(worker: AsyncWorker, topic: str, group: str) -> bool:
+    sources = [(feed.source.topic, feed.source.group) for feed in worker._consumers]
+    return (topic, group) in sources and not worker._task.done()
 
 
 class DevNode:
@@ -78,6 +94,7 @@ class DevNode:
             self._kill()
             raise
         self.client = Almanac(self.endpoint)
+        self._clients = [self.client._async]
         self._cleanup = ExitStack()
         self._cleanup.callback(self._kill)
         self._cleanup.callback(self.client.close)
@@ -89,6 +106,7 @@ class DevNode:
         if core._settings is settings:
             return
         self._cleanup.enter_context(core._redirected(settings))
+        self._clients.append(core)
         _forget_cluster(core)
         self._cleanup.callback(_forget_cluster, core)
         self._cleanup.callback(lambda: bridge.run(core.close()))
@@ -143,7 +161,8 @@ class DevNode:
         """Wait until a job rests, move the time to its wake-up, and wait until it rests again.
 
         A job rests if it is pending, snoozed or in backoff, or has ended. Identify it by its
-        handle, or by its topic, its group and its `id` or `ref`.
+        handle, or by its topic, its group and its `id` or `ref`. In a coroutine, use
+        `advance_job_async`, because this call blocks the workers on the caller's event loop.
         """
         if not isinstance(topic, str):
             address = Address.parse(str(topic))
@@ -151,7 +170,10 @@ class DevNode:
         deadline = time.monotonic() + duration_ms(timeout) / 1000
 
         def wait_for_rest(after: datetime | None) -> JobInfo:
+            patience = time.monotonic() + _BLOCKED_PATIENCE
             while time.monotonic() < deadline:
+                # This goes first, because another process is unknown once it has ended the job.
+                is_blocked = time.monotonic() > patience and self._blocks_all_workers(topic, group)
                 try:
                     job = self.client.get_job(topic, group, ref, id=id, key=key)
                     if job.status not in ("ready", "running") and (not after or job.next_run != after):
@@ -159,8 +181,13 @@ class DevNode:
                 except AlmanacError as error:
                     if error.reason != "not_found":  # A worker's first poll creates its group.
                         raise
+                if is_blocked:
+                    raise TimeoutError(f"advance_job blocks the event loop of the job's worker; {_BLOCKED_REMEDY}")
                 time.sleep(_POLL_INTERVAL)
-            raise TimeoutError(f"the job has not come to rest; check that {topic}/{group} has a worker")
+            remedy = f"check that {topic}/{group} has a worker"
+            if _running_loop():  # The worker's client may not be attached.
+                remedy += f"; {_BLOCKED_REMEDY}"
+            raise TimeoutError(f"the job has not come to rest; {remedy}")
 
         job = wait_for_rest(None)
         if not job.next_run:
@@ -170,6 +197,19 @@ class DevNode:
         if remaining.total_seconds() > 0:
             self.advance(remaining)
         return wait_for_rest(job.next_run)
+
+    async def advance_job_async(
+        self,
+        topic: str | Handle[Any] | AsyncHandle[Any],
+        group: str = GROUP,
+        ref: EventRef | None = None,
+        *,
+        id: MessageId | None = None,
+        key: Key | None = None,
+        timeout: Duration = 60,
+    ) -> JobInfo:
+        """Like `advance_job`, but let the workers on the caller's event loop run meanwhile."""
+        return await asyncio.to_thread(self.advance_job, topic, group, ref, id=id, key=key, timeout=timeout)
 
     def stop(self) -> None:
         """Stop the blocking workers of `client` and of attached clients, and then the node."""
@@ -183,6 +223,25 @@ class DevNode:
 
     def _advance(self, request: api.DevAdvanceRequest) -> datetime:
         return decode_time(self.client.call(api.Dev.Advance, request).now_ms)
+
+    def _blocks_all_workers(self, topic: str, group: str) -> bool:
+        """Report whether every known worker of a group needs the calling thread."""
+        loop = _running_loop()
+        if loop is None:
+            return False
+        states = [state for client in self._clients for state in client._states.copy().values()]
+        workers = [worker for state in states for worker in state.workers.copy() if _serves(worker, topic, group)]
+        if {worker._task.get_loop() for worker in workers} != {loop}:
+            return False
+        # The node knows a worker in another process only while that runs a job.
+        request = api.JobsListRequest(topic=topic, group=group, state=api.JOB_STATE_RUNNING, payload_bytes=1)
+        try:
+            running = self.client.call(api.Jobs.List, request, read_only=True).jobs
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+            return True
+        return {job.member for job in running} <= {worker._poller._member for worker in workers}
 
     def _kill(self) -> None:
         with self._watchdog:
