@@ -75,24 +75,34 @@ type TaskHandler struct {
 // Handler binds the task to a function. Its context and its error mean the same as in
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
-	return t.bind(func(ctx context.Context, _ *job, argument A) (R, error) { return f(ctx, argument) })
+	return t.bind(func(ctx context.Context, j *job) (zero R, _ error) {
+		argument, err := argumentOf[A](j, j.event.Payload)
+		if err != nil {
+			return zero, GiveUp(err)
+		}
+		return f(ctx, argument)
+	})
 }
 
-// bind returns a handler that decodes the argument for f, and encodes its result.
-func (t Task[A, R]) bind(f func(context.Context, *job, A) (R, error)) TaskHandler {
+// bind returns a handler that encodes the result of f.
+func (t Task[A, R]) bind(f func(context.Context, *job) (R, error)) TaskHandler {
 	return TaskHandler{t.declaration, func(ctx context.Context, j *job) ([]byte, error) {
-		e := j.event
-		argument, err := decodeArgument[A](e.Payload, headerValue(e.Headers, headerCron) == "1")
-		if err != nil {
-			return nil, GiveUp(err)
-		}
-		j.sub.c.warnIfLossy(&argument)
-		result, err := f(ctx, j, argument)
+		result, err := f(ctx, j)
 		if err != nil {
 			return nil, err
 		}
 		return encodeResult(j.sub.c, result)
 	}}
+}
+
+// argumentOf decodes the argument in a payload of the job.
+func argumentOf[A any](j *job, payload []byte) (A, error) {
+	argument, err := decodeArgument[A](payload, headerValue(j.event.Headers, headerCron) == "1")
+	if err != nil {
+		return argument, err
+	}
+	j.sub.c.warnIfLossy(&argument)
+	return argument, nil
 }
 
 func headerValue(headers []Header, name string) string {

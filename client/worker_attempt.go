@@ -178,7 +178,8 @@ func (j *job) suspend(w *almanacv1.RecordWrite, handlerErr error) error {
 	return j.writeAnswer(w)
 }
 
-// writeAnswer finishes, cancels or suspends the job, and returns what to report on the stream.
+// writeAnswer finishes, cancels, suspends or restarts the job, and returns what to report on the
+// stream.
 //
 // Both ends of the stream track a delivery until the stream has carried its answer, so the worker
 // repeats the write there as an ack or a snooze. The cluster ignores the second answer to a
@@ -190,11 +191,14 @@ func (j *job) writeAnswer(w *almanacv1.RecordWrite) error {
 	defer cancel()
 	stop := context.AfterFunc(j.held, func() { time.AfterFunc(confirmationTimeout, cancel) })
 	defer stop()
-	_, err := j.record.Write(ctx, w)
-	if err == nil && w.Action == almanacv1.RecordAction_RECORD_ACTION_SUSPEND {
-		return Snooze(0)
+	if _, err := j.record.Write(ctx, w); err != nil {
+		return err
 	}
-	return err
+	switch w.Action {
+	case almanacv1.RecordAction_RECORD_ACTION_SUSPEND, almanacv1.RecordAction_RECORD_ACTION_RESTART:
+		return Snooze(0) // This also ends the delivery of a restart that has found a changed history.
+	}
+	return nil
 }
 
 // DeliveryID returns the ID of the event's latest delivery, which a new leader may have repeated.

@@ -29,9 +29,9 @@ func NewWorkflow[A, R any](q *Queue, name string, o TaskOptions) Workflow[A, R] 
 // Handler binds the workflow to its function. An error or a panic of that function makes the job
 // dead, except for [ErrCancelled]. Only steps are retried.
 func (w Workflow[A, R]) Handler(f func(*Flow, A) (R, error)) TaskHandler {
-	return w.task.bind(func(ctx context.Context, j *job, argument A) (result R, err error) {
+	return w.task.bind(func(ctx context.Context, j *job) (result R, err error) {
 		err = j.runWorkflow(ctx, w.task.attempts(), func(flow *Flow) (err error) {
-			result, err = f(flow, argument)
+			result, err = runFunction(flow, f)
 			return err
 		})
 		return result, err

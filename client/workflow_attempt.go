@@ -51,7 +51,7 @@ func (j *job) attemptWorkflow(ctx context.Context, attempts uint32, function fun
 	if errors.Is(err, workflow.ErrYield) {
 		return &verdict{err, NackOptions{Snooze: true}}
 	}
-	return err
+	return j.checkRestart(ctx, err)
 }
 
 // yielded reports whether the job is a workflow that continues in a new attempt, without a failure.

@@ -51,6 +51,9 @@ type Attempt struct {
 	attempts uint32 // of the workflow
 	replay   *replay
 	record   recordView
+	run      history.Restart // zero in the first run
+	// restartEntry is the first entry of the next run, once the function has called Restart.
+	restartEntry []byte
 	// retrying counts the failures of open steps in earlier attempts. It also lists the steps that
 	// have first failed in this one, with 0.
 	retrying map[string]uint32
@@ -96,6 +99,9 @@ func (a *Attempt) end(err error) error {
 			return fmt.Errorf("%w (the function has ended with: %v)", mismatch, err)
 		}
 		return mismatch
+	}
+	if err == nil && a.Restarting() {
+		return a.restart()
 	}
 	if err == nil {
 		return nil
@@ -189,6 +195,9 @@ func (a *Attempt) resolve(calls []*Call) error {
 		if c.Attempts > a.attempts {
 			return Misuse("the step %q has %d attempts, but its workflow allows only %d",
 				c.Name, c.Attempts, a.attempts)
+		}
+		if c.Kind == history.KindReceive && a.Restarting() {
+			return Misuse("a workflow must not receive a signal after Restart, whose argument cannot reflect it")
 		}
 		if err := a.replay.begin(c, a.record.now()); err != nil {
 			return err

@@ -66,6 +66,10 @@ func (a *Attempt) load() error {
 		}
 		a.replay.add(last)
 	}
+	if a.HasHistory() && a.replay.entries[0].Restart != nil {
+		a.run = *a.replay.entries[0].Restart
+		a.record.key = fmt.Sprintf("%s-%d", record.Key, a.run.Run)
+	}
 	for call, failures := range last.Retrying {
 		a.retrying[call] = failures + record.Failures
 	}

@@ -19,6 +19,9 @@ const (
 
 func (a *Attempt) nextName() string { return history.EntryName(len(a.replay.entries)) }
 
+// stepCount returns the number of steps in the job's record.
+func (a *Attempt) stepCount() uint32 { return uint32(len(a.replay.entries) + a.record.otherSteps) }
+
 func (a *Attempt) checkCapacity() error {
 	if len(a.replay.entries) >= maxEntries {
 		return Misuse("the workflow's history is full, with %d entries; "+

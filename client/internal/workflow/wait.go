@@ -52,7 +52,7 @@ func (a *Attempt) suspend(untilMS int64) error {
 	return &steps.Suspension{Write: &almanacv1.RecordWrite{
 		Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND,
 		Suspension: &almanacv1.WorkflowSuspension{
-			Steps:      uint32(len(a.replay.entries) + a.record.otherSteps),
+			Steps:      a.stepCount(),
 			Signals:    uint32(len(a.record.signals)),
 			Cancelling: a.record.cancelling,
 			UntilMs:    untilMS,
