@@ -26,6 +26,7 @@ type TaskOptions struct {
 	Attempts            uint32
 	Backoff, MaxBackoff time.Duration
 	// Timeout limits each call of the handler, as [WorkOptions.Timeout] does. 0 means no limit.
+	// For a workflow, see [NewWorkflow].
 	Timeout time.Duration
 	// Cron and TimeZone also run the task on a schedule, with the zero argument. They are those of
 	// [ScheduleDefinition].

@@ -128,6 +128,7 @@ func (q *servedQueue) plan(serving context.Context, e *Event, middleware []Middl
 		run:          func(j *job) ([]byte, error) { return h.runWith(middleware, j) },
 		timeout:      h.options.Timeout,
 		afterFailure: func(n uint32, err error) error { return h.afterFailure(n, err, q.policy) },
+		workflow:     h.workflow,
 		serving:      serving,
 		ordered:      q.policy.GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED,
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
 // WorkOptions are the settings of [Events.Work].
@@ -27,8 +28,9 @@ type WorkOptions struct {
 	Timeout time.Duration
 }
 
-// ErrJobTimeout is the cause of a handler's context that has reached [WorkOptions.Timeout].
-var ErrJobTimeout = errors.New("the job exceeded its time limit")
+// ErrJobTimeout is the cause of a handler's context that has reached [WorkOptions.Timeout]. The
+// cause of a step's context that has reached [StepTimeout] wraps it.
+var ErrJobTimeout = workflow.ErrTimeout
 
 // ErrWorkerStuck is the error of [Events.Work] if abandoned handlers use up its concurrency. Only
 // the end of the process can stop them.

@@ -22,12 +22,14 @@ import (
 type job struct {
 	context.Context // `held`, with the job's time limit
 
-	sub     *Subscription
-	event   *Event
-	plan    jobPlan
-	held    context.Context // ends when the event is lost, or at the worker's stop timeout
-	cancel  context.CancelCauseFunc
-	release func() // stops extending the ack deadline
+	sub       *Subscription
+	event     *Event
+	plan      jobPlan
+	held      context.Context // ends when the event is lost, or at the worker's stop timeout
+	cancel    context.CancelCauseFunc
+	release   func()          // stops extending the ack deadline
+	limit     *workflow.Limit // nil without a time limit
+	abandoned abandonedCode
 
 	calls    steps.Gate
 	record   steps.Record
@@ -77,7 +79,7 @@ func EventOf(ctx context.Context) *Event {
 
 // showFailures updates Event.Failures. No step may be in flight, because it could read the field.
 func (j *job) showFailures() {
-	if n := j.failures.Load(); n != j.event.Failures {
+	if n := j.failures.Load(); n != j.event.Failures && j.abandoned.running() == nil {
 		j.event.Failures = n
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
 // abandonDelay is how long a handler may take to return after its time limit. The worker keeps the
@@ -37,7 +38,7 @@ type worker struct {
 	lateAnswers *semaphore.Weighted // limits the answers that have left their slots
 
 	mu    sync.Mutex
-	stuck int // number of slots that wait for an abandoned handler
+	stuck int // number of slots that wait for an abandoned handler or step
 }
 
 // jobPlan says how to run an event.
@@ -48,8 +49,9 @@ type jobPlan struct {
 	afterFailure func(n uint32, err error) error
 
 	// Only workflows need the remaining fields.
-	serving context.Context // ends when the worker is asked to stop
-	ordered bool            // the job blocks its ordering key
+	workflow bool
+	serving  context.Context // ends when the worker is asked to stop
+	ordered  bool            // the job blocks its ordering key
 }
 
 func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {
@@ -161,13 +163,8 @@ func (w *worker) runSlot(taking, running context.Context) {
 			return
 		}
 		abandoned := w.handle(running, s, event)
-		if abandoned == nil {
-			continue
-		}
-		select {
-		case <-abandoned:
+		if abandoned != nil && abandoned.wait(taking.Done()) {
 			w.addStuck(-1)
-		case <-taking.Done():
 		}
 	}
 }
@@ -187,9 +184,9 @@ func (w *worker) addStuck(n int) {
 	}
 }
 
-// handle runs or postpones one event. If it abandons the handler, it returns the channel that will
-// receive the handler's result.
-func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
+// handle runs or postpones one event. If abandoned code is still running, it counts the slot as
+// stuck, and returns that code.
+func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandoned *abandonedCode) {
 	if !e.suspect() {
 		return w.run(ctx, s, e)
 	}
@@ -206,7 +203,7 @@ func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandon
 }
 
 // run calls the handler, and acks or nacks the event. Its result is that of handle.
-func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned <-chan error) {
+func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned *abandonedCode) {
 	j := startJob(ctx, s, e, w.plan(e))
 	s.confirmStart(j, e)
 	if e.suspect() {
@@ -216,11 +213,21 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 	case j.Err() != nil:
 		j.answer(nil, j.Err())
 	case j.plan.timeout == 0:
-		j.call(func(result []byte, err error) { w.answer(j, result, err) })
+		j.call(func(result []byte, err error) { abandoned = w.finish(j, result, err) })
 	default:
-		return w.callWithTimeout(j)
+		abandoned = w.callWithTimeout(j)
 	}
-	return nil
+	return abandoned
+}
+
+// finish answers a job whose handler has returned or is abandoned. Its result is that of handle.
+func (w *worker) finish(j *job, result []byte, err error) (abandoned *abandonedCode) {
+	if j.abandoned.running() != nil {
+		abandoned = &j.abandoned
+		w.addStuck(1) // before the answer frees the event's credit
+	}
+	w.answer(j, result, err)
+	return abandoned
 }
 
 // answer is like job.answer, but a late write to the job's record continues without a slot and a
@@ -251,29 +258,36 @@ func (w *worker) answer(j *job, result []byte, err error) {
 }
 
 // callWithTimeout is like job.call, but enforces the time limit. Its result is that of handle.
-func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
-	deadline := time.Now().Add(j.plan.timeout)
-	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
+func (w *worker) callWithTimeout(j *job) (abandoned *abandonedCode) {
+	j.limit = workflow.StartLimit(j.plan.timeout)
+	defer j.limit.Stop()
+	var cancel context.CancelFunc
+	if j.plan.workflow {
+		j.Context, cancel = j.limit.Bind(j.held)
+	} else {
+		j.Context, cancel = context.WithDeadlineCause(j.held, j.limit.Deadline(), ErrJobTimeout)
+	}
 	defer cancel()
-	j.Context = limited
 	var result []byte
-	returned := make(chan error, 1)
+	var failure error
+	returned := make(chan struct{})
 	go j.call(func(value []byte, err error) {
-		result = value
-		returned <- err
+		result, failure = value, err
+		close(returned)
 	})
 	select {
-	case err := <-returned:
-		if time.Now().Before(deadline) || j.yielded() {
-			w.answer(j, result, err)
-			return nil
-		}
-	case <-time.After(time.Until(deadline.Add(abandonDelay))):
-		abandoned = returned
-		w.addStuck(1) // before the answer frees the event's credit
+	case <-returned:
+	case <-j.limit.Expired():
 	}
-	w.answer(j, nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, j.plan.timeout)})
-	return abandoned
+	select {
+	case <-returned:
+		if !j.limit.Exceeded() || j.yielded() {
+			return w.finish(j, result, failure)
+		}
+	case <-time.After(abandonDelay):
+		j.abandoned.add(returned)
+	}
+	return w.finish(j, nil, &verdict{error: j.limit.Err()})
 }
 
 // A suspect is an event that may be crashing its workers. The events of a crashed process return

@@ -18,8 +18,9 @@ type Workflow[A, R any] struct{ task Task[A, R] }
 // NewWorkflow declares a workflow, without any I/O. It may share its name with a task that it
 // replaces, but only one of the two may state a cron rule.
 //
-// The attempts and the backoff apply to each step. The timeout limits each stay on a worker, from
-// one wait or retry to the next. A step that it interrupts has failed.
+// The attempts and the backoff apply to each step. The timeout limits each step that has no
+// [StepTimeout], and the code between steps. It ends the context of the whole attempt, so the steps
+// that run in parallel fail too. A step that ignores it is abandoned, as with StepTimeout.
 func NewWorkflow[A, R any](q *Queue, name string, o TaskOptions) Workflow[A, R] {
 	task := NewTask[A, R](q, name, o)
 	task.workflow = true

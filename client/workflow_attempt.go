@@ -84,6 +84,10 @@ func (j workflowJob) Stopping() bool { return j.plan.serving.Err() != nil }
 
 func (j workflowJob) Interrupted() error { return context.Cause(j.held) }
 
+func (j workflowJob) Limit() *workflow.Limit { return j.limit }
+
+func (j workflowJob) Abandon(returned <-chan struct{}) { j.abandoned.add(returned) }
+
 func (workflowJob) Classify(err error) workflow.Verdict {
 	o := nackFor(err)
 	return workflow.Verdict{Type: errorType(err), GiveUp: o.GiveUp, Snooze: o.Snooze, Delay: o.Delay}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"time"
 
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
@@ -24,6 +25,14 @@ type StepOption func(*workflow.Call)
 // StepAttempts limits how often a step may run and fail. The default, and the maximum, are the
 // attempts of its workflow.
 func StepAttempts(n uint32) StepOption { return func(c *workflow.Call) { c.Attempts = n } }
+
+// StepTimeout limits each run of a step, instead of the timeout of its workflow. 0 means no limit
+// of its own. At the limit, only this step's context ends. If the step then returns an error, it has
+// failed once, with the [StepError] type "job_timeout". A late success counts as a success.
+//
+// A step that is still running 2.5 s later is abandoned, and has failed in the same way. It keeps a
+// slot of the worker until it returns, and its effect can still follow its compensation.
+func StepTimeout(d time.Duration) StepOption { return func(c *workflow.Call) { c.Timeout = d } }
 
 // NotCancellable postpones a cancel until the step has ended. Every cleanup step needs it, or a
 // cancel could skip that step.

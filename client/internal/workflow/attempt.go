@@ -28,6 +28,10 @@ type Job interface {
 	Stopping() bool
 	// Interrupted returns an error once the delivery is lost, or the stop timeout has expired.
 	Interrupted() error
+	// Limit returns the attempt's time limit, or nil.
+	Limit() *Limit
+	// Abandon keeps a slot of the worker for a step until it has returned. Any goroutine may call it.
+	Abandon(returned <-chan struct{})
 	// Classify interprets the error of a step's function.
 	Classify(err error) Verdict
 	// LogFailure logs the final failure of a step, which does not fail the job.
@@ -48,6 +52,7 @@ func (c *Cancellation) Unwrap() error { return c.error }
 type Attempt struct {
 	ctx      context.Context // that of the steps, with the attempt's time limit
 	job      Job
+	limit    *Limit
 	attempts uint32 // of the workflow
 	replay   *replay
 	record   recordView
@@ -71,7 +76,9 @@ type Attempt struct {
 // is a *steps.Suspension, ErrYield, a *Cancellation, one of steps.Unstorable if the job must become
 // dead, or else a failure of this attempt.
 func Run(ctx context.Context, job Job, attempts uint32, function func(*Attempt) error) error {
-	a := &Attempt{ctx: ctx, job: job, attempts: attempts, replay: newReplay(), retrying: map[string]uint32{}}
+	a := &Attempt{
+		ctx: ctx, job: job, limit: job.Limit(), attempts: attempts, replay: newReplay(), retrying: map[string]uint32{},
+	}
 	if err := a.load(); err != nil {
 		return err
 	}
@@ -192,12 +199,8 @@ func (a *Attempt) resolve(calls []*Call) error {
 		return err
 	}
 	for _, c := range calls {
-		if c.Attempts > a.attempts {
-			return Misuse("the step %q has %d attempts, but its workflow allows only %d",
-				c.Name, c.Attempts, a.attempts)
-		}
-		if c.Kind == history.KindReceive && a.Restarting() {
-			return Misuse("a workflow must not receive a signal after Restart, whose argument cannot reflect it")
+		if err := a.checkCall(c); err != nil {
+			return err
 		}
 		if err := a.replay.begin(c, a.record.now()); err != nil {
 			return err
@@ -221,6 +224,19 @@ func (a *Attempt) resolve(calls []*Call) error {
 		if err := a.fill(c); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// checkCall detects the misuse that does not depend on the history.
+func (a *Attempt) checkCall(c *Call) error {
+	switch {
+	case c.Attempts > a.attempts:
+		return Misuse("the step %q has %d attempts, but its workflow allows only %d", c.Name, c.Attempts, a.attempts)
+	case c.Timeout < 0:
+		return Misuse("the step %q has the negative timeout %v", c.Name, c.Timeout)
+	case c.Kind == history.KindReceive && a.Restarting():
+		return Misuse("a workflow must not receive a signal after Restart, whose argument cannot reflect it")
 	}
 	return nil
 }

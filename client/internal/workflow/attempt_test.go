@@ -52,6 +52,8 @@ func (*memoryJob) LogFailure(string, error)         {}
 func (*memoryJob) Warn(string)                      {}
 func (*memoryJob) Stopping() bool                   { return false }
 func (*memoryJob) Interrupted() error               { return nil }
+func (*memoryJob) Limit() *Limit                    { return nil }
+func (*memoryJob) Abandon(<-chan struct{})          {}
 func (*memoryJob) Classify(error) Verdict           { return Verdict{} }
 
 // want runs an attempt, and checks its error and its requests.

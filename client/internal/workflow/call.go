@@ -28,7 +28,8 @@ type Call struct {
 
 	Run            func(ctx context.Context, key string) (value []byte, err error)
 	Commit         CommitFunc
-	Attempts       uint32 // 0 means those of the workflow
+	Attempts       uint32        // 0 means those of the workflow
+	Timeout        time.Duration // of each run; 0 leaves the step to the limit of the attempt
 	NotCancellable bool
 
 	Until    func(now time.Time) time.Time // the end of a sleep or a timeout; nil if there is none
@@ -51,6 +52,14 @@ type CommitFunc func(
 
 // id identifies the call in the history.
 func (c *Call) id() string { return c.began.Call }
+
+// subject names the call's function in an error.
+func (c *Call) subject() string {
+	if c.Kind == history.KindStep {
+		return "the step"
+	}
+	return "the transaction"
+}
 
 // Err returns the error that the function sees, once Await has returned.
 func (c *Call) Err() error {

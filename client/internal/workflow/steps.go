@@ -28,14 +28,6 @@ type Retry struct {
 
 func (r *Retry) Unwrap() error { return r.error }
 
-// stepRun is one run of a step's function.
-type stepRun struct {
-	call       *Call
-	start, end time.Time // by this machine's clock
-	value      []byte
-	err        error
-}
-
 func (a *Attempt) keyOf(c *Call) string { return steps.IdempotencyKey(a.record.key, c.id()) }
 
 // checkStart returns the error that ends the attempt if it must start no further work.
@@ -55,13 +47,14 @@ func (a *Attempt) runSteps(calls []*Call) error {
 	finished := make(chan *stepRun, running)
 	for _, c := range calls {
 		if c.Outcome == nil {
-			a.start(c, finished)
+			key := a.keyOf(c)
+			a.start(c, func(ctx context.Context) ([]byte, error) { return c.Run(ctx, key) }, finished)
 		}
 	}
 	var outcomes []history.Outcome
 	var unfinished []*stepRun
 	var err error
-	for range running { // Even after an error, no step may outlive its attempt.
+	for range running { // Even after an error, only an abandoned step may outlive its attempt.
 		run := <-finished
 		if outcome, final := a.conclude(run); final {
 			outcomes = append(outcomes, outcome)
@@ -78,20 +71,6 @@ func (a *Attempt) runSteps(calls []*Call) error {
 		return err
 	}
 	return a.postpone(unfinished...)
-}
-
-func (a *Attempt) start(c *Call, finished chan<- *stepRun) {
-	run := &stepRun{call: c, start: time.Now()}
-	key := a.keyOf(c)
-	body := func() (err error) {
-		run.value, err = c.Run(a.ctx, key)
-		return err
-	}
-	spawn("the step", body, func(err error) {
-		run.end = time.Now()
-		run.err = err
-		finished <- run
-	})
 }
 
 // outcomeOf returns the outcome of a run, without its error.
@@ -127,6 +106,9 @@ func (a *Attempt) conclude(run *stepRun) (_ history.Outcome, final bool) {
 	message := strings.ToValidUTF8(run.err.Error(), "\uFFFD")
 	message = strings.ToValidUTF8(message[:min(len(message), maxMessageBytes)], "")
 	o.Error = &history.Failure{Type: verdict.Type, Message: message}
+	if isTimeout(run.err) {
+		o.Error.Type = timeoutType
+	}
 	return o, true
 }
 

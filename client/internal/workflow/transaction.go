@@ -1,6 +1,9 @@
 package workflow
 
 import (
+	"context"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/history"
@@ -32,23 +35,39 @@ func (a *Attempt) commit(c *Call, transact CommitFunc, entryOf func(value []byte
 			return nil, err
 		}
 	}
+	// The transaction's goroutine uses the attempt's state, but must not once it is abandoned.
+	var mu sync.Mutex
+	var ended bool
 	var entry *history.Entry
 	var data []byte
 	encode := func(value []byte) (_ []byte, err error) {
+		mu.Lock()
+		defer mu.Unlock()
+		if ended {
+			return nil, ErrTimeout
+		}
 		entry = entryOf(value)
 		entry.Began = a.replay.unstored
 		data, err = a.encode(entry)
 		return data, err
 	}
+	key := a.keyOf(c)
 	for n := 0; ; n++ {
 		if err := a.checkStart(); err != nil {
 			return nil, err
 		}
-		var outage bool
-		failure = isolate("the transaction", func() (err error) {
-			outage, err = transact(a.ctx, a.keyOf(c), a.nextName(), encode)
-			return err
-		})
+		name := a.nextName()
+		var outage atomic.Bool
+		finished := make(chan *stepRun, 1)
+		a.start(c, func(ctx context.Context) ([]byte, error) {
+			down, err := transact(ctx, key, name, encode)
+			outage.Store(down)
+			return nil, err
+		}, finished)
+		failure = (<-finished).err
+		mu.Lock()
+		ended = isTimeout(failure)
+		mu.Unlock()
 		if failure == nil {
 			return nil, a.accept(entry)
 		}
@@ -58,7 +77,7 @@ func (a *Attempt) commit(c *Call, transact CommitFunc, entryOf func(value []byte
 			return nil, err
 		case stored:
 			return nil, a.accept(entry)
-		case !outage:
+		case ended || !outage.Load():
 			return failure, nil
 		}
 		if err := a.job.Pause(a.ctx, n); err != nil {
