@@ -21,7 +21,7 @@ from almanac._tasks.serve import current_job
 from almanac._worker.failures import calling_frame
 from almanac._worker.frameworks import Frameworks
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Child, Runner, Signal, StepCall
+from almanac._workflows.calls import Call, Child, Runner, Signal, StepCall, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
 
 if TYPE_CHECKING:
@@ -44,8 +44,8 @@ class Flow(BaseFlow):
     Only the function's own thread may make calls. Use `all` or `run_all` for parallel work.
     """
 
-    def __init__(self, attempt: Attempt, job: BlockingJob) -> None:
-        super().__init__(attempt)
+    def __init__(self, attempt: Attempt, codec: WorkflowCodec, job: BlockingJob) -> None:
+        super().__init__(attempt, codec)
         self._thread = threading.get_ident()
         self._before_call = job._before_step
 
@@ -214,16 +214,19 @@ def warn_if_enqueue_repeats() -> None:
         )
 
 
-def run_workflow(function: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> object:
     """Run one attempt of the current job. Return its result, or raise what ends the attempt."""
     job = current_job(BlockingJob)
     attempt = run(Attempt.load(job._async))
     attempt.raise_verdict()
+    flow = Flow(attempt, codec, job)
+    bound = flow._bind(function)
     value = None
-    failure = None
+    failure: BaseException | None
     token = _current_workflow.set(job)
     try:
-        value = call_blocking(lambda flow: function(flow, *args, **kwargs), Flow(attempt, job))
+        value = call_blocking(bound, flow)
+        failure = flow._check_return(value)
     except BaseException as error:
         failure = error
     _current_workflow.reset(token)

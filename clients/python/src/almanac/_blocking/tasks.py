@@ -17,6 +17,7 @@ from almanac._events.events import CancelOutcome
 from almanac._events.records import JobError, SignalOutcome
 from almanac._events.results import within
 from almanac._tasks import outbox, serve
+from almanac._tasks.codec import Codec
 from almanac._tasks.database import DatabaseOption, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
@@ -148,7 +149,8 @@ class Queue(Wrapper[AsyncQueue]):
             check_handler(function, blocking=True)
             own_name = function.__name__ if name is None else name
             task: Task[P, R] = Task(self._spec, own_name, without_flow(function), workflow=True)
-            return task._register(partial(run_workflow, function), options)
+            codec = Codec(own_name, without_flow(function), task._converter)
+            return task._register(partial(run_workflow, function, codec), options)
 
         return declare
 

@@ -53,6 +53,8 @@ class Attempt:
         self.steps: dict[str, api.JobStep] = {}
         self.signals: dict[str, bytes] = {}
         self.loaded_ms = 0
+        self.run = 0
+        """The number of a workflow's restarts."""
         self.suspension: api.RecordWrite | None = None
         """Once it is set, it is the worker's answer."""
         self.refusal: Exception | None = None
@@ -114,7 +116,8 @@ class Attempt:
         return step
 
     def idempotency_key(self, name: str) -> str:
-        return f"{self._key}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+        key = f"{self._key}-{self.run}" if self.run else self._key
+        return f"{key}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
     async def load(self) -> api.JobRecord:
         record = await self.persist(self._lease.load)

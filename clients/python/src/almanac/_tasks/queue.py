@@ -9,6 +9,7 @@ from almanac._core.signatures import without_flow
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
+from almanac._tasks.codec import Codec
 from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
@@ -54,7 +55,8 @@ class AsyncQueue:
             _check_async("workflow", function)
             own_name = function.__name__ if name is None else name
             task: AsyncTask[P, R] = AsyncTask(self._spec, own_name, without_flow(function), workflow=True)
-            return task._register(partial(_run_workflow, function), options)
+            codec = Codec(own_name, without_flow(function), task._converter)
+            return task._register(partial(_run_workflow, function, codec), options)
 
         return declare
 
@@ -99,5 +101,5 @@ def _check_async(kind: str, function: Callable[..., object]) -> None:
         raise TypeError(f"a {kind} of AsyncAlmanac must be an `async def` function")
 
 
-async def _run_workflow(function: Callable[..., Awaitable[object]], /, *args: object, **kwargs: object) -> object:
-    return await run_workflow(serve.current_job(AsyncJob), lambda flow: function(flow, *args, **kwargs))
+async def _run_workflow(function: Callable[..., Awaitable[object]], codec: Codec) -> object:
+    return await run_workflow(serve.current_job(AsyncJob), function, codec)

@@ -8,14 +8,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from almanac._core.callbacks import call_async, call_blocking
-from almanac._core.signatures import check_arguments
 from almanac._core.verdicts import GiveUp, Snooze
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
+from almanac._tasks.codec import Codec
 from almanac._tasks.conversion import Converter
-from almanac._tasks.format import GROUP, decode_arguments
+from almanac._tasks.format import GROUP
 from almanac._tasks.settings import QueueSpec
-from almanac._tasks.unset import read_unset
 from almanac._worker.answer import storing_result
 from almanac._worker.source import Source
 
@@ -105,10 +104,7 @@ def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Conve
         kind = "workflow" if job.is_workflow else "task"
         logger.warning("%r is snoozed for %d s, because this worker has no %s %r", job, delay, kind, job.task)
         raise Snooze(delay)
-    unset = read_unset(job.headers, job.payload)
-    try:
-        args, kwargs = task.converter.load_arguments(*decode_arguments(job.payload), unset)
-        check_arguments(task.function, args, kwargs)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise GiveUp(f"the arguments of {job.task} are invalid: {error}") from None
+    if job.is_workflow:  # Its arguments may be in its history.
+        return lambda _: task.run(), task.converter
+    args, kwargs = Codec(job.task, task.function, task.converter).load_job(job)
     return lambda _: task.run(*args, **kwargs), task.converter

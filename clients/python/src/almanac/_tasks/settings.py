@@ -80,6 +80,7 @@ class _Task:
     function: Callable[..., Any]
     """It has the parameters that a job's arguments must fit."""
     run: Callable[..., Any]
+    """That of a workflow takes no arguments, because it reads them itself."""
     converter: Converter
     limits: Limits
     schedule: api.ScheduleDefinition | None

@@ -31,6 +31,7 @@ _BATCH_LEVEL = 6
 _RECORDS_LEVEL = 6
 _NO_OVERLAP_LEVEL = 7
 _WORKFLOWS_LEVEL = 7
+_RESTARTS_LEVEL = 8
 _FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
@@ -271,6 +272,9 @@ class Session:
 
     async def supports_workflows(self) -> bool:
         return await self._has_level(_WORKFLOWS_LEVEL)
+
+    async def supports_restarts(self) -> bool:
+        return await self._has_level(_RESTARTS_LEVEL)
 
     async def _require_level(self, needed: int, features: str) -> None:
         if not await self._has_level(needed):

@@ -11,7 +11,7 @@ from typing import Any
 
 from almanac import api
 from almanac._core.errors import AlmanacError
-from almanac._core.verdicts import JobLost
+from almanac._core.verdicts import JobLost, Snooze
 from almanac._steps.async_job import AsyncJob
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 from almanac._transport.rotation import Rotation
@@ -179,7 +179,10 @@ class Consumer:
         result_bytes = len(update.value) if isinstance(update, api.RecordWrite) else 0
         self.unstored_bytes += result_bytes
         try:
-            await lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
+            outcome = await lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
+            if _is_restart(update) and outcome == api.RECORD_OUTCOME_DUPLICATE:
+                logger.warning("%r is replayed, because another worker has continued its history", job)
+                await self._report(job, lease, answer_error(job, Snooze(0)))
         except AlmanacError as error:
             if isinstance(update, api.RecordWrite) and not is_outage(error):
                 await self._report(job, lease, answer_error(job, error))
@@ -209,6 +212,10 @@ class Consumer:
             self._slots.abandoned.add(handler)
             self._slots.changed.set()
             asyncio._unregister_task(handler)  # `asyncio.run` would wait for it forever.
+
+
+def _is_restart(update: Update) -> bool:
+    return isinstance(update, api.RecordWrite) and update.action == api.RECORD_ACTION_RESTART
 
 
 def _discard_error(handler: asyncio.Task[bytes | None]) -> None:

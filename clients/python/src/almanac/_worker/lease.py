@@ -71,16 +71,16 @@ class Lease:
             await asyncio.sleep(0)  # The other confirmations of the batch end before any handler starts.
         return self._time_left() > 0
 
-    async def report(self, update: Update, lose: Callable[[], object], may_give_up: Callable[[], bool]) -> None:
+    async def report(self, update: Update, lose: Callable[[], object], may_give_up: Callable[[], bool]) -> int:
         """Send the job's ack or other result, and retry for at least the client's timeout."""
         session = self.updater.session
         deadline = time.monotonic() + session.timeout
-        for failures in itertools.count():
+        failures = 0
+        while True:
             try:
                 if isinstance(update, api.RecordWrite):
                     await session.require_records()
-                await self.send(update)
-                return
+                return await self.send(update)
             except AlmanacError as error:
                 rejected = isinstance(update, api.RecordWrite) and not is_outage(error)
                 out_of_time = time.monotonic() > deadline and may_give_up()
@@ -88,6 +88,7 @@ class Lease:
                     raise
             self.keep(lose)
             await asyncio.sleep(backoff(failures))
+            failures += 1
 
     async def report_overdue(self, update: Update) -> None:
         """Repeat a result after its deadline. The next leader accepts it for a few seconds."""

@@ -17,7 +17,7 @@ from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._worker.answer import leaves
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError
+from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
 from almanac._workflows.loop import PrivateLoop
 
@@ -40,8 +40,8 @@ class AsyncFlow(BaseFlow):
     a step makes the job dead. A cancelled task withdraws its call, but a running step finishes.
     """
 
-    def __init__(self, attempt: Attempt) -> None:
-        super().__init__(attempt)
+    def __init__(self, attempt: Attempt, codec: WorkflowCodec) -> None:
+        super().__init__(attempt, codec)
         self._loop = PrivateLoop(self._note_misuse)  # type: ignore[abstract]
         self._contexts: dict[Call, contextvars.Context] = {}
         self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
@@ -207,6 +207,8 @@ class AsyncFlow(BaseFlow):
         if self._job.lost:  # A transaction's function may have absorbed the handler's cancellation.
             self._attempt.steps.interrupt()
         value, error = self._end or (None, None)
+        if error is None:
+            error = self._check_return(value)
         if self._cleanup_failure and any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
             error = self._cleanup_failure
         self._log_background_errors()
@@ -243,13 +245,14 @@ class _Waiter(asyncio.Future[None]):
         return self._withdraw() and super().cancel(msg)
 
 
-async def run_workflow(job: AsyncJob, function: Callable[[AsyncFlow], Awaitable[object]]) -> object:
+async def run_workflow(job: AsyncJob, function: Callable[..., Awaitable[object]], codec: WorkflowCodec) -> object:
     """Run one attempt, and return the workflow's result, or raise what ends the attempt."""
     attempt = await Attempt.load(job)
     attempt.raise_verdict()
-    flow = AsyncFlow(attempt)
+    flow = AsyncFlow(attempt, codec)
+    bound = flow._bind(function)
     try:
-        value = await flow._drive(function)
+        value = await flow._drive(bound)
     except asyncio.CancelledError as cancellation:
         attempt.replay.decide(cancellation)
         attempt.steps.interrupt()

@@ -96,6 +96,8 @@ class Attempt:
                 await self.steps.store_finished()
             if error is not None:
                 await self._fail(error, forget)
+            if self.replay.next_run:
+                await self.record.start_next_run(self.replay.next_run)
 
     def raise_verdict(self) -> None:
         verdict = self.replay.verdict

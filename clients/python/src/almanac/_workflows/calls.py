@@ -1,13 +1,14 @@
 """The calls that a workflow's function makes, and what they return or raise."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from almanac._events.events import NewEvent
+from almanac._events.job import Job
 from almanac._events.records import JobError
-from almanac._workflows.history import Outcome
+from almanac._workflows.history import Outcome, Restart
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -38,6 +39,23 @@ class Signal:
 
     name: str
     value: Any
+
+
+@dataclass(frozen=True, slots=True)
+class NextRun:
+    """What `flow.restart` returns."""
+
+    entry: bytes
+    signals: list[int]
+    """The indexes of the signals that the arguments can reflect."""
+
+
+class WorkflowCodec(Protocol):
+    """Converts a workflow's values. It may run validators, so the I/O thread must not call it."""
+
+    def load_job(self, job: Job) -> tuple[Sequence[Any], Mapping[str, Any]]: ...
+    def load_restart(self, restart: Restart) -> tuple[Sequence[Any], Mapping[str, Any]]: ...
+    def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart: ...
 
 
 class ChildQueue(Protocol):

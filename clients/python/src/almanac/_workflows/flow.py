@@ -12,17 +12,20 @@ from almanac._events import records
 from almanac._events.records import JobError
 from almanac._steps import children
 from almanac._worker.failures import calling_frame
+from almanac._workflows import history
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Child, ChildrenCall, Signal, StepCall
+from almanac._workflows.calls import Call, Cancelled, Child, ChildrenCall, Signal, StepCall, WorkflowCodec
 from almanac._workflows.children import outcomes_of
+from almanac._workflows.history import Entry
 from almanac._workflows.steps import StepFailure
 
 R = TypeVar("R")
 
 
 class BaseFlow:
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: Attempt, codec: WorkflowCodec) -> None:
         self._attempt = attempt
+        self._codec = codec
         self._job = attempt.job
         self._record = attempt.record
         self._replay = attempt.replay
@@ -41,9 +44,47 @@ class BaseFlow:
             records.check_name(name)
             return self._replay.changed(Call(self._replay.numbered(f"changed {name}"), self._record.now_ms))
 
+    def restart(self, /, *args: object, **kwargs: object) -> Any:
+        """Start the function again with these arguments. Write `return flow.restart(...)`.
+
+        The next run has an empty history. The job keeps its ID, its unread signals and a pending
+        cancel.
+        """
+        with self._calling():
+            restart = self._codec.dump_restart(self._record.io.run + 1, args, kwargs)
+            entry = history.encode(Entry(restart=restart))
+            if len(entry) > records.MAX_VALUE_BYTES:
+                limit = records.MAX_VALUE_BYTES
+                raise ValueError(f"the arguments of restart have {len(entry)} bytes, but the limit is {limit}")
+            return self._replay.restart(entry)
+
     @property
     def _ended(self) -> bool:
         return self._replay.verdict is not None
+
+    def _bind(self, function: Callable[..., R]) -> Callable[[object], R]:
+        """Return the function with the arguments of this run. It still needs the flow."""
+        restart = self._record.restart
+        try:
+            args, kwargs = self._codec.load_restart(restart) if restart else self._codec.load_job(self._job)
+        except GiveUp as error:
+            if not self._record.length:
+                raise
+            # The workflow may have had effects, so it must stay alive for a deploy that mends it.
+            raise RuntimeError(
+                f"the workflow has started, so deploy code that accepts its arguments; {error}"
+            ) from None
+        return lambda flow: function(flow, *args, **kwargs)
+
+    def _check_return(self, value: object) -> Cancelled | None:
+        """Return the error with which the function counts as ended, although it has returned."""
+        if not self._replay.next_run:
+            return None
+        if value is not self._replay.next_run:
+            self._replay.decide(GiveUp("the workflow must return the value of flow.restart"))
+        if self._replay.cancelled:  # The next run would see the cancel again, and could ignore it forever.
+            return Cancelled("the workflow was cancelled")
+        return None
 
     def _check_caller(self) -> None:
         """Raise an error unless the workflow's own function is making the call."""

@@ -1,6 +1,6 @@
 """The format of a history's entries, which all clients share."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict, TypeVar
 
 from almanac._core.values import encode_json
@@ -9,6 +9,7 @@ from almanac._events.records import MAX_VALUE_BYTES
 T = TypeVar("T")
 
 VERSION = 1
+_RESTART_VERSION = 2  # A worker that knows no restarts would use the job's first arguments.
 MAX_ENTRIES = 1000
 MAX_MESSAGE_BYTES = 4096
 
@@ -59,6 +60,12 @@ class Collected(TypedDict, total=False):
     results: list[ChildResult]
 
 
+class Restart(TypedDict, total=False):
+    run: int
+    args: Any
+    unset: Mapping[str, Any]
+
+
 class Entry(TypedDict, total=False):
     version: int
     began: list[Began]
@@ -67,15 +74,20 @@ class Entry(TypedDict, total=False):
     published: Published
     collected: Collected
     forget: list[str]
+    restart: Restart
 
 
 def name_of(number: int) -> str:
     return f"#{number}"
 
 
+def version_for(entry: Entry) -> int:
+    return _RESTART_VERSION if entry.get("restart") else VERSION
+
+
 def encode(entry: Entry) -> bytes:
     fields = {name: value for name, value in entry.items() if value}
-    return encode_json("an entry of the history", {"version": VERSION, **fields})
+    return encode_json("an entry of the history", {"version": version_for(entry), **fields})
 
 
 def fitting(entry: Entry, items: Iterable[T]) -> list[T]:

@@ -13,7 +13,8 @@ from almanac._events import records
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._workflows import history
-from almanac._workflows.history import Entry, Outcome
+from almanac._workflows.calls import NextRun
+from almanac._workflows.history import Entry, Outcome, Restart
 from almanac._workflows.replay import Replay
 
 logger = logging.getLogger("almanac")
@@ -29,6 +30,8 @@ class Record:
         self.job = job
         self.io = job._open()
         self.length = 0
+        self.restart: Restart | None = None
+        """How this run began, unless it is the first."""
         self.signals: Sequence[api.JobStep] = ()
         self.cancelling = False
         self.read_ms = 0
@@ -39,6 +42,7 @@ class Record:
         """How often each step that must be retried has failed before this attempt."""
         self._replay = replay
         self._read_at = 0.0
+        self._other_steps = 0  # the steps of the record that are not entries
         self._last_entry = Entry()
 
     @property
@@ -52,9 +56,13 @@ class Record:
         await self._read_all()
         while step := self.io.steps.get(history.name_of(self.length)):
             entry = records.decode(step.value)
-            if entry.get("version") != history.VERSION:
+            if entry.get("version") != history.version_for(entry):
                 self._postpone(f"its history has the version {entry.get('version')}; upgrade this worker's package")
+            if restart := entry.get("restart"):
+                self.restart = restart
+                self.io.run = restart["run"]
             self._add(entry)
+        self._other_steps = len(self.io.steps) - self.length
         for call, count in self._last_entry.get("retrying", {}).items():
             self.failures[call] = count + self.job.failures
 
@@ -133,6 +141,12 @@ class Record:
             until_ms=until_ms,
         )
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
+
+    async def start_next_run(self, next_run: NextRun) -> NoReturn:
+        if not await self.io.persist(self.job._session.supports_restarts):
+            self._postpone("flow.restart needs feature level 8; finalize the cluster's upgrade")
+        seen = api.WorkflowRestart(steps=self.length + self._other_steps, signals=next_run.signals)
+        self.answer(api.RecordWrite(action=api.RECORD_ACTION_RESTART, value=next_run.entry, restart=seen))
 
     def answer(self, write: api.RecordWrite) -> NoReturn:
         """End the attempt, and let the worker send this write."""

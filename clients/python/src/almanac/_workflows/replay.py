@@ -5,7 +5,7 @@ from collections import Counter, defaultdict, deque
 from typing import NoReturn
 
 from almanac._core.verdicts import GiveUp, Suspended
-from almanac._workflows.calls import Call, ChildrenCall
+from almanac._workflows.calls import Call, ChildrenCall, NextRun
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
 _DEPLOY_REMEDY = "guard new code with flow.changed, and keep clocks, random values and I/O in steps"
@@ -27,6 +27,7 @@ class Replay:
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
         self.has_permanent_failure = False
+        self.next_run: NextRun | None = None
         self.verdict: BaseException | None = None
         """Once it is set, the attempt ends with it, whatever the function does."""
         self._entries: list[Entry] = []
@@ -105,6 +106,14 @@ class Replay:
             return False
         self._record(call)
         return True
+
+    def restart(self, entry: bytes) -> NextRun:
+        if self.next_run:
+            raise RuntimeError("the workflow calls restart twice; write `return flow.restart(...)`")
+        if all(call.startswith("changed ") for call in self._made):
+            raise RuntimeError("a run must make a call before it restarts, or no cancel could end the workflow")
+        self.next_run = NextRun(entry, sorted(self.read_signals))
+        return self.next_run
 
     def withdraw(self, call: Call) -> None:
         self.open.pop(call.id, None)

@@ -17,13 +17,15 @@ from almanac._core.misuse import mark_misuse
 from almanac._core.signatures import check_arguments, without_flow
 from almanac._core.verdicts import is_interruption
 from almanac._events.job import WORKFLOW_PREFIX
+from almanac._tasks.codec import Codec, reading_arguments
 from almanac._tasks.conversion import PLAIN
+from almanac._tasks.format import decode_arguments
 from almanac._tasks.settings import CRON_OPTIONS
 from almanac._worker.answer import HandlerFailure, storing_result, unwrap
 from almanac._worker.failures import gives_up
 from almanac._worker.worker import default_name
 from almanac.django import _results
-from almanac.django._backend import AlmanacBackend
+from almanac.django._backend import AlmanacBackend, _DjangoValues
 from almanac.django._discovery import find_task
 from almanac.django._workflows import header_of, workflow_of
 
@@ -58,7 +60,8 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
     found: dict[str, Callable[..., object]] = {}
 
     def runner(task: Task) -> Callable[..., object]:
-        return partial(_run, backend, task.using(queue_name=queue.name, backend=backend.alias))
+        run = _run_workflow if workflow_of(task) else _run
+        return partial(run, backend, task.using(queue_name=queue.name, backend=backend.alias))
 
     def discover(header: str) -> Callable[..., object] | None:
         if header not in found:
@@ -112,6 +115,13 @@ def _refuse_in_transaction(step: str) -> None:
         raise mark_misuse(error)
 
 
+def _run_workflow(backend: AlmanacBackend, task: Task) -> object:
+    """The result keeps the arguments of the enqueue, also after a restart."""
+    with reading_arguments(task.module_path):
+        args, kwargs = decode_arguments(backend.client.current_job().payload)
+    return _run(backend, task, *args, **kwargs)
+
+
 def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object) -> object:
     job = backend.client.current_job()
     result = _results.new(task, _results.id_of(job), args, kwargs)
@@ -148,14 +158,14 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
 
 def _call(result: TaskResult, args: Sequence[object], kwargs: dict[str, object]) -> object:
     task = result.task
+    if workflow := workflow_of(task):
+        return run_workflow(workflow, Codec(task.module_path, without_flow(workflow), _DjangoValues()))
     if task.takes_context:
         args = TaskContext(task_result=_results.snapshot(result)), *args
     try:
-        check_arguments(_parameters_of(task), args, kwargs)
+        check_arguments(task.func, args, kwargs)
     except TypeError as error:
         raise GiveUp(f"the arguments of {task.module_path} are invalid: {error}") from None
-    if workflow := workflow_of(task):
-        return run_workflow(workflow, *args, **kwargs)
     try:
         return task.call(*args, **kwargs)
     except Exception as error:
