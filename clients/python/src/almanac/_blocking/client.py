@@ -251,9 +251,15 @@ async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool
             worker._request_stop()
             raise JobLost from None
         result = asyncio.wrap_future(thread)
-        while not result.done():
+        stuck: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        job._on_stuck = stuck.set_result
+        ends: list[asyncio.Future[Any]] = [result, stuck]
+        while not result.done() and not stuck.done():
             with suppress(asyncio.CancelledError):  # A thread cannot be interrupted.
-                await asyncio.wait([result])
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        if stuck.done():
+            job._abandon(result)
+            raise stuck.result()
         return result.result()
 
     worker = start(lambda handler: partial(handle, handler))

@@ -169,6 +169,8 @@ class Flow(BaseFlow):
 
         async def advance(call_back: Callable[[tuple[StepCall, object]], Awaitable[bytes]]) -> None:
             await self._advance(lambda step, argument: call_back((step, argument)), 1)
+            if isinstance(call, StepCall) and self._attempt.limits.is_stuck(call):
+                await self._attempt.finish_without_function(call)
 
         self._begin([call])
         if self._must_advance():
@@ -189,7 +191,9 @@ class Flow(BaseFlow):
         await self._attempt.steps.wait_for_all()
 
     async def _advance_on_threads(self, concurrency: int) -> None:
-        threads = ThreadPool(concurrency, "almanac-steps", finish_at_exit=False)
+        # An abandoned step keeps its thread, and no other step may have to wait for that.
+        spare = sum(isinstance(call, StepCall) and call.timeout is not None for call in self._replay.open.values())
+        threads = ThreadPool(concurrency + spare, "almanac-steps", finish_at_exit=False)
         frameworks = Frameworks()
 
         def run_step(call: StepCall, argument: object) -> Awaitable[Any]:
@@ -217,7 +221,7 @@ def warn_if_enqueue_repeats() -> None:
 def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> object:
     """Run one attempt of the current job. Return its result, or raise what ends the attempt."""
     job = current_job(BlockingJob)
-    attempt = run(Attempt.load(job._async))
+    attempt = run(Attempt.load(job._async, on_threads=True))
     attempt.raise_verdict()
     flow = Flow(attempt, codec, job)
     bound = flow._bind(function)

@@ -142,7 +142,7 @@ class Queue(Wrapper[AsyncQueue]):
     ) -> Callable[[Callable[Concatenate[Flow, P], R]], Task[P, R]]:
         """Return a decorator that declares a workflow, whose function takes a flow first.
 
-        `attempts` applies to each step, and `timeout` to each run between two suspensions.
+        `attempts` applies to each step, and `timeout` to each step that has no limit of its own.
         """
 
         def declare(function: Callable[Concatenate[Flow, P], R]) -> Task[P, R]:

@@ -47,6 +47,7 @@ class Job(HasPayload):
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit
         self._continues_after_timeout = False  # A workflow has stored the outcome of the step.
+        self._step_timeouts: dict[str, str] = {}  # the errors of the steps that are over time, by key
         self._error_note = ""  # follows the first line of its stored error
 
     @property
@@ -88,7 +89,12 @@ class Job(HasPayload):
 
     @property
     def lost(self) -> bool:
-        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
+        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere.
+
+        Inside a workflow's step, it is also true once that step has exceeded its own limit.
+        """
+        if self._step_timeouts and self._current_step_key() in self._step_timeouts:
+            return True
         self._check_blocked()  # No timer fires while the event loop is blocked.
         return self._lost or self._blocked
 

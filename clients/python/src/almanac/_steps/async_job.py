@@ -1,6 +1,7 @@
 """The job that an asyncio handler receives, with its steps, sleeps and waits."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast, overload
@@ -58,6 +59,12 @@ class AsyncJob(Job):
         self._attempt: Attempt | None = None
         self._suspend_delay = 0.0
         self._closed = False
+        self._limit_start: Callable[[], float] = lambda: -math.inf
+        """A workflow moves the monotonic time from which the job's time limit counts."""
+        self._on_timeout: Callable[[], object] = lambda: None
+        self._on_stuck: Callable[[BaseException], object] = lambda verdict: None
+        """Ends a blocking handler with a verdict, although its thread is still in a step."""
+        self._abandoned: list[asyncio.Future[Any]] = []
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -237,7 +244,19 @@ class AsyncJob(Job):
             self._attempt = Attempt(self._session, self, self._lease, partial(self._lose, self), self._suspend_delay)
         return self._attempt
 
+    def _abandon(self, work: asyncio.Future[Any]) -> None:
+        """Stop waiting for work that has ignored its time limit. It keeps a slot of the worker."""
+        self._abandoned.append(work)
+        work.add_done_callback(discard_error)
+        if isinstance(work, asyncio.Task):
+            asyncio._unregister_task(work)  # `asyncio.run` would wait for it forever.
+
     async def _close(self) -> None:
         self._closed = True
         if self._attempt:
             await self._attempt.close()
+
+
+def discard_error(work: asyncio.Future[Any]) -> None:
+    if not work.cancelled():
+        work.exception()  # Otherwise asyncio logs that it was never retrieved.

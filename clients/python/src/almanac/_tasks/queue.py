@@ -48,7 +48,7 @@ class AsyncQueue:
     ) -> Callable[[Callable[Concatenate[AsyncFlow, P], Awaitable[R]]], AsyncTask[P, R]]:
         """Return a decorator that declares a workflow, whose function takes a flow first.
 
-        `attempts` applies to each step, and `timeout` to each run between two suspensions.
+        `attempts` applies to each step, and `timeout` to each step that has no limit of its own.
         """
 
         def declare(function: Callable[Concatenate[AsyncFlow, P], Awaitable[R]]) -> AsyncTask[P, R]:

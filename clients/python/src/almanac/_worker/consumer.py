@@ -12,7 +12,7 @@ from typing import Any
 from almanac import api
 from almanac._core.errors import AlmanacError
 from almanac._core.verdicts import JobLost, Snooze
-from almanac._steps.async_job import AsyncJob
+from almanac._steps.async_job import AsyncJob, discard_error
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 from almanac._transport.rotation import Rotation
 from almanac._transport.session import Session
@@ -130,7 +130,10 @@ class Consumer:
         finally:
             job._check_blocked()
             job._lost_by_blocking = None
-            await job._close()
+            try:
+                await job._close()
+            finally:
+                self._slots.keep_for(job._abandoned)
 
     def lose_all(self) -> None:
         for job in self.running:
@@ -196,15 +199,16 @@ class Consumer:
     async def _wait_for_handler(self, job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
         """Wait until the handler has ended, or has been abandoned after its time limit."""
         if not job._timeout_error:  # The end of `asyncio.run` can repeat this call after the limit.
-            await asyncio.wait([handler], timeout=job._limits.timeout)
+            await _wait_for_limit(job, handler)
         if handler.done():
             return
         place = in_step(job._attempt.in_flight[0]) if job._attempt and job._attempt.in_flight else ""
         job._timeout_error = f"the job exceeded its time limit of {job._limits.timeout:g} s{place}"
         job.lost = True
         logger.error("%r failed: %s", job, job._timeout_error)
+        job._on_timeout()
         handler.cancel()
-        handler.add_done_callback(_discard_error)
+        handler.add_done_callback(discard_error)
         # The job's retry should not overlap with the handler's cleanup.
         await asyncio.wait([handler], timeout=_ABANDON_DELAY)
         if not handler.done():
@@ -218,6 +222,12 @@ def _is_restart(update: Update) -> bool:
     return isinstance(update, api.RecordWrite) and update.action == api.RECORD_ACTION_RESTART
 
 
-def _discard_error(handler: asyncio.Task[bytes | None]) -> None:
-    if not handler.cancelled():
-        handler.exception()  # Otherwise asyncio logs that it was never retrieved.
+async def _wait_for_limit(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
+    """Wait until the handler has ended, or has reached the job's time limit."""
+    limit = job._limits.timeout
+    await asyncio.wait([handler], timeout=limit)
+    while limit is not None and not handler.done():
+        remaining = job._limit_start() + limit - time.monotonic()
+        if remaining <= 0:
+            return
+        await asyncio.wait([handler], timeout=remaining)

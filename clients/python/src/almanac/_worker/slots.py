@@ -1,6 +1,8 @@
 """The state that a worker's groups share."""
 
 import asyncio
+from collections.abc import Iterable
+from typing import Any
 
 
 class Slots:
@@ -9,14 +11,23 @@ class Slots:
     def __init__(self, size: int) -> None:
         self.size = size
         self.free = size
-        self.abandoned: set[asyncio.Task[object]] = set()
-        """Handlers that have ignored their time limit. Each keeps its slot until it ends."""
+        self.abandoned: set[asyncio.Future[Any]] = set()
+        """Handlers and steps that have ignored their time limit, and keep a slot until they end."""
         self.changed = asyncio.Event()
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def occupy(self, handler: asyncio.Task[object]) -> None:
+    def occupy(self, handler: asyncio.Future[Any]) -> None:
         self.free -= 1
         handler.add_done_callback(self._release)
+
+    def keep_for(self, steps: Iterable[asyncio.Future[Any]]) -> None:
+        """Keep the slot of a handler that is ending, until its abandoned steps have ended too."""
+        running = [step for step in steps if not step.done()]
+        if not running:
+            return
+        ended = asyncio.gather(*running, return_exceptions=True)
+        self.occupy(ended)
+        self.abandoned.add(ended)
 
     def stop(self) -> None:
         if not self.stopping.done():
@@ -31,7 +42,7 @@ class Slots:
         finally:
             timer.cancel()
 
-    def _release(self, handler: asyncio.Task[object]) -> None:
+    def _release(self, handler: asyncio.Future[Any]) -> None:
         self.free += 1
         self.abandoned.discard(handler)
         self.changed.set()

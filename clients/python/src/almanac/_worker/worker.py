@@ -155,7 +155,7 @@ class AsyncWorker:
 
     async def _poll_or_wait(self) -> None:
         slots = self._slots
-        if len(slots.abandoned) == slots.size:
+        if len(slots.abandoned) >= slots.size:
             raise AlmanacError(
                 "worker_stuck",
                 "all handlers of the worker have ignored their time limit",

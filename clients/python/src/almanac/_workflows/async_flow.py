@@ -247,7 +247,7 @@ class _Waiter(asyncio.Future[None]):
 
 async def run_workflow(job: AsyncJob, function: Callable[..., Awaitable[object]], codec: WorkflowCodec) -> object:
     """Run one attempt, and return the workflow's result, or raise what ends the attempt."""
-    attempt = await Attempt.load(job)
+    attempt = await Attempt.load(job, on_threads=False)
     attempt.raise_verdict()
     flow = AsyncFlow(attempt, codec)
     bound = flow._bind(function)

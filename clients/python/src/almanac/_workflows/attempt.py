@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from almanac import api
-from almanac._core.verdicts import GiveUp, Snooze, Suspended
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import waits
@@ -19,6 +19,7 @@ from almanac._workflows.history import Outcome
 from almanac._workflows.record import Record
 from almanac._workflows.replay import Replay
 from almanac._workflows.steps import Steps, as_failure
+from almanac._workflows.time_limits import TimeLimits
 from almanac._workflows.waits import Finished
 
 logger = logging.getLogger("almanac")
@@ -40,20 +41,21 @@ class Attempt:
     They do not raise what ends the attempt, but make it the replay's verdict.
     """
 
-    def __init__(self, job: AsyncJob) -> None:
+    def __init__(self, job: AsyncJob, on_threads: bool) -> None:
         self.job = job
         self.loop = asyncio.get_running_loop()
         self.replay = Replay()
         self.record = Record(job, self.replay)
-        self.steps = Steps(self.record, self.replay)
+        self.limits = TimeLimits(self.record, self.replay, on_threads=on_threads)
+        self.steps = Steps(self.record, self.replay, self.limits)
         self._children = Children(self.record, self.replay)
         self._open_after_replay: set[str] | None = None
         self._waits_go_first = False
         self._has_warned_of_cancel = False
 
     @classmethod
-    async def load(cls, job: AsyncJob) -> "Attempt":
-        attempt = cls(job)
+    async def load(cls, job: AsyncJob, *, on_threads: bool) -> "Attempt":
+        attempt = cls(job, on_threads)
         with attempt._deciding():
             await attempt.record.load()
         attempt._waits_go_first = attempt.record.length > 0
@@ -81,6 +83,7 @@ class Attempt:
         """Store the function's end. Without a verdict, the job then succeeds."""
         with self._deciding():
             await self.steps.wait_for_all()
+            self.limits.close()
             self.steps.log_failures()
             if self.job._timeout_error and self.steps.have_run:
                 await self._store_interrupted_steps()
@@ -98,6 +101,16 @@ class Attempt:
                 await self._fail(error, forget)
             if self.replay.next_run:
                 await self.record.start_next_run(self.replay.next_run)
+
+    async def finish_without_function(self, call: StepCall) -> None:
+        """End the attempt, because a step holds the function's thread. Another thread replays."""
+        self.replay.decide(Snooze(0))
+        await self.finish(None)
+        if self.limits.is_stuck(call):
+            assert self.replay.verdict is not None
+            self.job._on_stuck(self.replay.verdict)
+            # If the step ever returns, its thread must not report the failure again.
+            self.replay.verdict = JobLost(self.limits.exceeded(call))
 
     def raise_verdict(self) -> None:
         verdict = self.replay.verdict

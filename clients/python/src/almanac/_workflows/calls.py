@@ -116,6 +116,7 @@ class Call:
 @dataclass(eq=False, kw_only=True)
 class StepCall(Call):
     attempts: int
+    timeout: float | None
     is_transaction: bool
     function: Callable[[Any], Any]
     """Its argument is the transaction, or None."""

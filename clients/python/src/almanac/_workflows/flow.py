@@ -1,12 +1,13 @@
 """What the flows of both clients share: they check arguments, make calls, and read outcomes."""
 
+import contextvars
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from almanac._core.signatures import rejects_arguments
-from almanac._core.values import Duration, delay_ms, encode_key, time_ms
+from almanac._core.values import Duration, delay_ms, encode_key, time_limit, time_ms
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._events import records
 from almanac._events.records import JobError
@@ -19,16 +20,23 @@ from almanac._workflows.children import outcomes_of
 from almanac._workflows.history import Entry
 from almanac._workflows.steps import StepFailure
 
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
 R = TypeVar("R")
 
 
 class BaseFlow:
+    # The views that `using` returns share all other attributes with their flow.
+    __slots__ = ("__dict__", "__weakref__", "_step_timeout")
+
     def __init__(self, attempt: Attempt, codec: WorkflowCodec) -> None:
         self._attempt = attempt
         self._codec = codec
         self._job = attempt.job
         self._record = attempt.record
         self._replay = attempt.replay
+        self._step_timeout: Duration | None = None
 
     @property
     def step_key(self) -> str:
@@ -37,6 +45,18 @@ class BaseFlow:
             return key
         self._note_misuse("step_key exists only in the function of a step; read it there instead of passing it")
         raise Suspended
+
+    def using(self, *, timeout: Duration | None) -> "Self":
+        """Return a view of the flow that limits the time of each attempt of a step or transaction.
+
+        At the limit, asyncio cancels the step's task, and `raise_if_lost` raises in a blocking
+        step. Unless the step returns within 2.5 s, it has failed with TimeoutError, although its
+        function may still run. The workflow's `timeout` does not count such a step's time.
+        """
+        view = object.__new__(type(self))
+        view.__dict__ = self.__dict__
+        view._step_timeout = timeout
+        return view
 
     def changed(self, name: str) -> bool:
         """Guard new code. The result is false wherever older code has already passed this place."""
@@ -119,6 +139,7 @@ class BaseFlow:
             self._record.now_ms,
             cancellable=cancellable,
             attempts=attempts or limit,
+            timeout=time_limit(self._step_timeout),
             is_transaction=kind == "transaction",
             function=function,
         )
@@ -192,4 +213,5 @@ class BaseFlow:
         encoded = records.encode_progress(value)
         is_current = self._replay.caught_up or self._job._current_step_key()  # A replay must not set it back.
         if is_current and not self._ended:
-            self._attempt.loop.call_soon_threadsafe(self._record.io.set_progress, encoded)
+            context = contextvars.Context()  # In that of a step, the writer would end at the step's limit.
+            self._attempt.loop.call_soon_threadsafe(self._record.io.set_progress, encoded, context=context)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from almanac._core.errors import AlmanacError
-from almanac._core.verdicts import is_give_up, is_interruption, is_snooze
+from almanac._core.verdicts import JobLost, is_give_up, is_interruption, is_snooze
 from almanac._events import records
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._worker.answer import unwrap
@@ -16,6 +16,7 @@ from almanac._workflows.calls import Runner, StepCall
 from almanac._workflows.history import MAX_MESSAGE_BYTES, Entry, Error, Outcome
 from almanac._workflows.record import Record
 from almanac._workflows.replay import Replay
+from almanac._workflows.time_limits import TimeLimits
 
 logger = logging.getLogger("almanac")
 
@@ -41,12 +42,13 @@ def as_failure(error: BaseException) -> Exception:
 class Steps:
     """The steps of one attempt, each of which starts at most once."""
 
-    def __init__(self, record: Record, replay: Replay) -> None:
+    def __init__(self, record: Record, replay: Replay, limits: TimeLimits) -> None:
         self.running: set[asyncio.Task[None]] = set()
         self.finished: list[Outcome] = []
         """The outcomes that are not stored yet."""
         self._record = record
         self._replay = replay
+        self._limits = limits
         self._job = record.job
         self._started: set[str] = set()
         self._errors: dict[str, Exception] = {}  # of the steps that a later attempt runs again
@@ -71,12 +73,16 @@ class Steps:
         self._started.add(call.id)
 
         async def body(tx: AsyncTransaction) -> Entry:
-            return Entry(outcomes=[self._success(call, start, await run(call, tx))])
+            return Entry(outcomes=[self._success(call, start, await self._invoke(call, run, tx))])
 
         with self._in_flight(call) as start:
             try:
                 await self._record.commit(body)
             except AlmanacError as error:  # For example, the cluster has refused one of its items.
+                raise StepFailure(error) from None
+            except JobLost as error:  # After the job's time limit, this hides the function's failure.
+                if not self._limits.exceeded(call):
+                    raise
                 raise StepFailure(error) from None
 
     async def store_finished(self) -> None:
@@ -101,11 +107,21 @@ class Steps:
         for error in self._errors.values():
             if error is not self._replay.verdict and not is_snooze(error):
                 logger.error("%r failed%s", self._job, place_of(self._job, error), exc_info=error)
+        self._errors.clear()
 
     async def _run(self, call: StepCall, run: Runner) -> None:
         with self._in_flight(call) as start:
-            value = await run(call, None)
+            value = await self._invoke(call, run, None)
             self.finished.append(self._success(call, start, value))
+
+    async def _invoke(self, call: StepCall, run: Runner, argument: object) -> bytes:
+        if exceeded := self._limits.exceeded(call):  # A transaction must not repeat such a function.
+            raise StepFailure(TimeoutError(exceeded))
+        try:
+            value: bytes = await self._limits.apply(call, run(call, argument))
+        except TimeoutError as error:  # The function's own errors are already wrapped.
+            raise StepFailure(error) from None
+        return value
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
         self.running.remove(task)
@@ -129,6 +145,8 @@ class Steps:
             failure = StepFailure(TimeoutError(self._job._timeout_error))
         elif self._job.lost or self._replay.verdict is not None:
             return
+        elif exceeded := self._limits.exceeded(call):
+            failure = StepFailure(TimeoutError(exceeded))
         error = failure.error
         self._job._failed_steps.append((call.name, error))
         if records.is_over_limit(error):

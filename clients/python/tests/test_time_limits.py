@@ -1,0 +1,205 @@
+"""The time limits of steps and workflows, in both flows."""
+
+import asyncio
+import threading
+import time
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from workflows import TIMEOUT, error_of
+
+from almanac import AlmanacError, AsyncAlmanac, StepError
+from almanac._blocking import bridge
+from almanac._workflows import time_limits
+
+OPTIONS = {"backoff": 0.001, "max_backoff": 0.001, "partitions": 1}
+
+
+@pytest.fixture(autouse=True)
+def short_grace(monkeypatch):
+    monkeypatch.setattr(time_limits, "_GRACE", 0.1)
+
+
+@pytest.fixture
+def released():
+    """Hung steps wait for this event."""
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+@pytest.fixture
+def start(almanac, name, released):
+    def start(function, **options):
+        queue = almanac.queue(name, **OPTIONS)
+        handle = queue.workflow(name="order", **options)(function).enqueue()
+        almanac.start_serving([queue])
+        return handle
+
+    yield start
+    released.set()
+
+
+@pytest.fixture
+def start_async(node, name, released):
+    client = AsyncAlmanac(node.endpoint)
+
+    async def start(function, **options):
+        queue = client.queue(name, **OPTIONS)
+        handle = await queue.workflow(name="order", **options)(function).enqueue()
+        client.start_serving([queue])
+        return node.client.handle(str(handle))
+
+    yield lambda function, **options: bridge.run(start(function, **options))
+    released.set()
+    bridge.run(client.close())
+
+
+each_limit = pytest.mark.parametrize(("own", "workflows"), [(0.2, None), (None, 1)], ids=["step", "workflow"])
+each_kind = pytest.mark.parametrize("kind", ["step", "transaction"])
+
+
+@each_limit
+@pytest.mark.parametrize(("kind", "attempts"), [("step", 1), ("step", 2), ("transaction", 1), ("all", 1)])
+def test_hung_blocking_step_uses_its_attempts_and_is_compensated(start, released, own, workflows, kind, attempts):
+    effects = []
+
+    def ship(*_):
+        effects.append("ship")
+        released.wait()
+
+    @partial(start, timeout=workflows)
+    def order(flow):
+        limited = flow.using(timeout=own)
+        try:
+            if kind == "all":
+                limited.all({"ship": ship}, attempts=attempts)
+            else:
+                getattr(limited, kind)("ship", ship, attempts=attempts)
+        except StepError as error:
+            flow.step("refund", effects.append, "refund", cancellable=False)
+            return error.type
+
+    assert order.result(TIMEOUT) == "TimeoutError"
+    assert effects == ["ship"] * attempts + ["refund"]
+
+
+@each_limit
+@each_kind
+@pytest.mark.parametrize("ignores", [False, True])
+def test_hung_asyncio_step_is_cancelled_and_compensated(start_async, released, own, workflows, kind, ignores):
+    effects = []
+
+    async def ship(*_):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            effects.append("cancelled")
+            while ignores and not released.is_set():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0.05)
+
+    @partial(start_async, timeout=workflows)
+    async def order(flow):
+        try:
+            await getattr(flow.using(timeout=own), kind)("ship", ship, attempts=1)
+        except StepError as error:
+            await flow.step("refund", effects.append, "refund", cancellable=False)
+            return error.type
+
+    assert order.result(TIMEOUT) == "TimeoutError"
+    assert effects == ["cancelled", "refund"]
+
+
+def test_limit_signals_only_its_blocking_step_which_stays_on_its_thread(almanac, start, until, monkeypatch):
+    monkeypatch.setattr(time_limits, "_GRACE", TIMEOUT)
+
+    @start
+    def order(flow):
+        job = almanac.current_job()
+        thread = threading.get_ident()
+
+        def returns_late():
+            return until(lambda: job.lost) and threading.get_ident() == thread
+
+        late = flow.using(timeout=0.05).step("late", returns_late)
+        try:
+            flow.using(timeout=0.05).step("ship", until, job.raise_if_lost, attempts=1)
+        except StepError as error:
+            return late, error.message, flow.step("next", lambda: job.lost), job.attempt
+
+    assert order.result(TIMEOUT) == [True, "the step exceeded its time limit of 0.05 s", False, 1]
+
+
+def test_limit_leaves_the_other_asyncio_steps_alone(start_async):
+    failed = asyncio.Event()
+
+    async def ship():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            failed.set()
+
+    @start_async
+    async def order(flow):
+        limited = flow.using(timeout=0.05).step("ship", ship, attempts=1)
+        error, other = await asyncio.gather(limited, flow.step("other", failed.wait), return_exceptions=True)
+        return error.type, other
+
+    assert order.result(TIMEOUT) == ["TimeoutError", True]
+
+
+def test_abandoned_step_of_all_delays_no_other_step(start, released):
+    effects = []
+    steps = {"hung": released.wait, "next": partial(effects.append, "next")}
+    order = start(lambda flow: flow.using(timeout=1).all(steps, attempts=1, concurrency=1))
+    assert 'the step "hung" has failed: TimeoutError' in error_of(order)
+    assert effects == ["next"]
+
+
+def test_abandoned_step_keeps_its_slot(almanac, name, released):
+    queue = almanac.queue(name, **OPTIONS)
+    queue.workflow(name="order")(lambda flow: flow.using(timeout=0.05).all({"ship": released.wait})).enqueue()
+    with pytest.raises(AlmanacError, match="worker_stuck"):
+        almanac.start_serving([queue], concurrency=2).wait()
+
+
+def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
+    @partial(start, timeout=2, attempts=1)
+    def order(flow):
+        flow.using(timeout=TIMEOUT).step("long", time.sleep, 2.2)
+        for index in range(22):
+            flow.step(f"short {index}", time.sleep, 0.1)
+        return "shipped"
+
+    assert order.result(TIMEOUT) == "shipped"
+
+
+def test_invalid_limit_is_misuse(start):
+    assert "must be positive" in error_of(start(lambda flow: flow.using(timeout=0).step("ship", int)))
+
+
+@pytest.mark.parametrize("cause", ["has run for ten minutes", "has delayed a cancel", "has delayed the worker's stop"])
+def test_slow_step_without_a_limit_is_reported_once(almanac, name, released, until, logged, monkeypatch, cause):
+    monkeypatch.setattr(time_limits, "_WATCH_INTERVAL", 0.01)
+    monkeypatch.setattr(time_limits, "_SLOW_STEP" if "minutes" in cause else "_SLOW_REQUEST", 0.05)
+    started = threading.Event()
+    queue = almanac.queue(name, **OPTIONS)
+
+    @queue.workflow()
+    def order(flow):
+        flow.using(timeout=TIMEOUT).step("limited", time.sleep, 0.2)
+        flow.step("ship", lambda: started.set() or released.wait(TIMEOUT))
+
+    handle = order.enqueue()
+    with almanac.start_serving([queue]) as worker:
+        started.wait(TIMEOUT)
+        if "cancel" in cause:
+            handle.cancel()
+        if "stop" in cause:
+            threading.Thread(target=worker.stop).start()
+        until(lambda: f'"step ship", which {cause}' in logged())
+        time.sleep(0.1)
+        released.set()
+    assert logged().count("give it a time limit") == 1
