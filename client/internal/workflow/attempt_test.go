@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,13 +21,26 @@ import (
 type memoryJob struct {
 	entries    []*almanacv1.JobStep
 	cancelling bool
+	signals    []*almanacv1.JobStep
+	limit      *Limit
+	warnings   []string
+	stopping   atomic.Bool
+	abandoned  atomic.Int32
+	summaries  atomic.Int32 // They are not in `requests`, because they run beside writes.
 	requests   []string
 	onStore    func(name string, entry []byte) // runs before a write takes effect
 }
 
 func (j *memoryJob) Load(summary bool) (*almanacv1.JobRecord, error) {
-	j.requests = append(j.requests, map[bool]string{false: "load", true: "summary"}[summary])
-	return &almanacv1.JobRecord{Steps: j.entries, Cancelling: j.cancelling, NowMs: time.Now().UnixMilli()}, nil
+	r := &almanacv1.JobRecord{Cancelling: j.cancelling, SignalCount: uint32(len(j.signals)), NowMs: time.Now().UnixMilli()}
+	if summary {
+		j.summaries.Add(1)
+		return r, nil
+	}
+	j.requests = append(j.requests, "load")
+	r.Steps = j.entries
+	r.Signals = j.signals
+	return r, nil
 }
 
 func (j *memoryJob) Store(name string, entry []byte) (taken bool, _ error) {
@@ -49,11 +63,11 @@ func (*memoryJob) Advanced()                        {}
 func (*memoryJob) Pause(context.Context, int) error { return nil }
 func (*memoryJob) Unanswered() bool                 { return false }
 func (*memoryJob) LogFailure(string, error)         {}
-func (*memoryJob) Warn(string)                      {}
-func (*memoryJob) Stopping() bool                   { return false }
+func (j *memoryJob) Warn(message string)            { j.warnings = append(j.warnings, message) }
+func (j *memoryJob) Stopping() bool                 { return j.stopping.Load() }
 func (*memoryJob) Interrupted() error               { return nil }
-func (*memoryJob) Limit() *Limit                    { return nil }
-func (*memoryJob) Abandon(<-chan struct{})          {}
+func (j *memoryJob) Limit() *Limit                  { return j.limit }
+func (j *memoryJob) Abandon(<-chan struct{})        { j.abandoned.Add(1) }
 func (*memoryJob) Classify(error) Verdict           { return Verdict{} }
 
 // want runs an attempt, and checks its error and its requests.
@@ -89,19 +103,33 @@ func sequence(n int, f func() string) func(*Attempt) error {
 	}
 }
 
-func TestAttemptReadsOnceAndWritesOncePerStep(t *testing.T) {
+func TestAttemptWritesOnceAndReadsOneSummaryPerStep(t *testing.T) {
 	j := new(memoryJob)
 	j.want(t, sequence(3, empty), nil, "load #0 #1 #2 #3")
 	j.want(t, sequence(3, nil), nil, "load")
+	if n := j.summaries.Load(); n != 3 {
+		t.Errorf("three steps have read %d summaries", n)
+	}
 }
 
-func TestAttemptNoticesACancelAfterASecond(t *testing.T) {
+func TestAttemptStartsNoStepAfterACancel(t *testing.T) {
 	j := new(memoryJob)
 	j.want(t, sequence(9, func() string {
 		j.cancelling = true
-		<-time.After(600 * time.Millisecond)
 		return ""
-	}), ErrCancelled, "load #0 #1 #2 summary #3")
+	}), ErrCancelled, "load #0 #1 #2")
+}
+
+func TestAttemptStartsNoStepAfterACancelDuringATransaction(t *testing.T) {
+	j := new(memoryJob)
+	c := &Call{Kind: history.KindTransaction, Name: "a"}
+	c.Commit = func(_ context.Context, _, name string, encode func([]byte) ([]byte, error)) (bool, error) {
+		j.cancelling = true
+		entry, err := encode(nil)
+		j.put(name, entry)
+		return false, err
+	}
+	j.want(t, func(a *Attempt) error { return errors.Join(a.Await(c), sequence(1, empty)(a)) }, ErrCancelled, "load #0 #2")
 }
 
 func TestAttemptSharesEntriesUpToTheirLimit(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// refreshInterval is how long a running workflow may overlook a signal or a cancel. Neither can
-// take effect while a step runs, so the attempt checks only between steps, and needs no timer.
+// refreshInterval is how long a running workflow may overlook a signal, or a cancel that comes after
+// its last step. Neither can take effect while a step runs, so the attempt checks only between calls.
 const refreshInterval = time.Second
 
 // maxLatency keeps a read that was retried through an outage from prolonging the next sleep.
@@ -17,13 +17,14 @@ const maxLatency = 2 * time.Second
 
 // recordView is a job's record as of its last read, without the history.
 type recordView struct {
-	key        string
-	otherSteps int // number of steps that are not entries, such as those of middleware
-	signals    []*almanacv1.JobStep
-	cancelling bool
-	readMS     int64         // the time of the read, by the cluster's clock
-	readAt     time.Time     // the time of its response, by this machine's monotonic clock
-	latency    time.Duration // how long the read took
+	key         string
+	otherSteps  int // number of steps that are not entries, such as those of middleware
+	signals     []*almanacv1.JobStep
+	signalCount int // as of the last summary, which may count more than `signals` has
+	cancelling  bool
+	readMS      int64         // the time of the read, by the cluster's clock
+	readAt      time.Time     // the time of its response, by this machine's monotonic clock
+	latency     time.Duration // how long the read took
 }
 
 // clusterTime converts a reading of this machine's clock. It errs on the late side, so that no
@@ -38,10 +39,17 @@ func (v *recordView) update(r *almanacv1.JobRecord, sent time.Time) {
 	if len(r.Signals) > 0 { // A summary has none.
 		v.signals = r.Signals
 	}
-	v.cancelling = r.Cancelling
+	v.note(r)
 	v.readMS = r.NowMs
 	v.readAt = time.Now()
 	v.latency = min(v.readAt.Sub(sent), maxLatency)
+}
+
+// note takes the news from a summary. It leaves the time of the read alone, because a timeout relies
+// on `signals` being complete as of that time.
+func (v *recordView) note(summary *almanacv1.JobRecord) {
+	v.cancelling = summary.Cancelling
+	v.signalCount = max(int(summary.SignalCount), len(v.signals))
 }
 
 // load reads the history at the start of the attempt.
@@ -95,4 +103,26 @@ func (a *Attempt) refreshIfStale() error {
 		return nil
 	}
 	return a.refresh()
+}
+
+// checkCancel reads whether the job is cancelling.
+func (a *Attempt) checkCancel() error {
+	if a.record.cancelling {
+		return nil
+	}
+	summary, err := a.job.Load(true)
+	if err != nil {
+		return a.unlessTimedOut(err)
+	}
+	a.record.note(summary)
+	return nil
+}
+
+// unlessTimedOut discards the error of a check for a cancel if the attempt's context has ended. No
+// further step starts then, and the error would count against a workflow that must still compensate.
+func (a *Attempt) unlessTimedOut(err error) error {
+	if a.ctx.Err() != nil {
+		return nil
+	}
+	return err
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -64,13 +65,37 @@ func (a *Attempt) runSteps(calls []*Call) error {
 		for err == nil && len(outcomes) > 0 && len(finished) == 0 {
 			batch := batchOf(outcomes, a.batchBytes())
 			outcomes = outcomes[len(batch):]
-			err = a.store(&history.Entry{Outcomes: batch})
+			err = a.storeSteps(batch...)
 		}
 	}
 	if err != nil || len(unfinished) == 0 {
 		return err
 	}
 	return a.postpone(unfinished...)
+}
+
+// storeSteps stores the outcomes of steps. If the function continues after those, it also checks
+// for a cancel, so that one that was acknowledged before the steps ended prevents the next call.
+func (a *Attempt) storeSteps(outcomes ...history.Outcome) error {
+	entry := &history.Entry{Outcomes: outcomes}
+	if len(outcomes) < len(a.replay.open) || a.record.cancelling {
+		return a.store(entry)
+	}
+	var summary *almanacv1.JobRecord
+	read := make(chan error, 1)
+	go func() {
+		var err error
+		summary, err = a.job.Load(true)
+		read <- err
+	}()
+	if err := a.store(entry); err != nil {
+		return err
+	}
+	if err := <-read; err != nil {
+		return a.unlessTimedOut(err)
+	}
+	a.record.note(summary)
+	return nil
 }
 
 // outcomeOf returns the outcome of a run, without its error.

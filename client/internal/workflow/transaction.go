@@ -16,12 +16,15 @@ func (a *Attempt) runTransaction(c *Call) error {
 		outcome := a.outcomeOf(&stepRun{call: c, start: start, end: time.Now(), value: value})
 		return &history.Entry{Outcomes: []history.Outcome{outcome}}
 	})
-	if failure == nil {
+	if err != nil {
 		return err
+	}
+	if failure == nil {
+		return a.checkCancel()
 	}
 	run := &stepRun{call: c, start: start, end: time.Now(), err: failure}
 	if outcome, final := a.conclude(run); final {
-		return a.storeOutcome(outcome)
+		return a.storeSteps(outcome)
 	}
 	return a.postpone(run)
 }
