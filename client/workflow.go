@@ -80,7 +80,7 @@ type flowKey struct{}
 
 // ErrCancelled is the error of the call at which a workflow learns of its cancel. That happens
 // once, so later calls can clean up. If the function returns an error that wraps it, the job ends
-// as cancelled.
+// as cancelled, unless that error also wraps the [*StepError] of a [NotCancellable] step.
 var ErrCancelled = workflow.ErrCancelled
 
 // Context returns the context of the current attempt, for logging and for [EventOf]. It has the

@@ -113,7 +113,7 @@ func (a *Attempt) end(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, ErrCancelled) && a.replay.cancelled {
+	if errors.Is(err, ErrCancelled) && a.replay.cancelled && !a.replay.reportsFailedCleanup(err) {
 		return &Cancellation{err}
 	}
 	return a.die(err)
@@ -122,7 +122,10 @@ func (a *Attempt) end(err error) error {
 // die lets a retry of the job repeat the failed steps to which the function has not reacted.
 func (a *Attempt) die(cause error) error {
 	r := a.replay
-	forget := r.failed[r.permanent:]
+	var forget []string
+	for _, c := range r.failed[r.permanent:] {
+		forget = append(forget, c.id())
+	}
 	r.unstored = nil // Only guards can remain, and a retry may not reach them.
 	if len(forget) > 0 {
 		// If the history is full, the function's error is still the more useful one.
@@ -132,7 +135,7 @@ func (a *Attempt) die(cause error) error {
 	}
 	if len(forget) == 0 && r.permanent > 0 {
 		cause = fmt.Errorf("%w (the failure of %q is permanent: the workflow has continued after it, "+
-			"so a retry does not run it again)", cause, r.failed[r.permanent-1])
+			"so a retry does not run it again)", cause, r.failed[r.permanent-1].id())
 	}
 	return steps.Unstorable(cause)
 }

@@ -41,7 +41,8 @@ type Call struct {
 	Value   []byte           // of a step, a transaction or a signal
 	Results []history.Result // in the order of Children
 
-	began history.Began
+	began   history.Began
+	failure *StepError // The function gets this pointer, so its error tells which calls it reports.
 }
 
 // CommitFunc runs a transaction that also stores the entry with a name. It gets that entry by
@@ -66,8 +67,8 @@ func (c *Call) Err() error {
 	if c.Outcome.Cancel {
 		return ErrCancelled
 	}
-	if failure := c.Outcome.Error; failure != nil {
-		return &StepError{Step: c.Name, Type: failure.Type, Message: failure.Message}
+	if c.failure != nil {
+		return c.failure
 	}
 	return nil
 }

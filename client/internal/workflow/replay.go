@@ -1,6 +1,7 @@
 package workflow
 
 import (
+	"errors"
 	"slices"
 	"strconv"
 	"strings"
@@ -31,8 +32,8 @@ type replay struct {
 
 	readSignals map[uint32]bool
 	cancelled   bool
-	failed      []string // the calls whose failures were delivered
-	permanent   int      // how many of those were followed by a call or a cancel
+	failed      []*Call // the calls whose failures were delivered
+	permanent   int     // how many of those were followed by a call or a cancel
 }
 
 // childRef identifies one of the published children of a call.
@@ -201,7 +202,8 @@ func (r *replay) apply(o *history.Outcome) {
 	c.Outcome = o
 	delete(r.open, o.Call)
 	if o.Error != nil {
-		r.failed = append(r.failed, o.Call)
+		c.failure = &StepError{Step: c.Name, Type: o.Error.Type, Message: o.Error.Message}
+		r.failed = append(r.failed, c)
 	}
 	if o.Signal != nil {
 		r.readSignals[*o.Signal] = true
@@ -216,6 +218,11 @@ func (r *replay) end() error {
 		}
 	}
 	return nil
+}
+
+// reportsFailedCleanup reports whether an error holds the failure of a step that is not cancellable.
+func (r *replay) reportsFailedCleanup(err error) bool {
+	return slices.ContainsFunc(r.failed, func(c *Call) bool { return c.NotCancellable && errors.Is(err, c.failure) })
 }
 
 // acceptsCancel reports whether a cancel may end the open calls.
