@@ -122,7 +122,23 @@ func nackFor(err error) (o NackOptions) {
 		o = v.nack
 	}
 	if !o.Snooze {
-		o.Error = strings.ToValidUTF8(err.Error(), "\uFFFD")
+		o.Error = storedText(err)
 	}
 	return o
+}
+
+// storedText returns the text of an error. The cluster keeps only its start, so storedText shortens
+// what precedes the remedy of a stuck workflow.
+func storedText(err error) string {
+	text := strings.ToValidUTF8(err.Error(), "\uFFFD")
+	stuck, ok := errors.AsType[*workflow.Stuck](err)
+	if !ok {
+		return text
+	}
+	before, after, found := strings.Cut(text, stuck.Remedy)
+	if !found { // Middleware has replaced the text.
+		return text
+	}
+	const minCauseBytes = 200 // A remedy with a very long name must not displace the cause.
+	return truncate(before, max(maxErrorBytes-len(stuck.Remedy), minCauseBytes)) + stuck.Remedy + after
 }

@@ -98,14 +98,14 @@ func (a *Attempt) end(err error) error {
 	if err != nil && a.ctx.Err() != nil { // The end of the context may have caused the error.
 		return context.Cause(a.ctx)
 	}
-	if mismatch := a.replay.end(); mismatch != nil {
+	if missing := a.replay.end(); missing != nil {
 		if p, ok := errors.AsType[*Panic](err); ok { // Wrapping another error could make the job dead.
-			return fmt.Errorf("%w (%w)", mismatch, p)
+			return fmt.Errorf("%w (%w)", missing, p)
 		}
 		if err != nil {
-			return fmt.Errorf("%w (the function has ended with: %v)", mismatch, err)
+			return fmt.Errorf("%w (the function has ended with: %v)", missing, err)
 		}
-		return mismatch
+		return missing
 	}
 	if err == nil && a.Restarting() {
 		return a.restart()
@@ -127,15 +127,12 @@ func (a *Attempt) die(cause error) error {
 		forget = append(forget, c.id())
 	}
 	r.unstored = nil // Only guards can remain, and a retry may not reach them.
-	if len(forget) > 0 {
-		// If the history is full, the function's error is still the more useful one.
-		if err := a.store(&history.Entry{Forget: forget}); err != nil && !steps.IsUnstorable(err) {
-			return err
-		}
+	if len(forget) == 0 {
+		return steps.Unstorable(r.explainDeath(cause))
 	}
-	if len(forget) == 0 && r.permanent > 0 {
-		cause = fmt.Errorf("%w (the failure of %q is permanent: the workflow has continued after it, "+
-			"so a retry does not run it again)", cause, r.failed[r.permanent-1].id())
+	// If the history is full, the function's error is still the more useful one.
+	if err := a.store(&history.Entry{Forget: forget}); err != nil && !steps.IsUnstorable(err) {
+		return err
 	}
 	return steps.Unstorable(cause)
 }

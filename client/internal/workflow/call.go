@@ -87,16 +87,3 @@ func (e *StepError) Error() string {
 func Misuse(format string, args ...any) error {
 	return steps.Unstorable(rpcerr.Invalid(format, args...))
 }
-
-// Mismatch returns an error that only fails the attempt, so that a deploy can repair the code.
-func Mismatch(format string, args ...any) error {
-	return fmt.Errorf("the workflow does not match its history: %s; "+
-		"guard a change of the code with Flow.Changed, and keep clocks, random values and I/O inside steps",
-		fmt.Sprintf(format, args...))
-}
-
-// ArgumentMismatch is the Mismatch of a started job whose arguments the code no longer accepts. It
-// does not name the rewind, which keeps the arguments.
-func ArgumentMismatch(cause error) error {
-	return fmt.Errorf("the workflow does not match its history: %v; deploy code that accepts these arguments", cause)
-}

@@ -85,6 +85,18 @@ func isGuard(call string) bool {
 
 func (r *replay) inPast() bool { return r.passed < r.past }
 
+// nextStored returns the first call of the entries that the function has not passed, or "".
+func (r *replay) nextStored() string {
+	for _, e := range r.entries[r.passed:] {
+		for _, b := range e.Began {
+			if !isGuard(b.Call) {
+				return b.Call
+			}
+		}
+	}
+	return ""
+}
+
 // begin opens a call.
 func (r *replay) begin(c *Call, now time.Time) error {
 	began, err := r.describe(c, now)
@@ -99,7 +111,7 @@ func (r *replay) begin(c *Call, now time.Time) error {
 	case ok:
 		began = stored
 	case r.inPast():
-		return Mismatch("the call %q is new", began.Call)
+		return mismatch(r.nextStored(), "the call %q is new", began.Call)
 	default:
 		r.unstored = append(r.unstored, began)
 	}
@@ -176,7 +188,7 @@ func (r *replay) pass() error {
 	e := r.entries[r.passed]
 	for _, b := range e.Began {
 		if !r.made[b.Call] && !isGuard(b.Call) {
-			return Mismatch("the call %q is missing", b.Call)
+			return mismatch(b.Call, "the call %q is missing", b.Call)
 		}
 	}
 	r.passed++
