@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
@@ -92,6 +93,8 @@ func (workflowJob) Classify(err error) workflow.Verdict {
 	o := nackFor(err)
 	return workflow.Verdict{Type: errorType(err), GiveUp: o.GiveUp, Snooze: o.Snooze, Delay: o.Delay}
 }
+
+func (workflowJob) Snooze(delay time.Duration) error { return Snooze(min(delay, maxNackDelay)) }
 
 func (j workflowJob) LogFailure(step string, err error) {
 	j.failureLogger(err).ErrorContext(j, "almanac: a step has failed its last attempt",

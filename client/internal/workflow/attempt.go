@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"runtime"
 	"sync/atomic"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
@@ -34,6 +35,8 @@ type Job interface {
 	Abandon(returned <-chan struct{})
 	// Classify interprets the error of a step's function.
 	Classify(err error) Verdict
+	// Snooze returns the error of a step that snoozes.
+	Snooze(delay time.Duration) error
 	// LogFailure logs the final failure of a step, which does not fail the job.
 	LogFailure(step string, err error)
 	// Warn reports a likely mistake. The message continues a sentence whose subject is the job.

@@ -68,6 +68,7 @@ func (j *memoryJob) Stopping() bool                 { return j.stopping.Load() }
 func (*memoryJob) Interrupted() error               { return nil }
 func (j *memoryJob) Limit() *Limit                  { return j.limit }
 func (j *memoryJob) Abandon(<-chan struct{})        { j.abandoned.Add(1) }
+func (*memoryJob) Snooze(time.Duration) error       { return nil }
 func (*memoryJob) Classify(error) Verdict           { return Verdict{} }
 
 // want runs an attempt, and checks its error and its requests.

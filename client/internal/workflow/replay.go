@@ -2,6 +2,7 @@ package workflow
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,7 +18,8 @@ type replay struct {
 	entries []*history.Entry
 	// These index all entries by call.
 	stored    map[string]history.Began
-	forgotten map[string]int // the last entry that forgets the call's failures
+	forgotten map[string]int   // the last entry that forgets the call's failures
+	notBefore map[string]int64 // the ends of the stored snoozes
 	published map[string]*history.Published
 	collected map[childRef]history.Result
 
@@ -46,6 +48,7 @@ func newReplay() *replay {
 	return &replay{
 		stored:      map[string]history.Began{},
 		forgotten:   map[string]int{},
+		notBefore:   map[string]int64{},
 		published:   map[string]*history.Published{},
 		collected:   map[childRef]history.Result{},
 		made:        map[string]bool{},
@@ -68,6 +71,7 @@ func (r *replay) add(e *history.Entry) {
 	for _, call := range e.Forget {
 		r.forgotten[call] = len(r.entries) - 1
 	}
+	maps.Copy(r.notBefore, e.NotBefore)
 	if p := e.Published; p != nil {
 		r.published[p.Call] = p
 	}

@@ -34,13 +34,21 @@ type stepRun struct {
 	start, end time.Time // by this machine's clock
 	value      []byte
 	err        error
+	early      bool // the function has not run, because of its stored snooze
 }
 
 type stepFunc func(context.Context) (value []byte, err error)
 
 // start runs a step's function, and sends the run to `finished` once it has ended or is abandoned.
+// A step whose stored snooze has not ended only snoozes again. The channel must have room.
 func (a *Attempt) start(c *Call, f stepFunc, finished chan<- *stepRun) {
 	run := &stepRun{call: c, start: time.Now()}
+	if leftMS := a.replay.notBefore[c.id()] - a.record.readMS; leftMS > 0 {
+		run.early = true
+		run.err = a.job.Snooze(time.Duration(leftMS) * time.Millisecond)
+		finished <- run
+		return
+	}
 	a.limit.count(c, 1)
 	go func() {
 		run.value, run.err = a.supervise(c, f)

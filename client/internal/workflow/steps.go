@@ -160,13 +160,30 @@ func (a *Attempt) postpone(runs ...*stepRun) error {
 	if a.cancelPending() {
 		return a.storeCancel()
 	}
+	reason := a.retryReason(runs)
+	entry := new(history.Entry)
+	// Without a failure, the job waits for the longest snooze. Polling must not fill the history.
+	if _, failed := reason.(*Retry); failed {
+		entry.NotBefore = a.newSnoozes(runs)
+	}
 	last := a.replay.entries[len(a.replay.entries)-1]
-	if len(a.replay.unstored) > 0 || len(a.retrying) > len(last.Retrying) {
-		if err := a.store(new(history.Entry)); err != nil {
+	if len(a.replay.unstored) > 0 || len(a.retrying) > len(last.Retrying) || len(entry.NotBefore) > 0 {
+		if err := a.store(entry); err != nil {
 			return err
 		}
 	}
-	return a.retryReason(runs)
+	return reason
+}
+
+// newSnoozes returns the ends of the snoozes that the runs have begun, by call.
+func (a *Attempt) newSnoozes(runs []*stepRun) map[string]int64 {
+	ends := map[string]int64{}
+	for _, run := range runs {
+		if verdict := a.job.Classify(run.err); verdict.Snooze && verdict.Delay > 0 && !run.early {
+			ends[run.call.id()] = a.record.clusterTime(run.end).Add(verdict.Delay).UnixMilli()
+		}
+	}
+	return ends
 }
 
 // retryReason returns the first failure, or else the longest snooze.
