@@ -30,6 +30,30 @@ func withLineage(children []NewEvent, hashes []string, parent *Event, key string
 	return children
 }
 
+// These are the cluster's limits on the headers of an event.
+const (
+	maxHeaders     = 1024
+	maxHeaderBytes = 4 << 20
+)
+
+// addSeed gives a job that a workflow's step enqueues the same idempotency keys in each run of that
+// step. It skips the jobs that deduplication does not treat as one, which must not share keys.
+func addSeed(e *NewEvent, stepKey string) {
+	isSeed := func(h Header) bool { return h.Name == history.HeaderSeed }
+	if e.MessageID == "" || e.Replace || slices.ContainsFunc(e.Headers, isSeed) {
+		return
+	}
+	seed := Header{history.HeaderSeed, fmt.Appendf(nil, "%s/%s/%s", stepKey, e.OrderingKey, e.MessageID)}
+	headers := append(slices.Clip(e.Headers), seed)
+	size := 0
+	for _, h := range headers {
+		size += len(h.Name) + len(h.Value)
+	}
+	if len(headers) <= maxHeaders && size <= maxHeaderBytes {
+		e.Headers = headers
+	}
+}
+
 // parentName returns a job's handle, or its position if it has no ID, like the run of a cron rule.
 func parentName(e *Event) string {
 	if e.MessageID == "" {

@@ -32,6 +32,9 @@ func (t Task[A, R]) Using(o EnqueueOptions) Task[A, R] {
 }
 
 // Enqueue adds a job. After an error with ReasonUnknownOutcome, the handle tells whether it exists.
+//
+// If ctx is that of a workflow's step, a job with an ID and without Replace gets the same idempotency
+// keys when the step runs again, even after a restore from a backup.
 func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[R], error) {
 	handles, err := t.EnqueueAll(ctx, c, []A{argument})
 	if len(handles) == 0 {
@@ -46,6 +49,9 @@ func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([
 	events, err := t.events(cmp.Or(c, noClient), arguments)
 	if err != nil || len(events) == 0 {
 		return nil, err
+	}
+	if step, ok := ctx.Value(stepKey{}).(flowStep); ok {
+		addSeed(&events[0], step.key) // Only a single job can have an ID.
 	}
 	handles := make([]Handle[R], len(events))
 	for i := range events {
