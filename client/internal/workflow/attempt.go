@@ -68,6 +68,8 @@ type Attempt struct {
 	// afterCrash means that a worker may have died in the steps that follow the last entry.
 	afterCrash     bool
 	warnedOfCancel bool
+	historyBytes   int
+	ticks          <-chan time.Time // shared by all steps, so that a quick step needs no timer
 
 	// Any goroutine may use the remaining fields.
 	owner     string                // the ID of the function's goroutine
@@ -114,6 +116,7 @@ func (a *Attempt) end(err error) error {
 		return a.restart()
 	}
 	if err == nil {
+		a.warnOfUnreadSignals()
 		return nil
 	}
 	if errors.Is(err, ErrCancelled) && a.replay.cancelled && !a.replay.reportsFailedCleanup(err) {

@@ -73,6 +73,7 @@ func (a *Attempt) load() error {
 			return fmt.Errorf("cannot read the entry %s: %w", step.Name, err)
 		}
 		a.replay.add(last)
+		a.historyBytes += len(step.Value)
 	}
 	if a.HasHistory() && a.replay.entries[0].Restart != nil {
 		a.run = *a.replay.entries[0].Restart

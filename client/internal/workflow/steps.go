@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"time"
 
@@ -44,19 +45,18 @@ func (a *Attempt) runSteps(calls []*Call) error {
 	if err := a.checkStart(); err != nil {
 		return err
 	}
-	running := len(a.replay.open)
-	finished := make(chan *stepRun, running)
-	for _, c := range calls {
-		if c.Outcome == nil {
-			key := a.keyOf(c)
-			a.start(c, func(ctx context.Context) ([]byte, error) { return c.Run(ctx, key) }, finished)
-		}
+	open := slices.DeleteFunc(slices.Clone(calls), func(c *Call) bool { return c.Outcome != nil })
+	finished := make(chan *stepRun, len(open))
+	for _, c := range open {
+		key := a.keyOf(c)
+		a.start(c, func(ctx context.Context) ([]byte, error) { return c.Run(ctx, key) }, finished)
 	}
+	watch := a.newWatch(open...)
 	var outcomes []history.Outcome
 	var unfinished []*stepRun
 	var err error
-	for range running { // Even after an error, only an abandoned step may outlive its attempt.
-		run := <-finished
+	for range open { // Even after an error, only an abandoned step may outlive its attempt.
+		run := a.nextRun(watch, finished)
 		if outcome, final := a.conclude(run); final {
 			outcomes = append(outcomes, outcome)
 		} else {

@@ -102,7 +102,7 @@ func (a *Attempt) write(e *history.Entry, data []byte) error {
 			return ErrYield
 		}
 	}
-	return a.accept(e)
+	return a.accept(e, len(data))
 }
 
 // isStored reports whether a write whose response was lost has stored the next entry. It returns
@@ -121,12 +121,17 @@ func (a *Attempt) isStored(data []byte) (bool, error) {
 }
 
 // accept continues after an entry that this attempt has stored.
-func (a *Attempt) accept(e *history.Entry) error {
+func (a *Attempt) accept(e *history.Entry, size int) error {
 	a.job.Advanced()
 	a.afterCrash = false
 	a.retrying = maps.Clone(e.Retrying)
 	a.replay.unstored = a.replay.unstored[len(e.Began):]
+	warned := a.nearlyFull()
 	a.replay.add(e)
+	a.historyBytes += size
+	if a.nearlyFull() && !warned {
+		a.warnOfSize()
+	}
 	return a.replay.deliver()
 }
 

@@ -67,19 +67,19 @@ func (a *Attempt) commit(c *Call, transact CommitFunc, entryOf func(value []byte
 			outage.Store(down)
 			return nil, err
 		}, finished)
-		failure = (<-finished).err
+		failure = a.nextRun(a.newWatch(c), finished).err
 		mu.Lock()
 		ended = isTimeout(failure)
 		mu.Unlock()
 		if failure == nil {
-			return nil, a.accept(entry)
+			return nil, a.accept(entry, len(data))
 		}
 		// Any failure, even one of the function, may be the effect of an earlier commit.
 		switch stored, err := a.isStored(data); {
 		case err != nil:
 			return nil, err
 		case stored:
-			return nil, a.accept(entry)
+			return nil, a.accept(entry, len(data))
 		case ended || !outage.Load():
 			return failure, nil
 		}
