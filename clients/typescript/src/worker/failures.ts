@@ -29,6 +29,12 @@ export function describeFailure(error: unknown, step: string | undefined): strin
   return truncate([summary, ...rest].join("\n"), maxErrorBytes);
 }
 
+/** Appends a remedy to an error's message, which it cuts so that the cluster keeps all of the remedy. */
+export function withRemedy(type: string, message: string, remedy: string): string {
+  const reserved = Buffer.byteLength(`${type}: ; ${remedy}${inStep("")}`) + maxNameBytes;
+  return `${truncate(message, maxErrorBytes - reserved)}; ${remedy}`;
+}
+
 /** The default of a worker's `onError`. */
 export function logError(group: string, error: unknown, job?: Job): void {
   const place = job ? `, ${describeJob(job)}${inStep(job.steps?.originOf(error))}` : "";

@@ -6,7 +6,7 @@ import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
 import type { Open } from "./calls.js";
 import { ChildRunner } from "./children.js";
-import { Cancelled, cleanupSkipped, fatal, heldErrors, isCancelled, StepError } from "./errors.js";
+import { Cancelled, cleanupSkipped, fatal, heldErrors, isCancelled, rewindCommand, StepError } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
@@ -296,14 +296,24 @@ export class WorkflowAttempt {
   }
 
   async #die(error: unknown): Promise<Verdict> {
-    const { forgettable } = this.#execution;
-    await this.#writer.forget([...forgettable]);
-    if (!(error instanceof StepError)) return { error: fatal(error) };
-    this.#host.noteOrigin(error, error.step);
-    const forgotten = forgettable.has(`step ${error.step}`) || forgettable.has(`transaction ${error.step}`);
-    const note =
-      "the failure is permanent, because the workflow has continued after it, so a retry will not repeat the step";
-    return { error: fatal(error, forgotten ? "" : note) };
+    await this.#writer.forget([...this.#execution.forgettable]);
+    if (error instanceof StepError) this.#host.noteOrigin(error, error.step);
+    return { error: fatal(error, this.#rewindAdvice(error)) };
+  }
+
+  /** Explains the repair of a job whose plain retry would end with the same error. */
+  #rewindAdvice(error: unknown): string | undefined {
+    const { forgettable, callWithDeadChild } = this.#execution;
+    const failure = heldErrors(error).find((held) => held instanceof StepError);
+    if (failure) {
+      const calls = [`step ${failure.step}`, `transaction ${failure.step}`];
+      if (calls.some((call) => forgettable.has(call))) return undefined;
+      const reason = "the failure is permanent, because the workflow has continued after it";
+      return `${reason}, so a retry will not repeat the step unless it rewinds: ${rewindCommand(calls[0])}`;
+    }
+    const hasOwnRemedy = error instanceof AlmanacError && error.remedy !== "";
+    if (!callWithDeadChild || hasOwnRemedy) return undefined;
+    return `if a dead child is the cause, retry that child, and then rewind: ${rewindCommand(callWithDeadChild)}`;
   }
 
   #report(error: unknown, step: string): void {

@@ -1,7 +1,7 @@
 import { shareAcrossCopies } from "../core/copies.js";
 import { AlmanacError } from "../core/errors.js";
 import { GiveUp } from "../core/verdicts.js";
-import { print } from "../worker/failures.js";
+import { print, withRemedy } from "../worker/failures.js";
 
 /**
  * The final failure of a workflow's step. It has only the type and the message of the original
@@ -49,11 +49,36 @@ export function heldErrors(error: unknown): unknown[] {
   return [...held];
 }
 
+/** Returns the command that rewinds a job to a call. It omits the job, so that equal failures stay equal. */
+export function rewindCommand(call?: string): string {
+  const name = call === undefined ? "NAME" : call.slice(call.indexOf(" ") + 1);
+  const quoted = /^[\w./:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
+  return `almanac event retry QUEUE --group workers --id ID --from-step ${quoted}`;
+}
+
+/** `call` is the stored call from which the history is of no use to this code. */
 export function mismatch(
   how: string,
-  remedy = "guard the change with flow.changed, or deploy the earlier code",
+  call: string | undefined,
+  advice = "guard the change with flow.changed, or deploy the earlier code",
 ): AlmanacError {
-  return new AlmanacError("history_mismatch", `the workflow differs from its history: ${how}`, { remedy });
+  return mismatchError(how, `${advice}; otherwise, rewind the job with: ${rewindCommand(call)}`);
+}
+
+/** No rewind changes the arguments. */
+export function argumentMismatch(cause: unknown): AlmanacError {
+  return mismatchError(summarize(cause).message, "deploy code that accepts these arguments");
+}
+
+/** The message repeats the remedy, because the stored error ends before the properties. */
+function mismatchError(how: string, remedy: string): AlmanacError {
+  const message = withRemedy("AlmanacError", `the workflow differs from its history: ${how}`, remedy);
+  return new AlmanacError("history_mismatch", message, { remedy });
+}
+
+export function historyFull(detail: string): AlmanacError {
+  const remedy = `let a long loop return flow.restart(...), and free entries with: ${rewindCommand()}`;
+  return new AlmanacError("too_large", `the history is full: ${detail}`, { remedy });
 }
 
 export function cancelIgnored(call: string): AlmanacError {
@@ -74,7 +99,7 @@ export function childRunning(call: string): AlmanacError {
 /** Returns the verdict that makes a job dead because of an error. It prints with that error's type and frames. */
 export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cause.remedy : ""): GiveUp {
   const { type, message } = cause instanceof StepError ? cause : summarize(cause);
-  const verdict = new GiveUp(note ? `${message}; ${note}` : message, { cause });
+  const verdict = new GiveUp(note ? withRemedy(type, message, note) : message, { cause });
   verdict.stack = `${type}: ${verdict.message}${framesOf(cause) ?? framesOf(verdict) ?? ""}`;
   return verdict;
 }

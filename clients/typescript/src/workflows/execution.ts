@@ -30,6 +30,8 @@ export class Execution {
   readonly forgettable = new Set<string>();
   /** The errors of the steps that are not cancellable, as the function has seen them. */
   readonly failedCleanups = new Set<unknown>();
+  /** The last call that has shown the function a dead child. */
+  callWithDeadChild: string | undefined;
   /** Whether an earlier run has made calls beyond this point. */
   inPast: boolean;
   /** Whether the function has seen a cancel. */
@@ -83,7 +85,7 @@ export class Execution {
 
     let began = this.#stored.get(id);
     if (!began) {
-      if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`));
+      if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`, this.#nextStoredCall()));
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
@@ -185,7 +187,8 @@ export class Execution {
     for (const result of collected?.results ?? []) call.results[result.index ?? 0] = result;
     if (!published) return;
     const order = pairChildren(call.hashes, published.hashes?.join("") ?? "");
-    if (!order) throw mismatch(`"${call.id}" lists other children than it has published`, "build the list in a step");
+    if (!order)
+      throw mismatch(`"${call.id}" lists other children than it has published`, call.id, "build the list in a step");
     call.published = { ...published, order };
   }
 
@@ -194,6 +197,8 @@ export class Execution {
     if (!call) return;
     this.open.delete(call.id);
     if (outcome.signal !== undefined) this.received.add(outcome.signal);
+    const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
+    if (hasDeadChild) this.callWithDeadChild = call.id;
     try {
       call.resolve(unwrap(call, outcome, signals));
     } catch (error) {
@@ -214,6 +219,11 @@ export class Execution {
     const error = markHandled(new Cancelled());
     for (const call of this.open.values()) call.reject(error);
     this.open.clear();
+  }
+
+  /** Returns the first call of the history that the function has not made. */
+  #nextStoredCall(): string | undefined {
+    return requiredCalls({ began: [...this.#stored.values()] }).find((id) => !this.#made.has(id));
   }
 
   #number(prefix: string): string {

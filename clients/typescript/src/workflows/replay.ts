@@ -23,14 +23,14 @@ export async function replay(
     await execution.apply(entry, signals);
   }
   if (history.at(-1)?.ended && !(await reaches(writer, onError, () => execution.end !== undefined))) {
-    throw mismatch("it does not reach its end", "move slow work into steps");
+    throw mismatch("it does not reach its end", undefined, "move slow work into steps");
   }
 }
 
 function missingCall({ result }: Execution, call: string): Error {
-  if (!result || "value" in result) return mismatch(`it does not reach "${call}"`);
+  if (!result || "value" in result) return mismatch(`it does not reach "${call}"`, call);
   const { type, message } = summarize(result.error);
-  const error = mismatch(`it does not reach "${call}", because it throws ${type}: ${message}`);
+  const error = mismatch(`it does not reach "${call}", because it throws ${type}: ${message}`, call);
   error.cause = result.error;
   return error;
 }

@@ -7,7 +7,7 @@ import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
 import type { Answer } from "../worker/updater.js";
 import { type Verdict, WorkflowAttempt } from "./attempt.js";
-import { mismatch, summarize } from "./errors.js";
+import { argumentMismatch } from "./errors.js";
 import { Execution } from "./execution.js";
 import { Flow } from "./flow.js";
 import type { Entry } from "./history.js";
@@ -71,7 +71,7 @@ async function bindArguments(job: Job, history: readonly Entry[], bind: Bind): P
   } catch (error) {
     if (history.length === 0) throw error;
     // The workflow may have had effects, so it must stay alive until a deploy mends it.
-    throw mismatch(summarize(error).message, "deploy code that accepts these arguments");
+    throw argumentMismatch(error);
   }
 }
 

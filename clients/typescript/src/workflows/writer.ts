@@ -6,7 +6,7 @@ import { commitStep } from "../steps/commit.js";
 import type { HeldJob } from "../steps/held-job.js";
 import { isPermanent } from "../steps/permanent.js";
 import type { Transaction } from "../transactions/transaction.js";
-import { fatal } from "./errors.js";
+import { fatal, historyFull } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { FailureCounts } from "./failures.js";
 import { type Began, type Entry, encodeEntry, entryName, maxEntries } from "./history.js";
@@ -72,8 +72,7 @@ export class HistoryWriter {
 
   checkNotFull(): void {
     if (this.#length < maxEntries) return;
-    const remedy = "let a long loop enqueue a successor with a new ID";
-    throw this.#giveUp(new AlmanacError("too_large", `the history is full, with ${maxEntries} entries`, { remedy }));
+    throw this.#giveUp(historyFull(`it has ${maxEntries} entries`));
   }
 
   async append(fields: Entry): Promise<void> {
@@ -108,8 +107,10 @@ export class HistoryWriter {
       findStored: () => this.#loadNext(),
     });
     if ("error" in stored) {
-      if (isPermanent(stored.error)) throw this.#giveUp(stored.error);
-      return stored;
+      const { error } = stored;
+      if (!isPermanent(error)) return stored;
+      const entryRefused = error instanceof AlmanacError && error.refused?.index === 0;
+      throw this.#giveUp(entryRefused ? historyFull(error.message) : error);
     }
     const entry = this.#accept(drafts, stored);
     await this.#checkCancelAfter(entry);
@@ -144,7 +145,7 @@ export class HistoryWriter {
   async #write(draft: Draft): Promise<void> {
     const { name, value } = draft;
     const outcome = await this.job.write({ action: RecordAction.STEP, name, value }).catch((error) => {
-      throw underlyingReason(error) === "too_large" ? this.#giveUp(error) : error;
+      throw underlyingReason(error) === "too_large" ? this.#giveUp(historyFull(error.message)) : error;
     });
     this.#accept([draft], outcome === RecordOutcome.DONE ? value : await this.#loadNext());
   }
