@@ -1,4 +1,5 @@
 import { inspect } from "node:util";
+import { withoutClientFrames } from "../core/frames.js";
 import { maxNameBytes } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { workflowPrefix } from "../events/events.js";
@@ -23,7 +24,8 @@ export function givesUp(job: Job, error: unknown): boolean {
 
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */
 export function describeFailure(error: unknown, step: string | undefined): string {
-  const [firstLine = "", ...rest] = truncate(print(error), maxErrorBytes).split("\n");
+  const text = withoutClientFrames(print(error)); // They would leave no room for those of the application.
+  const [firstLine = "", ...rest] = truncate(text, maxErrorBytes).split("\n");
   const suffix = inStep(step);
   const summary = truncate(firstLine, maxErrorBytes - Buffer.byteLength(suffix)) + suffix;
   return truncate([summary, ...rest].join("\n"), maxErrorBytes);

@@ -3,7 +3,7 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { type Child, type Children, settle } from "../steps/batch.js";
 import type { StepContext } from "../steps/nesting.js";
 import type { Transaction } from "../transactions/transaction.js";
-import { StepError } from "./errors.js";
+import { StepError, setFrames } from "./errors.js";
 import type { ChildResult, Outcome, Published } from "./history.js";
 
 interface StepLike<Kind, Argument> {
@@ -14,6 +14,10 @@ interface StepLike<Kind, Argument> {
   readonly timeout: number | undefined;
   readonly attempts: number;
   readonly cancellable: boolean;
+  /** Its `stack` shows where the function has made the call. */
+  readonly site: object;
+  /** The error of the step's last attempt, if that ran here. The history does not have its stack. */
+  thrown?: unknown;
 }
 
 export type StepCall = StepLike<"step", string>;
@@ -68,7 +72,10 @@ export function isCancellable(call: Call): boolean {
 /** Returns or throws what the function sees of an outcome. */
 export function unwrap(call: Call, outcome: Outcome, signals: readonly JobStep[]): unknown {
   const { error, signal, name, value } = outcome;
-  if (error) throw new StepError(call.name, error.type ?? "", error.message ?? "");
+  if (error) {
+    const sources = "site" in call ? [call.thrown, call.site] : [];
+    throw setFrames(new StepError(call.name, error.type ?? "", error.message ?? ""), ...sources);
+  }
   if (signal !== undefined) return { name, value: decodeStored(signals[signal]?.value) };
   if (call.kind !== "children") return value;
   const results = call.results.map(({ status, value, error = "" }) => settle({ status, result: value, error }));

@@ -104,6 +104,12 @@ export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cau
   return verdict;
 }
 
+/** Replaces the frames of a stored failure, which are all the client's, with those of other errors. */
+export function setFrames(error: StepError, ...sources: unknown[]): StepError {
+  error.stack = `${error.name}: ${error.message}${sources.map((source) => framesOf(source) ?? "").join("")}`;
+  return error;
+}
+
 function framesOf(thrown: unknown): string | undefined {
   return print(Object(thrown).stack).match(/\n {4}at .*/s)?.[0];
 }

@@ -1,6 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { encodeArgs } from "../core/arguments.js";
 import { invalid } from "../core/errors.js";
+import { captureCaller } from "../core/frames.js";
 import { rejectUnknown } from "../core/options.js";
 import { checkName, type Stored } from "../core/stored.js";
 import { type Duration, delayMillis, encodeKey, type Optional, timeField } from "../core/values.js";
@@ -103,6 +104,7 @@ export class Flow {
   ): Promise<Stored<Awaited<Value>>> {
     return this.#begin(() => ({
       kind: "step",
+      site: captureCaller(this.step),
       name: checkName(name),
       run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),
@@ -117,6 +119,7 @@ export class Flow {
   ): Promise<Stored<Awaited<Value>>> {
     return this.#begin(() => ({
       kind: "transaction",
+      site: captureCaller(this.transaction),
       name: checkName(name),
       run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),

@@ -97,6 +97,7 @@ export class StepRunner {
     }
     if (job.signal.aborted) this.timedOut = true;
     this.#report(error, call.name); // The history will not have its stack.
+    call.thrown = error;
     const { type, message } = summarize(error);
     const summary = { type: truncate(type, maxNameBytes), message: truncate(message, maxMessageBytes) };
     this.#finished.push({ ...this.#outcome(call, start), error: summary });
