@@ -29,6 +29,7 @@ export class JobAttempt<T> implements Run {
   running = true;
   timeoutError?: AlmanacError;
   timeoutExcused?: boolean;
+  timeout: number | undefined;
   limitStart?: () => number;
   /** The handler or the steps that have ignored their time limits. Together, they keep one slot. */
   abandoned: Promise<unknown> | undefined;
@@ -55,6 +56,7 @@ export class JobAttempt<T> implements Run {
       if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost();
       if (stopping.aborted) return release;
       const timeout = source.timeout?.(job) ?? workerTimeout;
+      this.timeout = timeout;
       const started = now();
       const result = currentHandler.run(this, source.runner, job, this);
       if (timeout === undefined || (await this.#endsInTime(result, started, timeout))) return await result;

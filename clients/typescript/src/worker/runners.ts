@@ -17,6 +17,8 @@ import type { Answer } from "./updater.js";
 export interface Run {
   /** A workflow sets this if it has stored the timeout as the failure of a step. The job then continues. */
   timeoutExcused?: boolean;
+  /** The job's time limit in milliseconds, if it has one. */
+  timeout: number | undefined;
   /** A workflow sets this, because its steps move the time from which the job's limit counts. */
   limitStart?: () => number;
   /** Keeps a slot of the worker until a function that has ignored its time limit ends. */

@@ -6,7 +6,16 @@ import type { RecordChange } from "../steps/held-job.js";
 import { Suspension } from "../steps/suspension.js";
 import type { Open } from "./calls.js";
 import { ChildRunner } from "./children.js";
-import { Cancelled, cleanupSkipped, fatal, heldErrors, isCancelled, rewindCommand, StepError } from "./errors.js";
+import {
+  Cancelled,
+  cleanupSkipped,
+  fatal,
+  heldErrors,
+  isCancelled,
+  rewindCommand,
+  StepError,
+  signalsUnread,
+} from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
 import { awaitFunction, storeLateCalls } from "./late.js";
@@ -271,7 +280,10 @@ export class WorkflowAttempt {
       const message = `"${skipped.id}" has not run, because the workflow had returned`;
       this.#host.onError(new AlmanacError("step_skipped", message, { remedy: "await every step" }));
     }
-    return restart ? this.#restart(restart) : { value };
+    if (restart) return this.#restart(restart);
+    const unread = this.#writer.view.signalCount - this.#execution.received.size;
+    if (unread > 0) this.#host.onError(signalsUnread(unread));
+    return { value };
   }
 
   #restart({ entry, signals }: Restart): Verdict {

@@ -81,6 +81,22 @@ export function historyFull(detail: string): AlmanacError {
   return new AlmanacError("too_large", `the history is full: ${detail}`, { remedy });
 }
 
+export function historyLarge(entries: number, bytes: number): AlmanacError {
+  const message = `the history has ${entries} entries and ${bytes} bytes, and the job dies at 999 entries or 4 MiB`;
+  return new AlmanacError("history_large", message, { remedy: "let a long loop return flow.restart(...)" });
+}
+
+export function signalsUnread(count: number): AlmanacError {
+  const message = `the workflow has returned with ${count} unread ${count === 1 ? "signal" : "signals"}`;
+  const remedy = "receive them before the end, or continue with flow.restart, which keeps them";
+  return new AlmanacError("signal_unread", message, { remedy });
+}
+
+export function stepStalled(call: string, how: string): AlmanacError {
+  const remedy = "give it the option timeout, and pass flow.signal to the calls that it makes";
+  return new AlmanacError("step_stalled", `"${call}" has no time limit, and ${how}`, { remedy });
+}
+
 export function cancelIgnored(call: string): AlmanacError {
   const remedy = "throw Cancelled again after catching it, and give cleanup steps the option cancellable: false";
   return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });

@@ -5,6 +5,7 @@ import { GiveUp, Snooze } from "../core/verdicts.js";
 import { abandonDelay } from "../worker/attempt.js";
 import type { Run } from "../worker/runners.js";
 import type { OpenStep } from "./calls.js";
+import { StallWatch } from "./stalls.js";
 
 /** Leaves time to store a failure before the worker abandons the attempt. */
 const timeoutGrace = abandonDelay / 2;
@@ -19,20 +20,30 @@ export class StepLimits {
   readonly #starts = new Map<OpenStep, number>();
   #lastEnd = now();
   readonly #functions: Promise<unknown>[] = [];
+  readonly #stalls: StallWatch;
 
-  constructor(run: Run) {
+  /** `cancelWaits` reports whether the workflow has a cancel that its function has not seen. */
+  constructor(run: Run, cancelWaits: () => boolean) {
+    const waiter = (): string | undefined => {
+      if (run.stopping.aborted) return "the worker's stop";
+      return cancelWaits() ? "a cancel" : undefined;
+    };
     this.#run = run;
+    this.#stalls = new StallWatch(waiter, run.onError);
     run.limitStart = () => this.#limitStart();
   }
 
   /** Runs a step's function. A step that hangs fails, because it could otherwise never be compensated. */
   async run(call: OpenStep, start: Start): Promise<unknown> {
     this.#starts.set(call, now());
+    const unlimited = call.timeout === undefined && this.#run.timeout === undefined;
+    if (unlimited) this.#stalls.add(call.id);
     try {
       const result = call.timeout === undefined ? start() : this.#withinOwnLimit(call.timeout, start);
       return await this.#withinJobLimit(result);
     } finally {
       this.#starts.delete(call);
+      this.#stalls.delete(call.id);
       this.#lastEnd = now();
     }
   }
@@ -40,6 +51,7 @@ export class StepLimits {
   /** Waits for the functions of all steps, including those that have ignored the workflow's limit. */
   async join(): Promise<void> {
     await Promise.allSettled(this.#functions);
+    this.#stalls.stop();
   }
 
   /** The workflow's limit counts from the start of the oldest step that has none. It rests during the others. */

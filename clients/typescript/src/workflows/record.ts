@@ -10,6 +10,7 @@ export class RecordView {
   /** When the last read began and ended, on the monotonic clock. */
   #sentAt: number;
   #receivedAt = now();
+  #signalCount = 0;
   /** The record's steps at the attempt's start. */
   readonly steps: readonly JobStep[];
   readonly history: readonly Entry[];
@@ -46,6 +47,11 @@ export class RecordView {
     return this.#record.signals;
   }
 
+  /** It can exceed the length of `signals` after `checkCancel`. */
+  get signalCount(): number {
+    return Math.max(this.#signalCount, this.signals.length);
+  }
+
   get cancelling(): boolean {
     return this.#record.cancelling;
   }
@@ -64,8 +70,9 @@ export class RecordView {
   async checkCancel(): Promise<void> {
     if (this.cancelling || this.#job.signal.aborted) return;
     try {
-      const { cancelling } = await this.#job.load({ summary: true });
+      const { cancelling, signalCount } = await this.#job.load({ summary: true });
       this.#record = { ...this.#record, cancelling };
+      this.#signalCount = signalCount;
     } catch (error) {
       if (!this.#job.signal.aborted) throw error; // After the time limit, a step's outcome must still count.
     }

@@ -83,7 +83,7 @@ async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Ver
   const { history } = view;
   const body = await bindArguments(job, history, bind);
   const execution = new Execution(history, onError);
-  const writer = new HistoryWriter(lease, execution, view, keyspace, history);
+  const writer = new HistoryWriter(lease, execution, view, keyspace, onError);
 
   const flow = new Flow(job, writer, attempts);
   void execution.run(() => watchEnqueues(() => body(flow), onError));
@@ -99,7 +99,7 @@ async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Ver
     run.timeoutExcused = true;
   };
   const shortestBackoff = (): number => workflow.shortestBackoff(job.failures + 1);
-  const limits = new StepLimits(run);
+  const limits = new StepLimits(run, () => view.cancelling && !execution.cancelled);
   return new WorkflowAttempt(
     { stopping, onError, noteOrigin, excuseTimeout, limits, shortestBackoff, unanswered: job.unanswered },
     writer,

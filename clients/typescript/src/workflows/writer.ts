@@ -6,7 +6,7 @@ import { commitStep } from "../steps/commit.js";
 import type { HeldJob } from "../steps/held-job.js";
 import { isPermanent } from "../steps/permanent.js";
 import type { Transaction } from "../transactions/transaction.js";
-import { fatal, historyFull } from "./errors.js";
+import { fatal, historyFull, historyLarge } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { FailureCounts } from "./failures.js";
 import { type Began, type Entry, encodeEntry, entryName, maxEntries } from "./history.js";
@@ -14,6 +14,9 @@ import type { RecordView } from "./record.js";
 
 /** Covers the name of the field that a caller of `room` adds. */
 const fieldOverhead = 16;
+/** The worker warns when a history grows beyond one of these sizes. */
+const largeEntries = 800;
+const largeBytes = 3 * 1024 * 1024;
 
 interface Draft {
   readonly entry: Entry;
@@ -31,7 +34,9 @@ export class HistoryWriter {
   readonly notBefore: Record<string, number> = {};
   readonly #keyspace: string;
   readonly #otherSteps: number;
+  readonly #warn: (warning: Error) => void;
   #length: number;
+  #bytes: number;
   #last: Entry | undefined;
 
   constructor(
@@ -39,8 +44,11 @@ export class HistoryWriter {
     readonly execution: Execution,
     readonly view: RecordView,
     keyspace: string,
-    history: readonly Entry[],
+    warn: (warning: Error) => void,
   ) {
+    const { history } = view;
+    this.#warn = warn;
+    this.#bytes = view.steps.reduce((sum, { value }) => sum + value.length, 0);
     this.#keyspace = keyspace;
     this.#length = history.length;
     this.#last = history.at(-1);
@@ -159,12 +167,19 @@ export class HistoryWriter {
   #accept(drafts: Draft[], stored: Uint8Array | undefined): Entry {
     const own = drafts.find(({ value }) => stored && Buffer.compare(value, stored) === 0);
     if (!own) throw this.execution.fail(new Snooze(0));
+    const wasLarge = this.#large;
     this.#length++;
+    this.#bytes += own.value.length;
+    if (this.#large && !wasLarge) this.#warn(historyLarge(this.#length, this.#bytes));
     this.#last = own.entry;
     Object.assign(this.notBefore, own.entry.notBefore);
     this.job.failures = 0;
     this.execution.unstored.splice(0, own.entry.began?.length ?? 0);
     return own.entry;
+  }
+
+  get #large(): boolean {
+    return this.#length > largeEntries || this.#bytes > largeBytes;
   }
 
   #giveUp(cause: unknown): Error {
