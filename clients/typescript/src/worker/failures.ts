@@ -31,10 +31,11 @@ export function describeFailure(error: unknown, step: string | undefined): strin
   return truncate([summary, ...rest].join("\n"), maxErrorBytes);
 }
 
-/** Appends a remedy to an error's message, which it cuts so that the cluster keeps all of the remedy. */
+/** Adds a remedy to the first line of a message, and cuts that so that the cluster keeps the whole remedy. */
 export function withRemedy(type: string, message: string, remedy: string): string {
   const reserved = Buffer.byteLength(`${type}: ; ${remedy}${inStep("")}`) + maxNameBytes;
-  return `${truncate(message, maxErrorBytes - reserved)}; ${remedy}`;
+  const [firstLine = "", ...rest] = message.split("\n");
+  return [`${truncate(firstLine, maxErrorBytes - reserved)}; ${remedy}`, ...rest].join("\n");
 }
 
 /** The default of a worker's `onError`. */

@@ -323,7 +323,7 @@ export class WorkflowAttempt {
       const reason = "the failure is permanent, because the workflow has continued after it";
       return `${reason}, so a retry will not repeat the step unless it rewinds: ${rewindCommand(calls[0])}`;
     }
-    const hasOwnRemedy = error instanceof AlmanacError && error.remedy !== "";
+    const hasOwnRemedy = error instanceof AlmanacError && error.reason !== "job_failed" && error.remedy !== "";
     if (!callWithDeadChild || hasOwnRemedy) return undefined;
     return `if a dead child is the cause, retry that child, and then rewind: ${rewindCommand(callWithDeadChild)}`;
   }

@@ -1,5 +1,6 @@
 import { shareAcrossCopies } from "../core/copies.js";
 import { AlmanacError } from "../core/errors.js";
+import { withoutClientFrames } from "../core/frames.js";
 import { GiveUp } from "../core/verdicts.js";
 import { print, withRemedy } from "../worker/failures.js";
 
@@ -116,7 +117,10 @@ export function childRunning(call: string): AlmanacError {
 export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cause.remedy : ""): GiveUp {
   const { type, message } = cause instanceof StepError ? cause : summarize(cause);
   const verdict = new GiveUp(note ? withRemedy(type, message, note) : message, { cause });
-  verdict.stack = `${type}: ${verdict.message}${framesOf(cause) ?? framesOf(verdict) ?? ""}`;
+  const frames = withoutClientFrames(framesOf(cause) ?? framesOf(verdict) ?? "");
+  // The cause follows with all frames. Node would elide more than three, because they repeat those.
+  const firstFrames = frames.split("\n").slice(1, 4);
+  verdict.stack = [`${type}: ${verdict.message}`, ...firstFrames].join("\n");
   return verdict;
 }
 
@@ -127,7 +131,11 @@ export function setFrames(error: StepError, ...sources: unknown[]): StepError {
 }
 
 function framesOf(thrown: unknown): string | undefined {
-  return print(Object(thrown).stack).match(/\n {4}at .*/s)?.[0];
+  const { stack, message } = Object(thrown);
+  // A message can quote the stack of another job.
+  return print(stack)
+    .replace(`: ${print(message)}`, "")
+    .match(/\n {4}at .*/s)?.[0];
 }
 
 export function summarize(thrown: unknown): { type: string; message: string } {
