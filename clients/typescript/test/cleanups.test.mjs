@@ -40,6 +40,30 @@ describe("a cleanup", { concurrency: true }, () => {
     });
   }
 
+  const joins = {
+    joined: (cancel, failure) => new AggregateError([cancel, failure]),
+    "wrapped and joined": (cancel, cause) => new AggregateError([new Error("no refund", { cause }), cancel]),
+  };
+  for (const [how, join] of Object.entries(joins)) {
+    for (const cancellable of [false, true]) {
+      const status = cancellable ? "cancelled" : "dead";
+      test(`with cancellable: ${cancellable} whose failure is ${how} with the cancel ends as ${status}`, async (t) => {
+        const { start, log } = fixture(t, node.client);
+        const handle = await start(async (flow) => {
+          const cancel = await flow.receive("never").catch((error) => error);
+          const refund = flow.step("refund", failing(log, "refund", 1), { attempts: 1, cancellable });
+          await refund.catch((failure) => raise(join(cancel, failure)));
+          throw new AggregateError([cancel]);
+        });
+        await awaitStatus(handle, "snoozed");
+        await handle.cancel();
+        if (!cancellable) await retryDeadJob(node.client, handle, /refund is down \(in step "refund"\)/);
+        await assert.rejects(handle.result(), { status: "cancelled" });
+        assert.equal(log.length, cancellable ? 1 : 2);
+      });
+    }
+  }
+
   test("repeats all of its parallel steps that have failed when the job is retried", async (t) => {
     const { start, log } = fixture(t, node.client);
     const handle = await start(async (flow) => {

@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { describe, test } from "node:test";
 import { GiveUp } from "@almanacdb/client";
 import { RecordsWriteRequestSchema } from "@almanacdb/client/api/records";
@@ -158,4 +159,36 @@ test("the children of tasks and workflows name their parent and have seeds, from
   const earlier = await clientAtLevel(t, node, 6);
   assert.equal(await headersOf(earlier, "task"), "undefined undefined");
   await earlier.close();
+});
+
+test("a step seeds only the jobs that it enqueues under an explicit ID", async (t) => {
+  const { queue, start, log } = fixture(t, node.client);
+  const mail = queue.task("mail", () => {});
+  const statements = [];
+  const database = { query: async (...statement) => statements.push(statement) };
+  const crowded = Object.fromEntries(range(1023).map((i) => [`h${i}`, ""]));
+  const handle = await start(async (flow) => {
+    await flow.transaction("t", (tx) => mail.using({ tx, id: "in-tx" }).enqueue());
+    return flow.step("s", async (key) => {
+      log.push(key);
+      await mail.using({ id: "keyed", key: "k" }).enqueue();
+      await mail.using({ id: "replacing", replace: true }).enqueue();
+      await mail.using({ id: "own", headers: { "almanac-seed": "mine" } }).enqueue();
+      await mail.using({ id: "crowded", headers: crowded }).enqueue();
+      await mail.using({ id: "outbox", database }).enqueue();
+      return (await mail.enqueue()).id;
+    });
+  });
+  const generated = await handle.result();
+  await mail.using({ id: "outside" }).enqueue();
+
+  const seedOf = async (id, key) => (await node.client.getEvent(queue.name, { id, key })).header("almanac-seed");
+  const [stepKey] = log;
+  const transactionKey =
+    stepKey.slice(0, -16) + createHash("sha256").update("transaction t").digest("hex").slice(0, 16);
+  assert.equal(await seedOf("keyed", "k"), `${stepKey}/k/keyed`);
+  assert.equal(await seedOf("in-tx"), `${transactionKey}//in-tx`);
+  assert.equal(await seedOf("own"), "mine");
+  assert.ok(JSON.stringify(statements).includes(`${stepKey}//outbox`));
+  for (const id of [generated, "replacing", "crowded", "outside"]) assert.equal(await seedOf(id), undefined, id);
 });

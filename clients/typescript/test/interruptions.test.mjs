@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import { Snooze } from "@almanacdb/client";
 import { aborted, clientThrough, deferred, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
@@ -60,6 +61,38 @@ describe("an interrupted workflow", { concurrency: true }, () => {
     assert.deepEqual(reasons(errors), ["cancel_ignored"]);
   });
 
+  for (const kind of ["step", "transaction"]) {
+    test(`starts no step after a cancel that was acknowledged during a ${kind}`, async (t) => {
+      const { start, log, logStep } = fixture(t, node.client);
+      const enqueued = start(async (flow) => {
+        await flow[kind]("check", async () => (await enqueued).cancel());
+        await logStep(flow, "charge");
+      });
+      await assert.rejects((await enqueued).result(), { status: "cancelled" });
+      assert.deepEqual(log, []);
+    });
+  }
+
+  test("keeps a snooze while another step is retried", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const handle = await start((flow) =>
+      Promise.race([
+        flow.step("limited", () => log.push("limited") && raise(new Snooze("30d"))),
+        flow.step("flaky", () => log.push("flaky") > 3 || raise("busy")),
+      ]),
+    );
+    await handle.result();
+    assert.deepEqual(log, ["limited", "flaky", "flaky", "flaky"]);
+  });
+
+  test("stores no snooze of a step that polls before its deadline", async (t) => {
+    const { start, log, history } = fixture(t, node.client);
+    const poll = () => log.push("poll") > 5 || raise(new Snooze(1));
+    const handle = await start((flow) => Promise.race([flow.step("poll", poll), flow.sleep("deadline", "30d")]));
+    await handle.result();
+    assert.equal((await history(handle)).length, 2);
+  });
+
   test("sees a cancel before a backoff, and still reports the failure", async (t) => {
     const { start, errors } = fixture(t, node.client, slowRetries);
     const ship = async () => {
@@ -106,6 +139,19 @@ test("a retried step does not overtake a deadline that has passed during its bac
   await node.advance("2h");
   assert.equal(await handle.result(), undefined);
   assert.deepEqual(log, ["pay"]);
+});
+
+test("a snooze neither delays a timer, nor ends with it", async (t) => {
+  const { start, log, errors, logStep } = fixture(t, node.client);
+  const pay = () => log.push("pay") > 1 || raise(new Snooze("1h"));
+  const handle = await start((flow) =>
+    Promise.all([flow.step("pay", pay), flow.sleep("reminder", "10m").then(() => logStep(flow, "remind"))]),
+  );
+  await node.advanceJob(handle);
+  assert.deepEqual(log, ["pay", "remind"]);
+  await node.advanceJob(handle);
+  await handle.result();
+  assert.deepEqual([log, errors], [["pay", "remind", "pay"], []]);
 });
 
 for (const early of [true, false]) {

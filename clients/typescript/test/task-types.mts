@@ -46,6 +46,11 @@ export async function checkWorkflowTypes(queue: Queue): Promise<string> {
     (await flow.receive("yes", { timeout: 1 })).name;
     return first?.status === "fulfilled" ? first.value.at : flow.step("date", async () => new Date());
   });
+  const counter = queue.workflow("e", async (flow, count: number) => {
+    await flow.step("count", () => {}, { timeout: "30s" });
+    return count < 3 ? flow.restart(count + 1) : count;
+  });
+  (await (await counter.enqueue(0)).result()) satisfies number;
   // @ts-expect-error: the argument has the wrong type
   await parent.enqueue(1);
   // @ts-expect-error: a rule passes no arguments

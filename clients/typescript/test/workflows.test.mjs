@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { GiveUp, Snooze } from "@almanacdb/client";
@@ -24,6 +25,16 @@ describe("a workflow", { concurrency: true }, () => {
     assert.deepEqual(retrying, { version: 1, retrying: { "step charge": 0 } });
     assert.equal(last.outcomes[0].attempts, 4);
   });
+
+  for (const kind of ["step", "transaction"]) {
+    test(`runs a ${kind} in the asynchronous context of its call`, async (t) => {
+      const tenant = new AsyncLocalStorage();
+      const bill = (flow, name) =>
+        tenant.run(name, () => flow[kind](name, () => sleep(1).then(() => tenant.getStore())));
+      const handle = await fixture(t, node.client).start((flow) => Promise.all([bill(flow, "a"), bill(flow, "b")]));
+      assert.deepEqual(await handle.result(), ["a", "b"]);
+    });
+  }
 
   test("survives a rejection that it awaits later or never", async (t) => {
     const handle = await fixture(t, node.client).start(async (flow) => {
