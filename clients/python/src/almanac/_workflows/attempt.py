@@ -152,7 +152,7 @@ class Attempt:
         if self._may_start():
             self._start_steps(run, concurrency)
         if self.steps.finished:
-            await self.steps.store_finished()
+            await self._store_finished_steps()
             return
         if self._may_start() and await self._commit_next(run):
             return
@@ -160,6 +160,15 @@ class Attempt:
             await self._cancel()
         elif self._cancel_is_pending() or not await self._store_first_wait():
             await self._wait_or_leave()
+
+    async def _store_finished_steps(self) -> None:
+        """Also notice a cancel that came during these steps, so that it prevents the next ones."""
+        check = asyncio.create_task(self.record.check_cancel())
+        try:
+            await self.steps.store_finished()
+            await check
+        finally:
+            check.cancel()
 
     def _may_start(self) -> bool:
         return not self._must_cancel() and not self.job._is_stopping()
@@ -183,7 +192,8 @@ class Attempt:
 
     def _start_steps(self, run: Runner, concurrency: float) -> None:
         for call in self.steps.unstarted():
-            if not call.is_transaction and len(self.steps.running) < concurrency:
+            # A finished step keeps its place until it is stored, which checks for a cancel.
+            if not call.is_transaction and len(self.steps.running) + len(self.steps.finished) < concurrency:
                 self.steps.start(call, run)
 
     async def _commit_next(self, run: Runner) -> bool:
@@ -199,6 +209,7 @@ class Attempt:
                 # Finished waits go first, or a loop of transactions would starve them.
                 if self._cancel_is_pending() or not await self._store_first_wait():
                     await self.steps.commit(call, run)
+                    await self.record.check_cancel()
                 return True
         return False
 

@@ -3,12 +3,13 @@
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
 from almanac import api
 from almanac._core.errors import AlmanacError
-from almanac._core.verdicts import GiveUp, Snooze, Suspended
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
 from almanac._events import records
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
@@ -76,6 +77,14 @@ class Record:
             await self._read_all()
         else:
             self._note_read(summary, sent)
+
+    async def check_cancel(self) -> None:
+        """Unlike `refresh`, this leaves the signals and their time alone, so it is one request."""
+        if self.cancelling:
+            return
+        with suppress(JobLost):  # After the job's time limit, the step's outcome must still count.
+            summary = await self.io.persist(partial(self.job._lease.load, summary=True))
+            self.cancelling = summary.cancelling
 
     def check_room(self) -> None:
         if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
