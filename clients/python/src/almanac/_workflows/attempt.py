@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from almanac import api
-from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
+from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import waits
@@ -274,10 +274,19 @@ class Attempt:
             await self.record.refresh()
             if self._must_cancel():
                 return
-            self.replay.halt(reason)
+            await self._postpone(reason)
         if self.job._is_stopping():
             self.replay.halt(Snooze(0))
         self.record.suspend(min(self._wake_times(), default=0))
+
+    async def _postpone(self, reason: Exception) -> NoReturn:
+        """A snooze ends at the first timer. A backoff does not, or timers would use up attempts."""
+        first_timer = min((call.until for call in self.replay.open.values() if call.until), default=math.inf)
+        until_timer_ms = max(first_timer - self.record.now_ms, 0)
+        if is_snooze(reason) and reason.delay_ms <= until_timer_ms:
+            self.replay.halt(reason)  # Nothing wakes the job early, and an entry per poll would fill the history.
+        await self.steps.store_snoozes()
+        self.replay.halt(Snooze(until_timer_ms / 1000) if is_snooze(reason) else reason)
 
     def _wake_times(self) -> list[int]:
         timers = [call.until for call in self.replay.open.values() if call.until]

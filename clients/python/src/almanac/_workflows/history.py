@@ -75,6 +75,7 @@ class Entry(TypedDict, total=False):
     collected: Collected
     forget: list[str]
     restart: Restart
+    notBefore: dict[str, int]
 
 
 def name_of(number: int) -> str:

@@ -41,6 +41,8 @@ class Record:
         """When the response to that read arrived."""
         self.failures: dict[str, int] = {}
         """How often each step that must be retried has failed before this attempt."""
+        self.not_before: dict[str, int] = {}
+        """The stored ends of the snoozes of steps."""
         self._replay = replay
         self._read_at = 0.0
         self._other_steps = 0  # the steps of the record that are not entries
@@ -198,6 +200,7 @@ class Record:
         self.length += 1
         self._last_entry = entry
         self._replay.add(entry)
+        self.not_before.update(entry.get("notBefore", {}))
         for outcome in entry.get("outcomes", ()):
             self.failures.pop(outcome.get("call", ""), None)
 

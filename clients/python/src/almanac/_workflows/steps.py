@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from almanac._core.errors import AlmanacError
-from almanac._core.verdicts import JobLost, is_give_up, is_interruption, is_snooze
+from almanac._core.verdicts import JobLost, Snooze, is_give_up, is_interruption, is_snooze
 from almanac._events import records
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._worker.answer import unwrap
@@ -58,8 +58,9 @@ class Steps:
         return bool(self._started)
 
     def unstarted(self) -> Iterable[StepCall]:
-        calls = self._replay.open.values()
-        return [call for call in calls if isinstance(call, StepCall) and call.id not in self._started]
+        """Return the open steps that may still start, apart from the snoozed ones."""
+        calls = [call for call in self._replay.open.values() if isinstance(call, StepCall)]
+        return [call for call in calls if call.id not in self._started and not self._pause_ms(call.id)]
 
     def start(self, call: StepCall, run: Runner) -> None:
         self._record.check_room()
@@ -100,7 +101,18 @@ class Steps:
     def reason_to_retry(self) -> Exception | None:
         """Return the first failure of an open step, or else the longest snooze."""
         errors = [error for call, error in self._errors.items() if call in self._replay.open]
+        errors += [Snooze(pause_ms / 1000) for pause_ms in map(self._pause_ms, self._replay.open) if pause_ms]
         return max(errors, key=lambda error: error.delay_ms if is_snooze(error) else math.inf, default=None)
+
+    async def store_snoozes(self) -> None:
+        """Keep a timer, or the retry of another step, from ending the snoozes of this attempt."""
+        ends = {
+            call: self._record.now_ms + error.delay_ms
+            for call, error in self._errors.items()
+            if call in self._replay.open and is_snooze(error) and error.delay_ms
+        }
+        if ends:
+            await self._record.append(self._record.new_entry() | Entry(notBefore=ends))
 
     def log_failures(self) -> None:
         """Log the failures that are neither outcomes nor the verdict, which the worker logs."""
@@ -108,6 +120,10 @@ class Steps:
             if error is not self._replay.verdict and not is_snooze(error):
                 logger.error("%r failed%s", self._job, place_of(self._job, error), exc_info=error)
         self._errors.clear()
+
+    def _pause_ms(self, call: str) -> int:
+        """Return what remains of a step's stored snooze."""
+        return max(self._record.not_before.get(call, 0) - self._record.read_ms, 0)
 
     async def _run(self, call: StepCall, run: Runner) -> None:
         with self._in_flight(call) as start:
