@@ -13,7 +13,7 @@ from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import waits
-from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall
+from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall, StepError
 from almanac._workflows.children import Children
 from almanac._workflows.history import Outcome
 from almanac._workflows.record import Record
@@ -310,10 +310,21 @@ class Attempt:
         if self.replay.cancelled and any(cancels):
             if not all(cancels):
                 logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
-            self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+            failed_cleanups = [failure for failure in _step_errors(error) if failure._is_cleanup]
+            if not failed_cleanups:
+                self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+            error = failed_cleanups[0]
         await self.record.forget(forget)
         # A replay would only fail again. Unlike GiveUp, this keeps the error intact for middleware.
         self.job._limits = dataclasses.replace(self.job._limits, attempts=1)
         if self.replay.has_permanent_failure:
             self.job._error_note = _PERMANENT
         self.replay.halt(as_failure(unwrap(error)))
+
+
+def _step_errors(error: BaseException) -> list[StepError]:
+    """Search groups and `raise ... from`, but not contexts, which the function has handled."""
+    held = leaves(error)
+    for each in held:
+        held += [cause for cause in leaves(each.__cause__) if cause not in held]
+    return [each for each in held if isinstance(each, StepError)]

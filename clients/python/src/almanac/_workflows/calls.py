@@ -19,6 +19,8 @@ class StepError(Exception):
     A replay cannot rebuild the original exception, so only its class's name and its text remain.
     """
 
+    _is_cleanup = False  # whether the step has `cancellable=False`
+
     def __init__(self, step: str, type: str, message: str) -> None:
         super().__init__(step, type, message)
         self.step = step
@@ -103,7 +105,9 @@ class Call:
         if not self.outcome or "error" not in self.outcome:
             return None
         error = self.outcome["error"]
-        return StepError(self.name, error.get("type", ""), error.get("message", ""))
+        failure = StepError(self.name, error.get("type", ""), error.get("message", ""))
+        failure._is_cleanup = not self.cancellable
+        return failure
 
     def result(self) -> Any:
         assert self.outcome
