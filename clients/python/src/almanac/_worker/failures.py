@@ -107,7 +107,7 @@ def _root_cause(error: BaseException) -> str:
 
 def _with_place(message: str, place: str, max_bytes: int) -> str:
     """Append the place to the first line, and shorten the message to make room for it."""
-    first, newline, rest = cut(message, max_bytes - _size(place)).partition("\n")
+    first, newline, rest = cut(message, max(max_bytes - _size(place), 0)).partition("\n")
     return first + place + newline + rest
 
 

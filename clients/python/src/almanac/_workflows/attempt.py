@@ -12,7 +12,7 @@ from almanac import api
 from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
-from almanac._workflows import waits
+from almanac._workflows import remedies, waits
 from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall, StepError
 from almanac._workflows.children import Children
 from almanac._workflows.history import Outcome
@@ -27,7 +27,6 @@ logger = logging.getLogger("almanac")
 _READ_INTERVAL_MS = 1000
 _MIN_READ_INTERVAL_MS = 10
 _MAX_CANCEL_CHECK_MS = 5000
-_PERMANENT = " (a retry does not repeat a failed step after which the workflow has made another call)"
 _STUCK = "the workflow awaits something that is not a call of its flow; move that into a step"
 _STUCK_AFTER_CANCEL = (
     "the workflow was cancelled, but still awaits something that is not a call of its flow; "
@@ -117,6 +116,7 @@ class Attempt:
         # A middleware that catches the verdict must not finish the job.
         self.record.io.refusal = verdict if isinstance(verdict, Exception) else None
         if verdict is not None:
+            self.job._error_note = remedies.full_history() if self.record.has_filled(verdict) else self.replay.remedy
             raise verdict
 
     @contextmanager
@@ -317,9 +317,19 @@ class Attempt:
         await self.record.forget(forget)
         # A replay would only fail again. Unlike GiveUp, this keeps the error intact for middleware.
         self.job._limits = dataclasses.replace(self.job._limits, attempts=1)
-        if self.replay.has_permanent_failure:
-            self.job._error_note = _PERMANENT
-        self.replay.halt(as_failure(unwrap(error)))
+        self.replay.halt(as_failure(unwrap(error)), self._remedy_for(error))
+
+    def _remedy_for(self, error: BaseException) -> str:
+        """Name the stored failure, if any, that a retry would show to the function again."""
+        permanent = self.replay.permanent_failures
+        raised = {failure.step for failure in _step_errors(error)}
+        for call in permanent:
+            if call.partition(" ")[2] in raised:
+                return remedies.permanent_failure(call)
+        for call, results in reversed(self.replay.collected.items()):
+            if not raised and any(result["status"] == "dead" for result in results.values()):
+                return remedies.dead_child(call)
+        return remedies.permanent_failure(permanent[-1]) if permanent else ""
 
 
 def _step_errors(error: BaseException) -> list[StepError]:

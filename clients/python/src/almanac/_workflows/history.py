@@ -11,6 +11,7 @@ T = TypeVar("T")
 VERSION = 1
 _RESTART_VERSION = 2  # A worker that knows no restarts would use the job's first arguments.
 MAX_ENTRIES = 1000
+MAX_BYTES = 4 * 1024 * 1024
 MAX_MESSAGE_BYTES = 4096
 
 _FIELD_BYTES = len(',"outcomes":[]')  # for the array that `fitting` fills

@@ -13,7 +13,7 @@ from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended
 from almanac._events import records
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
-from almanac._workflows import history
+from almanac._workflows import history, remedies
 from almanac._workflows.calls import NextRun
 from almanac._workflows.history import Entry, Outcome, Restart
 from almanac._workflows.replay import Replay
@@ -45,6 +45,7 @@ class Record:
         """The stored ends of the snoozes of steps."""
         self._replay = replay
         self._read_at = 0.0
+        self._bytes = 0
         self._other_steps = 0  # the steps of the record that are not entries
         self._last_entry = Entry()
 
@@ -64,7 +65,7 @@ class Record:
             if restart := entry.get("restart"):
                 self.restart = restart
                 self.io.run = restart["run"]
-            self._add(entry)
+            self._add(entry, len(step.value))
         self._other_steps = len(self.io.steps) - self.length
         for call, count in self._last_entry.get("retrying", {}).items():
             self.failures[call] = count + self.job.failures
@@ -90,7 +91,13 @@ class Record:
 
     def check_room(self) -> None:
         if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
-            raise GiveUp(f"the history has reached {history.MAX_ENTRIES:,} entries; continue in a new workflow")
+            full = GiveUp(f"the history has reached {history.MAX_ENTRIES:,} entries")
+            self._replay.halt(full, remedies.full_history())
+
+    def has_filled(self, error: BaseException) -> bool:
+        """Report whether an error is the cluster's refusal of further bytes."""
+        too_large = isinstance(error, AlmanacError) and (error.refused or error).reason == "too_large"
+        return too_large and self._bytes > history.MAX_BYTES - records.MAX_VALUE_BYTES
 
     def new_entry(self) -> Entry:
         """Return what the next entry must have."""
@@ -194,10 +201,11 @@ class Record:
             logger.warning("%r is replayed, because another worker has continued its history", self.job)
             raise Snooze(0)
         self.job.failures = 0
-        self._add(records.decode(stored))
+        self._add(records.decode(stored), len(stored))
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: Entry, size: int) -> None:
         self.length += 1
+        self._bytes += size
         self._last_entry = entry
         self._replay.add(entry)
         self.not_before.update(entry.get("notBefore", {}))

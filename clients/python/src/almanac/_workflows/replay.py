@@ -5,6 +5,7 @@ from collections import Counter, defaultdict, deque
 from typing import NoReturn
 
 from almanac._core.verdicts import GiveUp, Suspended
+from almanac._workflows import remedies
 from almanac._workflows.calls import Call, ChildrenCall, NextRun
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
@@ -26,10 +27,12 @@ class Replay:
         self.published: dict[str, Published] = {}
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
-        self.has_permanent_failure = False
+        self.permanent_failures: list[str] = []
         self.next_run: NextRun | None = None
         self.verdict: BaseException | None = None
         """Once it is set, the attempt ends with it, whatever the function does."""
+        self.remedy = ""
+        """It follows the verdict in the job's error."""
         self._entries: list[Entry] = []
         self._entered = 0  # the number of entries whose calls have been checked
         self._past = 0  # the number of entries up to the last one with a call
@@ -70,13 +73,14 @@ class Replay:
                 self.collected[collected["call"]][result.get("index", 0)] = result
         self.began = [began for began in self.began if began["call"] not in self._stored]
 
-    def decide(self, verdict: BaseException) -> None:
+    def decide(self, verdict: BaseException, remedy: str = "") -> None:
         if self.verdict is None:
             self.verdict = verdict
+            self.remedy = remedy
 
-    def halt(self, verdict: BaseException) -> NoReturn:
+    def halt(self, verdict: BaseException, remedy: str = "") -> NoReturn:
         """End the attempt, and unwind the function past its `except Exception` blocks."""
-        self.decide(verdict)
+        self.decide(verdict, remedy)
         raise Suspended
 
     def numbered(self, prefix: str) -> str:
@@ -94,7 +98,7 @@ class Replay:
                 self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
-            self._mismatch(f'calls "{call.id}", which its history lacks', handled)
+            self._mismatch(f'calls "{call.id}", which its history lacks', self._next_stored_call(), handled)
         if isinstance(call, ChildrenCall):
             self._check_children(call)
         self._record(call)
@@ -136,9 +140,8 @@ class Replay:
 
     def keep_failures(self) -> None:
         """The function may have acted on the failures so far, so a retry must see them too."""
-        if self._unhandled:
-            self.has_permanent_failure = True
-            self._unhandled = []
+        self.permanent_failures += self._unhandled
+        self._unhandled = []
 
     def is_new(self, call: Call) -> bool:
         return call.id not in self._stored
@@ -146,10 +149,16 @@ class Replay:
     def _is_new_in_past(self, call: Call) -> bool:
         return self.is_new(call) and self._entered < self._past
 
+    def _next_stored_call(self) -> str:
+        """Return the call that the history has in the place of a new one."""
+        later = [began for entry in self._entries[self._entered :] for began in entry.get("began", ())]
+        calls = [began["call"] for began in later if not _is_guard(began)]
+        return next((call for call in calls if call not in self._made), calls[0])
+
     def _check_children(self, call: ChildrenCall) -> None:
         published = self.published.get(call.id)
         if published and sorted(published.get("hashes", ())) != sorted(call.hashes):
-            self._mismatch(f'calls "{call.id}" with other children than it has published')
+            self._mismatch(f'calls "{call.id}" with other children than it has published', call.id)
 
     def _record(self, call: Call) -> None:
         self._made.add(call.id)
@@ -169,7 +178,7 @@ class Replay:
         for began in entry.get("began", ()):
             call = began["call"]
             if call not in self._made and not _is_guard(began):
-                self._mismatch(f'does not call "{call}", which its history has', error)
+                self._mismatch(f'does not call "{call}", which its history has', call, error)
         for outcome in entry.get("outcomes", ()):
             forgotten = "error" in outcome and self._entered < self._forgotten_before.get(outcome["call"], 0)
             if not forgotten:
@@ -198,9 +207,9 @@ class Replay:
         if call.on_outcome:
             call.on_outcome()
 
-    def _mismatch(self, difference: str, cause: BaseException | None = None) -> NoReturn:
+    def _mismatch(self, difference: str, stored_call: str, cause: BaseException | None = None) -> NoReturn:
         if cause is not None:
             difference = f"has raised {type(cause).__name__} in a replay, and {difference}"
         mismatch = RuntimeError(f"the workflow {difference}; {_DEPLOY_REMEDY}")
         mismatch.__cause__ = cause
-        self.halt(mismatch)
+        self.halt(mismatch, remedies.mismatch(stored_call))
