@@ -22,6 +22,8 @@ logger = logging.getLogger("almanac")
 
 _UNSUPPORTED_DELAY = 60
 _MAX_CALLS_IN_COMMIT = 16
+_WARNING_ENTRIES = 800
+_WARNING_BYTES = 3 * 1024 * 1024
 
 
 class Record:
@@ -34,6 +36,8 @@ class Record:
         self.restart: Restart | None = None
         """How this run began, unless it is the first."""
         self.signals: Sequence[api.JobStep] = ()
+        self.signal_count = 0
+        """It can exceed the number of signals that have been loaded."""
         self.cancelling = False
         self.read_ms = 0
         """The cluster's time at the last read."""
@@ -88,6 +92,7 @@ class Record:
         with suppress(JobLost):  # After the job's time limit, the step's outcome must still count.
             summary = await self.io.persist(partial(self.job._lease.load, summary=True))
             self.cancelling = summary.cancelling
+            self.signal_count = summary.signal_count
 
     def check_room(self) -> None:
         if self.length >= history.MAX_ENTRIES - 1:  # The last entry is reserved for `forget`.
@@ -188,6 +193,7 @@ class Record:
         sent = time.monotonic()
         record = await self.io.load()
         self.signals = record.signals
+        self.signal_count = len(record.signals)
         self._note_read(record, sent)
 
     def _note_read(self, record: api.JobRecord, sent: float) -> None:
@@ -201,7 +207,19 @@ class Record:
             logger.warning("%r is replayed, because another worker has continued its history", self.job)
             raise Snooze(0)
         self.job.failures = 0
+        was_long = self._is_long()
         self._add(records.decode(stored), len(stored))
+        if self._is_long() and not was_long:
+            logger.warning(
+                "%r nears the limits of its history, with %d of 1,000 entries and %.1f of 4 MiB; "
+                "let a long loop return flow.restart(...)",
+                self.job,
+                self.length,
+                self._bytes / 2**20,
+            )
+
+    def _is_long(self) -> bool:
+        return self.length > _WARNING_ENTRIES or self._bytes > _WARNING_BYTES
 
     def _add(self, entry: Entry, size: int) -> None:
         self.length += 1
