@@ -17,8 +17,15 @@ from almanac._events.limits import NO_LIMITS
 
 WORKFLOW_PREFIX = "almanac.workflow/"  # of the header `task`
 
-# The delivery's ID and the idempotency key of the step whose function is running.
-_current_step: ContextVar[tuple[str, str]] = ContextVar("almanac_step", default=("", ""))
+# The delivery's ID, the idempotency key of the step whose function is running, and whether that
+# step belongs to a workflow.
+_current_step: ContextVar[tuple[str, str, bool]] = ContextVar("almanac_step", default=("", "", False))
+
+
+def workflow_step_key() -> str:
+    """Return the idempotency key of the workflow's step that is running, or an empty string."""
+    _, key, is_workflow = _current_step.get()
+    return key if is_workflow else ""
 
 
 class Job(HasPayload):
@@ -128,14 +135,14 @@ class Job(HasPayload):
 
     @contextmanager
     def _inside_step(self, key: str) -> Iterator[None]:
-        token = _current_step.set((self._delivery.id, key))
+        token = _current_step.set((self._delivery.id, key, self.is_workflow))
         try:
             yield
         finally:
             _current_step.reset(token)
 
     def _current_step_key(self) -> str:
-        delivery_id, key = _current_step.get()
+        delivery_id, key, _ = _current_step.get()
         return key if delivery_id == self._delivery.id else ""
 
     def __repr__(self) -> str:

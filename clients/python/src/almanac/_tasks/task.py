@@ -13,7 +13,7 @@ from almanac._core.signatures import check_arguments
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events.address import Address
 from almanac._events.events import NewEvent
-from almanac._events.job import WORKFLOW_PREFIX
+from almanac._events.job import WORKFLOW_PREFIX, workflow_step_key
 from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Tx = TypeVar("Tx")
+
+_SEED_HEADER = "almanac-seed"
+_MAX_HEADERS = 1024
 
 
 class JobOptions(TypedDict, total=False):
@@ -136,8 +139,20 @@ class BaseTask(Generic[P, R, Tx]):
 
 
 def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
-    event.id = encode_id(event.id) or new_id()
-    return Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
+    chosen_id = encode_id(event.id)
+    event.id = chosen_id or new_id()
+    job = Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
+    if chosen_id and not event.replace:  # Otherwise, equal enqueues can be different jobs.
+        _add_seed(event, job)
+    return job
+
+
+def _add_seed(event: NewEvent, job: Address) -> None:
+    """Give a job that a workflow's step enqueues the same idempotency keys after a restore."""
+    step_key = workflow_step_key()
+    headers = event.headers or {}
+    if step_key and _SEED_HEADER not in headers and len(headers) < _MAX_HEADERS:
+        event.headers = {**headers, _SEED_HEADER: b"/".join([step_key.encode(), job.key, job.id.encode()])}
 
 
 def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
