@@ -31,6 +31,9 @@ class Codec:
         """Return the arguments of a later run, or raise `GiveUp`."""
         return self._load(encode_json("the arguments", restart.get("args", {})), restart.get("unset", {}))
 
+    def warn_about_replays(self, job: Job, first: Arguments) -> None:
+        self.converter.warn_about_replays(first, lambda: self.load_job(job))
+
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart:
         try:
             check_arguments(self.function, args, kwargs)

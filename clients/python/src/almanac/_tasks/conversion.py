@@ -1,6 +1,6 @@
 """The hook with which a queue converts the arguments and results of its tasks."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from almanac._tasks.unset import Unset
@@ -28,6 +28,9 @@ class Converter:
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
         return args, kwargs
+
+    def warn_about_replays(self, first: Arguments, load: Callable[[], Arguments]) -> None:
+        """Warn if the loaded arguments of a workflow may be others, or invalid, in a replay."""
 
     def dump_result(self, value: object) -> object:
         return value

@@ -8,8 +8,19 @@ from typing import Any, get_type_hints
 import pydantic
 from pydantic.fields import FieldInfo
 
+from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
-from almanac._tasks.pydantic_values import Adapter, Dumped, dump, dump_untyped, load, mark_unset, unset_tree
+from almanac._tasks.pydantic_values import (
+    Adapter,
+    Dumped,
+    differ,
+    dump,
+    dump_untyped,
+    load,
+    mark_unset,
+    unset_tree,
+    warn_about_future,
+)
 from almanac._tasks.unset import Unset, warn_about_unset
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
@@ -39,6 +50,7 @@ class _ByAnnotation(Converter):
         self._function = function
         self._decorated = hasattr(function, "__wrapped__")
         self._adapters: dict[str, Adapter] = {}
+        self._checked_for_future: set[str] = set()
 
     def check(self) -> None:
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
@@ -68,6 +80,21 @@ class _ByAnnotation(Converter):
         args, kwargs = self._convert_arguments(self._load, args, kwargs)
         mark_unset({"args": args, "kwargs": kwargs}, unset)
         return args, kwargs
+
+    def warn_about_replays(self, first: Arguments, load: Callable[[], Arguments]) -> None:
+        for name, adapter in self._adapters.copy().items():  # Another thread may add one.
+            if name != "return" and name not in self._checked_for_future:
+                self._checked_for_future.add(name)
+                warn_about_future(f"the argument {name!r} of {self._task}", adapter)
+        try:
+            is_stable = not differ(first, load())
+        except Exception:  # A validator can raise anything, and the first load was valid.
+            is_stable = False
+        if not is_stable:
+            warn_once(
+                f"The arguments of {self._task} differ each time that Pydantic loads them, and so in each replay; "
+                "let the caller send generated defaults such as IDs and times, or create them in a step"
+            )
 
     def dump_result(self, value: object) -> object:
         dumped = self._dump("return", value)

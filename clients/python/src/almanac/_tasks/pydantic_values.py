@@ -67,6 +67,27 @@ def load(adapter: Adapter, value: object) -> object:
     return adapter.validate_json(json.dumps(value), by_name=True)
 
 
+def differ(first: object, second: object) -> bool:
+    return any(_changes(first, second))
+
+
+def warn_about_future(what: str, adapter: Adapter) -> None:
+    """Warn of a type whose values become invalid while a workflow waits."""
+    parts: list[object] = [adapter.core_schema]
+    seen = set()
+    for part in parts:
+        if id(part) in seen or not isinstance(part, dict | list | tuple):
+            continue
+        seen.add(id(part))
+        if isinstance(part, dict) and part.get("type") in ("date", "datetime") and part.get("now_op") == "future":
+            warn_once(
+                f"Each replay validates {what} again, and fails once its FutureDatetime or FutureDate has passed; "
+                "annotate a plain datetime or date, and check it before the enqueue or in a step"
+            )
+            return
+        parts.extend(part.values() if isinstance(part, dict) else part)
+
+
 def unset_tree(branches: Mapping[Any, object]) -> Unset:
     return {_branch_name(key): branch for key, branch in branches.items() if branch}
 

@@ -12,6 +12,8 @@ from almanac._workflows.history import Outcome, Restart
 
 R_co = TypeVar("R_co", covariant=True)
 
+_Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+
 
 class StepError(Exception):
     """A workflow's step has used all its attempts, or has raised `GiveUp`.
@@ -55,8 +57,9 @@ class NextRun:
 class WorkflowCodec(Protocol):
     """Converts a workflow's values. It may run validators, so the I/O thread must not call it."""
 
-    def load_job(self, job: Job) -> tuple[Sequence[Any], Mapping[str, Any]]: ...
-    def load_restart(self, restart: Restart) -> tuple[Sequence[Any], Mapping[str, Any]]: ...
+    def load_job(self, job: Job) -> _Arguments: ...
+    def load_restart(self, restart: Restart) -> _Arguments: ...
+    def warn_about_replays(self, job: Job, first: _Arguments) -> None: ...
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart: ...
 
 

@@ -94,6 +94,8 @@ class BaseFlow:
             raise RuntimeError(
                 f"the workflow has started, so deploy code that accepts its arguments; {error}"
             ) from None
+        if not self._record.length:
+            self._codec.warn_about_replays(self._job, (args, kwargs))
         return lambda flow: function(flow, *args, **kwargs)
 
     def _check_return(self, value: object) -> Cancelled | None:
