@@ -15,7 +15,6 @@ from almanac._blocking.threads import ThreadPool
 from almanac._core.callbacks import call_blocking, check_handler
 from almanac._core.values import Duration
 from almanac._core.verdicts import Suspended
-from almanac._events import records
 from almanac._events.records import JobError
 from almanac._tasks.serve import current_job
 from almanac._worker.failures import calling_frame
@@ -23,6 +22,7 @@ from almanac._worker.frameworks import Frameworks
 from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Child, Runner, Signal, StepCall, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
+from almanac._workflows.history import Outcome
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -79,7 +79,7 @@ class Flow(BaseFlow):
         with self._calling():
             check_handler(function, blocking=True, what=f"the step {name!r}")
             invoke = partial(self._invoke, name, function, *args, **kwargs)
-            call = self._new_step("step", name, lambda _: invoke(), attempts, cancellable)
+            call = self._new_step("step", name, function, lambda _: invoke(), attempts, cancellable)
         return self._wait(call)
 
     def all(
@@ -97,7 +97,7 @@ class Flow(BaseFlow):
 
         def new_call(name: str, function: Callable[[], T]) -> Call:
             check_handler(function, blocking=True, what=f"the step {name!r}")
-            return self._new_step("step", name, lambda _: self._invoke(name, function), attempts, cancellable)
+            return self._new_step("step", name, function, lambda _: self._invoke(name, function), attempts, cancellable)
 
         with self._calling():
             if not isinstance(steps, Mapping) or concurrency < 1:
@@ -110,7 +110,7 @@ class Flow(BaseFlow):
             raise Suspended
         for call in calls:  # A failure must not hide the cancel, which is raised only once.
             call.check_cancel()
-        return [call.result() for call in calls]
+        return [self._result_of(call) for call in calls]
 
     def transaction(
         self, name: str, function: Callable[[Transaction], T], *, attempts: int | None = None, cancellable: bool = True
@@ -118,7 +118,9 @@ class Flow(BaseFlow):
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
         with self._calling():
             invoke = partial(self._invoke, name, function)
-            call = self._new_step("transaction", name, lambda tx: invoke(Transaction(tx)), attempts, cancellable)
+            call = self._new_step(
+                "transaction", name, function, lambda tx: invoke(Transaction(tx)), attempts, cancellable
+            )
         value: T = self._wait(call)
         return value
 
@@ -167,7 +169,7 @@ class Flow(BaseFlow):
     def _wait(self, call: Call) -> Any:
         """Return the result of one call. A step runs on this thread."""
 
-        async def advance(call_back: Callable[[tuple[StepCall, object]], Awaitable[bytes]]) -> None:
+        async def advance(call_back: Callable[[tuple[StepCall, object]], Awaitable[Outcome]]) -> None:
             await self._advance(lambda step, argument: call_back((step, argument)), 1)
             if isinstance(call, StepCall) and self._attempt.limits.is_stuck(call):
                 await self._attempt.finish_without_function(call)
@@ -177,7 +179,7 @@ class Flow(BaseFlow):
             run_with_callback(advance, lambda request: self._run_step(*request))
         if self._ended:
             raise Suspended
-        return call.result()
+        return self._result_of(call)
 
     def _must_advance(self) -> bool:
         """Deliver the stored outcomes of the open calls, and report whether some are missing."""
@@ -205,9 +207,9 @@ class Flow(BaseFlow):
         finally:
             threads.shutdown(wait=False)
 
-    def _run_step(self, call: StepCall, argument: object) -> bytes:
+    def _run_step(self, call: StepCall, argument: object) -> Outcome:
         with self._inside(call):
-            return records.encode_step(self._job, call.name, call_blocking(call.function, argument))
+            return self._codec.dump_step(self._job, call, call_blocking(call.function, argument))
 
 
 def warn_if_enqueue_repeats() -> None:

@@ -13,7 +13,8 @@ from almanac._events.job import Job
 from almanac._tasks.conversion import Arguments, Converter
 from almanac._tasks.format import decode_arguments, encode_arguments
 from almanac._tasks.unset import Unset, read_unset
-from almanac._workflows.history import Restart
+from almanac._workflows.calls import StepCall
+from almanac._workflows.history import Outcome, Restart
 
 
 @dataclass(frozen=True)
@@ -45,11 +46,33 @@ class Codec:
             restart["unset"] = dumped.unset
         return restart
 
+    def dump_step(self, job: Job, call: StepCall, value: object) -> Outcome:
+        """Return the fields for a step's value. Only one that JSON refuses is converted."""
+        try:
+            return _fields_of(records.encode_step(job, call.name, value))
+        except GiveUp as error:
+            if not isinstance(error.__cause__, TypeError):  # For example, the value is too large.
+                raise
+            refusal = error
+        try:
+            # The names of steps often contain an index or an ID, so the warnings omit them.
+            form = self.converter.dump_step(f"the value of a step of {self.name}", call.annotated, value)
+        except Exception as error:
+            raise records.over_limit(GiveUp(f"{refusal}; {error}")) from error
+        return _fields_of(records.encode_step(job, call.name, form)) | Outcome(converted=True)
+
+    def load_step(self, call: StepCall, value: object) -> Any:
+        return self.converter.load_step(call.annotated, value)
+
     def _load(self, payload: bytes, unset: Unset) -> Arguments:
         with reading_arguments(self.name):
             args, kwargs = self.converter.load_arguments(*decode_arguments(payload), unset)
             check_arguments(self.function, args, kwargs)
         return args, kwargs
+
+
+def _fields_of(value: bytes) -> Outcome:
+    return Outcome() if value == b"null" else Outcome(value=records.decode(value))
 
 
 @contextmanager

@@ -38,5 +38,13 @@ class Converter:
     def load_result(self, value: object) -> Any:
         return value
 
+    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> object:
+        """Convert a value of a workflow's step that JSON refuses, or else return it unchanged."""
+        return value
+
+    def load_step(self, function: Callable[..., Any], value: object) -> Any:
+        """Convert back what `dump_step` has converted."""
+        return value
+
 
 PLAIN = Converter()

@@ -2,7 +2,8 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
+from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 import pydantic
@@ -105,6 +106,17 @@ class _ByAnnotation(Converter):
     def load_result(self, value: object) -> Any:
         return self._load("return", value)
 
+    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> object:
+        adapter = _result_adapter(function)
+        warn_about_future(what, adapter)
+        dumped = dump(what, adapter, adapter.validate_python(value))
+        if dumped.unset:
+            warn_about_unset(what, "a step stores only their values")
+        return dumped.form
+
+    def load_step(self, function: Callable[..., Any], value: object) -> Any:
+        return load(_result_adapter(function), value)
+
     @cached_property
     def _annotations(self) -> dict[str, Any]:
         """The first use resolves them, because they may name classes that follow the task."""
@@ -162,3 +174,23 @@ class _ByAnnotation(Converter):
     def _load(self, name: str, value: object) -> object:
         adapter = self._adapter(name)
         return load(adapter, value) if adapter else value
+
+
+def _result_adapter(function: Callable[..., Any]) -> Adapter:
+    annotation = _result_annotation(function)
+    if annotation in (Any, object):
+        raise TypeError("Pydantic needs a step's function with a return annotation, which a lambda cannot have")
+    return pydantic.TypeAdapter(annotation)
+
+
+def _result_annotation(function: Any) -> Any:
+    function = inspect.unwrap(function)
+    if isinstance(function, partial):
+        return _result_annotation(function.func)
+    if isinstance(function, type):
+        return function
+    if not inspect.isroutine(function):
+        function = inspect.unwrap(function.__call__)
+    # The annotations of the parameters may exist only for the type checker.
+    result = SimpleNamespace(__annotations__={"return": getattr(function, "__annotations__", {}).get("return", Any)})
+    return get_type_hints(result, getattr(function, "__globals__", {}), include_extras=True)["return"]

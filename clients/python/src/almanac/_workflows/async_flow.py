@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from almanac._core.callbacks import call_async, check_handler
 from almanac._core.values import Duration
 from almanac._core.verdicts import Suspended
-from almanac._events import records
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
@@ -19,6 +18,7 @@ from almanac._worker.answer import leaves
 from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
+from almanac._workflows.history import Outcome
 from almanac._workflows.loop import PrivateLoop
 
 if TYPE_CHECKING:
@@ -91,9 +91,9 @@ class AsyncFlow(BaseFlow):
         def new_call() -> Call:
             check_handler(function, blocking=False, what=f"the step {name!r}")
             invoke = partial(self._invoke, name, function, *args, **kwargs)
-            return self._new_step("step", name, lambda _: invoke(), attempts, cancellable)
+            return self._new_step("step", name, function, lambda _: invoke(), attempts, cancellable)
 
-        return (await self._wait(new_call)).result()
+        return self._result_of(await self._wait(new_call))
 
     async def transaction(
         self,
@@ -105,8 +105,8 @@ class AsyncFlow(BaseFlow):
     ) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once."""
         invoke = partial(self._invoke, name, function)
-        call = await self._wait(partial(self._new_step, "transaction", name, invoke, attempts, cancellable))
-        value: T = call.result()
+        call = await self._wait(partial(self._new_step, "transaction", name, function, invoke, attempts, cancellable))
+        value: T = self._result_of(call)
         return value
 
     async def sleep(self, name: str, duration: Duration) -> None:
@@ -181,10 +181,10 @@ class AsyncFlow(BaseFlow):
         self._replay.withdraw(call)
         return True
 
-    def _run_step(self, call: StepCall, argument: object) -> Awaitable[bytes]:
-        async def run() -> bytes:
+    def _run_step(self, call: StepCall, argument: object) -> Awaitable[Outcome]:
+        async def run() -> Outcome:
             with self._inside(call):
-                return records.encode_step(self._job, call.name, await call_async(call.function, argument))
+                return self._codec.dump_step(self._job, call, await call_async(call.function, argument))
 
         return self._contexts[call].run(asyncio.create_task, run())
 

@@ -61,6 +61,8 @@ class WorkflowCodec(Protocol):
     def load_restart(self, restart: Restart) -> _Arguments: ...
     def warn_about_replays(self, job: Job, first: _Arguments) -> None: ...
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart: ...
+    def dump_step(self, job: Job, call: "StepCall", value: object) -> Outcome: ...
+    def load_step(self, call: "StepCall", value: object) -> Any: ...
 
 
 class ChildQueue(Protocol):
@@ -127,6 +129,8 @@ class StepCall(Call):
     is_transaction: bool
     function: Callable[[Any], Any]
     """Its argument is the transaction, or None."""
+    annotated: Callable[..., Any]
+    """The application's function, whose annotation describes the value."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -138,5 +142,5 @@ class ChildrenCall(Call):
     next_check: int = 0
 
 
-Runner = Callable[[StepCall, Any], Awaitable[bytes]]
-"""Calls a step's function where the client's kind requires it, and returns its encoded value."""
+Runner = Callable[[StepCall, Any], Awaitable[Outcome]]
+"""Calls a step's function where the client's kind requires it, and returns its value's fields."""

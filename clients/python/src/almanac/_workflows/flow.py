@@ -129,7 +129,13 @@ class BaseFlow:
         self._replay.decide(GiveUp(message + calling_frame()))
 
     def _new_step(
-        self, kind: str, name: str, function: Callable[[Any], Any], attempts: int | None, cancellable: bool
+        self,
+        kind: str,
+        name: str,
+        annotated: Callable[..., Any],
+        function: Callable[[Any], Any],
+        attempts: int | None,
+        cancellable: bool,
     ) -> StepCall:
         records.check_name(name)
         limit = self._job._limits.attempts
@@ -144,6 +150,7 @@ class BaseFlow:
             timeout=time_limit(self._step_timeout),
             is_transaction=kind == "transaction",
             function=function,
+            annotated=annotated,
         )
 
     def _invoke(self, name: str, function: Callable[..., R], /, *args: object, **kwargs: object) -> R:
@@ -163,6 +170,16 @@ class BaseFlow:
                 yield
         except BaseException as error:
             raise StepFailure(error) from None
+
+    def _result_of(self, call: Call) -> Any:
+        value = call.result()
+        assert call.outcome
+        if not (isinstance(call, StepCall) and call.outcome.get("converted")):
+            return value
+        try:
+            return self._codec.load_step(call, value)
+        except Exception as error:
+            self._replay.reject_value(call, error)
 
     def _new_sleep(self, name: str, duration: Duration) -> Call:
         records.check_name(name)

@@ -35,6 +35,7 @@ class Outcome(TypedDict, total=False):
     end: int
     attempts: int
     value: Any
+    converted: bool
     error: Error
     signal: int
     name: str

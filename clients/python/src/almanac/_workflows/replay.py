@@ -119,6 +119,10 @@ class Replay:
         self.next_run = NextRun(entry, sorted(self.read_signals))
         return self.next_run
 
+    def reject_value(self, call: Call, error: Exception) -> NoReturn:
+        mismatch = RuntimeError(f'the workflow can no longer decode the stored value of "{call.id}": {error}')
+        self.halt(mismatch, remedies.mismatch(call.id))
+
     def withdraw(self, call: Call) -> None:
         self.open.pop(call.id, None)
 

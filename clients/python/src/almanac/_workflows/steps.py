@@ -74,7 +74,8 @@ class Steps:
         self._started.add(call.id)
 
         async def body(tx: AsyncTransaction) -> Entry:
-            return Entry(outcomes=[self._success(call, start, await self._invoke(call, run, tx))])
+            value = await self._invoke(call, run, tx)
+            return Entry(outcomes=[self._outcome(call, start) | value])
 
         with self._in_flight(call) as start:
             try:
@@ -128,13 +129,13 @@ class Steps:
     async def _run(self, call: StepCall, run: Runner) -> None:
         with self._in_flight(call) as start:
             value = await self._invoke(call, run, None)
-            self.finished.append(self._success(call, start, value))
+            self.finished.append(self._outcome(call, start) | value)
 
-    async def _invoke(self, call: StepCall, run: Runner, argument: object) -> bytes:
+    async def _invoke(self, call: StepCall, run: Runner, argument: object) -> Outcome:
         if exceeded := self._limits.exceeded(call):  # A transaction must not repeat such a function.
             raise StepFailure(TimeoutError(exceeded))
         try:
-            value: bytes = await self._limits.apply(call, run(call, argument))
+            value: Outcome = await self._limits.apply(call, run(call, argument))
         except TimeoutError as error:  # The function's own errors are already wrapped.
             raise StepFailure(error) from None
         return value
@@ -178,12 +179,6 @@ class Steps:
 
     def _attempt_number(self, call: StepCall) -> int:
         return self._record.failures.get(call.id, 0) + 1
-
-    def _success(self, call: StepCall, start: int, value: bytes) -> Outcome:
-        outcome = self._outcome(call, start)
-        if value != b"null":
-            outcome["value"] = records.decode(value)
-        return outcome
 
     def _outcome(self, call: StepCall, start: int) -> Outcome:
         outcome = Outcome(call=call.id, start=start, end=max(start, self._record.now_ms))
