@@ -31,10 +31,12 @@ func Decode(data []byte) (*Entry, error) {
 
 // Encode returns an entry or one of its parts as compact JSON. It fails only if a value in it is
 // not JSON.
-func Encode[T Entry | Began | Outcome | Result](part *T) ([]byte, error) {
+func Encode[T Entry | Began | Outcome | Result](part *T) ([]byte, error) { return encode(part) }
+
+func encode(value any) ([]byte, error) {
 	var buffer bytes.Buffer
 	encoder := json.NewEncoder(&buffer)
 	encoder.SetEscapeHTML(false) // Escapes would count against the size limit.
-	err := encoder.Encode(part)
+	err := encoder.Encode(value)
 	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), err
 }
