@@ -101,6 +101,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Action:     timeline.ActionSuspendWorkflow,
 		Suspension: timeline.Suspension{Steps: 2, Signals: 3, Cancelling: true, UntilMS: 300},
 	})
+	encodings["rewrite of a workflow"] = timeline.AppendRecordWrite(nil, &timeline.RecordWrite{
+		Action:  timeline.ActionRewrite,
+		Rewrite: &timeline.Rewrite{Seen: 3, LastMS: 300, Keep: 2, Entries: [][]byte{{7}}, Signals: []uint32{4}},
+	})
 	fuzztest.Golden(t, "testdata/commands.txt",
 		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",
 		*rewrite, encodings)

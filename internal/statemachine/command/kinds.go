@@ -108,7 +108,7 @@ var kinds = [...]kind{
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
-		changedAt: levels{timeline.WorkflowLevel},
+		changedAt: levels{timeline.WorkflowLevel, timeline.RewriteLevel},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),

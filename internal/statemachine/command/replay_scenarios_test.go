@@ -61,6 +61,25 @@ var replayScenarios = map[string]func(scenario){
 		s.state.FeatureLevel = level
 		s.write(1, job, timeline.ActionCancel)
 	},
+	"restart, resent signal and rewind": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionStep)
+		send := func(w timeline.RecordWrite) {
+			w.Partition = s.id
+			w.Event = s.at(job)
+			s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{w}})
+		}
+		sender := base.RequestID{Client: 1, Number: uint64(base.TimestampAt(s.nowMS))}
+		signal := timeline.RecordWrite{Action: timeline.ActionSignal, Name: "x", Sender: sender}
+		send(signal)
+		send(timeline.RecordWrite{Action: timeline.ActionSignal, Name: "y"})
+		restart := &timeline.Rewrite{Seen: 1, Entries: [][]byte{{1}}, Signals: []uint32{0}}
+		send(timeline.RecordWrite{Action: timeline.ActionRewrite, Group: 1, Attempt: 1, Rewrite: restart})
+		rewind := &timeline.Rewrite{Seen: 1, LastMS: s.nowMS, Keep: 1, Entries: [][]byte{{2}}}
+		send(signal)
+		send(timeline.RecordWrite{Action: timeline.ActionRewrite, Group: 1, Rewrite: rewind})
+	},
 }
 
 // scenario sends fixed commands to one partition.

@@ -33,6 +33,15 @@ func (l *Local) checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Er
 	return l.expired(id, ts)
 }
 
+// CheckRequestAge returns an error if a request is too old to be deduplicated. It serves requests
+// that share their commands, and so cannot be rejected by them.
+func (l *Local) CheckRequestAge(id base.RequestID, now base.Timestamp) error {
+	if err := l.expired(id, now); err != nil {
+		return err
+	}
+	return nil
+}
+
 // expired returns an error if a request is too old to be deduplicated. The records of such a
 // request's earlier attempts might already be deleted. The parameter `now` is the current time.
 func (l *Local) expired(id base.RequestID, now base.Timestamp) *fault.Error {

@@ -91,6 +91,7 @@ const (
 	Signalled     Outcome = 13 // the wait has received its signal
 	OverLimit     Outcome = 14 // the record has no room for the entry
 	NotCancelling Outcome = 15 // ActionCancel names a job that was not asked to cancel
+	SignalsShared Outcome = 16 // ActionRewrite would delete signals that another group needs
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

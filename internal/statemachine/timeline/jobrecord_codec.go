@@ -153,6 +153,9 @@ func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
 	b = binary.AppendVarint(b, w.DurationMS)
 	b = codec.AppendList(b, w.Awaited, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = appendSender(b, w.Sender)
+	if w.Action == ActionRewrite {
+		return appendRewrite(b, w.Rewrite)
+	}
 	if w.Action != ActionSuspendWorkflow {
 		return b
 	}
@@ -173,10 +176,31 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 	if w.Action == ActionSuspendWorkflow {
 		w.Suspension = Suspension{Steps: d.Uint32(), Signals: d.Uint32(), UntilMS: readTime(d), Cancelling: d.Bool()}
 	}
-	if w.Action < ActionStep || w.Action > ActionCancel {
+	if w.Action == ActionRewrite {
+		w.Rewrite = readRewrite(d)
+	}
+	if w.Action < ActionStep || w.Action > ActionRewrite {
 		d.Fail("a write to a job's record has the unknown action %d", w.Action)
 	}
 	return w
+}
+
+func appendRewrite(b []byte, x *Rewrite) []byte {
+	b = codec.AppendNumbers(b, uint64(x.Seen), uint64(x.LastMS), uint64(x.Keep))
+	b = codec.AppendList(b, x.Entries, func(b []byte, value *[]byte) []byte { return codec.AppendBytes(b, *value) })
+	return codec.AppendList(b, x.Signals, func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) })
+}
+
+func readRewrite(d *codec.Reader) *Rewrite {
+	x := &Rewrite{
+		Seen: d.Uint32(), LastMS: readTime(d), Keep: d.Uint32(),
+		Entries: codec.List(d, 1, func(d *codec.Reader, value *[]byte) { *value = d.Bytes() }),
+		Signals: codec.List(d, 1, func(d *codec.Reader, i *uint32) { *i = d.Uint32() }),
+	}
+	if x.Keep > x.Seen || len(x.Entries) == 0 {
+		d.Fail("a rewrite keeps %d of %d entries, and adds %d", x.Keep, x.Seen, len(x.Entries))
+	}
+	return x
 }
 
 // These are the flags of an encoded JobView. All but the first require WorkflowLevel.

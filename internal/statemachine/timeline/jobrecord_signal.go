@@ -68,6 +68,13 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	case first != nil:
 		return Duplicate, nil
 	}
+	deleted, err := ed.signalWasDeleted(write.Sender)
+	if err != nil {
+		return 0, err
+	}
+	if deleted {
+		return Done, nil
+	}
 	mayRun, err := ed.p.mayRun(w.v, groups, event)
 	if err != nil {
 		return 0, err

@@ -257,6 +257,9 @@ func TestRecordsMatchModel(outer *testing.T) {
 			"cancel":            on(0, func(t *rapid.T, j *modelRecord) { j.cancel(t, w) }),
 			"cancel a dead job": on(StatusDead, func(t *rapid.T, j *modelRecord) { j.cancel(t, w) }),
 			"end a cleanup":     on(0, func(_ *rapid.T, j *modelRecord) { j.endCleanup(w) }),
+			"restart":           on(0, func(t *rapid.T, j *modelRecord) { j.restart(t, w) }),
+			"rewind":            on(0, func(t *rapid.T, j *modelRecord) { j.rewind(t, w) }),
+			"rewind a dead job": on(StatusDead, func(t *rapid.T, j *modelRecord) { j.rewind(t, w) }),
 			"reuse an ID":       on(0, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
 			"reuse a dead ID":   on(StatusDead, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
 			"fail": on(0, func(_ *rapid.T, j *modelRecord) {

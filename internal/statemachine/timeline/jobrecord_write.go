@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
 // WriteRecords is the command that changes the records of jobs in one range. Each of its writes is
@@ -27,6 +28,7 @@ const (
 	ActionSignal
 	ActionSuspendWorkflow
 	ActionCancel
+	ActionRewrite
 )
 
 // OnlyForWorkflows reports whether the action requires WorkflowLevel.
@@ -58,6 +60,7 @@ type RecordWrite struct {
 	DurationMS int64
 	Awaited    []string
 	Suspension Suspension // for ActionSuspendWorkflow
+	Rewrite    *Rewrite   // for ActionRewrite
 }
 
 // Weight estimates the write's size in memory, in bytes.
@@ -65,6 +68,9 @@ func (w *RecordWrite) Weight() int {
 	contents := len(w.Event.MessageID) + len(w.Name) + len(w.Value)
 	for _, name := range w.Awaited {
 		contents += len(name)
+	}
+	if w.Rewrite != nil {
+		contents += w.Rewrite.weight()
 	}
 	return Weight(contents, 1+len(w.Awaited))
 }
@@ -118,8 +124,10 @@ type pendingWrite struct {
 
 func compareBatches(a, b pendingWrite) int {
 	return cmp.Or(cmp.Compare(a.Partition.Partition, b.Partition.Partition), cmp.Compare(a.Group, b.Group),
-		cmp.Compare(a.Generation, b.Generation))
+		cmp.Compare(a.Generation, b.Generation), compareBools(a.rewinds(), b.rewinds()))
 }
+
+func compareBools(a, b bool) int { return cmp.Compare(codec.Flag(1, a), codec.Flag(1, b)) }
 
 func (w *recordWriter) apply(writes []RecordWrite) (outcomes []Outcome, err error) {
 	outcomes = make([]Outcome, len(writes))
@@ -173,21 +181,29 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 	if err != nil {
 		return err
 	}
-	if g.Deleted() || (GroupGeneration(first.Generation) != g.Generation && w.committed == 0) {
+	generation := first.Generation
+	if first.rewinds() {
+		generation = InRound(g.Generation, AnyRound)
+	}
+	if g.Deleted() || (GroupGeneration(generation) != g.Generation && w.committed == 0) {
 		for _, write := range batch {
 			*write.outcome = Expired
 		}
 		return nil
 	}
 	s := w.forGroup(p, g)
-	s.generation = first.Generation
+	s.generation = generation
 	var answers []pendingWrite
 	for _, write := range batch {
 		if write.Action.acks() || write.Action.suspends() {
 			answers = append(answers, write)
 			continue
 		}
-		*write.outcome, err = s.write(write.RecordWrite)
+		if write.Action == ActionRewrite {
+			*write.outcome, err = s.rewrite(write.RecordWrite)
+		} else {
+			*write.outcome, err = s.write(write.RecordWrite)
+		}
 		if err != nil {
 			return err
 		}
@@ -379,11 +395,7 @@ func (s *groupWriter) resetCounts(w *RecordWrite) error {
 	}
 	reset := entry
 	reset.Deliveries = max(entry.Deliveries, w.Attempt-1)
-	reset.Untaken = reset.Deliveries
-	reset.Failures = 0
-	reset.Overdue = 0
-	reset.Error = ""
-	reset.FailedMS = 0
+	reset.forgetFailures()
 	if reset == entry {
 		return nil
 	}

@@ -21,6 +21,8 @@ const (
 	GrowthLevel = 6
 	// WorkflowLevel is the feature level from which commands tell workflows from other jobs.
 	WorkflowLevel = 7
+	// RewriteLevel is the feature level that introduced the restarts and rewinds of workflows.
+	RewriteLevel = 8
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -41,6 +43,8 @@ type rules struct {
 
 	workflows bool // workflows hold their IDs, take repeated signals, and clean up after a cancel
 	seedRuns  bool // each run of a schedule gets a HeaderSeed
+
+	rewrites bool // a resent signal may be one that a restart or a rewind has deleted
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -61,5 +65,7 @@ func rulesAt(level uint32) rules {
 
 		workflows: level >= WorkflowLevel,
 		seedRuns:  level >= WorkflowLevel,
+
+		rewrites: level >= RewriteLevel,
 	}
 }

@@ -58,6 +58,15 @@ func (d *RetryDetails) add(kind FailureKind, clockMS int64) {
 	}
 }
 
+// forgetFailures makes all deliveries so far count against no limit.
+func (e *Retry) forgetFailures() {
+	e.Untaken = e.Deliveries
+	e.Failures = 0
+	e.Overdue = 0
+	e.Error = ""
+	e.FailedMS = 0
+}
+
 // Taken returns the number of deliveries that Policy.MaxDeliveries limits. It excludes those that
 // were snoozed, or got no further than a client's prefetch buffer.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }

@@ -59,7 +59,8 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 		_, err := w.transact(Item{Record: new(w.delivered(j.now, signal))})
 		w.check(err)
 	} else {
-		signal.Sender = base.RequestID{Client: 1, Number: uint64(n)}
+		w.senders++
+		signal.Sender = base.RequestID{Client: 1, Number: uint64(at(w.nowMS)) + w.senders}
 		w.want(Done, j.now, signal)
 	}
 	j.signals = append(j.signals, signal)
