@@ -1097,7 +1097,10 @@ type JobRewind struct {
 	// from_step itself if that is a transaction or a list of children. It may name more.
 	Discard []string `protobuf:"bytes,2,rep,name=discard,proto3" json:"discard,omitempty"`
 	// Delete the signal that from_step has received. Otherwise, that signal becomes unread.
-	DropSignal    bool `protobuf:"varint,3,opt,name=drop_signal,json=dropSignal,proto3" json:"drop_signal,omitempty"`
+	DropSignal bool `protobuf:"varint,3,opt,name=drop_signal,json=dropSignal,proto3" json:"drop_signal,omitempty"`
+	// Rewind only this job. The request must then have no selector. If the job is not dead, in backoff,
+	// snoozed or ready, the reason to leave it alone is its status, such as "running" or "succeeded".
+	Event         *EventRef `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1151,6 +1154,13 @@ func (x *JobRewind) GetDropSignal() bool {
 		return x.DropSignal
 	}
 	return false
+}
+
+func (x *JobRewind) GetEvent() *EventRef {
+	if x != nil {
+		return x.Event
+	}
+	return nil
 }
 
 // JobsChangeResponse is the result of one batch.
@@ -1413,12 +1423,13 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x12\n" +
 	"\x04rate\x18\a \x01(\rR\x04rate\x12\x1c\n" +
 	"\x05force\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x05force\x125\n" +
-	"\x06rewind\x18\t \x01(\v2\x15.almanac.v1.JobRewindB\x06\xc0\xb6\xa8\x9a\x02\bR\x06rewind\"c\n" +
+	"\x06rewind\x18\t \x01(\v2\x15.almanac.v1.JobRewindB\x06\xc0\xb6\xa8\x9a\x02\bR\x06rewind\"\x8f\x01\n" +
 	"\tJobRewind\x12\x1b\n" +
 	"\tfrom_step\x18\x01 \x01(\tR\bfromStep\x12\x18\n" +
 	"\adiscard\x18\x02 \x03(\tR\adiscard\x12\x1f\n" +
 	"\vdrop_signal\x18\x03 \x01(\bR\n" +
-	"dropSignal\"\xcd\x01\n" +
+	"dropSignal\x12*\n" +
+	"\x05event\x18\x04 \x01(\v2\x14.almanac.v1.EventRefR\x05event\"\xcd\x01\n" +
 	"\x12JobsChangeResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
 	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
@@ -1502,20 +1513,21 @@ var file_almanac_v1_jobs_proto_depIdxs = []int32{
 	2,  // 10: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
 	1,  // 11: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
 	12, // 12: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
-	14, // 13: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
-	4,  // 14: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
-	6,  // 15: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
-	8,  // 16: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
-	11, // 17: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
-	5,  // 18: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	7,  // 19: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	9,  // 20: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
-	13, // 21: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
-	18, // [18:22] is the sub-list for method output_type
-	14, // [14:18] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	17, // 13: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
+	14, // 14: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	4,  // 15: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
+	6,  // 16: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
+	8,  // 17: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
+	11, // 18: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	5,  // 19: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 20: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 21: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	13, // 22: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	19, // [19:23] is the sub-list for method output_type
+	15, // [15:19] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_jobs_proto_init() }

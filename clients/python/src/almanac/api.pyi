@@ -1810,7 +1810,8 @@ class JobRewind(Message):
     from_step: b.str
     discard: MutableSequence[b.str]
     drop_signal: b.bool
-    def __init__(self, *, from_step: b.str | None = ..., discard: Iterable[b.str] | None = ..., drop_signal: b.bool | None = ...) -> None: ...
+    event: EventRef
+    def __init__(self, *, from_step: b.str | None = ..., discard: Iterable[b.str] | None = ..., drop_signal: b.bool | None = ..., event: EventRef | None = ...) -> None: ...
 
 class JobsChangeResponse(Message):
     changed: b.int
