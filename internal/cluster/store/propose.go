@@ -110,3 +110,9 @@ const proposalCopies = 4
 
 // proposalOverheadBytes estimates the memory that a proposal uses in addition to its command.
 const proposalOverheadBytes = 1 << 10
+
+// CheckRequestAge returns an error if a request is too old to be deduplicated.
+func (s *Store) CheckRequestAge(id base.RequestID) error {
+	local := command.Local{TimeJumps: s.opts.TimeJumps}
+	return local.CheckRequestAge(id, base.TimestampAt(s.Timestamps().OracleTime()))
+}

@@ -27,7 +27,7 @@ func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
 			empty.Mutable(push)
 		}
 		needs, _ := m.Rule(t.Context(), empty.Interface()) // an empty request may be invalid
-		if (m.Audit != nil) != auth.Audited(needs) {
+		if (m.Audit != nil) != (auth.Audited(needs) || m.AuditIf != nil) {
 			t.Errorf("%s: a method must be auth.Recorded exactly if it needs manage or admin", method)
 		}
 		if err := m.Audit.Check(input); err != nil {

@@ -8,15 +8,17 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/history"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Change implements almanacv1.JobsServer.
 func (s *jobsServer) Change(
 	ctx context.Context, r *almanacv1.JobsChangeRequest,
 ) (*almanacv1.JobsChangeResponse, error) {
-	q, err := jobQuery(r, r.Selector)
-	if err := cmp.Or(err, rejectSucceeded(r.Selector), checkJobChange(r)); err != nil {
+	change, err := jobChangeOf(r)
+	if err != nil {
 		return nil, s.status(err)
 	}
 	admitted := s.memory.Begin()
@@ -24,17 +26,57 @@ func (s *jobsServer) Change(
 	if err := admitted.Hold(jobScanBytes); err != nil {
 		return nil, s.status(err)
 	}
-	result, err := s.jobs.ChangeJobs(ctx, &events.JobChange{
-		JobQuery: *q, Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate), Force: r.Force,
-	})
+	result, err := s.jobs.ChangeJobs(ctx, change)
 	resp := &almanacv1.JobsChangeResponse{
-		Changed: result.Changed, Cancelling: result.Cancelling,
+		Changed: result.Changed, Cancelling: result.Cancelling, Discarded: result.Discarded,
 		Token: jobToken(result.Next), StartToken: jobToken(result.Start),
 	}
 	for _, reason := range slices.Sorted(maps.Keys(result.Left)) {
-		resp.Left = append(resp.Left, &almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason]})
+		resp.Left = append(resp.Left,
+			&almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason], Calls: result.LeftCalls[reason]})
 	}
 	return resp, s.status(err)
+}
+
+func jobChangeOf(r *almanacv1.JobsChangeRequest) (*events.JobChange, error) {
+	c := &events.JobChange{Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate), Force: r.Force}
+	if m := r.Rewind; m != nil {
+		c.Rewind = &history.Rewind{From: m.FromStep, Discard: m.Discard, DropSignal: m.DropSignal}
+	}
+	invalid := cmp.Or(checkJobChange(r), checkRewind(r))
+	if r.Rewind.GetEvent() != nil {
+		ref, err := eventRef(r.Rewind.Event)
+		c.JobQuery = events.JobQuery{Topic: r.Topic, Group: r.Group}
+		c.Event = &ref
+		return c, cmp.Or(catalogue.CheckName("topic", r.Topic), err, invalid)
+	}
+	q, err := jobQuery(r, r.Selector)
+	c.JobQuery = *q
+	return c, cmp.Or(err, rejectSucceeded(r.Selector), invalid)
+}
+
+func checkRewind(r *almanacv1.JobsChangeRequest) error {
+	m := r.Rewind
+	switch {
+	case m == nil:
+		return nil
+	case r.Action != almanacv1.JobAction_JOB_ACTION_RETRY:
+		return fault.New(fault.Invalid, "a rewind applies only to JOB_ACTION_RETRY, not to %v", r.Action)
+	case m.FromStep == "":
+		return fault.New(fault.Invalid, "a rewind needs from_step")
+	case len(m.Discard) > events.MaxListedCalls:
+		return fault.New(fault.TooLarge, "a rewind may discard %d calls, but names %d",
+			events.MaxListedCalls, len(m.Discard)).WithRemedy("rewind to a later call first")
+	case m.Event != nil && (r.Selector != nil || len(r.Token) > 0):
+		return fault.New(fault.Invalid, "the rewind of one event cannot have a selector or a token")
+	}
+	return checkKnownFields(m)
+}
+
+// rewindsJobs reports whether a request of Jobs.Change may discard a part of a history.
+func rewindsJobs(request any) bool {
+	r := request.(*almanacv1.JobsChangeRequest)
+	return r.Rewind != nil && !r.DryRun
 }
 
 func checkJobChange(r *almanacv1.JobsChangeRequest) error {

@@ -80,10 +80,20 @@ var Methods = auth.Methods{
 	almanacv1.DeadLetters_Redrive_FullMethodName: auth.Unmetered(deadLetterRule),
 	almanacv1.DeadLetters_Purge_FullMethodName:   auth.Unmetered(deadLetterRule),
 
-	almanacv1.Jobs_List_FullMethodName:   auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Jobs_Count_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Jobs_Change_FullMethodName: auth.Metered(auth.Needs(changeJobsGrants)),
-	almanacv1.Jobs_Retry_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_List_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_Count_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+	// A rewind destroys a part of a history, so the audit log must show who asked for it.
+	almanacv1.Jobs_Change_FullMethodName: {
+		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: rewindsJobs,
+		Audit: auth.AuditFields{
+			"topic", "group", "rewind.from_step", "rewind.discard", "rewind.drop_signal", "rewind.event.message_id",
+			"rewind.event.ordering_key", "rewind.event.partition", "rewind.event.handle.due_ms",
+			"rewind.event.handle.sequence", "selector.states", "selector.id_prefix", "selector.ordering_key",
+			"selector.headers.name", "selector.from_ms", "selector.to_ms", "selector.error_contains",
+			"selector.error_pattern", "selector.failed_after_ms", "selector.failed_before_ms", "selector.partition",
+		},
+	},
 
 	almanacv1.Records_Write_FullMethodName:    auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Subscribe)),

@@ -101,6 +101,9 @@ func outcomeError(o timeline.Outcome) error {
 		return timeline.ErrOverLimit()
 	case timeline.NotCancelling:
 		return fault.New(fault.Invalid, "cannot end the job as cancelled, because it was not asked to cancel")
+	case timeline.SignalsShared:
+		return fault.New(fault.Invalid, "cannot delete the workflow's signals, because another group runs it too").
+			WithRemedy("give workflows that restart a topic with only one group")
 	case timeline.Full:
 		return fault.New(fault.Busy, "the group's window of out-of-order acks is full").WithRemedy("retry shortly")
 	}
@@ -119,6 +122,7 @@ var recordFields = map[almanacv1.RecordAction]struct {
 	almanacv1.RecordAction_RECORD_ACTION_PROGRESS: {valueBytes: timeline.MaxProgressBytes},
 	almanacv1.RecordAction_RECORD_ACTION_FINISH:   {valueBytes: timeline.MaxValueBytes},
 	almanacv1.RecordAction_RECORD_ACTION_CANCEL:   {},
+	almanacv1.RecordAction_RECORD_ACTION_RESTART:  {valueBytes: timeline.MaxValueBytes},
 }
 
 func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
@@ -139,6 +143,13 @@ func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
 			Steps: s.Steps, Signals: s.Signals, Cancelling: s.Cancelling, UntilMS: s.UntilMs,
 		}
 	}
+	if m.Action == almanacv1.RecordAction_RECORD_ACTION_RESTART {
+		w.Rewrite = &timeline.Rewrite{
+			Seen: m.Restart.GetSteps(), Entries: [][]byte{m.Value}, Signals: m.Restart.GetSignals(),
+		}
+		w.HasValue = false
+		w.Value = nil
+	}
 	return w, checkRecordWrite(m)
 }
 
@@ -147,6 +158,8 @@ func recordActionOf(m *almanacv1.RecordWrite) timeline.RecordAction {
 	switch {
 	case m.Action == almanacv1.RecordAction_RECORD_ACTION_CANCEL:
 		return timeline.ActionCancel
+	case m.Action == almanacv1.RecordAction_RECORD_ACTION_RESTART:
+		return timeline.ActionRewrite
 	case m.Suspension != nil:
 		return timeline.ActionSuspendWorkflow
 	}
@@ -155,13 +168,14 @@ func recordActionOf(m *almanacv1.RecordWrite) timeline.RecordAction {
 
 func checkRecordWrite(m *almanacv1.RecordWrite) error {
 	uses, known := recordFields[m.Action]
+	restarts := m.Action == almanacv1.RecordAction_RECORD_ACTION_RESTART
 	switch {
 	case !known:
 		return fault.New(fault.Invalid, "the write has no valid action").
-			WithRemedy("use step, sleep, wait, suspend, progress, finish or cancel")
+			WithRemedy("use step, sleep, wait, suspend, progress, finish, cancel or restart")
 	case m.Name != "" && !uses.name, m.Value != nil && uses.valueBytes == 0,
 		m.DurationMs != nil && !uses.duration, len(m.Awaited) > 0 && !uses.awaited,
-		m.Suspension != nil && !uses.awaited:
+		m.Suspension != nil && !uses.awaited, m.Restart != nil && !restarts:
 		return fault.New(fault.Invalid, "the write sets a field that %v does not use", m.Action)
 	case m.GetDurationMs() < 0 || m.GetDurationMs() > timeline.MaxWaitMS:
 		return fault.New(fault.Invalid, "the duration is %d ms, but must be between 0 and 365 days", *m.DurationMs)
@@ -173,7 +187,9 @@ func checkRecordWrite(m *almanacv1.RecordWrite) error {
 		return fault.New(fault.Invalid, "until_ms is %d, but must not be negative", m.Suspension.UntilMs)
 	case m.DurationMs == nil && uses.awaited && len(m.Awaited) == 0 && m.Suspension == nil:
 		return fault.New(fault.Invalid, "a suspension needs a duration, or the names that it awaits")
-	case len(m.Awaited) > timeline.MaxEntries:
+	case restarts && (m.Restart == nil || len(m.Value) == 0):
+		return fault.New(fault.Invalid, "a restart needs the fields restart and value")
+	case len(m.Awaited) > timeline.MaxEntries, len(m.Restart.GetSignals()) > timeline.MaxEntries:
 		return timeline.ErrOverLimit()
 	}
 	err := checkRecordValue(m.Value, uses.valueBytes)

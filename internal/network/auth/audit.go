@@ -39,7 +39,14 @@ type AuditedCall struct {
 // call could revoke the caller's own credentials. Only calls that need the `manage` or `admin`
 // permission are audited. For any other call, BeginAudit returns nil.
 func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
-	if g.opts.Audit == nil || !Audited(needs) {
+	if !Audited(needs) {
+		return nil
+	}
+	return g.beginAudit(ctx, method)
+}
+
+func (g *Authorizer) beginAudit(ctx context.Context, method string) *AuditedCall {
+	if g.opts.Audit == nil {
 		return nil
 	}
 	return &AuditedCall{g.opts.Audit, g.newAuditEntry(ctx, method, audit.Done)}

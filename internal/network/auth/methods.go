@@ -6,9 +6,12 @@ import "github.com/almanacdb/almanac/internal/network/admission"
 type Method struct {
 	Rule     Rule
 	Metering Metering
-	// Audit must be set exactly if the rule can require the permission "manage" or "admin".
-	Audit  AuditFields
-	Stream admission.StreamKind
+	// Audit must be set exactly if the rule can require the permission "manage" or "admin", or if
+	// AuditIf is set.
+	Audit AuditFields
+	// AuditIf, if set, selects unary calls for the audit log that need neither permission.
+	AuditIf func(request any) bool
+	Stream  admission.StreamKind
 }
 
 // Methods maps the full name of each method of an API to its description.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/history"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -32,6 +33,10 @@ type JobChange struct {
 	DryRun bool
 	Force  bool // a cancel ends started workflows without their cleanup
 	Rate   int  // the maximum number of changed jobs per second; 0 means no limit
+	// Rewind, if set, makes a retry discard the end of each workflow's history.
+	Rewind *history.Rewind
+	// Event, if set, is the only job to rewind. The selector is then ignored.
+	Event *Ref
 }
 
 // JobsChanged is the result of one batch.
@@ -41,6 +46,10 @@ type JobsChanged struct {
 	Left       map[string]uint64 // the matching jobs that were left alone, by reason
 	Next       *JobMark          // nil after the last batch
 	Start      *JobMark          // for a dry run: where the change of the counted jobs begins
+
+	// Only a rewind has these fields.
+	Discarded []string            // the calls with effects that the changed jobs have lost
+	LeftCalls map[string][]string // the calls because of which jobs were left alone, by reason
 }
 
 // Besides its state, these are the reasons to leave a job alone. They are part of the API.
@@ -61,7 +70,16 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 			return JobsChanged{}, err
 		}
 	}
-	b := jobBatch{change: c, result: JobsChanged{Left: map[string]uint64{}}}
+	if c.Rewind != nil {
+		if err := g.requireRewrites(ctx); err != nil {
+			return JobsChanged{}, err
+		}
+	}
+	b := jobBatch{change: c, result: JobsChanged{Left: map[string]uint64{}, LeftCalls: map[string][]string{}}}
+	if c.Event != nil {
+		err := g.rewindJob(ctx, c, *c.Event, &b.result)
+		return b.result, err
+	}
 	query := c.JobQuery
 	if c.Action == ActionCancel && !c.only(JobDead) {
 		// The result also reports the jobs that will still run because their state is not selected.
@@ -120,18 +138,25 @@ type jobBatch struct {
 	cancels   []timeline.Ref
 	letters   []uint64        // the numbers of the dead letters to redrive or purge
 	waiting   []base.Position // the jobs whose backoff or snooze ends
+	rewinds   []base.Position
 
 	mu     sync.Mutex // guards result while commands are in flight
 	result JobsChanged
 }
 
-func (b *jobBatch) size() int { return len(b.cancels) + len(b.letters) + len(b.waiting) }
+func (b *jobBatch) size() int {
+	return len(b.cancels) + len(b.letters) + len(b.waiting) + len(b.rewinds)
+}
 
 func (b *jobBatch) maxSize() int {
-	if b.change.Rate > 0 {
-		return min(max(b.change.Rate/10, 1), maxRedriveBatch)
+	size := maxRedriveBatch
+	if b.change.Rewind != nil {
+		size = maxRewindBatch
 	}
-	return maxRedriveBatch
+	if b.change.Rate > 0 {
+		return min(max(b.change.Rate/10, 1), size)
+	}
+	return size
 }
 
 // setCutoff makes a change end, even if jobs keep arriving or the retried ones die again.
@@ -197,6 +222,7 @@ func (c *JobChange) reasonToLeave(j *Job) string {
 	switch c.Action {
 	case ActionRetry:
 		applies = j.State == JobDead || j.State == JobBackoff || j.State == JobSnoozed
+		applies = applies || (j.State == JobReady && c.Rewind != nil)
 	case ActionPurge:
 		applies = j.State == JobDead
 	}
@@ -221,7 +247,8 @@ func (b *jobBatch) add(j *Job) bool {
 	if reason == "" && b.at.Previewed && b.change.mayHaveEntered(j, b.at.EndMS) {
 		reason = leftChanged
 	}
-	onlyCounted := reason != "" || b.change.DryRun
+	// Only its history shows whether a job can be rewound, so a dry run must read that too.
+	onlyCounted := reason != "" || (b.change.DryRun && b.change.Rewind == nil)
 	if b.at.Source == sourceFollowers && (onlyCounted || j.State != JobReady) {
 		return true // The second pass sees the job again.
 	}
@@ -235,6 +262,8 @@ func (b *jobBatch) add(j *Job) bool {
 	b.source = b.at.Source
 	b.partition = base.PartitionID{Topic: b.at.Topic, Partition: j.Partition}
 	switch {
+	case b.change.Rewind != nil:
+		b.rewinds = append(b.rewinds, j.Event.Position)
 	case b.change.Action == ActionCancel && j.State == JobPending: // the handle survives a reschedule
 		b.cancels = append(b.cancels, timeline.Ref{Position: j.Event.Handle})
 	case b.change.Action == ActionCancel:
@@ -261,6 +290,9 @@ func (b *jobBatch) count(reason string) {
 func (b *jobBatch) apply(ctx context.Context) error {
 	if len(b.cancels) > 0 {
 		return b.proposeCancels(ctx)
+	}
+	if len(b.rewinds) > 0 {
+		return b.rewindAll(ctx)
 	}
 	commands, ctx := errgroup.WithContext(ctx)
 	commands.SetLimit(maxParallelChanges)

@@ -36,6 +36,11 @@ func (g *Gateway) WriteRecords(ctx context.Context, writes []*RecordWrite) error
 			return err
 		}
 	}
+	if slices.ContainsFunc(writes, func(w *RecordWrite) bool { return w.Action == timeline.ActionRewrite }) {
+		if err := g.requireRewrites(ctx); err != nil {
+			return err
+		}
+	}
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	g.writeRecords(ctx, writes)
@@ -162,6 +167,10 @@ func (g *Gateway) SendSignal(
 ) (outcome timeline.Outcome, err error) {
 	id, err = g.changeID(ctx, id)
 	if err != nil {
+		return 0, err
+	}
+	// A restart deletes signals, and only a recent request is then recognized when it is resent.
+	if err := g.store.CheckRequestAge(id); err != nil {
 		return 0, err
 	}
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
