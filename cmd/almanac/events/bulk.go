@@ -23,6 +23,7 @@ type bulkFlags struct {
 	dryRun  bool
 	force   bool
 	rate    int
+	rewind  *almanacv1.JobRewind
 	confirm func(jobs uint64) error // if set, it must approve the count of a dry run
 }
 
@@ -82,12 +83,9 @@ func (f *bulkFlags) change(
 	}
 	request := &almanacv1.JobsChangeRequest{
 		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun, Force: f.force,
-		Rate: uint32(min(f.rate, math.MaxInt32)),
+		Rate: uint32(min(f.rate, math.MaxInt32)), Rewind: f.rewind,
 	}
-	label := done
-	if f.dryRun {
-		label = "would be " + done
-	}
+	label := f.label(done)
 	if action == almanacv1.JobAction_JOB_ACTION_CANCEL {
 		label += " for all groups of the topic"
 	}
@@ -113,16 +111,33 @@ func (f *bulkFlags) change(
 		if err != nil {
 			err = cli.Partial(err, "")
 		}
-		left, leftText := describeLeft(result.Left)
-		r := (&cli.Record{}).Str("topic", topic).Str("group", f.group).Num(done, int64(result.Changed)).
-			Flag("dry_run", f.dryRun).Objects("left", "", left)
-		text := fmt.Sprintf("%d %s", result.Changed, label)
-		if result.Cancelling > 0 {
-			r.Num("cancelling", int64(result.Cancelling))
-			text += "; " + cleanupText(result.Cancelling)
-		}
-		return errors.Join(err, a.Emit(a.Out, r, text+leftText))
+		return errors.Join(err, f.report(a, topic, &result, done, label))
 	})
+}
+
+func (f *bulkFlags) label(done string) string {
+	if f.dryRun {
+		return "would be " + done
+	}
+	return done
+}
+
+// report prints the result of a change. `done` names its count in JSON, and `label` in text.
+func (f *bulkFlags) report(a *cli.App, topic string, result *client.JobsChanged, done, label string) error {
+	left, leftText := describeLeft(result.Left, result.LeftCalls)
+	r := (&cli.Record{}).Str("topic", topic).Str("group", f.group).Num(done, int64(result.Changed)).
+		Flag("dry_run", f.dryRun).Objects("left", "", left)
+	text := fmt.Sprintf("%d %s", result.Changed, label)
+	if result.Cancelling > 0 {
+		r.Num("cancelling", int64(result.Cancelling))
+		text += "; " + cleanupText(result.Cancelling)
+	}
+	text += leftText
+	if f.rewind != nil {
+		r.Texts("discarded", result.Discarded, "")
+		text += rewindText(result)
+	}
+	return a.Emit(a.Out, r, text)
 }
 
 func cleanupText(workflows uint64) string {
@@ -133,13 +148,17 @@ func cleanupText(workflows uint64) string {
 }
 
 // describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.
-func describeLeft(left map[string]uint64) (records []*cli.Record, text string) {
+func describeLeft(left map[string]uint64, calls map[string][]string) (records []*cli.Record, text string) {
 	if len(left) == 0 {
 		return nil, ""
 	}
 	var parts []string
 	for _, reason := range slices.Sorted(maps.Keys(left)) {
-		records = append(records, (&cli.Record{}).Str("reason", reason).Num("count", int64(left[reason])))
+		record := (&cli.Record{}).Str("reason", reason).Num("count", int64(left[reason]))
+		if len(calls[reason]) > 0 {
+			record.Texts("calls", calls[reason], "")
+		}
+		records = append(records, record)
 		parts = append(parts, fmt.Sprintf("%d %s", left[reason], reason))
 	}
 	return records, "; matched but left alone: " + strings.Join(parts, ", ")

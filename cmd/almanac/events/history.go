@@ -2,6 +2,7 @@ package events
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -38,6 +39,15 @@ func historyRows(record *almanacv1.JobRecord) ([]*timelineRow, bool) {
 }
 
 func (h *historyReader) read(entry *history.Entry, atMS int64) {
+	if r := entry.Restart; r != nil {
+		h.rows = append(h.rows,
+			&timelineRow{atMS: atMS, kind: "restart", name: fmt.Sprint("run ", r.Run), state: "done", value: r.Args})
+	}
+	if r := entry.Rewound; r != nil {
+		h.rows = append(h.rows, &timelineRow{
+			atMS: atMS, kind: "rewind", name: r.From, state: "done", value: []byte(strings.Join(r.Discarded, ", ")),
+		})
+	}
 	for _, b := range entry.Began {
 		if kind, _ := history.SplitCall(b.Call); kind != history.KindChanged {
 			h.row(b.Call, b.At).untilMS = b.Until

@@ -163,6 +163,7 @@ func newEventRetryCommand(a *cli.App) *cobra.Command {
 	var letters letterFlags
 	var ref refFlags
 	var bulk bulkFlags
+	var rewind rewindFlags
 	cmd := &cobra.Command{
 		Use:   "retry TOPIC --group GROUP --id ID",
 		Short: "Run a consumer group's retrying or dead job now",
@@ -179,13 +180,28 @@ Select the jobs in one of four ways:
     only dead letters. The dead letter of a cancelled event is deleted, and is not counted.
 
 A selector ignores events that are published after the command starts, and does not retry a job
-twice. With exactly --state dead,backoff, the dead jobs go first, which keeps the order of each key.`,
+twice. With exactly --state dead,backoff, the dead jobs go first, which keeps the order of each key.
+
+To repair a workflow, add --from-step. If that call has failed, the command discards its failure and
+the calls that followed. Otherwise, it also discards the call itself. Nothing is undone, so --discard
+must name every other discarded step, transaction, timer and list of children. Without those names,
+the command lists them, and leaves the job alone. Ready jobs can be rewound too.`,
 		Example: `almanac event retry reminders --group mail --id order-17/call
 almanac event retry reminders --group mail --state dead,backoff --key customer-17
-almanac event retry reminders --group mail --older-than 1h --rate 100`,
+almanac event retry reminders --group mail --older-than 1h --rate 100
+almanac event retry orders --group workers --id 17 --from-step ship --discard alert`,
 		Args: cli.CheckArgs,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			filtered := anyGiven(cmd, "state", "dry-run", "from", "to", "id-prefix", "header", "task") ||
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			bulk.rewind, err = rewind.message(cmd)
+			if err != nil {
+				return err
+			}
+			if bulk.rewind != nil && anyGiven(cmd, "id", "at-position") {
+				bulk.group = letters.group
+				ref.partition = letters.partition
+				return bulk.rewindOne(cmd, a, args[0], &ref)
+			}
+			filtered := anyGiven(cmd, "state", "dry-run", "from-step", "from", "to", "id-prefix", "header", "task") ||
 				anyGiven(cmd, failureFilters...)
 			switch one := anyGiven(cmd, "id", "key", "at-position"); {
 			case filtered && anyGiven(cmd, "id", "at-position"):
@@ -225,6 +241,7 @@ almanac event retry reminders --group mail --older-than 1h --rate 100`,
 	ref.addOthers(cmd.Flags())
 	bulk.addOthers(cmd.Flags())
 	bulk.addBulk(cmd.Flags())
+	rewind.add(cmd.Flags())
 	cmd.Flags().StringVar(&bulk.state, "state", "", "retry the jobs in these states, such as dead,backoff")
 	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of jobs to retry per second (default: no limit)")
 	trackRepeats(cmd.Flags())

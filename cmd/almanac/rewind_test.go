@@ -1,0 +1,50 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/history"
+)
+
+func (s *shell) wantFailure(line string, code int, text string) {
+	s.t.Helper()
+	if r := s.run(strings.Fields(line)...); r.code != code || !strings.Contains(r.err, text) {
+		s.t.Errorf("%s: %+v must exit with %d, and say %s", line, r, code, text)
+	}
+}
+
+func TestEventRetryRewindsWorkflows(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "g")
+	for _, id := range []string{"j", "jj", "k"} {
+		s.ok("event", "publish", "t", "1", "--id", id, "--header", "task="+history.TaskPrefix+"order")
+		s.attempt(append(historyWrites(
+			`{"version":2,"restart":{"run":3,"args":{"args":[17]}}}`,
+			`{"version":1,"began":[{"call":"step ship","at":1}],"outcomes":[{"call":"step ship","error":{},"end":2}]}`,
+			`{"version":1,"began":[{"call":"step it's","at":2}],"outcomes":[{"call":"step it's","end":3}]}`,
+		), &almanacv1.RecordWrite{
+			Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{Steps: 3},
+		})...)
+	}
+	const one, all = "event retry t --group g --id j --from-step ", "event retry t --group g --state snoozed --from-step "
+
+	s.wantFailure(one+"ship", cli.ExitError, `add --discard 'step it'\''s'`)
+	s.wantFailure(one+"pack", cli.ExitError, "no such call")
+	s.wantFailure(one+"ship --state dead", cli.ExitUsage, "cannot be combined")
+	s.wantFailure("event retry t --group g --id j --discard x", cli.ExitUsage, "require --from-step")
+	s.wantFailure("event retry t --group g --from-step ship", cli.ExitUsage, "requires --state")
+	s.wantOutput(one+"ship --discard it's --dry-run", `^1 would be retried\ndiscarded calls: "step it's"\n$`)
+	s.wantJob("text", `status +snoozed`, `restart +run 3 .*17`, `ship +failed`)
+
+	s.wantOutput(one+"ship --discard it's", `^1 retried\n`)
+	s.wantJob("text", `status +ready`, `ship +started`, `rewind +step ship .*it's`)
+	s.wantOutput(all+"ship", `^0 retried; matched but left alone: 2 needs_discard\nneeds_discard: .*--discard`)
+	s.wantOutput(all+"ship -o json", `"reason":"needs_discard","count":2,"calls":\["step it's"\]`)
+	s.wantOutput(all+"ship --discard it's --dry-run", `^2 would be retried\n`)
+	s.wantOutput(all+"ship --discard it's -o json", `"retried":2,.*"discarded":\["step it's"\]`)
+}
