@@ -33,6 +33,7 @@ Tx = TypeVar("Tx")
 
 _SEED_HEADER = "almanac-seed"
 _MAX_HEADERS = 1024
+_MAX_HEADER_BYTES = 4 * 1024 * 1024
 
 
 class JobOptions(TypedDict, total=False):
@@ -150,9 +151,13 @@ def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
 def _add_seed(event: NewEvent, job: Address) -> None:
     """Give a job that a workflow's step enqueues the same idempotency keys after a restore."""
     step_key = workflow_step_key()
-    headers = event.headers or {}
-    if step_key and _SEED_HEADER not in headers and len(headers) < _MAX_HEADERS:
-        event.headers = {**headers, _SEED_HEADER: b"/".join([step_key.encode(), job.key, job.id.encode()])}
+    own = event.headers or {}
+    if not step_key or _SEED_HEADER in own:
+        return
+    headers = {**own, _SEED_HEADER: b"/".join([step_key.encode(), job.key, job.id.encode()])}
+    size = sum(len(name.encode()) + len(encode_key(value)) for name, value in headers.items())
+    if len(headers) <= _MAX_HEADERS and size <= _MAX_HEADER_BYTES:
+        event.headers = headers
 
 
 def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
