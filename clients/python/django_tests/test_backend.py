@@ -314,6 +314,11 @@ def test_workflow_is_enqueued_and_signalled_through_the_outbox(workflows):
     assert workflows.order.get_result(result.id).args == [17]
 
 
+def test_restarted_workflow_keeps_its_result_and_first_arguments(workflows):
+    result = finished(workflows.count_down.enqueue(2))
+    assert (result.return_value, result.args, result.errors) == ("done", [2], [])
+
+
 def test_workflow_has_a_cron_rule_and_refuses_misuse(node, workflows):
     [error] = finished(workflows.audit.enqueue()).errors
     assert "put atomic() inside the step" in error.traceback

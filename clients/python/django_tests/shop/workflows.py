@@ -32,3 +32,9 @@ def connect_in_parallel(flow):
     flow.step("own", connect)
     flow.all({"a": connect, "b": connect})
     return {"own": opened[0].closed, "parallel": [each.closed for each in opened[1:]]}
+
+
+@workflow
+def count_down(flow, number):
+    flow.step("count", int)
+    return flow.restart(number - 1) if number else "done"
