@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import sys
+import time
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -11,7 +12,7 @@ import pytest
 from test_readme import MIDDLE
 from workflows import TIMEOUT, error_of, fail, history_of, retry
 
-from almanac import AsyncAlmanac, AsyncFlow, Cancelled, StepError
+from almanac import AsyncAlmanac, AsyncFlow, Cancelled, Snooze, StepError
 from almanac._blocking import bridge
 
 needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
@@ -426,3 +427,69 @@ def test_loop_that_catches_everything_is_still_suspended(start, until):
     stubborn.send_signal("end")
     assert stubborn.result(TIMEOUT) == "end"
     gc.collect()  # Closing the abandoned coroutine must not hang either.
+
+
+def test_each_step_and_transaction_gets_the_context_of_its_own_call(start):
+    tenant = ContextVar("tenant")
+
+    async def read(_=None):
+        return tenant.get()
+
+    @start
+    async def billing(flow):
+        async def bill(call, name):
+            tenant.set(name)
+            return await call(name, read)
+
+        limited = flow.using(timeout=TIMEOUT)
+        calls = {"a": flow.step, "b": flow.transaction, "c": limited.step, "d": limited.transaction}
+        return await asyncio.gather(*(bill(call, name) for name, call in calls.items()))
+
+    assert billing.result(TIMEOUT) == ["a", "b", "c", "d"]
+
+
+def test_cancel_during_a_step_prevents_the_next_one(queue, start):
+    effects = []
+    client = queue._spec.client
+
+    @start
+    async def order(flow):
+        await flow.step("charge", client.handle(f"{queue.name}/{client.current_job().id}").cancel)
+        await flow.step("ship", effects.append, "ship")
+
+    error_of(order, "cancelled")
+    assert not effects
+
+
+def test_snooze_neither_delays_timers_nor_is_ended_by_them(start):
+    polls = []
+
+    def poll():
+        polls.append(1)
+        raise Snooze(3600)
+
+    @start
+    async def order(flow):
+        polling = asyncio.create_task(flow.step("poll", poll))
+        for index in range(3):
+            await flow.sleep(f"reminder {index}", 0.3)
+        polling.cancel()
+
+    order.result(TIMEOUT)
+    assert len(polls) == 1
+
+
+def test_step_runs_again_at_the_end_of_its_stored_snooze(start):
+    polls = []
+
+    def poll():
+        polls.append(time.monotonic())
+        if len(polls) == 1:
+            raise Snooze(1)
+
+    @start
+    async def order(flow):
+        await asyncio.gather(flow.step("poll", poll), flow.sleep("reminder", 0.4))
+
+    order.result(TIMEOUT)
+    assert polls[1] - polls[0] > 0.9

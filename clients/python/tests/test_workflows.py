@@ -360,7 +360,7 @@ def test_result_of_a_child_is_copied_after_a_day(almanac_node, until, logged, re
     assert ("finds no result for 1" in logged()) == (retention_days == 1)
 
 
-def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch):
+def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch, logged):
     handoffs = []
     ran = []
     original = bridge._Call.__init__
@@ -383,7 +383,8 @@ def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, mon
 
     asleep(endless)
     endless.send_signal("continue")
-    assert "1,000 entries" in error_of(endless)
+    assert "1,000 entries (let a long loop return flow.restart" in error_of(endless)
+    assert logged().count("nears the limits of its history, with 801 of") == logged().count("nears the limits") == 1
     assert (counts, ran) == ([900, 0], list(range(996)))
 
 
@@ -569,3 +570,151 @@ def test_declarations_are_checked():
         queue.workflow()(lambda: None)
     with pytest.raises(ValueError, match="`force`"):
         Almanac().handle("unused/17").cancel(force=True, database=object())
+
+
+REWIND = "`almanac event retry QUEUE --group workers --id ID --from-step {}`"
+
+
+@pytest.mark.parametrize("kind", ["step", "transaction", "all"])
+def test_cancel_during_a_step_prevents_the_next_one(client, start, kind):
+    effects = []
+
+    def charge(*_):
+        client.handle(f"workflows/{client.current_job().id}").cancel()
+
+    @start
+    def order(flow):
+        if kind == "all":
+            flow.all({"charge": charge, "pack": partial(effects.append, "pack")}, concurrency=1)
+        else:
+            getattr(flow, kind)("charge", charge)
+        flow.step("ship", effects.append, "ship")
+
+    error_of(order, "cancelled")
+    assert not effects
+
+
+@pytest.mark.parametrize("sibling_fails", [False, True])
+def test_snooze_is_stored_only_if_a_failing_sibling_would_end_it(client, start, until, sibling_fails):
+    polls = []
+    tries = []
+
+    def poll():
+        polls.append(1)
+        raise Snooze(3600)
+
+    def other():
+        tries.append(1)
+        if sibling_fails and len(tries) < 4:
+            fail()
+
+    handle = start(lambda flow: flow.all({"poll": poll, "other": other}))
+    until(lambda: handle.info().status == "snoozed")
+    stored = [list(entry["notBefore"]) for entry in history_of(client, handle) if "notBefore" in entry]
+    assert (len(polls), len(tries), stored) == ((1, 4, [["step poll"]]) if sibling_fails else (1, 1, []))
+
+
+@pytest.mark.parametrize("cleanup", [False, True])
+@pytest.mark.parametrize("join", ["group", "cause", "context"])
+def test_cancel_that_holds_a_failed_cleanup_makes_the_job_dead(start, asleep, join, cleanup):
+    if join == "group" and sys.version_info < (3, 11):
+        pytest.skip("ExceptionGroup is new in Python 3.11")
+
+    @start
+    def order(flow):
+        try:
+            flow.receive("shipped")
+        except Cancelled as cancel:
+            try:
+                flow.step("refund", fail, attempts=1, cancellable=not cleanup)
+            except StepError as failure:
+                if join == "group":
+                    raise ExceptionGroup("both", [cancel, failure]) from None  # noqa: F821
+                raise cancel from (failure if join == "cause" else None)
+
+    asleep(order)
+    order.cancel()
+    if cleanup and join != "context":
+        assert 'the step "refund" has failed' in error_of(order)
+    else:
+        error_of(order, "cancelled")
+
+
+def test_rewind_of_a_permanent_failure_outlasts_a_long_message(start):
+    @start
+    def order(flow):
+        try:
+            flow.step("ship it", fail, LookupError("x" * 5000), attempts=1)
+        finally:
+            flow.step("alert", int)
+
+    assert REWIND.format("'ship it'") in error_of(order)
+
+
+@pytest.mark.parametrize("deployed", [["new", "old"], []])
+def test_mismatch_names_the_stored_call_to_rewind(start, asleep, deployed):
+    steps = ["old"]
+
+    @partial(start, attempts=1)
+    def order(flow):
+        flow.step("first", int)
+        for step in steps:
+            flow.step(step, int)
+        if steps:
+            flow.receive("continue")
+
+    asleep(order)
+    steps[:] = deployed
+    order.send_signal("continue")
+    assert REWIND.format("old") in error_of(order)
+
+
+def test_error_of_a_parent_names_the_rewind_for_its_dead_child(queue, start, name):
+    child = queue.task(name=f"{name} child", attempts=1)(lambda: fail())
+    error = error_of(start(lambda flow: fail(flow.run_all("parts", [child.prepare()])[0])))
+    assert "retry the child, and then rewind with " + REWIND.format("parts") in error
+
+
+def test_history_of_large_values_is_reported_once_before_it_is_full(start, logged):
+    error = error_of(start(lambda flow: [flow.step(str(index), lambda: "x" * 250_000) for index in range(20)]))
+    assert "flow.restart" in error
+    assert REWIND.format("NAME") in error
+    assert logged().count("nears the limits of its history, with 14 of") == logged().count("nears the limits") == 1
+
+
+@pytest.mark.parametrize("sent", [1, 3])
+def test_return_with_unread_signals_is_reported(client, start, logged, sent):
+    def send(count):
+        for _ in range(count):
+            client.handle(f"workflows/{client.current_job().id}").send_signal("message")
+
+    @start
+    def chat(flow):
+        flow.step("first", send, 1)
+        flow.receive("message")
+        flow.step("others", send, sent - 1)
+
+    chat.result(TIMEOUT)
+    assert ("unread signals (2)" in logged()) if sent == 3 else ("unread signals" not in logged())
+
+
+def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, start, name):
+    mail = client.queue(name, partitions=1).reference("mail")
+
+    def enqueue(prefix, tx=None):
+        task = mail.using(transaction=tx, key="ada")
+        task.using(id=f"{prefix} own", headers={"almanac-seed": "own"}).enqueue()
+        task.using(id=f"{prefix} replace", replace=True).enqueue()
+        task.using(id=f"{prefix} full", headers={str(index): "" for index in range(1023)}).enqueue()
+        task.using(id=f"{prefix} id").enqueue()
+        return client.current_job().step_key, task.enqueue().id
+
+    def seed_of(id):
+        return client.get_event(name, id=id, key="ada").headers.get("almanac-seed", b"").decode()
+
+    order = start(lambda flow: [flow.step("a", enqueue, "a"), flow.transaction("b", partial(enqueue, "b"))])
+    for prefix, (key, generated_id) in zip("ab", order.result(TIMEOUT), strict=True):
+        seeds = list(map(seed_of, [f"{prefix} id", f"{prefix} own", f"{prefix} replace", generated_id]))
+        assert seeds == [f"{key}/ada/{prefix} id", "own", "", ""]
+    queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c")).enqueue().result(TIMEOUT)
+    assert seed_of("c id") == ""

@@ -1,0 +1,154 @@
+"""Pydantic's conversion of the arguments of workflows, and of the values of their steps."""
+
+from datetime import date, datetime, timedelta, timezone
+from enum import IntEnum
+from functools import partial
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import BaseModel, Field, FutureDatetime, field_validator
+from workflows import TIMEOUT, error_of, history_of
+
+from almanac import AsyncAlmanac, Flow
+from almanac._blocking import bridge
+
+DAY = date(2030, 1, 2)
+
+
+class Receipt(BaseModel):
+    cents: int
+
+
+class Size(IntEnum):
+    LARGE = 2
+
+
+def charge(cents: "Undefined") -> "Receipt":  # noqa: F821
+    return Receipt(cents=cents)
+
+
+@pytest.fixture
+def queue(almanac, name):
+    return almanac.queue(name, backoff=0.01, max_backoff=0.01, attempts=10_000, partitions=1, pydantic=True)
+
+
+@pytest.fixture
+def start(almanac, queue, name):
+    def start(function, *args):
+        queue.workflow(name=name)(function)
+        almanac.start_serving([queue])
+        return queue.reference(name, workflow=True).enqueue(*args)
+
+    return start
+
+
+def test_only_step_values_that_json_refuses_are_converted(almanac, start):
+    seen = []
+
+    def plain() -> tuple[Size, date]:
+        return Size.LARGE, "2030-01-02"
+
+    def days(_) -> list[date]:
+        return [DAY]
+
+    def order(flow):
+        values = [flow.step("charge", charge, 9), flow.transaction("days", days), flow.step("plain", plain)]
+        values += flow.all({"partial": partial(charge, 1), "class": partial(Receipt, cents=2)})
+        seen.append(values)
+        flow.sleep("pause", 0.2)
+
+    handle = start(order)
+    handle.result(TIMEOUT)
+    assert seen == [[Receipt(cents=9), [DAY], [2, "2030-01-02"], Receipt(cents=1), Receipt(cents=2)]] * len(seen)
+    outcomes = [entry["outcomes"][0] for entry in history_of(almanac, handle)[1:4]]
+    assert [(outcome["value"], outcome.get("converted")) for outcome in outcomes] == [
+        ({"cents": 9}, True),
+        (["2030-01-02"], True),
+        ([2, "2030-01-02"], None),
+    ]
+
+
+def test_asyncio_step_returns_a_model(node, name):
+    client = AsyncAlmanac(node.endpoint)
+    queue = client.queue(name, partitions=1, pydantic=True)
+
+    async def pay(_=None) -> Receipt:
+        return Receipt(cents=9)
+
+    @queue.workflow()
+    async def order(flow):
+        return (await flow.step("a", pay)).cents + (await flow.transaction("b", pay)).cents
+
+    async def run():
+        async with client, client.start_serving([queue]):
+            return await (await order.enqueue()).result(TIMEOUT)
+
+    assert bridge.run(run()) == 18
+
+
+def test_step_without_an_annotation_is_told_to_add_one(start):
+    assert "return annotation" in error_of(start(lambda flow: flow.step("day", lambda: DAY)))
+
+
+@pytest.mark.parametrize("what", ["argument", "step"])
+def test_value_that_has_become_invalid_is_a_mismatch_until_a_deploy(start, until, what):
+    invalid = set()
+    effects = []
+
+    class Booking(BaseModel):
+        source: str
+
+        @field_validator("source")
+        @classmethod
+        def check(cls, source):
+            assert source not in invalid
+            return source
+
+    def stay(flow: Flow, booking: Booking):
+        try:
+            flow.step("book", Booking, source="step")
+            flow.receive("arrival")
+        except Exception:
+            effects.append("refund")
+            raise
+
+    handle = start(stay, {"source": "argument"})
+    until(lambda: handle.info().status == "snoozed")
+    invalid.add(what)
+    handle.send_signal("arrival")
+    error = until(lambda: handle.info().error)
+    assert ("accepts its arguments" if what == "argument" else "--from-step book") in error
+    invalid.clear()
+    handle.result(TIMEOUT)
+    assert not effects
+
+
+def test_invalid_arguments_without_a_history_make_the_job_dead(start):
+    def order(flow: Flow, receipt: Receipt): ...
+
+    assert "are invalid" in error_of(start(order, {"cents": "many"}))
+
+
+class Order(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+
+
+class Stay(BaseModel):
+    nights: list[FutureDatetime]
+
+
+@pytest.mark.parametrize("unstable", [False, True])
+def test_generated_default_is_reported(start, logged, unstable):
+    def ship(flow: Flow, order: Order): ...
+
+    start(ship, {} if unstable else Order()).result(TIMEOUT)
+    assert ("differ each time" in logged()) == unstable
+    assert "FutureDatetime" not in logged()
+
+
+def test_future_type_is_reported(start, logged):
+    def book(flow: Flow, stay: Stay): ...
+
+    start(book, {"nights": [datetime.now(timezone.utc) + timedelta(days=1)]}).result(TIMEOUT)
+    assert "validates the argument 'stay'" in logged()
+    assert "differ each time" not in logged()
