@@ -76,6 +76,9 @@ func featuresByLevel(t *testing.T) map[int][][]string {
 			{"restore", withNoOverlap, "--topic", "t=without-overlap", "--no-throttle"},
 			{"event", "list", "other", "--group", "snoozed", "--state", "succeeded"},
 		},
+		8: {
+			{"event", "retry", "other", "--group", "snoozed", "--state", "dead", "--from-step", "ship"},
+		},
 	}
 }
 
