@@ -31,7 +31,7 @@ type RetryDetails struct {
 	FailedMS int64  // when the last failure was recorded; 0 if there was none, or the time is unknown
 	Overdue  uint32 // how many of the failures were missed deadlines
 	Snoozed  bool   // NotBeforeMS is the end of a snooze, and not of a backoff
-	Kept     bool   // Event has a copy, which counts for the quota, and which a rewind keeps
+	Kept     bool   // Event has a copy, which counts for the quota, and which a reset keeps
 	IDHash   uint64 // hash of the event's message ID; 0 if it has none
 }
 
