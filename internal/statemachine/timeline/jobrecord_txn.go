@@ -75,7 +75,7 @@ func (e *Ending) commitRecordWrites(items []intentItem) (RecordEffects, error) {
 	if len(writes) == 0 {
 		return RecordEffects{}, nil
 	}
-	w := newRecordWriter(e.Env, e.Committed)
+	w := newRecordWriter(e.Env, e.Committed) // The intent still counts as a lock, so locks are checked.
 	_, err := w.apply(writes)
 	return w.effects, err
 }

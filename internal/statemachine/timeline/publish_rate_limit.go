@@ -16,7 +16,7 @@ func NewForecast(
 	r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, level uint32, b *Batch,
 ) (*Forecast, error) {
 	env := NewEnv(readOnly{r}, clock, policy, level, false)
-	// With both overrides, the forecast can only count more events than the command will add.
+	// The forecast may count events that the command does not add. It spares the leader a search.
 	env.rules.creditReplaced = true
 	env.rules.workflows = false
 	f := &Forecast{newPublisher(env, 0)}
