@@ -12,6 +12,9 @@ from almanac import Cancelled, JobError, Signal, StepError
 
 Statement = dict[str, Any]
 
+IGNORING_FOR = 10
+TIME_LIMIT = "time limit"
+
 opener = build_opener(ProxyHandler({}))
 
 
@@ -31,13 +34,46 @@ def children_text(results: list[Any]) -> str:
     return ",".join("failed" if isinstance(result, JobError) else result for result in results)
 
 
+class Joined(Exception):
+    """Stands for an ExceptionGroup inside the function, because Python 3.10 has none."""
+
+    def __init__(self, *thrown: Exception) -> None:
+        self.errors: list[Exception] = []
+        for error in thrown:
+            self.errors += error.errors if isinstance(error, Joined) else [error]
+
+
 class State:
     """One run of the workflow's function."""
 
-    def __init__(self, settings: dict[str, Any], path: str) -> None:
+    def __init__(self, settings: dict[str, Any], job: dict[str, Any], job_id: str) -> None:
         self.settings = settings
-        self.path = path
-        self.seen = ""
+        self.id = job_id
+        self.path: str = job["path"]
+        self.main: Statement = job["main"]
+        self.seen: str = job.get("seen", "")
+        self.cleanups: set[str] = set()
+
+    def next_run(self) -> dict[str, Any] | None:
+        """Return the argument of the restart, if the function ends with one."""
+        if self.main["op"] != "restart" or not self.main.get("times"):
+            return None
+        return {"path": f"{self.path}/next", "main": {**self.main, "times": self.main["times"] - 1}, "seen": self.seen}
+
+    @contextmanager
+    def raising_groups(self) -> Iterator[None]:
+        """Without groups, raise only the error that must decide the job's status."""
+        try:
+            yield
+        except Joined as joined:
+            errors = joined.errors
+        else:
+            return
+        if sys.version_info >= (3, 11):
+            raise ExceptionGroup("; ".join(map(str, errors)), errors)  # noqa: F821
+        cleanups = [error for error in errors if isinstance(error, StepError) and error.step in self.cleanups]
+        cancels = [error for error in errors if isinstance(error, Cancelled)]
+        raise [*cleanups, *cancels, *errors][0]
 
     def see(self, result: str) -> None:
         self.seen = f"{hashlib.sha256(self.seen.encode()).hexdigest()[:8]}:{result}"
@@ -48,7 +84,7 @@ class State:
             yield
         except Exception as error:
             if isinstance(error, StepError):
-                self.see(error.message)
+                self.see(TIME_LIMIT if TIME_LIMIT in error.message else error.message)
             elif not isinstance(error, Cancelled):
                 sys.stderr.write(f"unexpected {self.path} {error!r}\n")
             raise
@@ -69,7 +105,9 @@ class State:
 
     def effect(self, s: Statement, name: str) -> Callable[[str], str]:
         """Return a function that reports a step's run to the test, which counts the runs."""
-        query = {"job": self.path, "step": name, "input": self.seen}
+        if s.get("cleanup"):
+            self.cleanups.add(name)
+        query = {"id": self.id, "job": self.path, "step": name, "input": self.seen}
 
         def report(key: str) -> str:
             with opener.open(f"{self.settings['effects']}?{urlencode({**query, 'key': key})}") as response:

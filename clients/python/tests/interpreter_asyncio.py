@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
-from interpreter import State, Statement, children_text, seconds, signal_text, step_options
+from interpreter import IGNORING_FOR, Joined, State, Statement, children_text, seconds, signal_text, step_options
 
 from almanac import AsyncAlmanac, AsyncFlow, AsyncTask, AsyncTransaction, Cancelled
 
@@ -15,8 +16,11 @@ async def serve(almanac: AsyncAlmanac, settings: dict[str, Any]) -> None:
 
     @queue.workflow(attempts=settings.get("attempts", 5))
     async def program(flow: AsyncFlow, job: dict[str, Any]) -> str:
-        state = State(settings, job["path"])
-        await Interpreter(program, flow, state).run(job["main"], "")
+        state = State(settings, job, almanac.current_job().id)
+        with state.raising_groups():
+            await Interpreter(program, flow, state).run(state.main, "")
+        if next_run := state.next_run():
+            return cast(str, flow.restart(next_run))
         return state.seen
 
     await almanac.serve([queue], concurrency=10)
@@ -56,6 +60,17 @@ class Interpreter:
                     await self.run(body[1], suffix)
                     if s["op"] == "saga":
                         raise
+            case "joined":
+                try:
+                    await self.run(body[0], suffix)
+                except Exception as error:
+                    try:
+                        await self.run(body[1], suffix)
+                    except Exception as second:
+                        raise Joined(error, second) from None
+                    raise
+            case "restart":
+                await self.run(body[0], suffix)
             case "finally":
                 try:
                     await self.run(body[0], suffix)
@@ -83,9 +98,9 @@ class Interpreter:
         name: str = s.get("name", "") + suffix
         match s["op"]:
             case "step":
-                return await self.flow.step(name, self.step(s, name), **step_options(s))
+                return await self.limited(s).step(name, self.step(s, name), **step_options(s))
             case "transaction":
-                return await self.flow.transaction(name, self.transaction(s, name), **step_options(s))
+                return await self.limited(s).transaction(name, self.transaction(s, name), **step_options(s))
             case "sleep":
                 await self.flow.sleep(name, seconds(s))
                 return name
@@ -98,17 +113,35 @@ class Interpreter:
                 return ",".join(await settle(self.call(step, suffix) for step in s["body"]))
         raise ValueError(f"unknown statement {s['op']}")
 
+    def limited(self, s: Statement) -> AsyncFlow:
+        return self.flow.using(timeout=seconds(s)) if s.get("ms") else self.flow
+
+    def effect(self, s: Statement, name: str) -> Callable[[str], Awaitable[str]]:
+        report = self.state.effect(s, name)
+
+        async def hang(key: str) -> str:
+            report(key)  # On a thread, the report could arrive after the step's failure.
+            if s["hangs"] == "heeding":
+                await asyncio.Event().wait()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            await asyncio.sleep(IGNORING_FOR)
+            return name
+
+        return hang if s.get("hangs") else lambda key: asyncio.to_thread(report, key)
+
     def step(self, s: Statement, name: str) -> Callable[[], Awaitable[str]]:
-        effect = self.state.effect(s, name)
-        return lambda: asyncio.to_thread(effect, self.flow.step_key)
+        effect = self.effect(s, name)
+        return lambda: effect(self.flow.step_key)
 
     def transaction(self, s: Statement, name: str) -> Callable[[AsyncTransaction], Awaitable[str]]:
-        effect = self.state.effect(s, name)
+        effect = self.effect(s, name)
         key = self.state.counter(name)
 
         async def count(tx: AsyncTransaction) -> str:
-            entry = await tx.get(key)
+            # The time limit could end a read, and so prevent the effect.
+            entry = None if s.get("hangs") else await tx.get(key)
             tx.put(key, int(entry.value) + 1 if entry else 1)
-            return await asyncio.to_thread(effect, "")
+            return await effect("")
 
         return count

@@ -1,10 +1,11 @@
 """A blocking workflow that interprets the programs of internal/test/clients/program."""
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
-from interpreter import State, Statement, children_text, seconds, signal_text, step_options
+from interpreter import IGNORING_FOR, Joined, State, Statement, children_text, seconds, signal_text, step_options
 
 from almanac import Almanac, Flow, Task, Transaction
 
@@ -14,8 +15,11 @@ def serve(almanac: Almanac, settings: dict[str, Any]) -> None:
 
     @queue.workflow(attempts=settings.get("attempts", 5))
     def program(flow: Flow, job: dict[str, Any]) -> str:
-        state = State(settings, job["path"])
-        Interpreter(program, flow, state).run(job["main"], "")
+        state = State(settings, job, almanac.current_job().id)
+        with state.raising_groups():
+            Interpreter(almanac, program, flow, state).run(state.main, "")
+        if next_run := state.next_run():
+            return cast(str, flow.restart(next_run))
         return state.seen
 
     almanac.serve([queue], concurrency=10)
@@ -23,6 +27,7 @@ def serve(almanac: Almanac, settings: dict[str, Any]) -> None:
 
 @dataclass
 class Interpreter:
+    almanac: Almanac
     workflow: "Task[..., str]"
     flow: Flow
     state: State
@@ -45,6 +50,17 @@ class Interpreter:
                     self.run(body[1], suffix)
                     if s["op"] == "saga":
                         raise
+            case "joined":
+                try:
+                    self.run(body[0], suffix)
+                except Exception as error:
+                    try:
+                        self.run(body[1], suffix)
+                    except Exception as second:
+                        raise Joined(error, second) from None
+                    raise
+            case "restart":
+                self.run(body[0], suffix)
             case "finally":
                 try:
                     self.run(body[0], suffix)
@@ -61,9 +77,9 @@ class Interpreter:
         name: str = s.get("name", "") + suffix
         match s["op"]:
             case "step":
-                return self.flow.step(name, self.step(s, name), **step_options(s))
+                return self.limited(s).step(name, self.step(s, name), **step_options(s))
             case "transaction":
-                return self.flow.transaction(name, self.transaction(s, name), **step_options(s))
+                return self.limited(s).transaction(name, self.transaction(s, name), **step_options(s))
             case "sleep":
                 self.flow.sleep(name, seconds(s))
                 return name
@@ -74,19 +90,37 @@ class Interpreter:
                 return children_text(self.flow.run_all(name, calls))
             case "all":
                 steps = {step["name"] + suffix: self.step(step, step["name"] + suffix) for step in s["body"]}
-                return ",".join(self.flow.all(steps, **step_options(s["body"][0])))
+                return ",".join(self.limited(s["body"][0]).all(steps, **step_options(s["body"][0])))
         raise ValueError(f"unknown statement {s['op']}")
 
+    def limited(self, s: Statement) -> Flow:
+        return self.flow.using(timeout=seconds(s)) if s.get("ms") else self.flow
+
+    def effect(self, s: Statement, name: str) -> Callable[[str], str]:
+        report = self.state.effect(s, name)
+
+        def run(key: str) -> str:
+            result = report(key)
+            while s.get("hangs") == "heeding":
+                self.almanac.current_job().raise_if_lost()
+                time.sleep(0.01)
+            if s.get("hangs") == "ignoring":
+                time.sleep(IGNORING_FOR)
+            return result
+
+        return run
+
     def step(self, s: Statement, name: str) -> Callable[[], str]:
-        effect = self.state.effect(s, name)
+        effect = self.effect(s, name)
         return lambda: effect(self.flow.step_key)
 
     def transaction(self, s: Statement, name: str) -> Callable[[Transaction], str]:
-        effect = self.state.effect(s, name)
+        effect = self.effect(s, name)
         key = self.state.counter(name)
 
         def count(tx: Transaction) -> str:
-            entry = tx.get(key)
+            # The time limit could end a read, and so prevent the effect.
+            entry = None if s.get("hangs") else tx.get(key)
             tx.put(key, int(entry.value) + 1 if entry else 1)
             return effect("")
 

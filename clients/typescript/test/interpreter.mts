@@ -1,6 +1,11 @@
 // A workflow that interprets the programs of internal/test/clients/program, which describes their statements.
 import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Cancelled, type Flow, type Queue, StepError, type Transaction, type Workflow } from "@almanacdb/client";
+
+const ignoringFor = 10_000;
+const timeLimit = "time limit";
 
 interface Statement {
   op: string;
@@ -9,14 +14,16 @@ interface Statement {
   fails?: number;
   attempts?: number;
   cleanup?: boolean;
+  hangs?: "heeding" | "ignoring";
   ms?: number;
   signals: string[];
-  times: number;
+  times?: number;
 }
 
 interface Job {
   path: string;
   main: Statement;
+  seen?: string;
 }
 
 interface Settings {
@@ -29,9 +36,12 @@ interface Settings {
 export function declareInterpreter(queue: Queue, settings: Settings): void {
   const workflow = queue.workflow<[Job], string>("program", { attempts: settings.attempts ?? 5 });
   workflow.implement(async (flow, job) => {
-    const interpreter = new Interpreter(settings, workflow, flow, job.path);
-    await interpreter.run(job.main, "");
-    return interpreter.seen;
+    const interpreter = new Interpreter(settings, workflow, flow, job.path, job.seen ?? "");
+    const { main } = job;
+    await interpreter.run(main, "");
+    const { seen } = interpreter;
+    if (main.op !== "restart" || !main.times) return seen;
+    return flow.restart({ path: `${job.path}/next`, main: { ...main, times: main.times - 1 }, seen });
   });
 }
 
@@ -43,15 +53,19 @@ async function settle<T>(promises: Promise<T>[]): Promise<T[]> {
   return Promise.all(promises);
 }
 
+function join(...thrown: unknown[]): AggregateError {
+  const errors = thrown.flatMap((error) => (error instanceof AggregateError ? error.errors : [error]));
+  return new AggregateError(errors, errors.join("; "));
+}
+
 /** One run of the workflow's function. */
 class Interpreter {
-  seen = "";
-
   constructor(
     private readonly settings: Settings,
     private readonly workflow: Workflow<[Job], string>,
     private readonly flow: Flow,
     private readonly path: string,
+    public seen: string,
   ) {}
 
   async run(s: Statement, suffix: string): Promise<unknown> {
@@ -61,7 +75,7 @@ class Interpreter {
         for (const part of s.body) await run(part);
         return;
       case "loop":
-        for (let i = 0; i < s.times; i++) await this.run(s.body[0], `${suffix}-${i}`);
+        for (let i = 0; i < (s.times ?? 0); i++) await this.run(s.body[0], `${suffix}-${i}`);
         return;
       case "if":
         return run(s.body[this.seen < "8" ? 0 : 1]);
@@ -74,6 +88,19 @@ class Interpreter {
           if (s.op === "saga") throw error;
         }
         return;
+      case "joined":
+        try {
+          return await run(s.body[0]);
+        } catch (error) {
+          try {
+            await run(s.body[1]);
+          } catch (second) {
+            throw join(error, second);
+          }
+          throw error;
+        }
+      case "restart":
+        return run(s.body[0]);
       case "finally":
         try {
           return await run(s.body[0]);
@@ -95,7 +122,7 @@ class Interpreter {
     try {
       this.see(await this.call(s, suffix));
     } catch (error) {
-      if (error instanceof StepError) this.see(error.message);
+      if (error instanceof StepError) this.see(error.message.includes(timeLimit) ? timeLimit : error.message);
       else if (!(error instanceof Cancelled)) console.log("unexpected", this.path, String(error));
       throw error;
     }
@@ -108,7 +135,7 @@ class Interpreter {
   private async call(s: Statement, suffix: string): Promise<string> {
     const { flow } = this;
     const name = s.name + suffix;
-    const options = { attempts: s.attempts, cancellable: !s.cleanup };
+    const options = { attempts: s.attempts, cancellable: !s.cleanup, timeout: s.ms };
     switch (s.op) {
       case "step":
         return flow.step(name, this.effect(s, name), options);
@@ -136,9 +163,15 @@ class Interpreter {
   private effect(s: Statement, name: string): (key: string) => Promise<string> {
     const input = this.seen;
     return async (key) => {
-      const query = new URLSearchParams({ job: this.path, step: name, input, key });
+      const query = new URLSearchParams({ id: this.flow.id, job: this.path, step: name, input, key });
       const response = await fetch(`${this.settings.effects}?${query}`);
       if (Number(await response.text()) <= (s.fails ?? 0)) throw new Error(`${name} failed`);
+      if (s.hangs === "ignoring") await sleep(ignoringFor, undefined, { ref: false });
+      if (s.hangs === "heeding") {
+        const { signal } = this.flow;
+        if (!signal.aborted) await once(signal, "abort");
+        throw signal.reason;
+      }
       return name;
     };
   }
@@ -147,7 +180,9 @@ class Interpreter {
     const effect = this.effect(s, name);
     const key = `${this.settings.name}/${this.path}:${name}`;
     return async (tx) => {
-      tx.put(key, Number((await tx.get(key))?.text() ?? 0) + 1);
+      // The time limit could end a read, and so prevent the effect.
+      const entry = s.hangs ? undefined : await tx.get(key);
+      tx.put(key, Number(entry?.text() ?? 0) + 1);
       return effect("");
     };
   }

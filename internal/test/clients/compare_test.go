@@ -22,10 +22,15 @@ type comparison struct {
 	results     map[string]string // what the parent of each job must see, by path
 	keyOwners   map[string]string // the job and step of each idempotency key
 	counts      map[string]int    // how much of each kind was compared
+	erased      *erasedRuns
 }
 
+// newComparison must be called before the first job restarts.
 func newComparison(q *queue) *comparison {
-	return &comparison{queue: q, results: map[string]string{}, keyOwners: map[string]string{}, counts: map[string]int{}}
+	return &comparison{
+		queue: q, results: map[string]string{}, keyOwners: map[string]string{}, counts: map[string]int{},
+		erased: keepErasedRuns(q),
+	}
 }
 
 // compare waits for the end of a job and its descendants, and records how they differ.
@@ -47,24 +52,51 @@ func (c *comparison) compare(job randomJob, id string) {
 			record.Error = letter.Error
 		}
 	}
-	err := c.compareHistory(job, record, entries)
-	// A revived job can end without another entry.
-	if err != nil && c.compareHistory(job, record, append(entries, new(history.Entry))) != nil {
-		c.differences = append(c.differences, fmt.Sprintf("%s: %v\n%s", job.Path, err, c.describe(job.Job, record)))
+	last, err := c.compareErasedRuns(job, id, record)
+	if err != nil {
+		c.differences = append(c.differences, fmt.Sprintf("%s: %v\nin the end: %s", job.Path, err, record.Status))
+		return
 	}
+	result, err := c.compareLastRun(last, record, entries)
+	if err != nil {
+		// A revived job can end without another entry.
+		var again error
+		result, again = c.compareLastRun(last, record, append(entries, new(history.Entry)))
+		if again != nil {
+			c.differences = append(c.differences, fmt.Sprintf("%s: %v\n%s", last.Path, err, c.describe(last.Job, record)))
+		}
+	}
+	c.results[job.Path] = result
 }
 
-func (c *comparison) compareHistory(job randomJob, record *almanacv1.JobRecord, entries []*history.Entry) error {
+// compareLastRun returns what the job's parent must see.
+func (c *comparison) compareLastRun(
+	job randomJob, record *almanacv1.JobRecord, entries []*history.Entry,
+) (result string, err error) {
 	revivals := dropForgotten(entries)
+	want, err := c.follow(job, entries)
+	if err != nil {
+		return "failed", err
+	}
+	result = "failed"
+	if want.Err == nil && !want.EndsCancelled() {
+		result = string(want.Result)
+	}
+	return result, errors.Join(compareEnd(want, record), c.compareCalls(want, job, revivals, everyCall))
+}
+
+func everyCall(string) bool { return true }
+
+// compareCalls compares the effects and commits of the calls whose names are selected.
+func (c *comparison) compareCalls(
+	want *program.Reference, job randomJob, revivals int, selected func(name string) bool,
+) error {
 	c.counts["revivals"] += revivals
-	want := program.Start(job.Job, job.signals, func(child program.Job) string { return c.results[child.Path] })
-	if err := c.follow(want, job, entries); err != nil {
-		return err
-	}
-	if want.Err == nil {
-		c.results[job.Path] = string(want.Result)
-	}
-	return errors.Join(compareEnd(want, record), c.compareEffects(want, job, revivals), c.compareCommits(want, job.Job))
+	effects := slices.DeleteFunc(c.log.of(job.Path), func(e effect) bool { return !selected(e.step) })
+	commits := c.commits(job.Job)
+	maps.DeleteFunc(commits, func(name string, _ int) bool { return !selected(name) })
+	c.counts["commits"] += len(commits)
+	return errors.Join(c.compareEffects(want, job, effects, revivals), compareCommits(commits, commitsOf(want)))
 }
 
 // dropForgotten removes the failures that a revival has undone. A job is revived, as by a retry, if
@@ -84,14 +116,15 @@ func dropForgotten(entries []*history.Entry) (revivals int) {
 	return revivals
 }
 
-// follow gives the reference the order of a history's outcomes, but none of their values or errors.
-func (c *comparison) follow(want *program.Reference, job randomJob, entries []*history.Entry) error {
+// follow gives a reference the order of a history's outcomes, but none of their values or errors.
+func (c *comparison) follow(job randomJob, entries []*history.Entry) (*program.Reference, error) {
+	want := program.Start(job.Job, job.signals, func(child program.Job) string { return c.results[child.Path] })
 	mayCancel := job.cancelAfter > 0
 	for _, entry := range entries {
 		if published := entry.Published; published != nil {
 			_, name := history.SplitCall(published.Call)
 			if !slices.Contains(want.Open(), published.Call) {
-				return fmt.Errorf("%q has published jobs, but is not open", published.Call)
+				return nil, fmt.Errorf("%q has published jobs, but is not open", published.Call)
 			}
 			for i, child := range job.Children(name, want.Calls[name].Body) {
 				c.compare(randomJob{Job: child, cancelAfter: job.cancelAfter, enqueued: job.enqueued}, published.ID(i))
@@ -110,36 +143,40 @@ func (c *comparison) follow(want *program.Reference, job randomJob, entries []*h
 				err = errors.New("the history has more cancels than were sent")
 			}
 			if err != nil {
-				return err
+				return nil, err
 			}
 		}
 	}
-	return nil
+	return want, nil
 }
 
 func compareEnd(want *program.Reference, record *almanacv1.JobRecord) error {
+	failures := program.Failures(want.Err)
+	isNamed := func(f *program.Failure) bool { return strings.Contains(record.Error, f.Message) }
 	switch {
 	case !want.Done():
 		return fmt.Errorf("the job has ended, but the reference waits for %q", want.Open())
+	case want.Restarts():
+		return errors.New("the reference restarts")
+	case want.EndsCancelled():
+		if record.Status != cancelled {
+			return errors.New("the reference ends as cancelled")
+		}
 	case want.Err == nil:
 		var result program.Seen
 		if record.Status != succeeded || json.Unmarshal(record.Result, &result) != nil || result != want.Result {
 			return fmt.Errorf("the reference returns %q", want.Result)
 		}
-	case errors.Is(want.Err, program.ErrCancelled):
-		if record.Status != cancelled {
-			return errors.New("the reference ends as cancelled")
-		}
-	case record.Status != dead || !strings.Contains(record.Error, want.Err.Error()):
+	case record.Status != dead || !slices.ContainsFunc(failures, isNamed):
 		return fmt.Errorf("the reference throws %q", want.Err)
 	}
 	return nil
 }
 
-func (c *comparison) compareEffects(want *program.Reference, job randomJob, revivals int) error {
+func (c *comparison) compareEffects(want *program.Reference, job randomJob, effects []effect, revivals int) error {
 	runs := map[string][]effect{}
 	ended := map[string]bool{}
-	for _, e := range c.log.where(func(e effect) bool { return e.job == job.Path }) {
+	for _, e := range effects {
 		c.counts["effects"]++
 		call := want.Calls[e.step]
 		switch {
@@ -147,7 +184,7 @@ func (c *comparison) compareEffects(want *program.Reference, job randomJob, revi
 			return fmt.Errorf("%s has run, but not in the reference", e.step)
 		case e.input != call.Input:
 			return fmt.Errorf("%s has run with %q, but in the reference with %q", e.step, e.input, call.Input)
-		case ended[e.step]:
+		case ended[e.step] && call.Hangs == "": // An abandoned step can report its run late.
 			return fmt.Errorf("%s has run again after the function had seen its outcome", e.step)
 		}
 		for _, name := range call.After {
@@ -187,7 +224,10 @@ func (c *comparison) maxLosses(job randomJob, runs []effect) int {
 // compareRuns checks how often a step has run. A lost delivery can repeat a run. The node also
 // counts it as a failure, which uses up an attempt of a step that has already failed.
 func (c *comparison) compareRuns(call *program.Call, runs []effect, losses, revivals int) error {
-	want := min(call.Fails+1, call.Attempts)
+	want := call.Runs()
+	if call.Hangs != "" {
+		c.counts[string(call.Hangs)] += len(runs)
+	}
 	c.counts["repeats"] += max(len(runs)-want, 0)
 	tooFew := call.Ended && len(runs) < max(want-losses, min(want, 2))
 	// The function of a transaction also runs again after a conflict.
@@ -214,20 +254,30 @@ func (c *comparison) checkKeys(runs []effect) error {
 	return nil
 }
 
-// compareCommits checks that each successful transaction has committed once, and no other has.
-func (c *comparison) compareCommits(want *program.Reference, job program.Job) error {
-	wantCommits, commits := map[string]int{}, map[string]int{}
+// commits returns how often each transaction of a run has committed.
+func (q *queue) commits(job program.Job) map[string]int {
+	commits := map[string]int{}
+	for name, kv := range q.keys(job.Path + ":") {
+		commits[name] = q.number(kv)
+	}
+	return commits
+}
+
+// commitsOf returns one commit for each successful transaction.
+func commitsOf(want *program.Reference) map[string]int {
+	commits := map[string]int{}
 	for name, call := range want.Calls {
-		if call.Op == program.Transaction && call.Ended && call.Fails < call.Attempts {
-			wantCommits[name] = 1
+		successful := call.Succeeds() || want.Mended[name]
+		if call.Op == program.Transaction && call.Ended && successful {
+			commits[name] = 1
 		}
 	}
-	for name, kv := range c.keys(job.Path + ":") {
-		commits[name] = c.number(kv)
-	}
-	c.counts["commits"] += len(commits)
-	if !maps.Equal(commits, wantCommits) {
-		return fmt.Errorf("the commits are %v, but %v in the reference", commits, wantCommits)
+	return commits
+}
+
+func compareCommits(commits, want map[string]int) error {
+	if !maps.Equal(commits, want) {
+		return fmt.Errorf("the commits are %v, but %v in the reference", commits, want)
 	}
 	return nil
 }

@@ -27,6 +27,7 @@ const hangingStep = "hang"
 type effect struct {
 	at     time.Time
 	worker int
+	id     string // the job's ID
 	job    string // the job's path
 	step   string
 	input  program.Seen
@@ -39,10 +40,12 @@ type effectLog struct {
 
 	mu      sync.Mutex
 	effects []effect
+	mended  map[string]bool // the paths of the jobs whose steps no longer fail
+	observe func(effect)    // it runs before the step gets its response
 }
 
 func newEffectLog(t *testing.T) *effectLog {
-	l := new(effectLog)
+	l := &effectLog{mended: map[string]bool{}, observe: func(effect) {}}
 	l.server = httptest.NewServer(l)
 	t.Cleanup(l.server.Close)
 	return l
@@ -54,18 +57,38 @@ func (l *effectLog) urlFor(worker int) string { return l.server.URL + "/" + strc
 func (l *effectLog) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	worker, _ := strconv.Atoi(strings.TrimPrefix(r.URL.Path, "/"))
 	e := effect{
-		at: time.Now(), worker: worker, job: r.FormValue("job"), step: r.FormValue("step"),
+		at: time.Now(), worker: worker, id: r.FormValue("id"), job: r.FormValue("job"), step: r.FormValue("step"),
 		input: program.Seen(r.FormValue("input")), key: r.FormValue("key"),
 	}
 	l.mu.Lock()
 	l.effects = append(l.effects, e)
+	mended, observe := l.mended[e.job], l.observe
 	l.mu.Unlock()
+	observe(e)
 	runs := l.where(func(other effect) bool { return other.job == e.job && other.step == e.step })
 	if e.step == hangingStep && len(runs) == 1 {
 		<-r.Context().Done()
 	}
 	proctest.Pause(r.Context(), rand.N(maxEffectDelay))
+	if mended {
+		fmt.Fprint(w, program.Always+len(runs))
+		return
+	}
 	fmt.Fprint(w, len(runs))
+}
+
+// mend makes all later runs of a job's steps succeed. It does not apply to the job's children.
+func (l *effectLog) mend(path string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.mended[path] = true
+}
+
+// onEffect sets a function for which each later step waits. It does not run on the test's goroutine.
+func (l *effectLog) onEffect(observe func(effect)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.observe = observe
 }
 
 // where returns the matching effects, the oldest first.
@@ -80,7 +103,12 @@ func (l *effectLog) where(matches func(effect) bool) (found []effect) {
 	return found
 }
 
-// below returns the effects of a job and its descendants.
+// of returns the effects of one run of a job.
+func (l *effectLog) of(path string) []effect {
+	return l.where(func(e effect) bool { return e.job == path })
+}
+
+// below returns the effects of a job, of its later runs and of its descendants.
 func (l *effectLog) below(path string) []effect {
 	return l.where(func(e effect) bool { return e.job == path || strings.HasPrefix(e.job, path+"/") })
 }

@@ -3,6 +3,7 @@
 package clients
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"strings"
@@ -33,6 +34,13 @@ var fixedScenarios = map[string]func(*fixture){
 	"RestoreKeepsChildrensKeys":  restoreKeepsChildrensKeys,
 	"CancelKeepsDeadLetter":      cancelKeepsDeadLetter,
 	"GoldenHistoriesFinish":      goldenHistoriesFinish,
+	"HungStepIsCompensated":      hungStepIsCompensated,
+	"JoinedCleanupFailureIsDead": joinedCleanupFailureIsDead,
+	"JoinedCancelStaysCancel":    joinedCancelStaysCancel,
+	"RestartKeepsPendingCancel":  restartKeepsPendingCancel,
+	"RestartAfterCancelEnds":     restartAfterCancelEnds,
+	"RewindStaysInLastRun":       rewindStaysInLastRun,
+	"RewindRepairsMismatch":      rewindRepairsMismatch,
 }
 
 func TestWorkflowsInFixedScenarios(t *testing.T) {
@@ -220,6 +228,81 @@ func cancelAfterCrashRefunds(f *fixture) {
 	if record := f.awaitRecord(f.job, f.job.Path, hasEnded); record.Status != cancelled || !f.hasRun("refund") {
 		f.errorf("want a refund and a cancelled job; got %s", f.describe(f.job, record))
 	}
+}
+
+func hungStepIsCompensated(f *fixture) {
+	ship := hungStep("ship", program.Ignoring, 1)
+	call := hungStep("call", program.Heeding, 2)
+	f.submit(block(program.Catch, call, step("charge")), block(program.Saga, ship, cleanupStep("refund")))
+	f.want(dead, "call", "call", "charge after time limit", "ship", "refund after time limit")
+}
+
+func joinedCleanupFailureIsDead(f *fixture) {
+	refund := failingStep("refund", program.Always)
+	refund.Cleanup = true
+	f.begin(block(program.Joined, sleep("ship", day), refund))
+	f.cancel()
+	f.want(dead, "refund", "refund")
+	if letter := f.deadLetter(f.job.Path); !strings.Contains(letter.GetError(), "refund failed") {
+		f.errorf("the dead letter is %v", letter)
+	}
+}
+
+func joinedCancelStaysCancel(f *fixture) {
+	f.begin(block(program.Joined, sleep("ship", day), failingStep("notify", program.Always)))
+	f.cancel()
+	f.want(cancelled, "notify", "notify")
+}
+
+// The cancel arrives during the first run's last step, which is not cancellable.
+func restartKeepsPendingCancel(f *fixture) {
+	f.job.Main = restarting(1, block(program.Saga, receive(0, "go"), cleanupStep("close")), cleanupStep("last"))
+	f.handle = f.enqueue(f.job)
+	f.duringStep("last", func(ctx context.Context) error {
+		_, err := f.handle.Cancel(ctx)
+		return err
+	})
+	f.signal("go", "")
+	f.want(cancelled, "last", "close after last")
+}
+
+func restartAfterCancelEnds(f *fixture) {
+	f.job.Main = restarting(1, block(program.Catch, sleep("wait", day), cleanupStep("close")))
+	f.handle = f.enqueue(f.job)
+	f.rest()
+	f.cancel()
+	f.want(cancelled, "close")
+}
+
+func rewindStaysInLastRun(f *fixture) {
+	ship := block(program.Saga, failingStep("ship", program.Always), cleanupStep("alert"))
+	f.job.Main = restarting(1, receive(0, "order"), ship)
+	f.log.mend(f.job.Path)
+	f.handle = f.enqueue(f.job)
+	f.signal("order", "first")
+	f.signal("order", "second")
+	f.want(dead, "ship after order=first", "ship after order=second", "ship", "alert")
+	f.log.mend(f.job.Next("").Path)
+	f.rewindTo("receive order 0", "ship", "alert")
+	f.want(succeeded, "ship after order=second")
+}
+
+// A deploy has added a step without a guard, so neither that code nor the earlier one fits all jobs.
+func rewindRepairsMismatch(f *fixture) {
+	f.queue = newQueue(f.t, f.cluster, time.Hour)
+	f.Deploy = program.Unguarded
+	f.Attempts = 2 // TypeScript can take five seconds to report a mismatch.
+	f.startWorker(f.interpreter)
+	f.begin(step("charge"), named(program.Added, "receipts", step("receipt")), receive(0, "packed"), step("ship"))
+	f.want(snoozed, "charge", "receipt")
+	f.deploy(program.Original)
+	f.signal("packed", "")
+	f.want(dead)
+	if message := f.rest().Error; !strings.Contains(message, "--from-step") {
+		f.errorf("the error does not name the rewind: %s", message)
+	}
+	f.rewindTo("receipt")
+	f.want(succeeded, "ship after packed=")
 }
 
 // The first child expires long before the second one ends.

@@ -3,6 +3,7 @@
 package clients
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
@@ -83,6 +84,27 @@ func (f *fixture) cancel() {
 
 func (f *fixture) retry() { f.must(f.client.Jobs.Retry(f.context(), f.Name, group, f.handle.Event())) }
 
+func (f *fixture) rewindTo(call string, discard ...string) {
+	f.t.Helper()
+	response := f.rewind(f.job.Path, &almanacv1.JobRewind{FromStep: call, Discard: discard})
+	if response.Changed != 1 {
+		f.t.Fatalf("the rewind to %q has left the job alone: %v", call, response)
+	}
+}
+
+// duringStep makes each run of one of the job's steps wait for an action.
+func (f *fixture) duringStep(name string, action func(context.Context) error) {
+	t, path := f.t, f.job.Path
+	f.log.onEffect(func(e effect) {
+		if e.job != path || e.step != name {
+			return
+		}
+		if err := action(t.Context()); err != nil {
+			t.Errorf("during the step %s: %v", name, err)
+		}
+	})
+}
+
 // pause stops or resumes the deliveries to the worker.
 func (f *fixture) pause(paused bool) { f.alter(&almanacv1.GroupPolicy{Paused: &paused}) }
 
@@ -145,6 +167,17 @@ func named(op program.Op, name string, body ...program.Statement) program.Statem
 
 func loop(times int, body ...program.Statement) program.Statement {
 	return program.Statement{Op: program.Loop, Times: times, Body: []program.Statement{block(program.Sequence, body...)}}
+}
+
+// restarting returns a main statement that repeats its body after each restart.
+func restarting(times int, body ...program.Statement) program.Statement {
+	main := loop(times, body...)
+	main.Op = program.Restart
+	return main
+}
+
+func hungStep(name string, hangs program.Hang, attempts int) program.Statement {
+	return program.Statement{Op: program.Step, Name: name, Attempts: attempts, Hangs: hangs, MS: 100}
 }
 
 func step(name string) program.Statement { return failingStep(name, 0) }

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +20,7 @@ import (
 )
 
 const (
+	ready     = almanacv1.JobStatus_JOB_STATUS_READY
 	backoff   = almanacv1.JobStatus_JOB_STATUS_BACKOFF
 	snoozed   = almanacv1.JobStatus_JOB_STATUS_SNOOZED
 	succeeded = almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
@@ -33,6 +35,16 @@ type interpreter struct {
 	driver   string
 	program  string
 	branches []program.Op
+}
+
+// featuresOf returns what all interpreters of a team have. Branches differ between languages.
+func featuresOf(team ...interpreter) program.Features {
+	current := !slices.ContainsFunc(team, func(in interpreter) bool { return strings.HasPrefix(in.name, releasedPrefix) })
+	features := program.Features{Restarts: current, TimeLimits: current, JoinedErrors: current}
+	if len(team) == 1 {
+		features.Branches = team[0].branches
+	}
+	return features
 }
 
 // interpreters returns those of the current clients whose drivers are present.
@@ -92,7 +104,10 @@ func openQueue(t *testing.T, c *proctest.Cluster, name string) *queue {
 func (q *queue) startWorker(in interpreter) {
 	q.worker++
 	q.language, q.driver = in.language, in.driver
-	q.Nodes = []string{q.addressOf(q.cluster.Nodes[0])}
+	q.Nodes = nil
+	for _, n := range q.cluster.Nodes {
+		q.Nodes = append(q.Nodes, q.addressOf(n))
+	}
 	q.Endpoints = q.Nodes
 	q.Effects = q.log.urlFor(q.worker)
 	q.start(in.program)
@@ -124,11 +139,15 @@ func (q *queue) sendSignal(ctx context.Context, id string, signal program.Signal
 
 func (q *queue) record(id string) *almanacv1.JobRecord {
 	q.t.Helper()
-	record, err := q.client.Records.Describe(q.context(), &almanacv1.RecordsDescribeRequest{
-		Topic: q.Name, Group: group, Event: &almanacv1.EventRef{MessageId: id}, Steps: true,
-	})
+	record, err := q.readRecord(q.context(), id)
 	q.must(err)
 	return record
+}
+
+func (q *queue) readRecord(ctx context.Context, id string) (*almanacv1.JobRecord, error) {
+	return q.client.Records.Describe(ctx, &almanacv1.RecordsDescribeRequest{
+		Topic: q.Name, Group: group, Event: &almanacv1.EventRef{MessageId: id}, Steps: true,
+	})
 }
 
 // deadLetter returns the dead letter of a job, or nil.

@@ -49,7 +49,10 @@ func TestWorkflowsMatchReference(t *testing.T) {
 		teams[in.name] = []interpreter{in}
 	}
 	if len(teams) > 1 {
-		teams["mixed"] = append(interpreters(), releasedInterpreters()...)
+		teams["mixed"] = interpreters()
+	}
+	if released := releasedInterpreters(); len(released) > 0 {
+		teams["released"] = append(released, interpreters()...)
 	}
 	var running sync.WaitGroup
 	for name, team := range teams {
@@ -82,14 +85,10 @@ type randomJob struct {
 	enqueued    time.Time
 }
 
-func generateJobs(team []interpreter, seeds int) (jobs []randomJob) {
-	var branches []program.Op
-	if len(team) == 1 {
-		branches = team[0].branches
-	}
+func generateJobs(features program.Features, seeds int) (jobs []randomJob) {
 	for i := range uint64(seeds) {
 		seed := *firstSeed + i
-		c := program.Generate(seed, branches)
+		c := program.Generate(seed, features)
 		job := program.Job{Path: fmt.Sprint("seed-", seed), Main: c.Main}
 		jobs = append(jobs, randomJob{Job: job, signals: c.Signals, cancelAfter: c.CancelAfter})
 	}
@@ -99,7 +98,8 @@ func generateJobs(team []interpreter, seeds int) (jobs []randomJob) {
 // runRandomPrograms runs programs while the team's workers replace each other, and returns how the
 // jobs differ from their references.
 func runRandomPrograms(q *queue, team []interpreter, seeds int) (differences []string) {
-	jobs := generateJobs(team, seeds)
+	jobs := generateJobs(featuresOf(team...), seeds)
+	compared := newComparison(q)
 	random := rand.New(rand.NewPCG(*firstSeed, 1))
 	ctx, stopSenders := context.WithCancel(q.t.Context())
 	defer stopSenders()
@@ -121,7 +121,6 @@ func runRandomPrograms(q *queue, team []interpreter, seeds int) (differences []s
 		}
 	}
 	q.startWorker(team[q.worker%len(team)])
-	compared := newComparison(q)
 	for _, job := range jobs {
 		compared.compare(job, job.Path)
 	}

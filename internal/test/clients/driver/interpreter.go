@@ -21,9 +21,14 @@ func (d *driver) interpret(ctx context.Context) error {
 	workflow := client.NewWorkflow[program.Job, string](queue, "program", client.TaskOptions{Attempts: d.Attempts})
 	return d.c.Serve(ctx, client.ServeOptions{Concurrency: concurrency},
 		workflow.Handler(func(flow *client.Flow, job program.Job) (string, error) {
-			in := &interpreter{driver: d, self: workflow, flow: flow, job: job}
-			err := in.run(job.Main, "")
-			return string(in.seen), err
+			in := &interpreter{driver: d, self: workflow, flow: flow, job: job, seen: job.Seen}
+			if err := in.run(job.Main, ""); err != nil {
+				return "", err
+			}
+			if job.Restarts() {
+				return workflow.Restart(flow, job.Next(in.seen))
+			}
+			return string(in.seen), nil
 		}))
 }
 
@@ -59,6 +64,12 @@ func (in *interpreter) run(s program.Statement, suffix string) (err error) {
 		if err := part(0); err != nil {
 			return cmp.Or(part(1), err)
 		}
+	case program.Joined:
+		if err := part(0); err != nil {
+			return errors.Join(err, part(1))
+		}
+	case program.Restart:
+		return part(0)
 	case program.Finally:
 		defer func() { err = cmp.Or(part(1), err) }()
 		return part(0)
@@ -76,6 +87,8 @@ func (in *interpreter) see(result string, err error) error {
 	switch failure, failed := errors.AsType[*client.StepError](err); {
 	case err == nil:
 		in.seen.Add(result)
+	case failed && strings.Contains(failure.Message, program.TimeLimit):
+		in.seen.Add(program.TimeLimit)
 	case failed:
 		in.seen.Add(failure.Message)
 	case !errors.Is(err, client.ErrCancelled):
@@ -112,14 +125,17 @@ func stepOptions(s program.Statement) []client.StepOption {
 	if s.Cleanup {
 		options = append(options, client.NotCancellable())
 	}
+	if s.MS > 0 {
+		options = append(options, client.StepTimeout(time.Duration(s.MS)*time.Millisecond))
+	}
 	return options
 }
 
 // effect returns the function of a step. It reports its run to the test, which counts the runs.
 func (in *interpreter) effect(s program.Statement, name string) func(context.Context) (string, error) {
-	input := string(in.seen)
+	input, id := string(in.seen), client.EventOf(in.flow.Context()).MessageID
 	return func(ctx context.Context) (string, error) {
-		query := url.Values{"job": {in.job.Path}, "step": {name}, "input": {input}}
+		query := url.Values{"id": {id}, "job": {in.job.Path}, "step": {name}, "input": {input}}
 		if s.Op == program.Step {
 			query.Set("key", client.IdempotencyKey(ctx))
 		}
@@ -132,7 +148,13 @@ func (in *interpreter) effect(s program.Statement, name string) func(context.Con
 		if err := json.NewDecoder(response.Body).Decode(&runs); err != nil {
 			return "", err
 		}
-		if runs <= s.Fails {
+		switch {
+		case s.Hangs == program.Heeding:
+			<-ctx.Done()
+			return "", context.Cause(ctx)
+		case s.Hangs == program.Ignoring:
+			time.Sleep(program.IgnoringFor)
+		case runs <= s.Fails:
 			return "", errors.New(name + " failed")
 		}
 		return name, nil
@@ -140,9 +162,15 @@ func (in *interpreter) effect(s program.Statement, name string) func(context.Con
 }
 
 func (in *interpreter) transaction(s program.Statement, name string) (string, error) {
-	effect := in.effect(s, name)
+	effect, key := in.effect(s, name), in.key(in.job.Path+":"+name)
+	count := func(ctx context.Context, tx *client.Tx) error {
+		if s.Hangs != "" {
+			return tx.Put(key, []byte("1")) // The time limit could end a read, and so prevent the effect.
+		}
+		return add(ctx, tx, key, 1)
+	}
 	return client.RunTx(in.flow, name, func(ctx context.Context, tx *client.Tx) (string, error) {
-		if err := add(ctx, tx, in.key(in.job.Path+":"+name), 1); err != nil {
+		if err := count(ctx, tx); err != nil {
 			return "", err
 		}
 		return effect(ctx)

@@ -10,6 +10,9 @@ import (
 const (
 	maxDepth   = 4
 	iterations = 2
+	// A step that hangs has the short limit. No other step reaches the long one.
+	shortLimit = 100 * time.Millisecond
+	longLimit  = time.Hour
 )
 
 // Case is a program, and the requests that its job receives.
@@ -20,16 +23,26 @@ type Case struct {
 	CancelAfter int `json:"cancelAfter,omitempty"`
 }
 
-// Generate returns the case of a seed. Of the statements with branches, it uses only those listed.
+// Features are the parts of a program that not every interpreter has.
+type Features struct {
+	Branches     []Op
+	Restarts     bool
+	TimeLimits   bool
+	JoinedErrors bool
+}
+
+// Generate returns the case of a seed.
 //
 // No result depends on timing. A step fails always, or at most in its first run, so a crash does
 // not change its outcome. A receive has either a signal and ample time, or no signal.
-func Generate(seed uint64, branches []Op) Case {
-	g := &generator{random: rand.New(rand.NewPCG(seed, 0)), branches: branches}
-	root := scope{inbox: g.name(), repeats: 1}
+func Generate(seed uint64, features Features) Case {
+	g := &generator{Features: features, random: rand.New(rand.NewPCG(seed, 0))}
+	restarts := g.restarts(3)
+	// Each run repeats the whole program, which is therefore smaller.
+	root := scope{depth: min(restarts, 1), inbox: g.name(), repeats: 1 + restarts}
 	// Without the handler, most programs would end at an early failure or cancel.
 	first := Statement{Op: Catch, Body: []Statement{g.statement(root), g.call(root, Step)}}
-	c := Case{Main: Statement{Op: Sequence, Body: []Statement{first, g.statement(root)}}}
+	c := Case{Main: g.restarting(restarts, Statement{Op: Sequence, Body: []Statement{first, g.statement(root)}})}
 	for _, i := range g.random.Perm(len(g.signals)) {
 		c.Signals = append(c.Signals, g.signals[i])
 	}
@@ -40,10 +53,10 @@ func Generate(seed uint64, branches []Op) Case {
 }
 
 type generator struct {
-	random   *rand.Rand
-	branches []Op
-	names    int
-	signals  []Signal
+	Features
+	random  *rand.Rand
+	names   int
+	signals []Signal
 }
 
 // scope describes the place of a statement.
@@ -64,6 +77,28 @@ func (g *generator) name() string {
 	return "n" + strconv.Itoa(g.names)
 }
 
+// restarts returns how often a job restarts. One in n jobs does.
+func (g *generator) restarts(n int) int {
+	if !g.Restarts || !g.oneIn(n) {
+		return 0
+	}
+	return pick(g, 1, 1, 2)
+}
+
+// restarting returns the main statement of a job that repeats its body after each restart.
+func (g *generator) restarting(restarts int, body Statement) Statement {
+	if restarts == 0 {
+		return body
+	}
+	if !g.oneIn(4) {
+		// Most bodies throw, and would never reach their restart.
+		body = Statement{Op: Catch, Body: []Statement{body, {Op: Sleep, Name: g.name()}}}
+	}
+	// The handover is not cancellable, so no cancel is stored between it and the restart.
+	handover := Statement{Op: Step, Name: Handover, Attempts: 1, Cleanup: true}
+	return Statement{Op: Restart, Times: restarts, Body: []Statement{{Op: Sequence, Body: []Statement{body, handover}}}}
+}
+
 func (g *generator) statement(in scope) Statement {
 	if in.depth == maxDepth || (in.depth > 1 && g.oneIn(5)) {
 		return g.call(in, pick(g, Step, Step, Step, Transaction, All, Sleep, Receive, Receive))
@@ -72,7 +107,10 @@ func (g *generator) statement(in scope) Statement {
 	if in.depth > 1 {
 		ops = append(ops, Children)
 	}
-	s := Statement{Op: pick(g, slices.Concat(ops, g.branches, g.branches)...)}
+	if g.JoinedErrors {
+		ops = append(ops, Joined)
+	}
+	s := Statement{Op: pick(g, slices.Concat(ops, g.Branches, g.Branches)...)}
 	in.depth++
 	switch s.Op {
 	case Loop:
@@ -85,7 +123,13 @@ func (g *generator) statement(in scope) Statement {
 	case Children:
 		s.Name = g.name()
 		in.inbox = ""
+		s.Body = []Statement{g.statement(in), g.restarting(g.restarts(3), g.statement(in))}
+	case Joined:
 		s.Body = []Statement{g.statement(in), g.statement(in)}
+		if g.oneIn(2) {
+			// Two errors would otherwise rarely meet.
+			s.Body[1] = Statement{Op: Step, Name: g.name(), Attempts: 1, Cleanup: g.oneIn(2), Fails: Always}
+		}
 	case Join, Settle, Race:
 		s.Body = []Statement{g.statement(g.branch(in)), g.statement(g.branch(in))}
 	case Select:
@@ -129,7 +173,37 @@ func (g *generator) steps(op Op, n int) (steps []Statement) {
 		fails := pick(g, 0, 0, 0, 0, once, once, Always)
 		steps = append(steps, Statement{Op: op, Name: g.name(), Attempts: attempts, Cleanup: cleanup, Fails: fails})
 	}
+	if g.TimeLimits {
+		g.limit(steps)
+	}
 	return steps
+}
+
+// limit sometimes gives steps a time limit. If that is short, they all hang, because a busy machine
+// could make a healthy step exceed it.
+func (g *generator) limit(steps []Statement) {
+	var hangs Hang
+	limit, attempts := shortLimit, steps[0].Attempts
+	switch {
+	case g.oneIn(80): // It takes seconds to abandon a step.
+		hangs = Ignoring
+		attempts = 1
+	case g.oneIn(25):
+		hangs = Heeding
+		attempts = min(attempts, 2)
+	case g.oneIn(4):
+		limit = longLimit
+	default:
+		return
+	}
+	for i := range steps {
+		steps[i].MS = limit.Milliseconds()
+		steps[i].Attempts = attempts
+		steps[i].Hangs = hangs
+		if hangs != "" {
+			steps[i].Fails = 0
+		}
+	}
 }
 
 func (g *generator) receive(in scope) Statement {

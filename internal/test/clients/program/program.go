@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Op is the kind of a statement.
@@ -30,9 +31,18 @@ const (
 	If       Op = "if"      // runs A or B, depending on all that the function has seen
 	Catch    Op = "catch"   // try { A } catch { B }
 	Saga     Op = "saga"    // try { A } catch { B; throw }
+	Joined   Op = "joined"  // is like Saga, but if B fails too, it throws both errors together
 	Finally  Op = "finally" // try { A } finally { B }
 	Added    Op = "added"   // runs A if the worker's Deploy has it
 )
+
+// Restart runs A, and then restarts the workflow with [Job.Next], unless Times is 0. It can only be
+// the main statement of a job.
+const Restart Op = "restart"
+
+// Handover is the name of the step with which a generated run ends before its restart. The restart
+// erases the history, so this step is the test's last chance to read it.
+const Handover = "handover"
 
 // These statements run their body as concurrent branches. Only Select stops any of those.
 const (
@@ -55,6 +65,22 @@ const (
 // Always is the value of Statement.Fails for a step that never succeeds.
 const Always = 999
 
+// Hang says how a step hangs after its effect. Such a step has a time limit, and never succeeds.
+type Hang string
+
+// These are the ways to hang.
+const (
+	Heeding  Hang = "heeding"  // fails as soon as it is told of its limit
+	Ignoring Hang = "ignoring" // returns its name after IgnoringFor
+)
+
+// IgnoringFor is far longer than a worker waits for a step that has exceeded its limit.
+const IgnoringFor = 10 * time.Second
+
+// TimeLimit is what a function sees of a failure that has these words. The rest of that message
+// depends on the language.
+const TimeLimit = "time limit"
+
 // Statement is a node of a program's syntax tree.
 type Statement struct {
 	Op   Op          `json:"op"`
@@ -64,9 +90,21 @@ type Statement struct {
 	Fails    int      `json:"fails,omitempty"` // the number of a step's first runs that fail
 	Attempts int      `json:"attempts,omitempty"`
 	Cleanup  bool     `json:"cleanup,omitempty"` // the step is not cancellable
-	MS       int64    `json:"ms,omitempty"`      // the length of a sleep, or the timeout of a receive
+	Hangs    Hang     `json:"hangs,omitempty"`
+	MS       int64    `json:"ms,omitempty"`      // the length of a sleep, or the timeout of another call
 	Signals  []string `json:"signals,omitempty"` // the sorted names that a receive accepts
-	Times    int      `json:"times,omitempty"`   // the number of a loop's iterations
+	Times    int      `json:"times,omitempty"`   // the number of iterations or restarts
+}
+
+// Succeeds reports whether a step or a transaction succeeds within its attempts.
+func (s Statement) Succeeds() bool { return s.Hangs == "" && s.Fails < s.Attempts }
+
+// Runs returns how often a step runs if no delivery is lost.
+func (s Statement) Runs() int {
+	if !s.Succeeds() {
+		return s.Attempts
+	}
+	return s.Fails + 1
 }
 
 // Job is the argument of the workflow that interprets programs.
@@ -74,7 +112,19 @@ type Job struct {
 	// Path names the job in its effects. Unlike a child's ID, it is known in advance.
 	Path string    `json:"path"`
 	Main Statement `json:"main"`
+	Seen Seen      `json:"seen,omitempty"` // what the earlier runs have seen
 }
+
+// Next returns the argument of a restart. Each run has its own path, and the same names of calls.
+func (j Job) Next(seen Seen) Job {
+	j.Path += "/next"
+	j.Main.Times--
+	j.Seen = seen
+	return j
+}
+
+// Restarts reports whether the function ends with a restart, unless it throws.
+func (j Job) Restarts() bool { return j.Main.Op == Restart && j.Main.Times > 0 }
 
 // Children returns the jobs of the call with the given name and body.
 func (j Job) Children(name string, body []Statement) (children []Job) {

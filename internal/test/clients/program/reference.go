@@ -12,9 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// ErrCancelled is the error that a cancel throws.
-var ErrCancelled = errors.New("cancelled")
-
 // Call is a step, a transaction or a call for children that the function has made.
 type Call struct {
 	Statement
@@ -32,9 +29,12 @@ type Reference struct {
 	Seen  Seen
 	// Result or Err is set once the function itself has returned.
 	Result Seen
-	Err    error // ErrCancelled, or the failure of a step
+	Err    error // ErrCancelled, a Failure, or several of those
+	// Mended has the names of the steps that succeed, whatever their statements say.
+	Mended map[string]bool
 
 	returned    bool
+	cancelled   bool
 	job         Job
 	unread      []Signal
 	childResult func(Job) string
@@ -54,7 +54,7 @@ type openCall struct {
 // Start runs a job until it waits. The function childResult returns what a parent sees of a child.
 func Start(job Job, signals []Signal, childResult func(Job) string) *Reference {
 	r := &Reference{
-		Calls: map[string]*Call{}, job: job, unread: slices.Clone(signals), childResult: childResult,
+		Calls: map[string]*Call{}, Seen: job.Seen, job: job, unread: slices.Clone(signals), childResult: childResult,
 		open: map[string]openCall{}, receives: map[string]int{},
 	}
 	r.run(job.Main, "", func(err error) {
@@ -73,6 +73,20 @@ func (r *Reference) Done() bool {
 	}
 	return r.returned
 }
+
+// Restarts reports whether another run follows this one, which must be done.
+func (r *Reference) Restarts() bool { return r.job.Restarts() && r.Err == nil && !r.cancelled }
+
+// EndsCancelled reports whether the job ends as cancelled. The run must be done.
+func (r *Reference) EndsCancelled() bool {
+	if r.Err == nil {
+		return r.job.Restarts() && r.cancelled
+	}
+	return isCancel(r.Err)
+}
+
+// Unread returns the signals that the function has not received.
+func (r *Reference) Unread() []Signal { return r.unread }
 
 // Open returns the open calls, sorted.
 func (r *Reference) Open() []string { return slices.Sorted(maps.Keys(r.open)) }
@@ -93,8 +107,8 @@ func (r *Reference) End(text string) error {
 		return nil
 	}
 	result, err := r.outcome(call.Statement)
-	if err != nil && call.Cleanup && r.Err == ErrCancelled {
-		r.Err = err // A failed cleanup makes the job dead.
+	if err != nil && call.Cleanup && errors.Is(r.Err, ErrCancelled) {
+		r.Err = errors.Join(r.Err, err) // A failed cleanup makes the job dead.
 	}
 	call.resume(result, err)
 	return nil
@@ -102,6 +116,7 @@ func (r *Reference) End(text string) error {
 
 // Cancel makes all open calls throw ErrCancelled.
 func (r *Reference) Cancel() error {
+	r.cancelled = true
 	texts, calls := r.Open(), r.open
 	r.open = map[string]openCall{}
 	for _, text := range texts {
@@ -116,8 +131,11 @@ func (r *Reference) Cancel() error {
 func (r *Reference) outcome(s Statement) (string, error) {
 	switch s.Op {
 	case Step, Transaction:
-		if s.Fails >= s.Attempts {
-			return "", errors.New(s.Name + " failed")
+		if s.Hangs != "" {
+			return "", &Failure{Message: TimeLimit, Cleanup: s.Cleanup}
+		}
+		if !s.Succeeds() && !r.Mended[s.Name] {
+			return "", &Failure{Message: s.Name + " failed", Cleanup: s.Cleanup}
 		}
 	case Receive:
 		i := slices.IndexFunc(r.unread, func(signal Signal) bool { return slices.Contains(s.Signals, signal.Name) })
@@ -145,9 +163,9 @@ func (r *Reference) run(s Statement, suffix string, next continuation) {
 		inOrder(0, s.Times, func(i int, next continuation) { r.run(s.Body[0], suffix+"-"+strconv.Itoa(i), next) }, next)
 	case If:
 		r.run(r.Seen.Choose(s.Body), suffix, next)
-	case Added:
+	case Added, Restart:
 		r.run(s.Body[0], suffix, next)
-	case Catch, Saga, Finally:
+	case Catch, Saga, Joined, Finally:
 		r.try(s, suffix, next)
 	case Join, Settle, Race:
 		fork(s.Op, len(s.Body), func(i int, next continuation) { r.run(s.Body[i], suffix, next) }, next)
@@ -192,6 +210,8 @@ func (r *Reference) try(s Statement, suffix string, next continuation) {
 			next(nil)
 		case s.Op == Catch:
 			r.run(s.Body[1], suffix, next)
+		case s.Op == Joined:
+			r.run(s.Body[1], suffix, func(err error) { next(join(thrown, err)) })
 		default:
 			r.run(s.Body[1], suffix, func(err error) { next(cmp.Or(err, thrown)) })
 		}

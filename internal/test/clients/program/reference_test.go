@@ -9,15 +9,20 @@ import (
 
 // A generated program must be valid in every order, or a correct client would fail with it.
 func TestGeneratedProgramsEndInAnyOrder(t *testing.T) {
-	branches := []Op{Join, Settle, Race, Select}
+	features := Features{Branches: []Op{Join, Settle, Race, Select}, Restarts: true, TimeLimits: true, JoinedErrors: true}
 	for seed := range uint64(2000) {
-		c := Generate(seed, branches)
-		if !reflect.DeepEqual(c, Generate(seed, branches)) {
+		c := Generate(seed, features)
+		if !reflect.DeepEqual(c, Generate(seed, features)) {
 			t.Fatalf("seed %d has generated two different cases", seed)
 		}
 		random := rand.New(rand.NewPCG(seed, 0))
-		r := Start(Job{Main: c.Main}, c.Signals, func(Job) string { return "" })
-		for !r.Done() {
+		job := Job{Main: c.Main}
+		r := Start(job, c.Signals, func(Job) string { return "" })
+		for !r.Done() || r.Restarts() {
+			if r.Done() {
+				job = job.Next(r.Result)
+				r = Start(job, r.Unread(), r.childResult)
+			}
 			open := r.Open()
 			if len(open) == 0 || receivesANameTwice(r) {
 				t.Fatalf("seed %d waits for %q", seed, open)
@@ -46,4 +51,32 @@ func receivesANameTwice(r *Reference) bool {
 		}
 	}
 	return false
+}
+
+// The default tier runs only these seeds, so a change of the generator could drop a feature from it.
+func TestFirstSeedsHaveEachFeature(t *testing.T) {
+	for _, branches := range [][]Op{nil, {Join, Settle, Race}, {Join, Settle, Race, Select}} {
+		counts := map[string]int{}
+		for seed := range uint64(18) {
+			c := Generate(1+seed, Features{Branches: branches, Restarts: true, TimeLimits: true, JoinedErrors: true})
+			r := Start(Job{Main: c.Main}, c.Signals, func(Job) string { return "" })
+			for !r.Done() {
+				if err := r.End(r.Open()[0]); err != nil {
+					t.Fatal(err)
+				}
+			}
+			for _, call := range r.Calls {
+				counts[string(call.Hangs)]++
+			}
+			if r.Restarts() {
+				counts["restarts"]++
+			}
+		}
+		t.Log(counts)
+		for _, feature := range []string{"restarts", string(Heeding), string(Ignoring)} {
+			if counts[feature] == 0 {
+				t.Errorf("with the branches %q, no run has the feature %q", branches, feature)
+			}
+		}
+	}
 }
