@@ -44,8 +44,8 @@ class Flow(BaseFlow):
     Only the function's own thread may make calls. Use `all` or `run_all` for parallel work.
     """
 
-    def __init__(self, attempt: Attempt, codec: WorkflowCodec, job: BlockingJob) -> None:
-        super().__init__(attempt, codec)
+    def __init__(self, attempt: Attempt, job: BlockingJob) -> None:
+        super().__init__(attempt)
         self._thread = threading.get_ident()
         self._before_call = job._before_step
 
@@ -223,9 +223,9 @@ def warn_if_enqueue_repeats() -> None:
 def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> object:
     """Run one attempt of the current job. Return its result, or raise what ends the attempt."""
     job = current_job(BlockingJob)
-    attempt = run(Attempt.load(job._async, on_threads=True))
+    attempt = run(Attempt.load(job._async, codec, on_threads=True))
     attempt.raise_verdict()
-    flow = Flow(attempt, codec, job)
+    flow = Flow(attempt, job)
     bound = flow._bind(function)
     value = None
     failure: BaseException | None

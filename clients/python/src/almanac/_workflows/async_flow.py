@@ -40,8 +40,8 @@ class AsyncFlow(BaseFlow):
     a step makes the job dead. A cancelled task withdraws its call, but a running step finishes.
     """
 
-    def __init__(self, attempt: Attempt, codec: WorkflowCodec) -> None:
-        super().__init__(attempt, codec)
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt)
         self._loop = PrivateLoop(self._note_misuse)  # type: ignore[abstract]
         self._contexts: dict[Call, contextvars.Context] = {}
         self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
@@ -247,9 +247,9 @@ class _Waiter(asyncio.Future[None]):
 
 async def run_workflow(job: AsyncJob, function: Callable[..., Awaitable[object]], codec: WorkflowCodec) -> object:
     """Run one attempt, and return the workflow's result, or raise what ends the attempt."""
-    attempt = await Attempt.load(job, on_threads=False)
+    attempt = await Attempt.load(job, codec, on_threads=False)
     attempt.raise_verdict()
-    flow = AsyncFlow(attempt, codec)
+    flow = AsyncFlow(attempt)
     bound = flow._bind(function)
     try:
         value = await flow._drive(bound)

@@ -13,7 +13,7 @@ from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._steps.async_job import AsyncJob
 from almanac._worker.answer import leaves, unwrap
 from almanac._workflows import remedies, waits
-from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall, StepError
+from almanac._workflows.calls import Call, Cancelled, ChildrenCall, Runner, StepCall, StepError, WorkflowCodec
 from almanac._workflows.children import Children
 from almanac._workflows.history import Outcome
 from almanac._workflows.record import Record
@@ -40,8 +40,9 @@ class Attempt:
     They do not raise what ends the attempt, but make it the replay's verdict.
     """
 
-    def __init__(self, job: AsyncJob, on_threads: bool) -> None:
+    def __init__(self, job: AsyncJob, codec: WorkflowCodec, on_threads: bool) -> None:
         self.job = job
+        self.codec = codec
         self.loop = asyncio.get_running_loop()
         self.replay = Replay()
         self.record = Record(job, self.replay)
@@ -53,8 +54,8 @@ class Attempt:
         self._has_warned_of_cancel = False
 
     @classmethod
-    async def load(cls, job: AsyncJob, *, on_threads: bool) -> "Attempt":
-        attempt = cls(job, on_threads)
+    async def load(cls, job: AsyncJob, codec: WorkflowCodec, *, on_threads: bool) -> "Attempt":
+        attempt = cls(job, codec, on_threads)
         with attempt._deciding():
             await attempt.record.load()
         attempt._waits_go_first = attempt.record.length > 0

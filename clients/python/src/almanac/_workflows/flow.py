@@ -15,7 +15,7 @@ from almanac._steps import children
 from almanac._worker.failures import calling_frame
 from almanac._workflows import history
 from almanac._workflows.attempt import Attempt
-from almanac._workflows.calls import Call, Cancelled, Child, ChildrenCall, Signal, StepCall, WorkflowCodec
+from almanac._workflows.calls import Call, Cancelled, Child, ChildrenCall, Signal, StepCall
 from almanac._workflows.children import outcomes_of
 from almanac._workflows.history import Entry
 from almanac._workflows.steps import StepFailure
@@ -30,9 +30,9 @@ class BaseFlow:
     # The views that `using` returns share all other attributes with their flow.
     __slots__ = ("__dict__", "__weakref__", "_step_timeout")
 
-    def __init__(self, attempt: Attempt, codec: WorkflowCodec) -> None:
+    def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self._codec = codec
+        self._codec = attempt.codec
         self._job = attempt.job
         self._record = attempt.record
         self._replay = attempt.replay
