@@ -20,7 +20,7 @@ import (
 // The tests in almanactest run workflows on a node.
 type memoryJob struct {
 	entries    []*almanacv1.JobStep
-	cancelling bool
+	cancelling atomic.Bool
 	signals    []*almanacv1.JobStep
 	limit      *Limit
 	warnings   []string
@@ -32,7 +32,9 @@ type memoryJob struct {
 }
 
 func (j *memoryJob) Load(summary bool) (*almanacv1.JobRecord, error) {
-	r := &almanacv1.JobRecord{Cancelling: j.cancelling, SignalCount: uint32(len(j.signals)), NowMs: time.Now().UnixMilli()}
+	r := &almanacv1.JobRecord{
+		Cancelling: j.cancelling.Load(), SignalCount: uint32(len(j.signals)), NowMs: time.Now().UnixMilli(),
+	}
 	if summary {
 		j.summaries.Add(1)
 		return r, nil
@@ -116,7 +118,7 @@ func TestAttemptWritesOnceAndReadsOneSummaryPerStep(t *testing.T) {
 func TestAttemptStartsNoStepAfterACancel(t *testing.T) {
 	j := new(memoryJob)
 	j.want(t, sequence(9, func() string {
-		j.cancelling = true
+		j.cancelling.Store(true)
 		return ""
 	}), ErrCancelled, "load #0 #1 #2")
 }
@@ -125,12 +127,13 @@ func TestAttemptStartsNoStepAfterACancelDuringATransaction(t *testing.T) {
 	j := new(memoryJob)
 	c := &Call{Kind: history.KindTransaction, Name: "a"}
 	c.Commit = func(_ context.Context, _, name string, encode func([]byte) ([]byte, error)) (bool, error) {
-		j.cancelling = true
+		j.cancelling.Store(true)
 		entry, err := encode(nil)
 		j.put(name, entry)
 		return false, err
 	}
-	j.want(t, func(a *Attempt) error { return errors.Join(a.Await(c), sequence(1, empty)(a)) }, ErrCancelled, "load #0 #2")
+	function := func(a *Attempt) error { return errors.Join(a.Await(c), sequence(1, empty)(a)) }
+	j.want(t, function, ErrCancelled, "load #0 #2")
 }
 
 func TestAttemptSharesEntriesUpToTheirLimit(t *testing.T) {
@@ -191,7 +194,10 @@ func TestAttemptStartsNoStepInAFullHistory(t *testing.T) {
 		return ""
 	}))
 	if !steps.IsUnstorable(err) || runs != 998 || len(j.entries) != 999 {
-		t.Errorf("%d steps have made %d entries: %v", runs, len(j.entries), err)
+		t.Fatalf("%d steps have made %d entries: %v", runs, len(j.entries), err)
+	}
+	if text := err.Error(); !strings.Contains(text, "Restart") || !strings.Contains(text, "--from-step NAME") {
+		t.Errorf("the error lacks its remedy: %v", err)
 	}
 }
 
