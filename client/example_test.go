@@ -69,7 +69,7 @@ func runPurchase(flow *client.Flow, id string) (string, error) {
 	}
 	_, err = client.RunStep(flow, "ship", func(ctx context.Context) (string, error) {
 		return ship(ctx, id)
-	}, client.StepAttempts(5))
+	}, client.StepAttempts(5), client.StepTimeout(30*time.Second))
 	if err != nil { // a *client.StepError or client.ErrCancelled
 		_, refundErr := client.RunStep(flow, "refund", func(ctx context.Context) (any, error) {
 			return nil, refund(ctx, payment)
@@ -84,6 +84,19 @@ func runPurchase(flow *client.Flow, id string) (string, error) {
 		return "keep", err
 	}
 	return reply.Name, err
+}
+
+var counter = client.NewWorkflow[int, int](shop, "counter", client.TaskOptions{})
+
+func runCounter(flow *client.Flow, total int) (int, error) {
+	for range 100 {
+		signal, _, err := client.Receive[int](flow, 0, "add", "stop")
+		if err != nil || signal.Name == "stop" {
+			return total, err
+		}
+		total += signal.Value
+	}
+	return counter.Restart(flow, total)
 }
 
 func bookTrip(flow *client.Flow, _ string) (string, error) {
@@ -103,7 +116,7 @@ var (
 	bookFlight, bookHotel func(context.Context) (string, error)
 )
 
-var _, _ = purchase.Handler(runPurchase), purchase.Handler(bookTrip)
+var _, _, _ = purchase.Handler(runPurchase), purchase.Handler(bookTrip), counter.Handler(runCounter)
 
 func writeAndReadKeys(ctx context.Context, c *client.Client) error {
 	key := []byte("users/ada")
