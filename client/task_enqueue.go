@@ -33,8 +33,8 @@ func (t Task[A, R]) Using(o EnqueueOptions) Task[A, R] {
 
 // Enqueue adds a job. After an error with ReasonUnknownOutcome, the handle tells whether it exists.
 //
-// If ctx is that of a workflow's step, a job with an ID and without Replace gets the same idempotency
-// keys when the step runs again, even after a restore from a backup.
+// If ctx is that of a workflow's step, a job with an ID and without Replace gets the same
+// idempotency keys when the step runs again, even after a restore from a backup.
 func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[R], error) {
 	handles, err := t.EnqueueAll(ctx, c, []A{argument})
 	if len(handles) == 0 {

@@ -84,7 +84,8 @@ type flowKey struct{}
 var ErrCancelled = workflow.ErrCancelled
 
 // Context returns the context of the current attempt, for logging and for [EventOf]. It has the
-// values that middleware has added. A cancel does not end it, unless that is forced.
+// values that middleware has added. A cancel does not end it, unless that is forced. The
+// workflow's timeout ends it, but only the context of a step reports that deadline.
 func (f *Flow) Context() context.Context { return f.ctx }
 
 // Changed guards a change of the workflow's calls. It returns false if older code has already taken

@@ -16,9 +16,9 @@ import (
 //
 //	return chat.Restart(flow, state)
 //
-// The function then starts again with this argument, of up to 255 KiB as JSON, and an empty history.
-// The job keeps its ID, its unread signals and a pending cancel, and its result is that of the last
-// run. Steps get new idempotency keys. Below feature level 8, the job is snoozed instead.
+// The function then starts again with this argument, of up to 255 KiB as JSON, and an empty
+// history. The job keeps its ID, its unread signals and a pending cancel, and its result is that of
+// the last run. Steps get new idempotency keys. Below feature level 8, the job is snoozed instead.
 //
 // The error is nil, so that no compensation runs. Deferred functions run first, and may make any
 // call but [Receive]. If the function has already seen [ErrCancelled], the job ends as cancelled.

@@ -27,8 +27,8 @@ type StepOption func(*workflow.Call)
 func StepAttempts(n uint32) StepOption { return func(c *workflow.Call) { c.Attempts = n } }
 
 // StepTimeout limits each run of a step, instead of the timeout of its workflow. 0 means no limit
-// of its own. At the limit, only this step's context ends. If the step then returns an error, it has
-// failed once, with the [StepError] type "job_timeout". A late success counts as a success.
+// of its own. At the limit, only this step's context ends. If the step then returns an error, it
+// has failed once, with the [StepError] type "job_timeout". A late success counts as a success.
 //
 // A step that is still running 2.5 s later is abandoned, and has failed in the same way. It keeps a
 // slot of the worker until it returns, and its effect can still follow its compensation.

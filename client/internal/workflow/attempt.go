@@ -31,7 +31,8 @@ type Job interface {
 	Interrupted() error
 	// Limit returns the attempt's time limit, or nil.
 	Limit() *Limit
-	// Abandon keeps a slot of the worker for a step until it has returned. Any goroutine may call it.
+	// Abandon keeps a slot of the worker for a step until it has returned. Any goroutine may call
+	// it.
 	Abandon(returned <-chan struct{})
 	// Classify interprets the error of a step's function.
 	Classify(err error) Verdict

@@ -13,7 +13,8 @@ var ErrTimeout = errors.New("the job exceeded its time limit")
 
 // Limit is the time limit of an attempt. It counts from the attempt's start. While steps without
 // limits of their own run, it counts from their start, which parallel steps share. It rests while
-// only other steps run, and counts from zero once the last step has ended. A nil Limit never expires.
+// only other steps run, and counts from zero once the last step has ended. A nil Limit never
+// expires.
 type Limit struct {
 	length  time.Duration
 	expired chan struct{}

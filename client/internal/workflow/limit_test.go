@@ -134,7 +134,8 @@ func TestLimitCoversTheCodeAfterTheLastStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		j := &memoryJob{limit: StartLimit(time.Minute)}
 		start := time.Now()
-		_ = Run(t.Context(), j, 1, func(a *Attempt) error { return a.Await(timed(0, time.Hour, takes(150*time.Second))) })
+		long := timed(0, time.Hour, takes(150*time.Second))
+		_ = Run(t.Context(), j, 1, func(a *Attempt) error { return a.Await(long) })
 		<-j.limit.Expired()
 		if took := time.Since(start); took != 210*time.Second {
 			t.Errorf("the limit has expired after %v", took)

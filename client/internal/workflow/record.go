@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// refreshInterval is how long a running workflow may overlook a signal, or a cancel that comes after
-// its last step. Neither can take effect while a step runs, so the attempt checks only between calls.
+// refreshInterval is how long a running workflow may overlook a signal, or a cancel that comes
+// after its last step. Neither can take effect while a step runs, so the attempt checks only
+// between calls.
 const refreshInterval = time.Second
 
 // maxLatency keeps a read that was retried through an outage from prolonging the next sleep.
@@ -45,8 +46,8 @@ func (v *recordView) update(r *almanacv1.JobRecord, sent time.Time) {
 	v.latency = min(v.readAt.Sub(sent), maxLatency)
 }
 
-// note takes the news from a summary. It leaves the time of the read alone, because a timeout relies
-// on `signals` being complete as of that time.
+// note takes the news from a summary. It leaves the time of the read alone, because a timeout
+// relies on `signals` being complete as of that time.
 func (v *recordView) note(summary *almanacv1.JobRecord) {
 	v.cancelling = summary.Cancelling
 	v.signalCount = max(int(summary.SignalCount), len(v.signals))
@@ -120,7 +121,8 @@ func (a *Attempt) checkCancel() error {
 }
 
 // unlessTimedOut discards the error of a check for a cancel if the attempt's context has ended. No
-// further step starts then, and the error would count against a workflow that must still compensate.
+// further step starts then, and the error would count against a workflow that must still
+// compensate.
 func (a *Attempt) unlessTimedOut(err error) error {
 	if a.ctx.Err() != nil {
 		return nil

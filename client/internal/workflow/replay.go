@@ -236,7 +236,8 @@ func (r *replay) end() error {
 	return nil
 }
 
-// reportsFailedCleanup reports whether an error holds the failure of a step that is not cancellable.
+// reportsFailedCleanup reports whether an error holds the failure of a step that is not
+// cancellable.
 func (r *replay) reportsFailedCleanup(err error) bool {
 	return slices.ContainsFunc(r.failed, func(c *Call) bool { return c.NotCancellable && errors.Is(err, c.failure) })
 }

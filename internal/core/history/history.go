@@ -12,8 +12,8 @@ import (
 const (
 	// Version is the version of every entry but a restart.
 	Version = 1
-	// RestartVersion is the version of an entry with a [Restart]. A worker that does not know restarts
-	// must refuse that entry, because it would start again from the job's first arguments.
+	// RestartVersion is the version of an entry with a [Restart]. A worker that does not know
+	// restarts must refuse that entry, because it would start again from the job's first arguments.
 	RestartVersion = 2
 )
 
