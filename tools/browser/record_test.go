@@ -86,6 +86,7 @@ func TestJobRecord(t *testing.T) {
 	w.press("dialog .main")
 	w.until(dialogClosed)
 	w.shows(".steps", "received")
+	w.shows(`.step[data-state="read"]`, "confirmed")
 	w.press(`[data-action="signal"]`)
 	w.enter(`dialog [name="Name"]`, "confirmed")
 	w.press("dialog .main")

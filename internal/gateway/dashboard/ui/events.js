@@ -47,13 +47,17 @@ export const isWorkflow = e => headerText(e, 'task').startsWith(workflowPrefix);
 // taskName returns the name of an event's task or workflow, or '' if it has none.
 export const taskName = e => headerText(e, 'task').slice(isWorkflow(e) ? workflowPrefix.length : 0);
 
-// argumentsText returns an event's payload. If that has only the positional arguments of a task, it
-// returns those without their envelope.
+// argumentsText returns an event's payload, which for a task has no envelope.
 export function argumentsText(e, maxBytes) {
   const text = decodeBytes(e.payload, maxBytes);
+  return taskName(e) ? withoutEnvelope(text) : text;
+}
+
+// withoutEnvelope returns the positional arguments in a task's payload, or the whole payload if it has more.
+export function withoutEnvelope(text) {
   const [, list] = text.match(/^\{"args":(\[.*\])(?:,"kwargs":\{\})?\}$/s) ?? [];
   try {
-    if (taskName(e) && list) return JSON.parse(list).length > 1 ? list : list.slice(1, -1);
+    if (list) return JSON.parse(list).length > 1 ? list : list.slice(1, -1);
   } catch { /* The payload has further fields. */ }
   return text;
 }

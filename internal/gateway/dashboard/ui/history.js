@@ -2,7 +2,8 @@
 // for each call. record.js describes the rows.
 import { decodeBytes, parseJSON, printable } from './words.js';
 
-const version = 1;
+// A restart has its own version, so that older workers do not run the job from its first arguments.
+const isKnown = entry => entry.version === (entry.restart ? 2 : 1);
 
 const openStates = { sleep: 'sleeping', receive: 'waiting', children: 'waiting' };
 const endStates = { sleep: 'slept', receive: 'timed out' };
@@ -12,10 +13,13 @@ const valueText = value => value === undefined ? '' : printable(JSON.stringify(v
 class HistoryReader {
   rows = [];
   open = new Map(); // by call
+  received = new Set(); // the indexes of signals
+  restart; // { run, args, at }, unless this is the first run
 
   constructor(signals) { this.signals = signals; }
 
   read(entry, storedMs) {
+    if (entry.restart) this.restart = { run: +entry.restart.run, args: valueText(entry.restart.args), at: +storedMs };
     for (const { call, at, until, names } of entry.began ?? []) {
       if (call.startsWith('changed ')) continue;
       const row = this.row(call, at);
@@ -63,6 +67,7 @@ class HistoryReader {
     row.state = endStates[row.kind] ?? 'done';
     if (error) Object.assign(row, { state: 'failed', text: printable(error.message ?? ''), errorType: printable(error.type ?? '') });
     if (signal !== undefined) {
+      this.received.add(signal);
       const { name, value } = this.signals[signal] ?? { name: '' }; // Signals can expire before the record.
       Object.assign(row, { state: 'received', text: `${printable(name)} ${decodeBytes(value)}`.trim() });
     }
@@ -79,14 +84,15 @@ export const childOf = (queue, idPrefix, index, key) => ({
   queue: String(queue), event: { messageId: `${idPrefix}-${index}`, orderingKey: btoa(key) },
 });
 
-// historyRows returns null unless the steps of a JobRecord are a valid history of the known version.
-export function historyRows({ steps = [], signals = [], failures = 0 }) {
+// readHistory returns the fields rows, received and restart of HistoryReader. It returns null unless
+// the steps of a JobRecord are a valid history of the known versions.
+export function readHistory({ steps = [], signals = [], failures = 0 }) {
   if (!steps.length || steps.some((step, n) => step.name !== '#' + n)) return null;
   const reader = new HistoryReader(signals);
   try {
     for (const step of steps) {
       const entry = parseJSON(step.value);
-      if (entry.version !== version) return null;
+      if (!isKnown(entry)) return null;
       reader.read(entry, step.atMs);
     }
   } catch {
@@ -95,5 +101,5 @@ export function historyRows({ steps = [], signals = [], failures = 0 }) {
   for (const row of reader.open.values()) {
     if (row.state === 'retrying') row.attempts += failures;
   }
-  return reader.rows.every(row => Number.isFinite(row.at + (row.end ?? 0))) ? reader.rows : null;
+  return reader.rows.every(row => Number.isFinite(row.at + (row.end ?? 0))) ? reader : null;
 }

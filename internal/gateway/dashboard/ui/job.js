@@ -1,7 +1,7 @@
 // The page of one job: its status, what it waits for, its error, its steps, its arguments and its result.
 import { actionButtons, confirmJobAction } from './actions.js';
 import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
-import { argumentsText, headerText, isWorkflow, prettyJSON, taskName } from './events.js';
+import { argumentsText, headerText, isWorkflow, prettyJSON, taskName, withoutEnvelope } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
 import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
 import { countDead, stepsView, visibleChildren } from './steps.js';
@@ -130,16 +130,19 @@ function show() {
 const dueMs = () => +(job.stored?.position ?? job.event.handle)?.dueMs;
 
 function showSummary() {
-  const { stored = {}, status, endedMs, progress } = job;
+  const { stored = {}, status, endedMs, progress, restart, rows = [] } = job;
   const task = taskName(stored), parent = headerText(stored, 'almanac-parent');
   const elapsed = (isUnfinished(status) ? now() : +endedMs) - dueMs();
   const tab = ['cancelled', 'finished'].includes(status) ? 'all' : status;
+  const unread = rows.filter(row => row.state === 'unread').length;
   const facts = [
     fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { jobs: tab, search: `task:"${task}"` }), task)),
     fact('Parent', parent && parentLink(parent)),
     fact('Due', formatUTC(dueMs())),
+    fact('Run', restart && `${int(restart.run)}, since ${formatUTC(restart.at)}`),
     fact('Ended', formatUTC(endedMs)),
     fact(endedMs ? 'Total time' : 'Time so far', elapsed >= 0 && formatElapsed(elapsed)),
+    fact('Unread signals', unread && int(unread)),
     fact('Worker', mono(printable(attempt.member ?? ''))),
     fact('Progress', mono(decodeBytes(progress))),
   ];
@@ -212,16 +215,19 @@ function withRunningStep(rows = []) {
 }
 
 function showSteps() {
-  const { steps, hasHistory, status } = job;
+  const { steps, hasHistory, status, restart } = job;
   const rows = withRunningStep(job.rows);
   const notes = [
     job.isWorkflow && steps && !hasHistory && 'This node does not know the format of the history, so it shows the raw entries.',
     !job.isWorkflow && steps && 'A point marks when a step ended.',
+    restart && `The workflow has restarted ${plural(restart.run, 'time')}. Earlier runs are not stored.`,
     status === 'running' && 'The name of a running step may appear only when it ends.',
   ];
   $('#timeline').hidden = !rows.length;
   render($('#steps-note'), notes.filter(Boolean).join(' '));
-  if (rows.length) render($('#steps'), ...stepsView(rows, hasHistory || status === 'pending' ? undefined : dueMs(), expanded));
+  if (!rows.length) return;
+  const originMs = hasHistory || status === 'pending' ? undefined : dueMs();
+  render($('#steps'), ...stepsView(rows, originMs, expanded));
 }
 
 function describeDeletion() {
@@ -230,10 +236,11 @@ function describeDeletion() {
 }
 
 function showData() {
-  const { stored, result, status } = job;
+  const { stored, result, status, restart } = job;
   const section = (name, text, none) => [heading(name), text ? block(name, prettyJSON(text)) : el('p', { class: 'quiet' }, none)];
   const input = stored && !taskName(stored) ? 'Payload' : 'Arguments';
-  render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : describeDeletion()));
+  if (restart) render($('#input'), ...section(`Arguments of run ${int(restart.run)}`, withoutEnvelope(restart.args), 'None.'));
+  else render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : describeDeletion()));
   render($('#output'), ...section('Result', decodeBytes(result), isUnfinished(status) ? 'The job has not ended yet.' : 'No result is stored.'));
 }
 

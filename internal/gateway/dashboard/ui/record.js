@@ -9,7 +9,7 @@
 //   children    the jobs that it has started, as { queue, event, status, text, end }
 //   attempts, start, errorType     for a step of a workflow; start is that of its last attempt
 import { call, hasLevel, Failure } from './api.js';
-import { childOf, historyRows } from './history.js';
+import { childOf, readHistory } from './history.js';
 import { parsePlace, queueGroup } from './links.js';
 import { el, decodeBytes, parseJSON, printable } from './words.js';
 
@@ -76,17 +76,41 @@ function taskRow({ name, state, value, atMs, untilMs = 0 }, { steps, signals = [
 // describe returns the response of Records/Describe, or null if the cluster has no records yet.
 const describe = async request => await hasLevel(recordsLevel) ? call('Records/Describe', request) : null;
 
-// readJob returns a JobRecord with its rows, or null if the cluster has no records yet.
-export async function readJob(topic, group, event) {
-  const { record } = await describe({ topic, group, event, steps: true }) ?? {};
-  if (!record) return null;
-  const status = statusOf(record), calls = historyRows(record);
-  const steps = calls ?? (record.steps ?? []).map(step => taskRow(step, record));
-  for (const row of steps.filter(row => row.open && !isUnfinished(status))) {
+function signalState(signal, index, steps, history) {
+  if (history) return history.received.has(index) ? 'read' : 'unread';
+  if (steps[0]?.name === '#0') return 'sent'; // The history has an unknown format.
+  return steps.some(row => row.state === 'received' && row.name === signal.name) ? 'read' : 'unread';
+}
+
+// rowsOf returns the rows of a JobRecord. For a workflow, it adds the last restart, if there was one.
+export function rowsOf(record) {
+  const history = readHistory(record);
+  const steps = history?.rows ?? (record.steps ?? []).map(step => taskRow(step, record));
+  for (const row of steps.filter(row => row.open && !isUnfinished(statusOf(record)))) {
     Object.assign(row, { open: false, state: 'unfinished', end: +record.endedMs || undefined });
   }
-  const signals = (record.signals ?? []).map(s => ({ kind: 'signal', name: s.name, state: 'sent', at: +s.atMs, text: decodeBytes(s.value) }));
-  return { ...record, status, hasHistory: !!calls, rows: [...steps, ...signals].toSorted((a, b) => a.at - b.at) };
+  const signals = (record.signals ?? []).map((s, index) => ({
+    kind: 'signal', name: s.name, state: signalState(s, index, steps, history), at: +s.atMs, text: decodeBytes(s.value),
+  }));
+  return { hasHistory: !!history, restart: history?.restart, rows: [...steps, ...signals].toSorted((a, b) => a.at - b.at) };
+}
+
+// readJob returns a JobRecord with the fields of rowsOf, or null if the cluster has no records yet.
+export async function readJob(topic, group, event) {
+  const { record } = await describe({ topic, group, event, steps: true }) ?? {};
+  return record ? { ...record, ...rowsOf(record), status: statusOf(record) } : null;
+}
+
+// loadRecords returns the records of Records/Load. They only add to a page, so a failure returns none.
+export async function loadRecords(request) {
+  if (!request.events.length) return [];
+  try {
+    const { records = [] } = await call('Records/Load', request);
+    return records;
+  } catch (e) {
+    if (e instanceof Failure) return [];
+    throw e;
+  }
 }
 
 // findJobs returns references to the jobs with an ID, or else with a place such as 3/1797834319439-0.
@@ -112,10 +136,7 @@ export async function updateChildren(children) {
   const others = children.filter(child => !succeededChildren.has(childKey(child)));
   for (const [topic, list] of Map.groupBy(others.slice(-maxLoadedJobs), child => child.queue)) {
     const request = { topic, group: queueGroup, events: list.map(child => child.event), summary: await hasLevel(workflowsLevel) };
-    const { records = [] } = await call('Records/Load', request).catch(e => {
-      if (e instanceof Failure) return {};
-      throw e;
-    });
+    const records = await loadRecords(request);
     for (const record of records.filter(r => statusOf(r) !== 'unknown')) {
       const child = list[record.index ?? 0];
       if (child.status && statusOf(record) === 'finished') continue;
