@@ -62,6 +62,7 @@ func TestJobRecord(t *testing.T) {
 	w.shows("#tabs [aria-pressed=true]", "Waiting")
 
 	w.shows("#list td.task", "<b>welcome")
+	w.shows("#list td.waits", "signal confirmed")
 	w.enter("#search", "task:other")
 	w.shows("#no-jobs", "matches the filters")
 	w.enter("#search", "task:<b>welcome")

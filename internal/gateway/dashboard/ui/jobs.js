@@ -10,7 +10,7 @@ import { formatPlace, groupOfPage, jobURL, link } from './links.js';
 import { pager } from './pages.js';
 import { findJobs, stateName, statusBadge, workflowsLevel } from './record.js';
 import { parseSearch } from './search.js';
-import { markEndlessWaits } from './timeouts.js';
+import { addWaits } from './waits.js';
 import { $, $$, el, render, int, plural, formatDuration, formatElapsed, formatUTC, printable, now } from './words.js';
 
 const parameters = new URLSearchParams(location.search);
@@ -26,6 +26,18 @@ const stateOf = j => j.state.replace('JOB_STATE_', '').toLowerCase();
 
 // shortName abbreviates a generated ID in its middle, because siblings differ only at the end.
 const shortName = event => eventName(event).replace(/^([0-9a-f]{8})[0-9a-f]{18}([0-9a-f]{6})/, '$1…$2');
+
+const waitKinds = { receive: 'signal', wait: 'signal' };
+
+function waitsCell({ waits }) {
+  if (!waits) return mono('');
+  if (!waits.length) return 'the end of a snooze';
+  const text = printable(waits.map(({ kind, name }) => `${waitKinds[kind] ?? kind} ${name}`).join(', '));
+  return el('bdi', { title: text }, text);
+}
+
+// A parent has no timeout either, but wakes to check its children.
+const isEndless = ({ waits = [] }) => waits.length > 0 && waits.every(row => row.signals && !row.until);
 
 // A column is [heading, function that returns the cell, classes].
 const taskColumn = ['Task', j => mono(taskName(j.event)), 'task wide'];
@@ -44,7 +56,10 @@ const tabs = {
     none: 'No job is running.', changes: ['cancel'],
     columns: [argumentsColumn, ['Worker', j => mono(printable(j.member ?? ''))], ['Running for', j => formatDuration(now() - j.sinceMs)]],
   },
-  snoozed: { none: 'No job sleeps, waits or is snoozed.', changes: ['wake', 'cancel'], columns: [argumentsColumn, ['Wakes at the latest', j => j.isEndless ? 'no timeout' : fromNow(j.nextAttemptMs)]] },
+  snoozed: {
+    none: 'No job sleeps, waits or is snoozed.', changes: ['wake', 'cancel'],
+    columns: [argumentsColumn.with(2, 'wide'), ['Waits for', waitsCell, 'waits'], ['Wakes at the latest', j => isEndless(j) ? 'no timeout' : fromNow(j.nextAttemptMs)]],
+  },
   backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', changes: ['retry', 'cancel'], columns: retryColumns },
   retrying: { none: 'No job is waiting for another attempt.', changes: [], columns: retryColumns },
   dead: { none: 'No job is dead.', changes: ['retry', 'purge'], columns: [errorColumn, failuresColumn, ['Died', j => ago(j.diedMs)]] },
@@ -95,7 +110,7 @@ async function readPage(isWanted) {
       jobs.push(...page.jobs ?? []);
       token = page.token;
     } while (token && jobs.length < pageRows && isWanted());
-    if (tab === 'snoozed') await markEndlessWaits(topic, group, jobs);
+    if (tab === 'snoozed') await addWaits(topic, group, jobs);
     return { jobs, token };
   } catch (e) {
     if (!isRejection(e)) throw e;
