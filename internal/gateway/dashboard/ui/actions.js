@@ -63,7 +63,7 @@ function describeSignal(job) {
 // Only a replay can tell that a failure is permanent, so describeRedrive relies on the worker's error.
 function describeRedrive({ isWorkflow, error = '' }) {
   if (isWorkflow && /the workflow has (continued after it|made another call)/.test(error)) {
-    return 'The workflow has continued after a failed step, so a retry does not repeat that step, and will probably fail again. Enqueue a new job instead.';
+    return 'The workflow has continued after a failed step, so a retry does not repeat that step, and will probably fail again. To repeat it, choose "Retry from here" at that step on the job\'s page.';
   }
   return 'The job will run again with all its attempts. It keeps the steps that it has finished.';
 }

@@ -2,15 +2,30 @@
 import { Failure } from './api.js';
 import { $, el, render, printable } from './words.js';
 
+function open(dialog) {
+  const previousFocus = document.activeElement;
+  dialog.addEventListener('close', () => { dialog.remove(); if (!$('dialog')) previousFocus.focus(); });
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+// explain opens a dialog that says why a change is impossible.
+export function explain(title, text) {
+  const buttons = el('div', { class: 'row' }, el('button', {}, 'Go back'));
+  const form = el('form', { method: 'dialog' }, el('h2', { id: 'asked' }, title), el('p', {}, text), buttons);
+  open(el('dialog', { 'aria-labelledby': 'asked' }, form));
+}
+
 // confirmAction opens a dialog that describes a change, and makes the change if the user confirms.
 //
+// details are elements that follow the text.
 // fields maps the label of each input to its initial value, or to an array of choices. work
 // receives the entered values and makes the change. It returns either a message to show as a toast,
 // or a function that opens a follow-up dialog.
-export function confirmAction({ title, text, fields = {}, verb, danger = false, work }) {
-  const previousFocus = document.activeElement, errorText = el('p', { class: 'fail', role: 'alert' });
+export function confirmAction({ title, text, details = [], fields = {}, verb, danger = false, work }) {
+  const errorText = el('p', { class: 'fail', role: 'alert' });
   const dismissButton = el('button', { type: 'button' }, 'Go back'), confirmButton = el('button', { class: 'main' + (danger ? ' danger' : '') }, verb);
-  const form = el('form', { method: 'dialog' }, el('h2', { id: 'asked' }, title), el('p', {}, text),
+  const form = el('form', { method: 'dialog' }, el('h2', { id: 'asked' }, title), el('p', {}, text), ...details,
     ...Object.entries(fields).map(([name, value]) => el('label', {}, name, Array.isArray(value)
       ? el('select', { name }, ...value.map(v => el('option', { value: v }, printable(v)))) : el('input', { name, value, autocomplete: 'off' }))), errorText, el('div', { class: 'row' }, dismissButton, confirmButton));
   const dialog = el('dialog', { 'aria-labelledby': 'asked' }, form);
@@ -28,9 +43,7 @@ export function confirmAction({ title, text, fields = {}, verb, danger = false, 
     }
   });
   dismissButton.addEventListener('click', () => dialog.close());
-  dialog.addEventListener('close', () => { dialog.remove(); if (!$('dialog')) previousFocus.focus(); });
-  document.body.append(dialog);
-  dialog.showModal();
+  open(dialog);
   // In a destructive dialog, the confirm button does not get the focus, so that a stray Enter
   // cannot trigger it.
   (danger ? dismissButton : $('input, select', form) ?? confirmButton).focus();

@@ -20,6 +20,7 @@ class HistoryReader {
 
   read(entry, storedMs) {
     if (entry.restart) this.restart = { run: +entry.restart.run, args: valueText(entry.restart.args), at: +storedMs };
+    if (entry.rewound) this.rewind(entry.rewound, storedMs);
     for (const { call, at, until, names } of entry.began ?? []) {
       if (call.startsWith('changed ')) continue;
       const row = this.row(call, at);
@@ -45,7 +46,7 @@ class HistoryReader {
   row(call, at) {
     if (!this.open.has(call)) {
       const [, kind, name] = call.match(/^(step|transaction|sleep|receive|children) (.*)$/s);
-      const row = { kind, name, at: +at, state: openStates[kind] ?? 'started', open: true };
+      const row = { call, kind, name, at: +at, state: openStates[kind] ?? 'started', open: true };
       this.open.set(call, row);
       this.rows.push(row);
     }
@@ -71,6 +72,21 @@ class HistoryReader {
       const { name, value } = this.signals[signal] ?? { name: '' }; // Signals can expire before the record.
       Object.assign(row, { state: 'received', text: `${printable(name)} ${decodeBytes(value)}`.trim() });
     }
+  }
+
+  rewind({ from = '', discarded = [] }, storedMs) {
+    // A rewind gives each open step all its attempts again.
+    for (const row of this.open.values()) {
+      if (row.state === 'retrying') Object.assign(row, { state: 'started', attempts: undefined });
+    }
+    const text = `from ${from}` + (discarded.length ? `; discarded ${discarded.join(', ')}` : '');
+    this.rows.push({ kind: 'note', name: 'Retry', state: 'rewound', at: +storedMs, text: printable(text) });
+
+    // A failed step keeps its beginning in the history, but has not been running since then.
+    const failed = this.open.get(from);
+    if (failed?.state !== 'started') return;
+    this.rows.splice(this.rows.indexOf(failed), 1);
+    this.rows.push(Object.assign(failed, { at: +storedMs }));
   }
 
   cancel(end) {

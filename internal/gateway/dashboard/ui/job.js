@@ -1,10 +1,11 @@
 // The page of one job: its status, what it waits for, its error, its steps, its arguments and its result.
 import { actionButtons, confirmJobAction } from './actions.js';
-import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
+import { call, hasLevel, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName, withoutEnvelope } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
 import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
-import { countDead, stepsView, visibleChildren } from './steps.js';
+import { retryFrom, rewindableRows, rewindLevel } from './rewind.js';
+import { countDead, rowID, stepsView, visibleChildren } from './steps.js';
 import { $, el, render, decodeBytes, fact, formatDuration, formatElapsed, formatUTC, int, now, pageURL, plural, printable, topicLink } from './words.js';
 
 const { topic, group } = groupOfPage();
@@ -71,8 +72,9 @@ const load = poll(requireFound(async () => {
     record.status = await statusOfDeleted(event);
   }
   await updateChildren((record.rows ?? []).flatMap(childrenToLoad));
+  const canRewind = record.hasHistory && await hasLevel(rewindLevel);
   job = {
-    ...record, topic, group, event, stored, listedState: listedStates[standing],
+    ...record, topic, group, event, stored, canRewind, listedState: listedStates[standing],
     name: printable((stored ? stored.messageId : id) || formatPlace(event)),
     isWorkflow: stored ? isWorkflow(stored) : record.hasHistory,
   };
@@ -227,7 +229,7 @@ function showSteps() {
   render($('#steps-note'), notes.filter(Boolean).join(' '));
   if (!rows.length) return;
   const originMs = hasHistory || status === 'pending' ? undefined : dueMs();
-  render($('#steps'), ...stepsView(rows, originMs, expanded));
+  render($('#steps'), ...stepsView(rows, originMs, expanded, rewindableRows(job)));
 }
 
 function describeDeletion() {
@@ -264,6 +266,10 @@ $('#changes').addEventListener('click', e => {
 $('#steps').addEventListener('click', e => {
   const row = e.target.closest('li > .step:first-child, button')?.closest('li').dataset.id;
   if (!row) return;
+  if (e.target.dataset.action === 'rewind') {
+    retryFrom(job, job.rows.find(r => rowID(r) === row), load);
+    return;
+  }
   if (!expanded.delete(row)) expanded.add(row);
   showSteps();
   load(); // More children may be visible now.

@@ -1,6 +1,7 @@
 // Reads the record of a job, and converts its steps, waits and signals to rows with these fields:
 //
 //   kind, name, state
+//   call        its name in a workflow's history
 //   at, end     when it began and ended; a row that has no end, and is not open, is a point in time
 //   open        it has not ended yet
 //   text        its value or its error, as printable text

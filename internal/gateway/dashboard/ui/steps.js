@@ -78,7 +78,7 @@ class Axis {
 }
 
 // rowID stays the same while a job advances.
-const rowID = row => `${row.at} ${row.kind} ${row.name}`;
+export const rowID = row => [row.at, row.call ?? `${row.kind} ${row.name}`].join(' ');
 
 // childRank puts the children first that an operator looks for.
 function childRank({ status }) {
@@ -114,6 +114,8 @@ function childLine(axis, parent, { queue, event, status = 'enqueued', text, end 
   return line(axis, { kind: 'step', at: parent.at, state, text, end, open }, [link]);
 }
 
+const textLabels = { failed: 'Error', rewound: 'Note' };
+
 const details = row => el('dl', { class: 'facts' },
   ...fact('Name', el('bdi', {}, printable(row.name))),
   ...fact(row.open || row.end ? 'Began' : 'Stored', formatUTC(row.at)),
@@ -121,26 +123,29 @@ const details = row => el('dl', { class: 'facts' },
   ...fact('Ended', formatUTC(row.end)),
   ...fact(row.kind === 'sleep' ? 'Until' : 'Timeout', formatUTC(row.until)),
   ...fact('Error type', row.errorType),
-  ...fact(row.state === 'failed' ? 'Error' : 'Value', row.text && el('pre', { dir: 'auto', tabindex: 0 }, prettyJSON(row.text))));
+  ...fact(textLabels[row.state] ?? 'Value', row.text && el('pre', { dir: 'auto', tabindex: 0 }, prettyJSON(row.text))));
 
-function item(axis, row, expanded) {
+function item(axis, row, expanded, rewindable) {
   const id = rowID(row), children = visibleChildren(row, expanded);
   const toggle = (...content) => el('button', { type: 'button', class: 'plain', 'aria-expanded': String(expanded.has(id)) }, ...content);
   const hasMore = row.children?.length > children.length;
+  const offersRewind = rewindable.has(row) && (expanded.has(id) || row.state === 'failed');
   return el('li', { 'data-id': id },
     line(axis, row, [toggle(el('bdi', {}, printable(row.name))), el('span', { class: 'quiet' }, row.kind)]),
     expanded.has(id) ? details(row) : '',
+    offersRewind ? el('p', { class: 'rewind' }, el('button', { type: 'button', 'data-action': 'rewind' }, 'Retry from here…')) : '',
     ...children.map(child => childLine(axis, row, child, row.children.indexOf(child))),
     hasMore ? el('p', { class: 'more' }, toggle(`Show all ${int(row.children.length)} children`)) : '');
 }
 
 // stepsView returns the elements of the chart. expanded has the data-id of each row that shows its
-// details. The axis starts with the first row, or at originMs if that is given and earlier.
-export function stepsView(rows, originMs, expanded) {
+// details. The axis starts with the first row, or at originMs if that is given and earlier. The rows
+// in rewindable have the button "Retry from here" if they have failed or are expanded.
+export function stepsView(rows, originMs, expanded, rewindable) {
   const axis = new Axis(rows, originMs);
   const head = el('div', { class: 'step ruler' }, el('p', { class: 'title' }, 'Name'), el('p', { class: 'outcome' }, 'Outcome'), axis.ruler(), el('p', { class: 'took' }, 'Duration'));
   return [
-    el('div', { class: 'steps' }, head, el('ol', {}, ...rows.map(row => item(axis, row, expanded)))),
+    el('div', { class: 'steps' }, head, el('ol', {}, ...rows.map(row => item(axis, row, expanded, rewindable)))),
     axis.shortened.length ? el('p', { class: 'foot' }, 'Where the time axis is dotted, a long period is drawn shorter.') : '',
   ];
 }
