@@ -28,7 +28,7 @@ func (p *polled) rewind(id, step string) client.JobsChanged {
 func (p *polled) signalAt(id string, sentMS int64) error {
 	_, err := p.records().Signal(p.ctx, &almanacv1.RecordsSignalRequest{
 		Topic: "t", Event: workflowRef(id), Name: "go",
-		RequestId: &almanacv1.RequestId{ClientId: 1, Number: uint64(base.TimestampAt(sentMS))},
+		RequestId: &almanacv1.RequestId{ClientId: 1, Number: uint64(sentMS) << base.RequestBits},
 	})
 	return err
 }

@@ -70,7 +70,7 @@ var replayScenarios = map[string]func(scenario){
 			w.Event = s.at(job)
 			s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{w}})
 		}
-		sender := base.RequestID{Client: 1, Number: uint64(base.TimestampAt(s.nowMS))}
+		sender := base.RequestID{Client: 1, Number: uint64(s.nowMS) << base.RequestBits}
 		signal := timeline.RecordWrite{Action: timeline.ActionSignal, Name: "x", Sender: sender}
 		send(signal)
 		send(timeline.RecordWrite{Action: timeline.ActionSignal, Name: "y"})

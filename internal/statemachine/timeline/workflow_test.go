@@ -60,7 +60,7 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 		w.check(err)
 	} else {
 		w.senders++
-		signal.Sender = base.RequestID{Client: 1, Number: uint64(at(w.nowMS)) + w.senders}
+		signal.Sender = base.RequestID{Client: 1, Number: uint64(w.nowMS)<<base.RequestBits + w.senders}
 		w.want(Done, j.now, signal)
 	}
 	j.signals = append(j.signals, signal)
