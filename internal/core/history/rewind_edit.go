@@ -39,8 +39,8 @@ func (c *cut) apply(stored [][]byte) (*Plan, error) {
 
 // edit returns what remains of the i-th entry, or nil if nothing does.
 func (c *cut) edit(i int, data []byte) ([]byte, error) {
-	var original object
-	if err := json.Unmarshal(data, &original); err != nil {
+	original, err := decodeJSON[object](data)
+	if err != nil {
 		return nil, err
 	}
 	fields := maps.Clone(original)
@@ -86,8 +86,8 @@ func (c *cut) dropFailedResults(entry *Entry, fields object) error {
 	if entry.Collected == nil || entry.Collected.Call != c.target || c.discarded[c.target] {
 		return nil
 	}
-	var collected object
-	if err := json.Unmarshal(fields["collected"], &collected); err != nil {
+	collected, err := decodeJSON[object](fields["collected"])
+	if err != nil {
 		return err
 	}
 	if err := deleteElements(collected, "results", Result.failed); err != nil {
@@ -101,18 +101,18 @@ func (c *cut) renumberSignals(fields object) error {
 	if !c.rewind.DropSignal || fields["outcomes"] == nil {
 		return nil
 	}
-	var outcomes []object
-	if err := json.Unmarshal(fields["outcomes"], &outcomes); err != nil {
+	outcomes, err := decodeJSON[[]object](fields["outcomes"])
+	if err != nil {
 		return err
 	}
 	changed := false
 	for _, o := range outcomes {
-		index, err := strconv.ParseUint(string(o["signal"]), 10, 32)
+		index, err := decodeJSON[uint32](o["signal"])
 		if err != nil { // The outcome has no signal.
 			continue
 		}
-		if uint32(index) > *c.outcome.Signal {
-			o["signal"] = strconv.AppendUint(nil, index-1, 10)
+		if index > *c.outcome.Signal {
+			o["signal"] = strconv.AppendUint(nil, uint64(index-1), 10)
 			changed = true
 		}
 	}
@@ -127,13 +127,14 @@ func deleteElements[T any](fields object, name string, selects func(T) bool) err
 	if fields[name] == nil {
 		return nil
 	}
-	var all, kept []json.RawMessage
-	if err := json.Unmarshal(fields[name], &all); err != nil {
+	all, err := decodeJSON[[]json.RawMessage](fields[name])
+	if err != nil {
 		return err
 	}
+	var kept []json.RawMessage
 	for _, data := range all {
-		var element T
-		if err := json.Unmarshal(data, &element); err != nil {
+		element, err := decodeJSON[T](data)
+		if err != nil {
 			return err
 		}
 		if !selects(element) {
@@ -145,6 +146,11 @@ func deleteElements[T any](fields object, name string, selects func(T) bool) err
 		return nil
 	}
 	return fields.set(name, kept)
+}
+
+func decodeJSON[T any](data []byte) (value T, err error) {
+	err = json.Unmarshal(data, &value)
+	return value, err
 }
 
 func (o object) set(name string, value any) (err error) {

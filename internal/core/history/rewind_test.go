@@ -155,6 +155,9 @@ func FuzzRewind(f *testing.F) {
 			if _, err := Decode(entry); err != nil {
 				t.Errorf("%s: %v", entry, err)
 			}
+			if fields, err := decodeJSON[object](entry); err != nil || fields["notBefore"] != nil {
+				t.Errorf("%s has kept a snooze, or is no object: %v", entry, err)
+			}
 		}
 	})
 }
