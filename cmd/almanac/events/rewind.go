@@ -32,7 +32,7 @@ type rewindFlags struct {
 }
 
 func (f *rewindFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&f.fromStep, "from-step", "", "rewind workflows to this step or other call, and continue from there")
+	flags.StringVar(&f.fromStep, "from-step", "", "rewind workflows to this step or other call, and continue there")
 	flags.StringArrayVar(&f.discard, "discard", nil,
 		"confirm that the rewind discards this step, transaction, timer or list of children (repeatable)")
 	flags.BoolVar(&f.dropSignal, "drop-signal", false, "delete the signal that the call in --from-step has received")

@@ -99,7 +99,8 @@ type jobHistory struct {
 }
 
 func (g *Gateway) readHistory(ctx context.Context, c *JobChange, ref Ref) (job *jobHistory, err error) {
-	x := newRecordsRead(g, &RecordQuery{Topic: c.Topic, Group: c.Group, Events: []Ref{ref}, Entries: true, Running: true})
+	q := &RecordQuery{Topic: c.Topic, Group: c.Group, Events: []Ref{ref}, Entries: true, Running: true}
+	x := newRecordsRead(g, q)
 	err = x.onGroup(ctx, func(waiting context.Context) error {
 		found, err := x.run(ctx, waiting)
 		if err != nil {

@@ -188,7 +188,8 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 func appendRewrite(b []byte, x *Rewrite) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Seen), uint64(x.LastMS), uint64(x.Keep))
 	b = codec.AppendList(b, x.Entries, func(b []byte, value *[]byte) []byte { return codec.AppendBytes(b, *value) })
-	return codec.AppendList(b, x.Signals, func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) })
+	index := func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) }
+	return codec.AppendList(b, x.Signals, index)
 }
 
 func readRewrite(d *codec.Reader) *Rewrite {

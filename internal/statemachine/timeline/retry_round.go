@@ -14,7 +14,7 @@ const (
 // time passes, so two rounds that must differ have different times.
 func newRound(clockMS int64) uint16 { return uint16(clockMS%(AnyRound-1)) + 1 }
 
-// nextRound returns the round after a restart or a rewind, of which one millisecond can have several.
+// nextRound returns the round after a restart or a rewind. One millisecond can have several.
 func nextRound(round uint16) uint16 { return round%(AnyRound-1) + 1 }
 
 // InRound returns the generation of a delivery in the given round of its event.

@@ -13,8 +13,8 @@ import (
 // comes from a worker, and ends its delivery. A *rewind* comes from an operator, who has none.
 type Rewrite struct {
 	Seen uint32 // the number of entries that the caller has read
-	// LastMS is the time of the last of those entries, and is set exactly for a rewind. No round fences
-	// an operator, and the history may have been rewritten to the same length.
+	// LastMS is the time of the last of those entries. Only a rewind has it: no round fences an
+	// operator, and the history may have been rewritten to the same length.
 	LastMS  int64
 	Keep    uint32   // the number of entries that stay
 	Entries [][]byte // the values that follow them; at least one
