@@ -27,6 +27,8 @@ def blocking(almanac: Almanac) -> None:
         assert_type(flow.receive("confirmed"), Signal | None)
         assert_type(flow.step("by keyword", welcome, user=user), str)
         flow.step("wrong", welcome, "17", attempts=2)  # type: ignore[arg-type, call-arg]
+        if user < 0:
+            return flow.restart(-user)
         return flow.step("format", hex, user, attempts=2)
 
     assert_type(onboard.enqueue(17).result(), str)

@@ -4,7 +4,7 @@ import contextvars
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from almanac._core.signatures import rejects_arguments
 from almanac._core.values import Duration, delay_ms, encode_key, time_limit, time_ms
@@ -64,11 +64,11 @@ class BaseFlow:
             records.check_name(name)
             return self._replay.changed(Call(self._replay.numbered(f"changed {name}"), self._record.now_ms))
 
-    def restart(self, /, *args: object, **kwargs: object) -> Any:
+    def restart(self, /, *args: object, **kwargs: object) -> R:  # type: ignore[type-var]
         """Start the function again with these arguments. Write `return flow.restart(...)`.
 
         The next run has an empty history. The job keeps its ID, its unread signals and a pending
-        cancel.
+        cancel. To a type checker, the value has the type of the workflow's result.
         """
         with self._calling():
             restart = self._codec.dump_restart(self._record.io.run + 1, args, kwargs)
@@ -76,7 +76,7 @@ class BaseFlow:
             if len(entry) > records.MAX_VALUE_BYTES:
                 limit = records.MAX_VALUE_BYTES
                 raise ValueError(f"the arguments of restart have {len(entry)} bytes, but the limit is {limit}")
-            return self._replay.restart(entry)
+            return cast(R, self._replay.restart(entry))
 
     @property
     def _ended(self) -> bool:
