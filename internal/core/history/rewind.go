@@ -135,7 +135,7 @@ func (c *cut) place() {
 	}
 	first := c.at
 	if childFailed || (c.outcome != nil && c.outcome.Error != nil) {
-		c.at = outcomeAt
+		c.at = c.lastWithCalls(outcomeAt)
 		first = min(outcomeAt+1, len(c.entries))
 	}
 	c.discarded = map[string]bool{}
@@ -147,6 +147,15 @@ func (c *cut) place() {
 			}
 		}
 	}
+}
+
+// lastWithCalls returns the last entry up to the i-th in which calls began. The function has not
+// reacted to the failures since then, so parallel steps run again whichever of them failed first.
+func (c *cut) lastWithCalls(i int) int {
+	for i > 0 && (i == len(c.entries) || len(c.entries[i].Began) == 0) {
+		i--
+	}
+	return i
 }
 
 func (r Result) failed() bool { return r.Status != StatusSucceeded && r.Status != StatusTooLarge }

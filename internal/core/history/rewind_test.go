@@ -66,6 +66,20 @@ func TestRewindPlansTheRemainingHistory(t *testing.T) {
 				'forget':['step c']
 				'rewound':{'from':'step a'}`,
 		},
+		"later of two failures": {
+			history: parallel, rewind: Rewind{From: "c"},
+			entries: `'began':[{'call':'step a','at':1},{'call':'step b','at':1},{'call':'step c','at':1}]
+				'outcomes':[{'call':'step b','value':'<','converted':true,'end':2}]
+				'forget':['step c']
+				'rewound':{'from':'step c'}`,
+		},
+		"failure after a handled one": {
+			history: caught + `
+				'outcomes':[{'call':'step alert','error':{},'end':4}]`,
+			rewind: Rewind{From: "alert"}, keep: 3,
+			entries: `'began':[{'call':'changed v2 0','at':3},{'call':'step alert','at':3}]
+				'rewound':{'from':'step alert'}`,
+		},
 		"unread signal": {
 			history: signalled, rewind: Rewind{From: "a 1"}, keep: 2,
 			entries: `'rewound':{'from':'receive a 1','discarded':['receive a 1']}`,
