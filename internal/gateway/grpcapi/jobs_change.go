@@ -73,10 +73,13 @@ func checkRewind(r *almanacv1.JobsChangeRequest) error {
 	return checkKnownFields(m)
 }
 
-// rewindsJobs reports whether a request of Jobs.Change may discard a part of a history.
-func rewindsJobs(request any) bool {
+// hasRewound reports whether a call of Jobs.Change may have discarded a part of a history.
+func hasRewound(request, response any, err error) bool {
 	r := request.(*almanacv1.JobsChangeRequest)
-	return r.Rewind != nil && !r.DryRun
+	if r.Rewind == nil || r.DryRun {
+		return false
+	}
+	return err != nil || response.(*almanacv1.JobsChangeResponse).Changed > 0
 }
 
 func checkJobChange(r *almanacv1.JobsChangeRequest) error {

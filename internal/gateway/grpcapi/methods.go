@@ -85,13 +85,14 @@ var Methods = auth.Methods{
 	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
 	// A rewind destroys a part of a history, so the audit log must show who asked for it.
 	almanacv1.Jobs_Change_FullMethodName: {
-		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: rewindsJobs,
+		Rule: auth.Needs(changeJobsGrants), Metering: auth.Counted, AuditIf: hasRewound,
 		Audit: auth.AuditFields{
 			"topic", "group", "rewind.from_step", "rewind.discard", "rewind.drop_signal", "rewind.event.message_id",
 			"rewind.event.ordering_key", "rewind.event.partition", "rewind.event.handle.due_ms",
 			"rewind.event.handle.sequence", "selector.states", "selector.id_prefix", "selector.ordering_key",
-			"selector.headers.name", "selector.from_ms", "selector.to_ms", "selector.error_contains",
-			"selector.error_pattern", "selector.failed_after_ms", "selector.failed_before_ms", "selector.partition",
+			"selector.headers.name", "selector.headers.value", "selector.from_ms", "selector.to_ms",
+			"selector.error_contains", "selector.error_pattern",
+			"selector.failed_after_ms", "selector.failed_before_ms", "selector.partition",
 		},
 	},
 

@@ -9,8 +9,8 @@ type Method struct {
 	// Audit must be set exactly if the rule can require the permission "manage" or "admin", or if
 	// AuditIf is set.
 	Audit AuditFields
-	// AuditIf, if set, selects unary calls for the audit log that need neither permission.
-	AuditIf func(request any) bool
+	// AuditIf, if set, selects finished unary calls for the audit log that need neither permission.
+	AuditIf func(request, response any, err error) bool
 	Stream  admission.StreamKind
 }
 

@@ -104,10 +104,10 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 						return nil, r.Status(ctx, err)
 					}
 					audited := r.Authorizer.BeginAudit(ctx, method, needs)
-					if m.AuditIf != nil && m.AuditIf(request) {
+					response, err := do(ctx, request)
+					if m.AuditIf != nil && m.AuditIf(request, response, err) {
 						audited = r.Authorizer.beginAudit(ctx, method)
 					}
-					response, err := do(ctx, request)
 					audited.End(request, m.Audit, err)
 					meter.Charge(response)
 					return response, err

@@ -89,23 +89,32 @@ func TestRewindRewritesALargeHistoryOnceItsJobIsDead(t *testing.T) {
 	}
 }
 
-func TestAuditRecordsRewindsButNoOtherRetries(t *testing.T) {
+func TestAuditRecordsOnlyTheRetriesThatRewind(t *testing.T) {
 	t.Parallel()
 	o := testOptions(t.TempDir())
 	o.Audit = filepath.Join(t.TempDir(), "audit")
 	n := start(t, o)
-	p := &polled{Client: connect(t, n), t: t, ctx: poll.Context(t, time.Minute)}
+	p := &polled{
+		Client: connect(t, n), node: n, t: t, ctx: poll.Context(t, time.Minute),
+		events: almanacv1.NewEventsClient(rawConnection(t, n.Address())),
+	}
 	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{}))
 	p.check(p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g"}))
+	p.publishWorkflow("a")
+	d := p.next("a")
+	entry := []byte(`{"version":1,"began":[{"call":"step ship","at":1}]}`)
+	p.mustWrite(d, &almanacv1.RecordWrite{Action: stepAction, Name: "#0", Value: entry})
+	p.update(d, "GIVE_UP", 0)
 	request := &almanacv1.JobsChangeRequest{
 		Topic: "t", Group: "g", Action: almanacv1.JobAction_JOB_ACTION_RETRY,
 		Selector: &almanacv1.JobSelector{States: []almanacv1.JobState{almanacv1.JobState_JOB_STATE_DEAD}},
+		Rewind:   &almanacv1.JobRewind{FromStep: "ship"}, DryRun: true,
 	}
 	p.check(p.Jobs.Change(p.ctx, request, nil))
-	request.Rewind = &almanacv1.JobRewind{FromStep: "ship"}
+	request.Rewind, request.DryRun = nil, false
 	p.check(p.Jobs.Change(p.ctx, request, nil))
-	request.DryRun = true
-	p.check(p.Jobs.Change(p.ctx, request, nil))
+	p.rewind("a", "unknown")
+	p.rewind("a", "ship")
 	stop(n)
 
 	text, err := os.ReadFile(o.Audit)
