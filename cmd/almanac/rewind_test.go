@@ -48,3 +48,15 @@ func TestEventRetryRewindsWorkflows(t *testing.T) {
 	s.wantOutput(all+"ship --discard it's --dry-run", `^2 would be retried\n`)
 	s.wantOutput(all+"ship --discard it's -o json", `"retried":2,.*"discarded":\["step it's"\]`)
 }
+
+func TestEventGetNumbersReceivesAndMarksUnreadSignals(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	s.ok("event", "signal", "t", "go", "--id", "j")
+	s.ok("event", "signal", "t", "stop", "--id", "j")
+	s.attempt(historyWrites(
+		`{"version":1,"began":[{"call":"receive go 7","at":1}],"outcomes":[{"call":"receive go 7","signal":0,"end":2}]}`,
+	)...)
+	s.wantJob("text", `receive +"?go 7"? +signalled`, `signal +go +done`, `signal +stop +unread`)
+	s.wantJob("json", `"name":"go","state":"signalled".*"call":"receive go 7"`, `"name":"stop".*"unread":true`)
+}

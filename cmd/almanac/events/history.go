@@ -75,7 +75,7 @@ func (h *historyReader) row(call string, atMS int64) *timelineRow {
 		return row
 	}
 	kind, name := history.SplitCall(call)
-	row := &timelineRow{atMS: atMS, kind: string(kind), name: name, state: "started"}
+	row := &timelineRow{atMS: atMS, call: call, kind: string(kind), name: name, state: "started"}
 	switch kind {
 	case history.KindSleep:
 		row.state = "sleeping"
@@ -83,7 +83,7 @@ func (h *historyReader) row(call string, atMS int64) *timelineRow {
 		row.state = "waiting"
 	case history.KindReceive:
 		row.state = "waiting"
-		row.name = strings.TrimSuffix(strings.TrimRight(name, "0123456789"), " ") // Its counter is of no interest.
+		row.name = strings.TrimSuffix(strings.TrimRight(name, "0123456789"), " ")
 	}
 	h.open[call] = row
 	h.rows = append(h.rows, row)
@@ -102,6 +102,7 @@ func (h *historyReader) end(o *history.Outcome) {
 		row.state, row.failure = "failed", o.Error
 	case o.Signal != nil:
 		row.state = "signalled"
+		row.signal = o.Signal
 	case kind == history.KindReceive:
 		row.state = "timed_out"
 	case kind == history.KindSleep:

@@ -104,10 +104,16 @@ func (r jobRecord) rows() (rows []*timelineRow, isWorkflow bool) {
 	if !isWorkflow {
 		entries = slices.Concat(r.Steps, r.Signals)
 	}
-	for _, s := range entries {
+	received := map[int]bool{}
+	for _, row := range rows {
+		if row.signal != nil {
+			received[int(*row.signal)] = true
+		}
+	}
+	for i, s := range entries {
 		rows = append(rows, &timelineRow{
 			kind: r.kind(s), name: s.Name, state: cli.EnumText(r.state(s), "STEP_STATE_"),
-			atMS: s.AtMs, untilMS: s.UntilMs, value: s.Value,
+			atMS: s.AtMs, untilMS: s.UntilMs, value: s.Value, unread: isWorkflow && !received[i],
 		})
 	}
 	slices.SortStableFunc(rows, func(a, b *timelineRow) int { return cmp.Compare(a.atMS, b.atMS) })

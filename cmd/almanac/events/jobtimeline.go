@@ -18,7 +18,10 @@ type timelineRow struct {
 	atMS, untilMS     int64
 	value             []byte
 
-	// Only the calls of a workflow have these fields.
+	// Only the rows of a workflow have these fields.
+	call     string  // as --from-step takes it
+	signal   *uint32 // the index of the signal that the call has received
+	unread   bool    // the row is a signal that no call has received
 	endMS    int64
 	attempts uint32 // those that have ended
 	failure  *history.Failure
@@ -48,8 +51,15 @@ func (r *timelineRow) record(isWorkflow bool) *cli.Record {
 		duration = (time.Duration(max(r.endMS-r.atMS, 0)) * time.Millisecond).String()
 	}
 	out := (&cli.Record{}).Num("at_ms", r.atMS).As("time", cli.ClockText(r.atMS, time.Local)).
-		Str("kind", r.kind).Str("name", r.name).Str("state", r.state).
-		Num("until_ms", r.untilMS).As("until", until)
+		Str("kind", r.kind).Str("name", r.name)
+	if kind, name := history.SplitCall(r.call); kind == history.KindReceive { // A rewind needs its counter.
+		out.Shown(cli.Printable([]byte(name)))
+	}
+	out.Str("state", r.state)
+	if r.unread {
+		out.Shown("unread")
+	}
+	out.Num("until_ms", r.untilMS).As("until", until)
 	if isWorkflow {
 		out.Num("end_ms", r.endMS).As("duration", duration).Num("attempts", int64(r.attempts))
 		if r.attempts == 0 {
@@ -57,6 +67,12 @@ func (r *timelineRow) record(isWorkflow bool) *cli.Record {
 		}
 	}
 	text, fields := r.outcome()
+	if r.call != "" {
+		fields.Str("call", r.call)
+	}
+	if r.unread {
+		fields.Flag("unread", true)
+	}
 	return out.Column("value", text, fields)
 }
 

@@ -117,7 +117,8 @@ func explainLeft(reason string, calls []string) (cause, remedy string) {
 	switch reason {
 	case history.ReasonNeedsDiscard:
 		return "the rewind would discard " + quoteCalls(calls) + ", whose effects are not undone",
-			"if the workflow may continue as if those calls had not happened, add " + discardArguments(calls)
+			"never discard a cleanup such as a refund; if the workflow may continue as if those calls had not " +
+				"happened, add " + discardArguments(calls)
 	case history.ReasonNoSuchStep:
 		return "the history has no such call", inspect
 	case history.ReasonAmbiguous:
@@ -126,7 +127,7 @@ func explainLeft(reason string, calls []string) (cause, remedy string) {
 		return "the workflow has since seen a cancel", "rewind to a step of its cleanup"
 	case history.ReasonOpenChildren:
 		return "the children of " + quoteCalls(calls) + " may still be running",
-			"retry the job without --from-step, so that it collects their results"
+			"first deploy code that matches the history, and let the job collect their results"
 	case history.ReasonNoSignal:
 		return "that call has received no signal", "omit --drop-signal"
 	case history.ReasonInvalid:
