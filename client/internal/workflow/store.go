@@ -25,7 +25,8 @@ func (a *Attempt) stepCount() uint32 { return uint32(len(a.replay.entries) + a.r
 func (a *Attempt) checkCapacity() error {
 	if len(a.replay.entries) >= maxEntries {
 		return Misuse("the workflow's history is full, with %d entries; "+
-			"a long loop must return Workflow.Restart; to free entries of this job, rewind it with %s",
+			"a long loop must return Workflow.Restart; to repair this job, guard that restart with Flow.Changed, "+
+			"and rewind to the last step with %s",
 			maxEntries, rewindCommand(""))
 	}
 	return nil

@@ -23,7 +23,10 @@ def dead_child(call: str) -> str:
 
 
 def full_history() -> str:
-    return f" (let a long loop return flow.restart(...), and free entries for that with `{_rewind('')}`)"
+    return (
+        " (let a long loop return flow.restart(...); to repair this job, guard that with flow.changed,"
+        f" and rewind to the last step with `{_rewind('')}`)"
+    )
 
 
 def _rewind(call: str) -> str:
