@@ -43,6 +43,7 @@ describe("a cleanup", { concurrency: true }, () => {
   const joins = {
     joined: (cancel, failure) => new AggregateError([cancel, failure]),
     "wrapped and joined": (cancel, cause) => new AggregateError([new Error("no refund", { cause }), cancel]),
+    "joined indirectly": (cause, failure) => new AggregateError([new Error("no car", { cause }), failure]),
   };
   for (const [how, join] of Object.entries(joins)) {
     for (const cancellable of [false, true]) {

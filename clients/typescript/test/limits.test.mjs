@@ -18,6 +18,7 @@ describe("the time limit", { concurrency: true }, () => {
       );
       await assert.rejects(handle.result(), /the step exceeded its time limit of 10 ms.*\(in step "ship"\)/);
       assert.deepEqual(log, ["ship", "ship", "refund"]);
+      assert.match((await handle.state()).error, /^job_timeout: /);
       assert.equal(errors[0].reason, "job_timeout");
     });
   }

@@ -145,7 +145,7 @@ export class PollingWorker<T> implements Worker {
         continue;
       }
       if (this.#abandoned === this.#concurrency) {
-        const remedy = "restart the process, and make the handler end when job.signal aborts";
+        const remedy = "restart the process, and make the handler end when job.signal aborts (in a step, flow.signal)";
         throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
       }
       const time = now();

@@ -33,10 +33,9 @@ export class Cancelled extends Error {
 }
 shareAcrossCopies(Cancelled, "Cancelled");
 
-/** Reports whether an error is a cancel, or directly wraps one. */
+/** Reports whether an error is a cancel, or holds one. */
 export function isCancelled(error: unknown): boolean {
-  if (error instanceof AggregateError) return error.errors.some((inner) => inner instanceof Cancelled);
-  return error instanceof Cancelled || (error instanceof Error && error.cause instanceof Cancelled);
+  return heldErrors(error).some((held) => held instanceof Cancelled);
 }
 
 /** Returns an error, and all errors that it wraps or joins at any depth. */
@@ -78,7 +77,8 @@ function mismatchError(how: string, remedy: string): AlmanacError {
 }
 
 export function historyFull(detail: string): AlmanacError {
-  const remedy = `let a long loop return flow.restart(...), and free entries with: ${rewindCommand()}`;
+  const repair = `guard that with flow.changed, and rewind to the last step with: ${rewindCommand()}`;
+  const remedy = `let a long loop return flow.restart(...); to repair this job, ${repair}`;
   return new AlmanacError("too_large", `the history is full: ${detail}`, { remedy });
 }
 

@@ -98,7 +98,9 @@ export class StepRunner {
     if (job.signal.aborted) this.timedOut = true;
     this.#report(error, call.name); // The history will not have its stack.
     call.thrown = error;
-    const { type, message } = summarize(error);
+    const { type: className, message } = summarize(error);
+    const exceededOwnLimit = call.timeout !== undefined && hasReason(error, "job_timeout");
+    const type = exceededOwnLimit ? "job_timeout" : className;
     const summary = { type: truncate(type, maxNameBytes), message: truncate(message, maxMessageBytes) };
     this.#finished.push({ ...this.#outcome(call, start), error: summary });
   }
