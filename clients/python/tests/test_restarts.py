@@ -93,6 +93,22 @@ class State(BaseModel):
     limit: int = 5
 
 
+def test_asyncio_restart_may_be_awaited(node, name):
+    client = AsyncAlmanac(node.endpoint)
+    queue = client.queue(name, partitions=1)
+
+    @queue.workflow()
+    async def chat(flow, number=0):
+        await flow.sleep("pause", 0)
+        return number or await flow.restart(1)
+
+    async def run():
+        async with client, client.start_serving([queue]):
+            return await (await chat.enqueue()).result(TIMEOUT)
+
+    assert bridge.run(run()) == 1
+
+
 def test_arguments_of_a_restart_are_converted_like_those_of_an_enqueue(start):
     def chat(flow: Flow, state: State | None) -> list[str]:
         flow.step("work", int)

@@ -1,6 +1,6 @@
 """The calls that a workflow's function makes, and what they return or raise."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
@@ -52,6 +52,11 @@ class NextRun:
     entry: bytes
     signals: list[int]
     """The indexes of the signals that the arguments can reflect."""
+
+    def __await__(self) -> Generator[None, None, "NextRun"]:
+        """An asyncio flow awaits most calls, and a TypeError would start its compensation."""
+        yield from ()
+        return self
 
 
 class WorkflowCodec(Protocol):
