@@ -1,5 +1,6 @@
 """Blocking workflows, and what both clients share. internal/test/clients runs random programs."""
 
+import importlib
 import signal
 import subprocess
 import sys
@@ -617,8 +618,7 @@ def test_snooze_is_stored_only_if_a_failing_sibling_would_end_it(client, start, 
 @pytest.mark.parametrize("cleanup", [False, True])
 @pytest.mark.parametrize("join", ["group", "cause", "context"])
 def test_cancel_that_holds_a_failed_cleanup_makes_the_job_dead(start, asleep, join, cleanup):
-    if join == "group" and sys.version_info < (3, 11):
-        pytest.skip("ExceptionGroup is new in Python 3.11")
+    groups = importlib.import_module("builtins" if sys.version_info >= (3, 11) else "exceptiongroup")
 
     @start
     def order(flow):
@@ -629,7 +629,7 @@ def test_cancel_that_holds_a_failed_cleanup_makes_the_job_dead(start, asleep, jo
                 flow.step("refund", fail, attempts=1, cancellable=not cleanup)
             except StepError as failure:
                 if join == "group":
-                    raise ExceptionGroup("both", [cancel, failure]) from None  # noqa: F821
+                    raise groups.BaseExceptionGroup("both", [cancel, failure]) from None
                 raise cancel from (failure if join == "cause" else None)
 
     asleep(order)

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 from almanac import api
 from almanac._core.json import warn_about_losses
@@ -89,7 +90,10 @@ def unwrap(error: BaseException, step_failure: Exception | None = None) -> BaseE
 
 
 def leaves(error: BaseException | None) -> list[BaseException]:
-    if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
+    # On Python 3.10, applications get their groups from a backport.
+    module = sys.modules.get("builtins" if sys.version_info >= (3, 11) else "exceptiongroup")
+    group: Any = getattr(module, "BaseExceptionGroup", ())
+    if isinstance(error, group):
         return [leaf for inner in error.exceptions for leaf in leaves(inner)]
     return [] if error is None else [error]
 
