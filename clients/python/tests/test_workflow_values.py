@@ -3,6 +3,7 @@
 from datetime import date, datetime, timedelta, timezone
 from enum import IntEnum
 from functools import partial
+from typing import TypeVar
 from uuid import UUID, uuid4
 
 import pytest
@@ -13,6 +14,7 @@ from almanac import AsyncAlmanac, Flow
 from almanac._blocking import bridge
 
 DAY = date(2030, 1, 2)
+Model = TypeVar("Model", bound=BaseModel)
 
 
 class Receipt(BaseModel):
@@ -86,8 +88,18 @@ def test_asyncio_step_returns_a_model(node, name):
     assert bridge.run(run()) == 18
 
 
-def test_step_without_an_annotation_is_told_to_add_one(start):
-    assert "return annotation" in error_of(start(lambda flow: flow.step("day", lambda: DAY)))
+def generic() -> Model:
+    return Receipt(cents=9)
+
+
+@pytest.mark.parametrize("function", [lambda: DAY, generic])
+def test_step_without_a_concrete_annotation_is_told_to_add_one(start, function):
+    assert "return annotation" in error_of(start(lambda flow: flow.step("day", function)))
+
+
+def test_step_may_be_a_method_that_returns_self(start):
+    handle = start(lambda flow: flow.step("parse", Receipt.model_validate, {"cents": 9}).cents)
+    assert handle.result(TIMEOUT) == 9
 
 
 @pytest.mark.parametrize("what", ["argument", "step"])

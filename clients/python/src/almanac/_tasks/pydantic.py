@@ -4,10 +4,11 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from types import SimpleNamespace
-from typing import Any, get_type_hints
+from typing import Any, TypeVar, get_type_hints
 
 import pydantic
 from pydantic.fields import FieldInfo
+from typing_extensions import Self  # Pydantic depends on it.
 
 from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
@@ -178,8 +179,12 @@ class _ByAnnotation(Converter):
 
 def _result_adapter(function: Callable[..., Any]) -> Adapter:
     annotation = _result_annotation(function)
-    if annotation in (Any, object):
-        raise TypeError("Pydantic needs a step's function with a return annotation, which a lambda cannot have")
+    # A type variable would store only the fields of its bound.
+    if annotation in (Any, object) or isinstance(annotation, TypeVar):
+        raise TypeError(
+            "Pydantic needs a concrete return annotation, which a lambda, a mock or a generic function lacks; "
+            "call that from an annotated def"
+        )
     return pydantic.TypeAdapter(annotation)
 
 
@@ -193,4 +198,8 @@ def _result_annotation(function: Any) -> Any:
         function = inspect.unwrap(function.__call__)
     # The annotations of the parameters may exist only for the type checker.
     result = SimpleNamespace(__annotations__={"return": getattr(function, "__annotations__", {}).get("return", Any)})
-    return get_type_hints(result, getattr(function, "__globals__", {}), include_extras=True)["return"]
+    annotation = get_type_hints(result, getattr(function, "__globals__", {}), include_extras=True)["return"]
+    if annotation is Self and inspect.ismethod(function):
+        owner = function.__self__
+        return owner if isinstance(owner, type) else type(owner)
+    return annotation
