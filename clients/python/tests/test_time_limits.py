@@ -176,6 +176,15 @@ def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
     assert order.result(TIMEOUT) == "shipped"
 
 
+def test_thread_that_outlives_its_asyncio_step_is_reported(start_async, released, logged):
+    @start_async
+    async def order(flow):
+        await flow.using(timeout=0.2).step("ship", asyncio.to_thread, released.wait, TIMEOUT, attempts=1)
+
+    assert "exceeded its time limit" in error_of(order)
+    assert 'cannot stop the thread of "step ship"' in logged()
+
+
 def test_invalid_limit_is_misuse(start):
     assert "must be positive" in error_of(start(lambda flow: flow.using(timeout=0).step("ship", int)))
 

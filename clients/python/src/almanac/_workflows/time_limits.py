@@ -1,6 +1,7 @@
 """Applies time limits to the functions of steps, and reports slow steps that have none."""
 
 import asyncio
+import inspect
 import logging
 import math
 import time
@@ -90,8 +91,17 @@ class TimeLimits:
         if self.exceeded(call):  # A second cancel would interrupt the function's cleanup.
             return
         self._expire(call, f"the step exceeded its time limit of {call.timeout:g} s")
-        if not self._on_threads:
-            self._invocations[call].cancel()
+        if self._on_threads:
+            return
+        invocation = self._invocations[call]
+        if _awaits_thread(invocation.function):
+            logger.error(
+                '%r cannot stop the thread of "%s", which has exceeded its time limit; give the blocking call a '
+                "timeout of its own, or such threads fill the event loop's executor",
+                self._job,
+                call.id,
+            )
+        invocation.cancel()
 
     def _expire(self, call: StepCall, message: str) -> None:
         self._job._step_timeouts.setdefault(self._record.io.idempotency_key(call.id), message)
@@ -134,6 +144,16 @@ class TimeLimits:
         logger.warning(
             '%r waits for "%s", which %s; give it a time limit with flow.using(timeout=...)', self._job, call.id, what
         )
+
+
+def _awaits_thread(function: asyncio.Future[Any]) -> bool:
+    """Report whether a step is in `asyncio.to_thread`, whose thread outlives a cancel."""
+    awaited: Any = function.get_coro() if isinstance(function, asyncio.Task) else None
+    while inspect.iscoroutine(awaited):
+        if awaited.cr_code is asyncio.to_thread.__code__:
+            return True
+        awaited = awaited.cr_await
+    return False
 
 
 class _Invocation(asyncio.Future[Any]):
