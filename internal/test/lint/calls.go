@@ -214,6 +214,7 @@ func Exits(t *Tree) []Violation {
 
 // sleepsAllowed lists the test files that may call time.Sleep, each with its reason.
 var sleepsAllowed = map[string]string{
+	"internal/test/clients/driver/interpreter.go":  "it runs steps that ignore their time limits",
 	"internal/cluster/placement/create_test.go":    "it advances the fake clock of package synctest",
 	"internal/gateway/etcd/lease_test.go":          "it advances the fake clock of package synctest",
 	"internal/gateway/etcd/watch_test.go":          "it advances the fake clock of package synctest",
