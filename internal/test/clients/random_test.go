@@ -135,8 +135,11 @@ func runRandomPrograms(q *queue, team []interpreter, seeds int) (differences []s
 func (q *queue) awaitEffects(n int, batch []randomJob) (effects int) {
 	q.await("the worker's effects", func() string {
 		effects = len(q.log.where(func(e effect) bool { return e.worker == q.worker }))
-		busy := slices.ContainsFunc(batch, func(job randomJob) bool { return q.record(job.Path).Status < snoozed })
-		return unless(effects >= n || !busy, "there are %d", effects)
+		busy := slices.IndexFunc(batch, func(job randomJob) bool { return q.record(job.Path).Status < snoozed })
+		if effects >= n || busy < 0 {
+			return ""
+		}
+		return fmt.Sprintf("there are %d, and %s is busy", effects, batch[busy].Path)
 	})
 	return effects
 }
