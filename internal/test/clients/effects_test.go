@@ -84,7 +84,7 @@ func (l *effectLog) mend(path string) {
 	l.mended[path] = true
 }
 
-// onEffect sets a function for which each later step waits. It does not run on the test's goroutine.
+// onEffect sets a function for which each later step waits. It runs on the server's goroutines.
 func (l *effectLog) onEffect(observe func(effect)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -287,7 +287,7 @@ func rewindStaysInLastRun(f *fixture) {
 	f.want(succeeded, "ship after order=second")
 }
 
-// A deploy has added a step without a guard, so neither that code nor the earlier one fits all jobs.
+// A deploy has added a step without a guard. Its rollback strands the job that has run that step.
 func rewindRepairsMismatch(f *fixture) {
 	f.queue = newQueue(f.t, f.cluster, time.Hour)
 	f.Deploy = program.Unguarded

@@ -60,7 +60,7 @@ func keepErasedRuns(q *queue) *erasedRuns {
 	return runs
 }
 
-// keep prefers the longest history, because the request of a lost delivery can arrive in a later run.
+// keep prefers the longest history, because a lost delivery's request can arrive in a later run.
 func (r *erasedRuns) keep(id string, record *almanacv1.JobRecord) {
 	run, _ := runOf(record)
 	r.mu.Lock()
@@ -133,8 +133,8 @@ func (c *comparison) compareErasedRun(
 	return want.Unread(), c.compareCalls(want, job, revivals, selected)
 }
 
-// A worker of the last release knows nothing of restarts. If it ran a restarted job, it would use the
-// job's first argument, and repeat the effects of the first run.
+// A worker of the last release knows nothing of restarts. If it ran a restarted job, it would use
+// the job's first argument, and repeat the effects of the first run.
 func TestWorkflowsThatRestartedWaitForCurrentWorkers(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)

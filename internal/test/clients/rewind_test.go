@@ -20,7 +20,7 @@ import (
 )
 
 // Each random program dies, and then all its steps are mended. The first rewind goes to any of its
-// calls. While the job dies again, of a failure that its history has kept, the next goes to a failure.
+// calls. If the job then dies of a failure that its history has kept, the next goes to a failure.
 func TestWorkflowsFinishAfterRewinds(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)

@@ -53,7 +53,7 @@ func receivesANameTwice(r *Reference) bool {
 	return false
 }
 
-// The default tier runs only these seeds, so a change of the generator could drop a feature from it.
+// The default tier runs only these seeds, so a change of the generator could drop a feature.
 func TestFirstSeedsHaveEachFeature(t *testing.T) {
 	for _, branches := range [][]Op{nil, {Join, Settle, Race}, {Join, Settle, Race, Select}} {
 		counts := map[string]int{}
