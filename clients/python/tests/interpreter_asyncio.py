@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 from interpreter import IGNORING_FOR, Joined, State, Statement, children_text, seconds, signal_text, step_options
 
@@ -20,7 +20,7 @@ async def serve(almanac: AsyncAlmanac, settings: dict[str, Any]) -> None:
         with state.raising_groups():
             await Interpreter(program, flow, state).run(state.main, "")
         if next_run := state.next_run():
-            return cast(str, flow.restart(next_run))
+            return flow.restart(next_run)
         return state.seen
 
     await almanac.serve([queue], concurrency=10)

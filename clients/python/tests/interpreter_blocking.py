@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 from interpreter import IGNORING_FOR, Joined, State, Statement, children_text, seconds, signal_text, step_options
 
@@ -19,7 +19,7 @@ def serve(almanac: Almanac, settings: dict[str, Any]) -> None:
         with state.raising_groups():
             Interpreter(almanac, program, flow, state).run(state.main, "")
         if next_run := state.next_run():
-            return cast(str, flow.restart(next_run))
+            return flow.restart(next_run)
         return state.seen
 
     almanac.serve([queue], concurrency=10)
