@@ -37,7 +37,7 @@ const (
 // Each interpreter has a chat on the same three nodes. A chat is one job, which replies to each
 // message in a step, and ends each run with a transaction and a restart.
 func TestWorkflowsReceiveEachMessageOnce(t *testing.T) {
-	t.Parallel()
+	// It is not parallel, because it would make the workers of other tests miss their ack deadlines.
 	tier.NeedProcesses(t)
 	needDrivers(t)
 	messages := tier.Size(t, 300, 3000)

@@ -136,7 +136,6 @@ func (c *comparison) compareErasedRun(
 // A worker of the last release knows nothing of restarts. If it ran a restarted job, it would use
 // the job's first argument, and repeat the effects of the first run.
 func TestWorkflowsThatRestartedWaitForCurrentWorkers(t *testing.T) {
-	t.Parallel()
 	tier.NeedProcesses(t)
 	needDrivers(t)
 	released := releasedInterpreters()
