@@ -242,7 +242,8 @@ func TestRecordsWriteRejectsEachBadWriteAlone(t *testing.T) {
 	for cause, bad := range map[string]*almanacv1.RecordWrite{
 		"delivery ID":     {Action: finishAction},
 		"different topic": {DeliveryId: other.Events[0].Id, Action: finishAction},
-		"valid action":    {DeliveryId: id, Action: cancelAction + 1, Name: "a"},
+		"valid action":    {DeliveryId: id, Action: 99, Name: "a"},
+		"restart needs":   {DeliveryId: id, Action: almanacv1.RecordAction_RECORD_ACTION_RESTART},
 		"1 to 256":        {DeliveryId: id, Action: stepAction},
 		"256 KiB":         {DeliveryId: id, Action: finishAction, Value: make([]byte, timeline.MaxValueBytes+1)},
 		"does not use":    {DeliveryId: id, Action: finishAction, Name: "a"},
