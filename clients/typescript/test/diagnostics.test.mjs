@@ -67,11 +67,11 @@ describe("the stored error", { concurrency: true }, () => {
     });
   }
 
-  test("of a step starts with the frames of its function, and has those of its call", async (t) => {
+  test("of a step starts with the frames of its function", async (t) => {
     const callCarrier = async () => raise(new Error("down"));
     const placeOrder = async (flow) => await flow.step("ship", callCarrier, once);
     const error = await storedError(await fixture(t, node.client).start(placeOrder));
-    assert.match(error, /^Error: down \(in step "ship"\)\n +at callCarrier .*at placeOrder /s);
+    assert.match(error, /^Error: down \(in step "ship"\)\n +at callCarrier /);
     assert.doesNotMatch(error, /--from-step/);
   });
 

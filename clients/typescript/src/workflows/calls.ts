@@ -14,7 +14,7 @@ interface StepLike<Kind, Argument> {
   readonly timeout: number | undefined;
   readonly attempts: number;
   readonly cancellable: boolean;
-  /** Its `stack` shows where the function has made the call. */
+  /** If the call has failed before, its `stack` shows where the function has made it. */
   readonly site: object;
   /** The error of the step's last attempt, if that ran here. The history does not have its stack. */
   thrown?: unknown;

@@ -30,6 +30,8 @@ export class Execution {
   readonly forgettable = new Set<string>();
   /** The errors of the steps that are not cancellable, as the function has seen them. */
   readonly failedCleanups = new Set<unknown>();
+  /** The calls that have failed in earlier attempts, whether or not for the last time. */
+  readonly failedEarlier = new Set<string | undefined>();
   /** The last call that has shown the function a dead child. */
   callWithDeadChild: string | undefined;
   /** Whether an earlier run has made calls beyond this point. */
@@ -55,6 +57,10 @@ export class Execution {
     this.#warnOnce = warn;
     this.#stored = new Map(history.flatMap(({ began = [] }) => began).map((began) => [began.call, began]));
     this.inPast = history.some((entry) => requiredCalls(entry).length > 0);
+    for (const { outcomes = [], retrying = {} } of history) {
+      const failures = outcomes.filter(({ error }) => error).map(({ call }) => call);
+      for (const call of [...failures, ...Object.keys(retrying)]) this.failedEarlier.add(call);
+    }
   }
 
   async run(body: () => unknown): Promise<void> {

@@ -104,8 +104,8 @@ export class Flow {
   ): Promise<Stored<Awaited<Value>>> {
     return this.#begin(() => ({
       kind: "step",
-      site: captureCaller(this.step),
       name: checkName(name),
+      site: this.#siteOf(`step ${name}`, this.step),
       run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),
     }));
@@ -119,8 +119,8 @@ export class Flow {
   ): Promise<Stored<Awaited<Value>>> {
     return this.#begin(() => ({
       kind: "transaction",
-      site: captureCaller(this.transaction),
       name: checkName(name),
+      site: this.#siteOf(`transaction ${name}`, this.transaction),
       run: inCallerContext(enclose(this, name, run)),
       ...this.#settings(name, options),
     }));
@@ -237,6 +237,11 @@ export class Flow {
       if (currentStep(this)) throw markHandled(error);
       return undefined;
     }
+  }
+
+  /** Capturing a stack would slow down every step, and only a stored failure has no frames of its own. */
+  #siteOf(call: string, method: (...args: never[]) => unknown): object {
+    return this.#execution.failedEarlier.has(call) ? captureCaller(method) : {};
   }
 
   #settings(name: string, options: StepOptions): Pick<StepCall, "attempts" | "cancellable" | "timeout"> {
