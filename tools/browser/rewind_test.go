@@ -132,7 +132,7 @@ func (w *window) rewindFailure(api *client.Client) {
 	w.shows(`.step[data-state="rewound"]`, "from step ship; discarded step <i>alert")
 	w.until(`document.querySelector('.step[data-state="failed"], li[data-id$="alert"], main i') === null`)
 	w.shows(`.step[data-state="done"]`, "charge")
-	w.shows(`li:has([data-state="rewound"]) + li`, "ship") // The step begins anew.
+	w.shows(`li:has([data-state="rewound"]) + li`, "ship") // The row of the rewound step follows the note.
 	w.pictures("workflow-rewound")
 	w.goTo(orderPath("order-10")) // A similar ID is another job.
 	w.shows("#status", "Dead")
