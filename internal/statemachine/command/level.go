@@ -193,6 +193,9 @@ const EndedJobsLevel = 7
 // over the nodes, and splits the active topics of a cluster that has grown.
 const SpreadLevel = 8
 
+// ExtendedWindowLevel is the feature level from which slow commits extend the oracle's window (T3).
+const ExtendedWindowLevel = 8
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
