@@ -104,13 +104,18 @@ export class Lease implements HeldJob {
 
   /** An earlier release rejects the calls for records in a way that looks like an outage. */
   async requireRecords(): Promise<void> {
-    if (hasFeature(this.#updater.connection, jobRecords)) return; // The first use of the signal is expensive.
+    if (this.#hasRecords) return; // The first use of the signal is expensive.
     await this.whileHeld(({ connection }) => requireFeature(connection, jobRecords, { signal: this.abort.signal }));
+  }
+
+  /** Each step reads and writes the record, so those calls avoid even the promise of `requireRecords`. */
+  get #hasRecords(): boolean {
+    return hasFeature(this.#updater.connection, jobRecords);
   }
 
   /** Reads the job's record. Like `write`, it throws if the job is lost. */
   async load({ summary } = { summary: false }): Promise<JobRecord> {
-    await this.requireRecords();
+    if (!this.#hasRecords) await this.requireRecords();
     for (;;) {
       const record = await this.whileHeld((updater) => updater.load(this.#delivery, summary));
       if (this.abort.signal.aborted) throw this.abort.signal.reason;
@@ -121,7 +126,7 @@ export class Lease implements HeldJob {
   }
 
   async write(change: RecordChange): Promise<RecordOutcome> {
-    await this.requireRecords();
+    if (!this.#hasRecords) await this.requireRecords();
     const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change), change.value?.length);
     if (outcome === RecordOutcome.LATE) throw this.lose("its delivery has ended");
     return outcome;

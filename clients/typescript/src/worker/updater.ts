@@ -92,7 +92,7 @@ export class Updater {
   }
 
   /** Returns undefined if the node has omitted the record. */
-  async load(delivery: Delivery, summary: boolean): Promise<JobRecord | undefined> {
+  load(delivery: Delivery, summary: boolean): Promise<JobRecord | undefined> {
     this.#ackDeadline = Number(delivery.deadlineMs);
     return (summary ? this.#summaries : this.#loads).add(delivery, itemOverhead);
   }

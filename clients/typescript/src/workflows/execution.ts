@@ -69,7 +69,8 @@ export class Execution {
     } catch (error) {
       this.result = { error };
     }
-    await this.#finishTurn();
+    await nextTurn();
+    this.#finishTurn();
     this.notify();
   }
 
@@ -95,8 +96,11 @@ export class Execution {
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
-    const times = { at: began.at, until: began.until };
-    const promise = new Promise((resolve, reject) => this.open.set(id, { ...call, ...times, id, resolve, reject }));
+    const { at: beganAt, until } = began;
+    const promise = new Promise((resolve, reject) => {
+      // Spreading the call into a copy would be one of the largest costs of a step.
+      this.open.set(id, Object.assign(call, { id, at: beganAt, until, resolve, reject }));
+    });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
     return promise;
@@ -144,13 +148,13 @@ export class Execution {
 
   /** Lets the function run until it only waits. */
   async settle(): Promise<void> {
-    await this.#finishTurn();
+    await nextTurn();
+    this.#finishTurn();
     this.throwIfFailed();
   }
 
   /** Decides on the end only between turns, when each branch has been able to begin its next cleanup. */
-  async #finishTurn(): Promise<void> {
-    await nextTurn();
+  #finishTurn(): void {
     if (this.result && !this.cleaningUp) this.end = this.result;
     if (this.cancelled && !this.end) this.#warnIfCancelIgnored();
   }

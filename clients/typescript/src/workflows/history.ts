@@ -77,11 +77,15 @@ export function encodeRestart(run: number, payload: Uint8Array): Uint8Array {
 }
 
 export function encodeEntry(entry: Entry): Uint8Array {
-  const stated = Object.entries(entry).filter(([, field]) => !isEmpty(field));
-  return Buffer.from(JSON.stringify({ version, ...Object.fromEntries(stated) }));
+  const stated: Record<string, unknown> = { version };
+  for (const name of Object.keys(entry) as (keyof Entry)[]) {
+    if (!isEmpty(entry[name])) stated[name] = entry[name];
+  }
+  return Buffer.from(JSON.stringify(stated));
 }
 
 function isEmpty(field: unknown): boolean {
+  if (Array.isArray(field)) return field.length === 0;
   return field instanceof Object && Object.keys(field).length === 0;
 }
 

@@ -40,7 +40,8 @@ export class StepLimits {
     if (unlimited) this.#stalls.add(call.id);
     try {
       const result = call.timeout === undefined ? start() : this.#withinOwnLimit(call.timeout, start);
-      return await this.#withinJobLimit(result);
+      this.#functions.push(result);
+      return await (this.#run.timeout === undefined ? result : this.#withinJobLimit(result));
     } finally {
       this.#starts.delete(call);
       this.#stalls.delete(call.id);
@@ -85,7 +86,6 @@ export class StepLimits {
 
   async #withinJobLimit(result: Promise<unknown>): Promise<unknown> {
     const { signal } = this.#run.lease.abort;
-    this.#functions.push(result);
     await new Promise<unknown>((resolve) => {
       onAbort(signal, () => resolve(undefined));
       result.then(resolve, resolve);

@@ -71,7 +71,7 @@ export class RecordView {
     if (this.cancelling || this.#job.signal.aborted) return;
     try {
       const { cancelling, signalCount } = await this.#job.load({ summary: true });
-      this.#record = { ...this.#record, cancelling };
+      this.#record.cancelling = cancelling;
       this.#signalCount = signalCount;
     } catch (error) {
       if (!this.#job.signal.aborted) throw error; // After the time limit, a step's outcome must still count.

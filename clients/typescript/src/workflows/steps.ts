@@ -37,10 +37,7 @@ export class StepRunner {
 
   start(call: Open<StepCall>): void {
     this.running++;
-    void this.#run(call).finally(() => {
-      this.running--;
-      this.#writer.execution.notify();
-    });
+    void this.#run(call);
   }
 
   async transact(call: Open<TransactionCall>): Promise<void> {
@@ -62,7 +59,9 @@ export class StepRunner {
   async storeOutcomes(): Promise<void> {
     // A function that has ended cannot act on a failure, so a retry of its job runs that step again.
     if (this.#writer.execution.end) this.#finished = this.#finished.filter(({ error }) => !error);
-    const outcomes = this.#finished.splice(0, countFitting(this.#finished, this.#writer.room()));
+    // Measuring encodes the entry once more, and a single outcome is stored whatever its size.
+    const count = this.#finished.length > 1 ? countFitting(this.#finished, this.#writer.room()) : 1;
+    const outcomes = this.#finished.splice(0, count);
     if (outcomes.length > 0) await this.#writer.append({ outcomes });
   }
 
@@ -75,13 +74,18 @@ export class StepRunner {
       this.#finished.push(this.#success(call, start, value));
     } catch (error) {
       this.#noteFailure(call, start, error);
+    } finally {
+      this.running--;
+      this.#writer.execution.notify();
     }
   }
 
   /** Copies the value through JSON, so that the function sees what a replay will see. */
   #success(call: OpenStep, start: number, value: unknown): Outcome {
     try {
-      return { ...this.#outcome(call, start), value: decodeStored(encodeStored(`the value of "${call.id}"`, value)) };
+      const outcome = this.#outcome(call, start);
+      outcome.value = decodeStored(encodeStored(`the value of "${call.id}"`, value));
+      return outcome;
     } catch (error) {
       throw this.#writer.execution.fail(fatal(error));
     }
