@@ -269,6 +269,10 @@ func drawBody(t *rapid.T, k Kind) any {
 				Name: rapid.String().Draw(t, "name"), DurationMS: rapid.Int64().Draw(t, "duration"),
 				Awaited: several(t, 2, "awaited", func(t *rapid.T) string { return rapid.StringN(1, 3, -1).Draw(t, "n") }),
 			}
+			if w.Action == timeline.ActionSignal {
+				w.DurationMS = 0
+				w.SentMS = rapid.Int64Min(0).Draw(t, "sent")
+			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")
 			}

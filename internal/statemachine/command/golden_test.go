@@ -46,6 +46,9 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
 			w.Parts = []twophase.Part{{First: []byte("W"), Last: []byte("Y")}}
 		}
+		if c, ok := body.(*timeline.WriteRecords); ok { // The sample is a signal, which has a time instead of a duration.
+			c.Writes[0].SentMS = c.Writes[0].DurationMS
+		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
 			body = &mvcc.Txn{

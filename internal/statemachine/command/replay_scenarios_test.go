@@ -80,6 +80,13 @@ var replayScenarios = map[string]func(scenario){
 		send(signal)
 		send(timeline.RecordWrite{Action: timeline.ActionRewrite, Group: 1, Rewrite: rewind})
 	},
+	"signals from the past and the future": func(s scenario) {
+		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
+		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{
+			{Partition: s.id, Event: job, Action: timeline.ActionSignal, Name: "x", SentMS: s.nowMS + 5000},
+			{Partition: s.id, Event: job, Action: timeline.ActionSignal, Name: "x", SentMS: s.nowMS - 5000},
+		}})
+	},
 }
 
 // scenario sends fixed commands to one partition.

@@ -150,7 +150,7 @@ func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
 	b = codec.AppendNumbers(b, uint64(w.Group), w.Generation, uint64(w.Attempt), w.Member)
 	b = codec.AppendBytes(b, w.Name)
 	b = codec.AppendBytes(codec.AppendBool(b, w.HasValue), w.Value)
-	b = binary.AppendVarint(b, w.DurationMS)
+	b = binary.AppendVarint(b, *w.timeField())
 	b = codec.AppendList(b, w.Awaited, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = appendSender(b, w.Sender)
 	if w.Action == ActionRewrite {
@@ -169,9 +169,13 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 	w := RecordWrite{
 		Partition: p, Action: RecordAction(d.Byte()), Event: Ref{MessageID: d.Text(), Position: d.Position()},
 		Group: base.GroupID(d.Uvarint()), Generation: d.Uvarint(), Attempt: d.Uint32(), Member: d.Uvarint(),
-		Name: d.Text(), HasValue: d.Bool(), Value: d.Bytes(), DurationMS: d.Varint(),
-		Awaited: codec.List(d, 2, func(d *codec.Reader, name *string) { *name = d.Text() }),
-		Sender:  readSender(d),
+		Name: d.Text(), HasValue: d.Bool(), Value: d.Bytes(),
+	}
+	*w.timeField() = d.Varint()
+	w.Awaited = codec.List(d, 2, func(d *codec.Reader, name *string) { *name = d.Text() })
+	w.Sender = readSender(d)
+	if w.SentMS < 0 {
+		d.Fail("a signal has the negative time %d", w.SentMS)
 	}
 	if w.Action == ActionSuspendWorkflow {
 		w.Suspension = Suspension{Steps: d.Uint32(), Signals: d.Uint32(), UntilMS: readTime(d), Cancelling: d.Bool()}
@@ -183,6 +187,15 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 		d.Fail("a write to a job's record has the unknown action %d", w.Action)
 	}
 	return w
+}
+
+// timeField returns the field that is encoded after the value. A signal has no duration, and below
+// SentTimeLevel it has 0 in that place.
+func (w *RecordWrite) timeField() *int64 {
+	if w.Action == ActionSignal {
+		return &w.SentMS
+	}
+	return &w.DurationMS
 }
 
 func appendRewrite(b []byte, x *Rewrite) []byte {

@@ -49,7 +49,7 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if r == nil {
 		r = &jobRecord{position: event.Handle, handle: event.Handle, checkMS: w.clockMS + checkIntervalMS}
 	}
-	signal := write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS))
+	signal := write.newEntry(w.signalTime(write))
 	// An earlier attempt of the request may have used the plain name, below WorkflowLevel.
 	first, err := ed.signals().entry(r, signal.Name)
 	if err != nil {
@@ -93,6 +93,16 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 		return outcome, nil
 	}
 	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
+}
+
+// signalTime returns the time that decides whether a signal beats a timeout. It can precede the
+// time of an earlier signal, so only their numbers order the signals of an event.
+func (w *recordWriter) signalTime(write *RecordWrite) int64 {
+	arrivalMS := cmp.Or(w.committed.Millis(), w.clockMS)
+	if write.SentMS == 0 {
+		return arrivalMS
+	}
+	return min(write.SentMS, arrivalMS)
 }
 
 // resends reports whether the write's request has stored a signal, which may be nil.

@@ -215,11 +215,13 @@ func TestRecordsMatchModel(outer *testing.T) {
 				j.signalWorkflow(t, w)
 				return
 			}
+			sentMS := rapid.SampledFrom([]int64{0, 1, j.untilMS, j.untilMS + 1, w.nowMS + oneDayMS}).Draw(t, "sent")
 			want := Duplicate
 			if j.signalMS == 0 {
-				want, j.signalMS = Done, w.nowMS
+				want = Done
+				j.signalMS = min(cmp.Or(sentMS, w.nowMS), w.nowMS)
 			}
-			w.want(want, j.now, RecordWrite{Action: ActionSignal, Name: "go"})
+			w.want(want, j.now, RecordWrite{Action: ActionSignal, Name: "go", SentMS: sentMS})
 		}
 		t.Repeat(map[string]func(*rapid.T){
 			"": func(*rapid.T) {
@@ -414,6 +416,30 @@ func TestTimeoutWaitsForLockedSignal(t *testing.T) {
 	w.want(Locked, p, wait)
 	commit()
 	w.want(Signalled, p, wait)
+}
+
+func TestSignalBeatsALaterTimeoutUnlessThatIsStored(t *testing.T) {
+	w := newWaitingWorld(t, newView(t), Policy{})
+	p := w.publish(NewEvent{})[0].Position
+	wait := func(name string) RecordWrite { return RecordWrite{Action: ActionWait, Name: name, DurationMS: 10} }
+	untilMS := w.nowMS + 10
+	for _, name := range []string{"in time", "late", "undated", "stored"} {
+		w.want(Waiting, p, wait(name))
+	}
+	w.pass(20)
+	w.want(Elapsed, p, wait("stored"))
+	for _, c := range []struct {
+		name   string
+		sentMS int64
+		want   Outcome
+	}{
+		{"undated", 0, Elapsed}, {"late", untilMS + 1, Elapsed}, {"in time", untilMS, Signalled}, {"stored", 1, Elapsed},
+	} {
+		commit, err := w.prewrite(p, RecordWrite{Action: ActionSignal, Name: c.name, SentMS: c.sentMS})
+		w.check(err)
+		commit()
+		w.want(c.want, p, wait(c.name))
+	}
 }
 
 func sampleRecordEncodings() map[string][]byte {

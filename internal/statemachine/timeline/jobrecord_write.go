@@ -61,6 +61,7 @@ type RecordWrite struct {
 	Awaited    []string
 	Suspension Suspension // for ActionSuspendWorkflow
 	Rewrite    *Rewrite   // for ActionRewrite
+	SentMS     int64      // for ActionSignal; 0 if the signal counts from its arrival
 }
 
 // Weight estimates the write's size in memory, in bytes.

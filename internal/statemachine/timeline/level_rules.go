@@ -23,6 +23,8 @@ const (
 	WorkflowLevel = 7
 	// RewriteLevel is the feature level that introduced the restarts and rewinds of workflows.
 	RewriteLevel = 8
+	// SentTimeLevel is the feature level that introduced RecordWrite.SentMS.
+	SentTimeLevel = 8
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
