@@ -90,7 +90,17 @@ func (e *Events) SendSignal(
 // SendSignalBytes is like [Tx.SendSignal] for a value that is already encoded. It stores the bytes
 // unchanged, and no bytes stand for a signal without a value.
 func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value []byte) error {
+	return tx.ForwardSignal(topic, event, name, value, time.Time{})
+}
+
+// ForwardSignal is like [Tx.SendSignalBytes] for a signal that has waited elsewhere since it was
+// sent. It beats a later timeout, unless a worker has already stored that. A time other than zero
+// needs feature level 8.
+func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []byte, sent time.Time) error {
 	r := &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: value}
+	if !sent.IsZero() {
+		r.SentMs = max(sent.UnixMilli(), 1) // Almanac has no times before 1970.
+	}
 	return tx.addEventOp(1, rpcerr.CheckText(r),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
 }

@@ -1460,7 +1460,10 @@ type RecordsSignalRequest struct {
 	// A value of at most 256 KiB. An event may have 1,000 signals, and 4 MiB in all.
 	Value []byte `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
 	// Keeps a retry from being reported as a duplicate. Leave it unset in a transaction.
-	RequestId     *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// When the application sent the signal, if it has waited elsewhere since. The signal then beats a
+	// later timeout, unless that is already stored. A time in the future counts as the present.
+	SentMs        int64 `protobuf:"varint,6,opt,name=sent_ms,json=sentMs,proto3" json:"sent_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1528,6 +1531,13 @@ func (x *RecordsSignalRequest) GetRequestId() *RequestId {
 		return x.RequestId
 	}
 	return nil
+}
+
+func (x *RecordsSignalRequest) GetSentMs() int64 {
+	if x != nil {
+		return x.SentMs
+	}
+	return 0
 }
 
 // RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -1675,14 +1685,15 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x10any_ordering_key\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x0eanyOrderingKey\"x\n" +
 	"\x17RecordsDescribeResponse\x12-\n" +
 	"\x06record\x18\x01 \x01(\v2\x15.almanac.v1.JobRecordR\x06record\x12.\n" +
-	"\amatches\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\amatches\"\xb8\x01\n" +
+	"\amatches\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\amatches\"\xd9\x01\n" +
 	"\x14RecordsSignalRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12*\n" +
 	"\x05event\x18\x02 \x01(\v2\x14.almanac.v1.EventRefR\x05event\x12\x12\n" +
 	"\x04name\x18\x03 \x01(\tR\x04name\x12\x14\n" +
 	"\x05value\x18\x04 \x01(\fR\x05value\x124\n" +
 	"\n" +
-	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"L\n" +
+	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1f\n" +
+	"\asent_ms\x18\x06 \x01(\x03B\x06\xc0\xb6\xa8\x9a\x02\bR\x06sentMs\"L\n" +
 	"\x15RecordsSignalResponse\x123\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xfc\x01\n" +
 	"\fRecordAction\x12\x1d\n" +

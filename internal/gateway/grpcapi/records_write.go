@@ -237,10 +237,13 @@ func (s *recordsServer) Signal(
 }
 
 func signalOf(r *almanacv1.RecordsSignalRequest) (*events.Signal, error) {
+	if r.GetSentMs() < 0 {
+		return nil, fault.New(fault.Invalid, "sent_ms must not be negative")
+	}
 	ref, err := eventRef(r.GetEvent())
 	err = cmp.Or(catalogue.CheckName("topic", r.GetTopic()), err,
 		checkStepName(r.GetName()), checkRecordValue(r.GetValue(), timeline.MaxValueBytes))
-	return &events.Signal{Event: ref, Name: r.GetName(), Value: r.GetValue()}, err
+	return &events.Signal{Event: ref, Name: r.GetName(), Value: r.GetValue(), SentMS: r.GetSentMs()}, err
 }
 
 // stepOp converts a transaction's step.

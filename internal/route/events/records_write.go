@@ -148,23 +148,34 @@ func proposeRecords(parts []*recordsPart) {
 
 // Signal is a named value for the jobs of one event.
 type Signal struct {
-	Event Ref
-	Name  string
-	Value []byte
+	Event  Ref
+	Name   string
+	Value  []byte
+	SentMS int64 // 0 if the signal counts from its arrival
 }
 
 func (s *Signal) write(t *catalogue.Topic) (timeline.RecordWrite, error) {
 	p, err := s.Event.partition(t)
 	return timeline.RecordWrite{
 		Partition: base.PartitionID{Topic: t.ID, Partition: p}, Action: timeline.ActionSignal,
-		Event: s.Event.Ref, Name: s.Name, Value: s.Value,
+		Event: s.Event.Ref, Name: s.Name, Value: s.Value, SentMS: s.SentMS,
 	}, err
+}
+
+func (g *Gateway) requireSentTime(ctx context.Context, s *Signal) error {
+	if s.SentMS == 0 {
+		return nil
+	}
+	return g.router.AwaitLevel(ctx, timeline.SentTimeLevel, "signals with a time")
 }
 
 // SendSignal sends a signal. The request ID is optional.
 func (g *Gateway) SendSignal(
 	ctx context.Context, id base.RequestID, topic string, s *Signal,
 ) (outcome timeline.Outcome, err error) {
+	if err := g.requireSentTime(ctx, s); err != nil {
+		return 0, err
+	}
 	id, err = g.changeID(ctx, id)
 	if err != nil {
 		return 0, err
@@ -195,6 +206,9 @@ func (g *Gateway) recordItem(ctx context.Context, t *catalogue.Topic, op *Op) (t
 		return timeline.Item{}, err
 	}
 	if op.Signal != nil {
+		if err := g.requireSentTime(ctx, op.Signal); err != nil {
+			return timeline.Item{}, err
+		}
 		w, err := op.Signal.write(t)
 		return timeline.Item{Partition: w.Partition, Record: &w}, err
 	}

@@ -31,3 +31,17 @@ func TestGatewayRejectsWorkflowRequestsBeforeTheirLevel(t *testing.T) {
 		}
 	})
 }
+
+// A replica of 0.3.0 would ignore the time, and so differ from the others.
+func TestGatewayRejectsTheTimeOfASignalBeforeItsLevel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, _, _ := newGateway(t)
+		g.store.Learn(store.Cluster{Level: timeline.SentTimeLevel - 1})
+		signal := &Signal{SentMS: 1}
+		_, direct := g.SendSignal(t.Context(), base.RequestID{}, "t", signal)
+		_, inTransaction := g.recordItem(t.Context(), nil, &Op{Signal: signal})
+		if fault.KindOf(direct) != fault.Unimplemented || fault.KindOf(inTransaction) != fault.Unimplemented {
+			t.Errorf("the errors are %v and %v", direct, inTransaction)
+		}
+	})
+}

@@ -2082,7 +2082,8 @@ class RecordsSignalRequest(Message):
     name: b.str
     value: b.bytes
     request_id: RequestId
-    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ...) -> None: ...
+    sent_ms: b.int
+    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ..., sent_ms: b.int | None = ...) -> None: ...
 
 class RecordsSignalResponse(Message):
     outcome: b.int
