@@ -64,7 +64,7 @@ func (l ledger) withinRate(ctx context.Context, topic string, rows []*row) []*ro
 }
 
 // avoidRejection returns the rows for the next attempt after the commit of b has failed. It either
-// changes the result of one row, or returns fewer rows. If neither can help, it returns the error.
+// changes one row, or returns fewer rows. If neither can help, it returns the error.
 func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 	e, ok := errors.AsType[*client.Error](err)
 	if !ok || len(b.calls) == 0 {
@@ -81,7 +81,7 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 			refused.result = skipped
 			return rows, nil
 		case reason == client.ReasonInvalid, refused.operation == opSignal && missingOrFull:
-			refused.fail(err)
+			refused.reject(err)
 			return rows, nil
 		}
 	}
@@ -93,13 +93,18 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 		middle := b.calls[len(b.calls)/2]
 		return rows[:slices.Index(rows, middle)], nil
 	case invalid:
-		b.calls[0].fail(err)
+		b.calls[0].reject(err)
 		return rows, nil
 	}
 	return nil, err
 }
 
-func (r *row) fail(err error) {
+// reject fails a row, unless the seed may be the cause: the caller's event may only just fit a limit.
+func (r *row) reject(err error) {
+	if r.seed != "" {
+		r.seed = ""
+		return
+	}
 	r.result = failed
 	r.failure = describe(err)
 }

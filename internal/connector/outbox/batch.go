@@ -60,13 +60,13 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	ref := client.EventRef{MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey}
 	switch r.operation {
 	case opPublish, opReplace:
-		return tx.Publish(topic, r.event)
+		return tx.Publish(topic, r.seededEvent())
 	case opCancel:
 		return tx.CancelIfUnfinished(topic, ref)
 	case opReschedule:
 		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
 	case opSignal:
-		return tx.SendSignalBytes(topic, ref, r.signalName(), r.event.Payload)
+		return tx.ForwardSignal(topic, ref, r.signalName(), r.event.Payload, r.signalTime)
 	}
 	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -43,6 +44,7 @@ type Relay struct {
 	inFlight *semaphore.Weighted
 	counters counters
 	now      func() time.Time
+	level    atomic.Uint32 // the cluster's last known feature level
 
 	duplicateLogs sync.Map // a *rate.Limiter for each topic that has dropped an event
 }
@@ -176,6 +178,9 @@ func (r *Relay) relayBatch(ctx context.Context, topic string, limit int) (relaye
 		return 0, false, err
 	}
 	if err := l.prune(ctx, topic, &h, r.now()); err != nil {
+		return 0, false, err
+	}
+	if err := r.addOrigins(ctx, rows); err != nil {
 		return 0, false, err
 	}
 	b, receipt, err := l.apply(ctx, topic, h, l.withinRate(ctx, topic, rows))
