@@ -99,7 +99,7 @@ func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
 	return nil, err
 }
 
-// reject fails a row, unless the seed may be the cause: the caller's event may only just fit a limit.
+// reject fails a row, but first retries it without its seed, which may have exceeded a limit.
 func (r *row) reject(err error) {
 	if r.seed != "" {
 		r.seed = ""

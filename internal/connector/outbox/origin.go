@@ -60,8 +60,8 @@ func (r *Relay) featureLevel(ctx context.Context) (uint32, error) {
 	return response.Level, nil
 }
 
-// needsSeed reports whether a row publishes an event without a seed. A workflow's step adds its own,
-// which also holds when that step is repeated.
+// needsSeed reports whether a row publishes an event without a seed. A workflow's step adds its
+// own, which also holds when that step is repeated.
 func (r *row) needsSeed() bool {
 	publishes := r.operation == opPublish || r.operation == opReplace
 	isSeed := func(h client.Header) bool { return h.Name == history.HeaderSeed }
