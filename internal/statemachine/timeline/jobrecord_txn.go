@@ -39,7 +39,7 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 func ErrOverLimit() *fault.Error {
 	return fault.New(fault.TooLarge, "a job may have %d steps with %d MiB in all, and as many signals",
 		MaxEntries, MaxRecordBytes>>20).
-		WithRemedy("store large values elsewhere, or continue in a new job")
+		WithRemedy("store large values elsewhere, and let a long-lived workflow restart before it reaches the limit")
 }
 
 // validateRecordWrite makes a dry run of a step or a signal. A step that exists rejects the
