@@ -238,4 +238,54 @@ IF lacks_signal THEN
     END LOOP;
 END IF;
 
+<<add_applied>> BEGIN
+    EXIT add_applied WHEN EXISTS (SELECT FROM pg_class
+                                  WHERE relnamespace = 'almanac'::regnamespace AND relname = 'outbox_applied');
+
+    -- The outbox's own row type would keep pg_restore --clean from replacing that table.
+    IF to_regtype('almanac.outbox_call') IS NULL THEN
+        CREATE TYPE almanac.outbox_call AS (
+            seq bigint, row_id uuid, called_at timestamptz, due_at timestamptz, bytes integer,
+            operation text, id text, key text, headers jsonb, payload bytea
+        );
+    END IF;
+
+    -- The batches that a relay with --keep-applied has settled, for a replay after a restore of
+    -- Almanac. A batch is one row, so it is either complete or missing. It omits the failed calls.
+    CREATE TABLE almanac.outbox_applied (
+        batch          bigint NOT NULL,
+        applied_at     timestamptz NOT NULL,
+        bytes          integer NOT NULL,
+        topic          text COLLATE "C" NOT NULL,
+        token          text NOT NULL,
+        previous_token text NOT NULL,
+        keyspace       text NOT NULL,
+        calls          almanac.outbox_call[] NOT NULL,
+        PRIMARY KEY (topic, batch)
+    );
+    CREATE INDEX ON almanac.outbox_applied (topic, applied_at);
+
+    -- The table has the outbox's payloads, so it gets the outbox's owner and grants, instead of the
+    -- default privileges of the role that adds it.
+    EXECUTE 'ALTER TYPE almanac.outbox_call OWNER TO ' || outbox_owner;
+    EXECUTE 'ALTER TABLE almanac.outbox_applied OWNER TO ' || outbox_owner;
+    FOR command IN
+        SELECT concat('REVOKE ALL ON almanac.outbox_applied FROM ',
+            CASE WHEN grantee = 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+        FROM pg_class, aclexplode(relacl) WHERE oid = 'almanac.outbox_applied'::regclass AND grantee <> relowner
+    LOOP
+        EXECUTE command;
+    END LOOP;
+    FOR command IN
+        SELECT concat('GRANT ', privilege_type, ' ON almanac.outbox_applied TO ',
+            CASE WHEN grantee = 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)
+        FROM pg_class, aclexplode(relacl) WHERE oid = 'almanac.outbox'::regclass
+    LOOP
+        EXECUTE command;
+    END LOOP;
+EXCEPTION WHEN insufficient_privilege THEN
+    RAISE NOTICE USING MESSAGE = 'almanac: cannot add the table almanac.outbox_applied: ' || SQLERRM;
+END add_applied;
+
 END $schema$;
