@@ -64,6 +64,7 @@ func TestOutboxRejectsBadUsage(t *testing.T) {
 		"outbox relay --databse=x":        "did you mean --database",
 		"outbox adopt":                    "keep or discard",
 		"outbox relay --poll-interval 0s": "at least 1ms",
+		"outbox relay --keep-applied -1h": "--keep-applied",
 	} {
 		if r := s.run(strings.Fields(line)...); r.code != cli.ExitUsage || !strings.Contains(r.err, want) {
 			t.Errorf("%s: exit %d, %q does not say %q", line, r.code, r.err, want)

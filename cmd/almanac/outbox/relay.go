@@ -36,10 +36,13 @@ One relay is enough, and several are safe. All relays of a database must use the
 keyspace, where they keep receipts under the prefix almanac-outbox/. Create that keyspace with
 --history auto, because the keyspace default never frees old receipts.
 
+With --keep-applied, PostgreSQL keeps the applied rows, so that "almanac outbox adopt --rows replay"
+can apply them again after a restore of the cluster. Give all relays the same value.
+
 The relay exits with an error if it cannot reach both sides when it starts, if they disagree
 after a restore or a clone, or if authentication fails for 15 seconds. It retries after all other
 errors.`,
-		Example: "  almanac outbox relay --keyspace outbox --database postgres://shop@localhost/shop",
+		Example: "  almanac outbox relay --keyspace outbox --keep-applied 1d --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), a) },
 	}
@@ -47,6 +50,8 @@ errors.`,
 	cli.KeyspaceVar(cmd.Flags(), &f.options.Keyspace)
 	cli.SpanVar(cmd.Flags(), &f.options.PollInterval, "poll-interval", outbox.DefaultPollInterval,
 		"pause between two searches for new rows")
+	cli.SpanVar(cmd.Flags(), &f.options.KeepApplied, "keep-applied", 0,
+		"how long PostgreSQL keeps applied rows for a replay, such as 1d; by default, it keeps none")
 	cmd.Flags().StringVar(&f.http, "http", "",
 		"`address` on which to serve /healthz and /metrics without authentication, such as 127.0.0.1:7403")
 	return cmd
@@ -55,6 +60,9 @@ errors.`,
 func (f *relayFlags) run(ctx context.Context, a *cli.App) error {
 	if f.options.PollInterval < time.Millisecond {
 		return cli.Usagef("--poll-interval must be at least 1ms")
+	}
+	if f.options.KeepApplied < 0 {
+		return cli.Usagef("--keep-applied must not be negative")
 	}
 	f.options.Log = a.Logger()
 	db, err := f.source.open(ctx, a)

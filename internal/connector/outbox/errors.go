@@ -22,9 +22,13 @@ const (
 	insufficientPrivilege = "42501"
 	undefinedObject       = "42704"
 	undefinedFunction     = "42883"
+	undefinedTable        = "42P01"
 )
 
-const readOnlyRemedy = "use the address of the primary server; with several hosts, add target_session_attrs=read-write"
+const (
+	readOnlyRemedy = "use the address of the primary server; with several hosts, add target_session_attrs=read-write"
+	grantRemedy    = `grant this role USAGE on the schema "almanac", and SELECT, INSERT, UPDATE and DELETE on its tables`
+)
 
 // errorCode returns the code of a server's error, or "". PgBouncer gives all its own errors the
 // same code, so only their text shows what PostgreSQL would have returned.
@@ -59,8 +63,9 @@ func explain(err error) error {
 	case invalidSchemaName, undefinedFunction:
 		return e.WithRemedy("install the outbox: pipe the output of `almanac outbox schema` into psql")
 	case insufficientPrivilege:
-		return e.WithRemedy(
-			`grant this role USAGE on the schema "almanac", and SELECT, INSERT, UPDATE and DELETE on its tables`)
+		return e.WithRemedy(grantRemedy)
+	case undefinedTable:
+		return e.WithRemedy("update the outbox: as its owner, pipe the output of `almanac outbox schema` into psql")
 	case readOnlyTransaction:
 		return e.WithRemedy(readOnlyRemedy)
 	case undefinedObject:

@@ -1,7 +1,6 @@
 package outbox
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -31,7 +30,7 @@ func newCounters() counters {
 		rows.WithLabelValues(string(r))
 	}
 	errors := prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "almanac_outbox_errors_total", Help: "Failed attempts to read the outbox or to relay a batch.",
+		Name: "almanac_outbox_errors_total", Help: "Failed attempts to read, relay or prune the outbox.",
 	})
 	return counters{rows: rows, errors: errors}
 }
@@ -71,9 +70,16 @@ func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {
 	_ = r.db.recordHold(ctx, topic, cause) // the database itself may be the cause
 }
 
+func (r *Relay) reportPruning(ctx context.Context, err error) {
+	if err != nil && ctx.Err() == nil {
+		r.counters.errors.Inc()
+		r.opts.Log.Warn("cannot prune the applied rows", "error", describe(err))
+	}
+}
+
 // warnOfHistory warns if the keyspace never frees old heads and deleted receipts.
 func (r *Relay) warnOfHistory(ctx context.Context) {
-	name := cmp.Or(r.opts.Keyspace, "default")
+	name := r.keyspaceName()
 	keyspace, err := r.client.Keyspaces.Describe(ctx, name)
 	if err != nil || keyspace.HistoryMs != 0 {
 		return // A missing warning is no reason to stop the relay.

@@ -3,6 +3,7 @@ package outbox
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/jackc/pgx/v5"
 
@@ -60,32 +61,42 @@ func (db *Database) confirm(ctx context.Context, topic string, at position, rows
 	return err
 }
 
+// settleSQL is a format, whose argument is empty or keepBatchSQL.
+const settleSQL = `
+	WITH advanced AS (
+		INSERT INTO almanac.outbox_topics AS t (topic, batch, token)
+		SELECT $1::text, $2::bigint, $3::text
+		WHERE $4 = '' OR EXISTS (SELECT FROM almanac.outbox_topics WHERE topic = $1)
+		ON CONFLICT (topic) DO UPDATE SET batch = $2, token = $3, error = '' WHERE t.token = $4
+		RETURNING 1
+	), removed AS (
+		DELETE FROM almanac.outbox
+		WHERE topic = $1 AND seq BETWEEN $5 AND $6 AND row_id = ANY ($7::uuid[])
+			AND EXISTS (SELECT FROM advanced)
+		RETURNING *
+	)%s
+	INSERT INTO almanac.outbox_failures
+	SELECT removed.*, f.error FROM removed JOIN unnest($8::uuid[], $9::text[]) f (row_id, error) USING (row_id)
+	ON CONFLICT DO NOTHING`
+
 // settle removes the rows of a receipt from the outbox, and advances the topic's position. It does
 // nothing unless the receipt is the next one, so any relay can repeat it at any time.
-func (db *Database) settle(ctx context.Context, topic string, r *receipt) error {
+func (r *Relay) settle(ctx context.Context, topic string, next *receipt) error {
 	var failedIDs, failures []string
-	for id, failure := range r.Failures {
+	for id, failure := range next.Failures {
 		failedIDs = append(failedIDs, id)
 		failures = append(failures, failure)
 	}
-	return db.exec(ctx, `
-		WITH advanced AS (
-			INSERT INTO almanac.outbox_topics AS t (topic, batch, token)
-			SELECT $1::text, $2::bigint, $3::text
-			WHERE $4 = '' OR EXISTS (SELECT FROM almanac.outbox_topics WHERE topic = $1)
-			ON CONFLICT (topic) DO UPDATE SET batch = $2, token = $3, error = '' WHERE t.token = $4
-			RETURNING 1
-		), removed AS (
-			DELETE FROM almanac.outbox
-			WHERE topic = $1 AND seq BETWEEN $5 AND $6 AND row_id = ANY ($7::uuid[])
-				AND EXISTS (SELECT FROM advanced)
-			RETURNING *
-		)
-		INSERT INTO almanac.outbox_failures
-		SELECT removed.*, f.error FROM removed JOIN unnest($8::uuid[], $9::text[]) f (row_id, error) USING (row_id)
-		ON CONFLICT DO NOTHING`,
-		topic, r.Position.Batch, r.Position.Token, r.Previous.Token, r.Rows.FirstSeq, r.Rows.LastSeq, r.Rows.RowIDs,
-		failedIDs, failures)
+	args := []any{
+		topic, next.Position.Batch, next.Position.Token, next.Previous.Token,
+		next.Rows.FirstSeq, next.Rows.LastSeq, next.Rows.RowIDs, failedIDs, failures,
+	}
+	keepStep := ""
+	if r.keepsBatches {
+		keepStep = keepBatchSQL
+		args = append(args, r.keyspaceName())
+	}
+	return r.db.exec(ctx, fmt.Sprintf(settleSQL, keepStep), args...)
 }
 
 // recordHold stores the error that holds a topic, so that the status can show it.

@@ -30,7 +30,8 @@ func (d *disagreement) Error() string {
 // Unwrap supplies the error's kind and remedy.
 func (d *disagreement) Unwrap() error {
 	return fault.New(fault.Conflict, "%s", d.Error()).WithRemedy(
-		"check the database, the endpoints and the keyspace; if one side was restored or cloned, " +
+		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay ran with " +
+			"--keep-applied, run `almanac outbox adopt --rows replay`; after any other restore or a clone, " +
 			"run `almanac outbox adopt --rows keep` or `almanac outbox adopt --rows discard`")
 }
 
@@ -53,7 +54,7 @@ func (r *Relay) reconcile(ctx context.Context, l ledger, topic string) (head, er
 			return head{}, err
 		}
 		if next != nil {
-			if err := r.db.settle(ctx, topic, next); err != nil {
+			if err := r.settle(ctx, topic, next); err != nil {
 				return head{}, err
 			}
 			continue

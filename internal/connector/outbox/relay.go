@@ -33,6 +33,7 @@ const (
 type Options struct {
 	Keyspace     string        // holds the receipts; all relays of an outbox must use the same
 	PollInterval time.Duration // the pause between two searches for new rows
+	KeepApplied  time.Duration // how long PostgreSQL keeps applied rows for Replay; 0 keeps none
 	Log          *slog.Logger  // nil discards the log
 }
 
@@ -45,6 +46,8 @@ type Relay struct {
 	counters counters
 	now      func() time.Time
 	level    atomic.Uint32 // the cluster's last known feature level
+
+	keepsBatches bool // if false, the relay never touches almanac.outbox_applied
 
 	duplicateLogs sync.Map // a *rate.Limiter for each topic that has dropped an event
 }
@@ -61,6 +64,8 @@ func NewRelay(db *Database, c *client.Client, o Options) *Relay {
 		inFlight: semaphore.NewWeighted(maxBatchesInFlight),
 		counters: newCounters(),
 		now:      time.Now,
+
+		keepsBatches: o.KeepApplied > 0,
 	}
 }
 
@@ -78,6 +83,12 @@ func (r *Relay) Run(ctx context.Context) error {
 	r.opts.Log.Info("the relay is running")
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return r.poll(ctx, group) })
+	if r.keepsBatches {
+		group.Go(func() error {
+			r.pruneKeptPeriodically(ctx)
+			return nil
+		})
+	}
 	return group.Wait()
 }
 
@@ -85,6 +96,11 @@ func (r *Relay) Run(ctx context.Context) error {
 func (r *Relay) checkSides(ctx context.Context) error {
 	if err := r.db.CheckWritable(ctx); err != nil {
 		return err
+	}
+	if r.keepsBatches {
+		if err := r.db.checkKeptTable(ctx); err != nil {
+			return err
+		}
 	}
 	found, err := r.disagreements(ctx)
 	if err != nil || len(found) == 0 {
@@ -189,7 +205,7 @@ func (r *Relay) relayBatch(ctx context.Context, topic string, limit int) (relaye
 	}
 	r.reportBatch(topic, b)
 	more = len(b.rows) < len(rows) || len(rows) == limit || totalBytes(rows) >= maxBatchBytes
-	return len(b.rows), more, r.db.settle(ctx, topic, receipt)
+	return len(b.rows), more, r.settle(ctx, topic, receipt)
 }
 
 // ledger reads the outbox's ID each time, because the schema may have been dropped and recreated.

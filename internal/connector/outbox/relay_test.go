@@ -60,7 +60,7 @@ func TestFrozenRelayNeitherBlocksNorRepeats(t *testing.T) {
 	check(t, err)
 	f.exec("SELECT almanac.publish('jobs', 'next')")
 	f.drain("jobs")
-	check(t, f.relay.db.settle(f.ctx, "jobs", first))
+	check(t, f.relay.settle(f.ctx, "jobs", first))
 	f.await("SELECT batch::text FROM almanac.outbox_topics", "2")
 
 	// Rows that have vanished since they were read must not be applied.
