@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -137,26 +138,33 @@ The command connects only to PostgreSQL.`,
 	return cmd
 }
 
+const nothingToAdopt = "PostgreSQL and Almanac agree, so there is nothing to adopt"
+
 func newAdoptCommand(a *cli.App) *cobra.Command {
 	var source database
 	var options outbox.Options
 	var rows string
+	modes := []string{"replay", "keep", "discard"}
 	cmd := &cobra.Command{
 		Use:   "adopt",
 		Short: "Let the relay continue after a restore or a clone",
 		Long: `Let the relay continue after PostgreSQL or Almanac was restored or cloned.
 
-The command changes only the topics on which the two sides disagree. Their waiting rows may
-have been applied before. With --rows keep, the relay applies them, possibly for a second time.
-With --rows discard, they move to the table almanac.outbox_failures.
+The command changes only the topics on which the two sides disagree.
 
-A restore of Almanac loses the calls that were relayed after its backup. For each such topic,
-the command prints the time of the last call that has survived.`,
-		Example: "  almanac outbox adopt --rows keep --keyspace outbox --database postgres://shop@localhost/shop",
+A restore of Almanac loses the calls that were relayed after its backup. If the relay ran with
+--keep-applied, --rows replay returns them to the outbox. It then lists the cancels, replacements
+and reschedules in the outbox, which you should review. It refuses a topic whose kept rows have a
+gap. You can interrupt and repeat it.
+
+The other modes bring no calls back, and print the time of each topic's last call that has
+survived. The waiting rows may have been applied before. With --rows keep, the relay applies them,
+possibly for a second time. With --rows discard, they move to the table almanac.outbox_failures.`,
+		Example: "  almanac outbox adopt --rows replay --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if rows != "keep" && rows != "discard" {
-				return cli.Usagef("--rows must be keep or discard")
+			if !slices.Contains(modes, rows) {
+				return cli.Usagef("--rows must be replay, keep or discard")
 			}
 			db, err := source.open(cmd.Context(), a)
 			if err != nil {
@@ -164,12 +172,15 @@ the command prints the time of the last call that has survived.`,
 			}
 			defer db.Close()
 			return a.With(cmd.Context(), func(c *client.Client) error {
+				if rows == "replay" {
+					return replay(cmd.Context(), a, db, c, options.Keyspace)
+				}
 				topics, err := outbox.NewRelay(db, c, options).Adopt(cmd.Context(), rows == "discard")
 				if err != nil {
 					return err
 				}
 				if len(topics) == 0 {
-					a.Note("PostgreSQL and Almanac agree, so there is nothing to adopt")
+					a.Note(nothingToAdopt)
 				}
 				var records []*cli.Record
 				for _, topic := range topics {
@@ -181,9 +192,10 @@ the command prints the time of the last call that has survived.`,
 	}
 	source.flag(cmd)
 	cli.KeyspaceVar(cmd.Flags(), &options.Keyspace)
-	cmd.Flags().StringVar(&rows, "rows", "", "whether to keep or discard the waiting rows (required)")
+	cmd.Flags().StringVar(&rows, "rows", "",
+		"replay the lost rows, or only keep or discard the waiting ones (required)")
 	_ = cmd.RegisterFlagCompletionFunc("rows", // the flag exists
-		cobra.FixedCompletions([]string{"keep", "discard"}, cobra.ShellCompDirectiveNoFileComp))
+		cobra.FixedCompletions(modes, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
 

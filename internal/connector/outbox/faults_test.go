@@ -179,7 +179,9 @@ func TestRelaysMatchModelUnderFaults(t *testing.T) {
 	check(t, err)
 	t.Cleanup(bouncer.Close)
 	pooled := bouncer.URL("relay", "postgres")
-	relays := []*localcluster.Process{d.startRelay(d.url("relay")), d.startRelay(pooled)}
+	relays := []*localcluster.Process{
+		d.startRelay(d.url("relay"), "--keep-applied=1d"), d.startRelay(pooled, "--keep-applied=1d"),
+	}
 
 	pool, err := pgxpool.New(d.ctx, d.url("owner"))
 	check(t, err)
@@ -222,4 +224,10 @@ func TestRelaysMatchModelUnderFaults(t *testing.T) {
 			t.Error("a relay has mistaken a fault for a restore")
 		}
 	}
+
+	// The faults must leave no gap in the kept batches.
+	d.useNewCluster()
+	_, err = d.replay()
+	check(t, err)
+	d.await("SELECT count(*)::text FROM almanac.outbox", fmt.Sprint(len(calls)))
 }
