@@ -216,11 +216,14 @@ func TestChartMountsTrustedCAsInNodesAndBackups(t *testing.T) {
 func TestChartGivesRelayItsOwnUser(t *testing.T) {
 	for template, wants := range map[string][]string{
 		"certificates": {"db-almanac-relay"},
-		"outbox":       {"db-almanac-relay", `"--keyspace=shop"`, `{name: "database"}`, "kind: ServiceMonitor"},
+		"outbox": {
+			"db-almanac-relay", `"--keep-applied=1d","--keyspace=shop"`, `{name: "database"}`, "kind: ServiceMonitor",
+		},
 	} {
 		a := run(t, time.Minute, "", needHelm(t), "template", "db", chartDir,
 			"--show-only", "templates/"+template+".yaml", "--set", "image.repository=almanac,tls.source=cert-manager",
-			"--set", "serviceMonitor.enabled=true,outbox.enabled=true,outbox.envSecret=database,outbox.args={--keyspace=shop}")
+			"--set", "serviceMonitor.enabled=true,outbox.enabled=true,outbox.envSecret=database,outbox.args={--keyspace=shop}",
+			"--set", "outbox.keepApplied=1d")
 		for _, want := range wants {
 			if !strings.Contains(a.out, want) {
 				t.Errorf("%s lacks %s: %+v", template, want, a)

@@ -25,7 +25,11 @@ spec:
       containers:
         - name: relay
           {{- include "almanac.container" . | nindent 10 }}
-          args: {{ concat (list "outbox" "relay" "--http=:7403") $outbox.args | toJson }}
+          {{- $args := list "outbox" "relay" "--http=:7403" }}
+          {{- with $outbox.keepApplied }}
+          {{- $args = append $args (printf "--keep-applied=%s" .) }}
+          {{- end }}
+          args: {{ concat $args $outbox.args | toJson }}
           env:
             - {name: ALMANAC_ENDPOINTS, value: "{{ include "almanac.host" . }}:7400"}
             {{- if $tls }}
