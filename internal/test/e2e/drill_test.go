@@ -4,9 +4,9 @@ package e2e
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -28,11 +28,13 @@ func TestDisasterRecoveryDrill(t *testing.T) {
 	backUp := d.next("backup run")
 	startNode, initialize, restore := d.next("start"), d.next("init"), d.next("restore")
 	adopt, relayRows := d.next("outbox adopt"), d.next("outbox relay")
+	outboxStatus := d.next("outbox status")
 	resume, status := d.next("group resume"), d.next("cluster status")
 
 	app := startShop(t, d.NewClient(client.Options{}))
 	relay := d.background(relayRows)
 	throughOutbox := client.EnqueueOptions{Database: client.SQL(d.db.Exec)}
+	orders := &drillOrders{drillShop: app, db: throughOutbox.Database}
 
 	// The backup finds these jobs running. The workflow has stored one step, and has no children.
 	saved := []client.Handle[string]{
@@ -42,6 +44,7 @@ func TestDisasterRecoveryDrill(t *testing.T) {
 	}
 	slow := app.enqueue(chargeTask.Enqueue, slowJob)
 	app.awaitRuns("approve", "direct", "relayed", slowJob, "cron")
+	orders.place("old paid", "old paid in outage", "old cancelled", "old unpaid")
 	backups := d.background(backUp)
 	poll.Until(t, time.Minute, "the first backup", func(context.Context) string {
 		if log := backups.LogTail(4000); !strings.Contains(log, "backup created") {
@@ -49,36 +52,64 @@ func TestDisasterRecoveryDrill(t *testing.T) {
 		}
 		return ""
 	})
+	orders.pay("old paid")
+	orders.cancel("old cancelled")
+	// This payment is in time, but it commits only during the outage.
+	latePayer := d.begin()
+	(&drillOrders{drillShop: app, db: client.SQL(latePayer.Exec)}).pay("old paid in outage")
 	close(app.backedUp)
 	app.awaitResults(saved...)
-	app.awaitResults(app.enqueue(chargeTask.Using(throughOutbox).Enqueue, "lost"))
-	d.awaitEmptyOutbox()
+	lost := app.enqueue(chargeTask.Using(throughOutbox).Enqueue, "lost")
+	app.awaitResults(lost)
+	orders.place("new paid", "new cancelled", "new cancelled in outage")
+	orders.pay("new paid", billedOrder)
+	orders.cancel("new cancelled")
+	orders.wantResult(shipped, "old paid", "new paid", billedOrder)
+	d.awaitEmptyOutbox(outboxStatus)
 
+	// The relay keeps running, as if the operator had forgotten to stop it.
 	d.KillAll()
-	saved = append(saved, slow, app.enqueue(chargeTask.Using(throughOutbox).Enqueue, "outage"))
+	d.check(latePayer.Commit(t.Context()))
+	orders.cancel("new cancelled in outage")
+	saved = append(saved, slow, lost, app.enqueue(chargeTask.Using(throughOutbox).Enqueue, "outage"))
 	d.replaceNodes(startNode)
 	d.shell(initialize)
 	app.startWorker(d.NewClient(client.Options{})) // It tries to create the queue.
 	d.Healthy(len(d.Nodes))
 	d.wantFailure("waits for a restore", "cluster", "status", "--check")
 
+	orders.awaitTimeouts()
 	d.shell(restore)
 	close(app.restored)
 	poll.Until(t, time.Minute, "the relay to notice the restore", func(context.Context) bool { return relay.Running() })
-	if out := d.shell(adopt); !strings.Contains(out, "those relayed after") {
-		t.Errorf("adopt does not report the lost call:\n%s", out)
+	cancelled := []string{"old cancelled", "new cancelled", "new cancelled in outage"}
+	var listed []string
+	for _, match := range listedCancel.FindAllStringSubmatch(d.shell(adopt), -1) {
+		listed = append(listed, match[1])
+	}
+	if !slices.Equal(listed, cancelled) {
+		t.Errorf("adopt lists the cancels of %q, want %q", listed, cancelled)
 	}
 	d.background(relayRows)
+	d.awaitEmptyOutbox(outboxStatus)
+	d.wantFailedRows(billedOrder)
 	cronRuns := len(app.keysOf("cron"))
 	d.shell(resume)
 	if out := d.shell(status); strings.Contains(out, "waits for a restore") {
 		t.Errorf("the cluster still waits:\n%s", out)
 	}
 
-	d.awaitEmptyOutbox()
 	app.awaitResults(saved...)
+	_, err := d.db.Exec(t.Context(), d.resubmitSignals)
+	d.check(err)
+	d.awaitEmptyOutbox(outboxStatus)
+	d.wantFailedRows()
+	orders.wantResult(shipped, "old paid", "old paid in outage", "new paid", billedOrder)
+	orders.wantResult(unpaid, "old unpaid")
+	orders.wantCancelled(cancelled...)
 	poll.True(t, "cron to continue", func() bool { return len(app.keysOf("cron")) > cronRuns })
-	for _, name := range slices.Concat([]string{"approve", "direct", "relayed", slowJob}, customers) {
+	repeated := []string{"approve", "direct", "relayed", "lost", slowJob, "old paid", "new paid", billedOrder}
+	for _, name := range slices.Concat(repeated, customers) {
 		if keys := app.keysOf(name); len(keys) < 2 || len(slices.Compact(slices.Clone(keys))) != 1 || keys[0] == "" {
 			t.Errorf("%s ran with the keys %q, want the same key before and after the restore", name, keys)
 		}
@@ -91,11 +122,18 @@ func TestDisasterRecoveryDrill(t *testing.T) {
 	}
 }
 
+var (
+	listedCancel = regexp.MustCompile(`(?m)^shop +cancel +(.*?)  `)
+	sqlBlock     = regexp.MustCompile("(?s)```sql\n(.*?)```")
+)
+
 // drill is a cluster with an outbox and a bucket.
 type drill struct {
 	*cluster
 	db       *pgx.Conn
 	commands []string // those of the manual that the test has not taken yet
+
+	resubmitSignals string // the manual's SQL statement
 }
 
 func newDrill(t *testing.T) *drill {
@@ -125,7 +163,19 @@ func newDrill(t *testing.T) *drill {
 	for _, block := range tutorialStep.FindAllStringSubmatch(text, -1) {
 		d.commands = slices.AppendSeq(d.commands, strings.Lines(block[1]))
 	}
+	d.resubmitSignals = sqlBlock.FindStringSubmatch(text)[1]
 	return d
+}
+
+// begin starts a transaction on another connection.
+func (d *drill) begin() pgx.Tx {
+	d.t.Helper()
+	conn, err := pgx.ConnectConfig(d.t.Context(), d.db.Config())
+	d.check(err)
+	d.t.Cleanup(func() { _ = conn.Close(context.Background()) })
+	tx, err := conn.Begin(d.t.Context())
+	d.check(err)
+	return tx
 }
 
 func (d *drill) check(err error) {
@@ -189,14 +239,24 @@ func (d *drill) replaceNodes(command string) {
 	d.check(d.StartAll())
 }
 
-func (d *drill) awaitEmptyOutbox() {
+// awaitEmptyOutbox repeats the manual's command until it shows no waiting row.
+func (d *drill) awaitEmptyOutbox(status string) {
 	d.t.Helper()
-	poll.Until(d.t, time.Minute, "an empty outbox", func(ctx context.Context) error {
-		var rows int
-		err := d.db.QueryRow(ctx, "SELECT count(*) FROM almanac.outbox").Scan(&rows)
-		if rows > 0 {
-			return fmt.Errorf("%d rows wait", rows)
+	poll.Until(d.t, time.Minute, "an empty outbox", func(context.Context) string {
+		out := d.shell(strings.TrimSpace(status) + " -o json\n")
+		if strings.Count(out, `"waiting":0,`) != strings.Count(out, `"waiting":`) {
+			return out
 		}
-		return err
+		return ""
 	})
+}
+
+// wantFailedRows checks the job IDs of the failed rows.
+func (d *drill) wantFailedRows(want ...string) {
+	d.t.Helper()
+	rows, _ := d.db.Query(d.t.Context(), "SELECT id FROM almanac.outbox_failures") // CollectRows returns the error
+	got, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil || !slices.Equal(got, want) {
+		d.t.Errorf("the rows of %q have failed, want %q: %v", got, want, err)
+	}
 }

@@ -51,7 +51,8 @@ func (s *drillShop) startWorker(c *client.Client) {
 	s.t.Cleanup(worker.Wait)
 	worker.Go(func() {
 		err := c.Serve(s.t.Context(), client.ServeOptions{Concurrency: 8, StopTimeout: time.Second},
-			chargeTask.Handler(s.charge), reportTask.Handler(s.report), billWorkflow.Handler(s.bill))
+			chargeTask.Handler(s.charge), reportTask.Handler(s.report), billWorkflow.Handler(s.bill),
+			orderWorkflow.Handler(s.order))
 		if s.t.Context().Err() == nil {
 			s.t.Errorf("a worker has stopped: %v", err)
 		}
@@ -92,6 +93,14 @@ func (s *drillShop) bill(flow *client.Flow, name string) (string, error) {
 	}
 	approve := func(ctx context.Context) (string, error) { return s.callBank(ctx, "approve") }
 	if _, err := client.RunStep(flow, "approve", approve); err != nil {
+		return "", err
+	}
+	placeOrder := func(ctx context.Context) (string, error) {
+		workflow := orderWorkflow.Using(client.EnqueueOptions{ID: billedOrder})
+		_, err := workflow.Enqueue(ctx, s.client, drillOrder{ID: billedOrder})
+		return "", err
+	}
+	if _, err := client.RunStep(flow, "order", placeOrder); err != nil {
 		return "", err
 	}
 	_, err := chargeTask.RunChildren(flow, "charges", customers)
