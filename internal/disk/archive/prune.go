@@ -214,7 +214,30 @@ const maxRenamedManifest = 256 << 20
 // markNeeded adds the chunks of all remaining backups to p.needed. This includes backups that were
 // created during the prune, because they might reuse chunks of a backup that was just deleted. See
 // Saving.Finish.
+//
+// One pass over the location is not enough if another prune runs too. A backup can store its draft
+// after the listing of the drafts, and the other prune can delete its base before the listing of
+// the manifests. The second pass can miss the backup in the same way, if a successor has already
+// taken over its chunks. To delete that successor, however, a prune needs a still later backup,
+// which the third pass finds. markNeeded therefore ends only after two passes without a new file.
 func (p *pruning) markNeeded(ctx context.Context) error {
+	seen := make(map[string]bool)
+	for quietPasses := 0; quietPasses < 2; {
+		before := len(seen)
+		if err := p.markUnseen(ctx, seen); err != nil {
+			return err
+		}
+		if len(seen) > before {
+			quietPasses = 0
+		} else {
+			quietPasses++
+		}
+	}
+	return nil
+}
+
+// markUnseen is one pass of markNeeded. It reads the files that are not in `seen`, and adds them.
+func (p *pruning) markUnseen(ctx context.Context, seen map[string]bool) error {
 	// Read the draft manifests before the final manifests. In the opposite order, a backup that
 	// finishes between the two listings would be missed.
 	for _, folder := range []string{drafts, manifests} {
@@ -223,6 +246,10 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 			return err
 		}
 		for _, f := range files {
+			if seen[f.name] {
+				continue
+			}
+			seen[f.name] = true
 			switch {
 			// A draft manifest this old belongs to an abandoned backup.
 			case f.isOwn() && folder == drafts && p.now.Sub(f.modTime) > gracePeriod:
