@@ -43,6 +43,20 @@ func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 	if err != nil {
 		return nil, err
 	}
+	entries, err := a.readEntries(ctx, names)
+	if err != nil || len(entries) > 0 || len(names) == 0 {
+		return entries, err
+	}
+	// A concurrent prune has deleted all listed backups, so a later one exists.
+	current, err := a.List(ctx)
+	if err != nil || slices.Equal(current, names) {
+		return nil, err
+	}
+	return a.Entries(ctx)
+}
+
+// readEntries returns the entries of those named backups that still exist, oldest first.
+func (a *Archive) readEntries(ctx context.Context, names []string) ([]Entry, error) {
 	entries := make([]Entry, len(names))
 	readers, ctx := errgroup.WithContext(ctx)
 	readers.SetLimit(maxManifestReads)
