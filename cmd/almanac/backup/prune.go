@@ -32,9 +32,9 @@ Backups store their data in files called chunks, and several backups can share a
 that the newer backup is intact, the command reads the chunks that differ between the two
 backups.
 
-The command also deletes chunks that no backup uses. It keeps chunks that are less than a week
-old, because a backup in progress may still need them. It never deletes files that Almanac did
-not write.`,
+The command frees the chunks that only the deleted backups used, and needs no free space to do
+so. Any other unused chunk may belong to a backup in progress, so its deletion is deferred until
+it is a week old. The command never deletes files that Almanac did not write.`,
 		Example: "almanac backup prune /mnt/backups --keep 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -66,8 +66,13 @@ not write.`,
 			for _, spared := range pruned.Spared {
 				fmt.Fprintf(a.Err, "kept backup %s: %s\n", spared.Name, cli.Printable([]byte(spared.Reason)))
 			}
+			if pruned.Deferred > 0 {
+				a.Note(cli.ByteCount(pruned.Deferred) + " of chunks belong to no finished backup. A backup in " +
+					"progress may need them, so they are deleted only when they are a week old")
+			}
 			r := (&cli.Record{}).Num("backups", int64(len(pruned.Backups))).Num("bytes", int64(pruned.Bytes)).
 				As("freed", cli.ByteCount(pruned.Bytes))
+			r.Num("deferred_bytes", int64(pruned.Deferred)).As("deferred", cli.ByteCount(pruned.Deferred))
 			return a.List([]*cli.Record{r})
 		},
 	}

@@ -137,7 +137,8 @@ func (s *service) prune(ctx context.Context) error {
 	for _, spared := range pruned.Spared {
 		s.log.Info("expired backup kept", "backup", spared.Name, "reason", spared.Reason)
 	}
-	s.log.Info("backups pruned", "deleted", len(pruned.Backups), "freed_bytes", pruned.Bytes)
+	s.log.Info("backups pruned", "deleted", len(pruned.Backups), "freed_bytes", pruned.Bytes,
+		"deferred_bytes", pruned.Deferred)
 	return nil
 }
 

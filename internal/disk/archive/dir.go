@@ -132,7 +132,7 @@ func (d *dir) explain(err error) error {
 			d.path).WithRemedy("run the command as a user with read and write permission for that directory")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fault.Wrap(fault.DiskFull, err, "no space left in %s",
-			d.path).WithRemedy("free space on that disk, for example with `almanac backup prune`")
+			d.path).WithRemedy(noSpaceRemedy)
 	case errors.Is(err, syscall.ENOTDIR):
 		return fault.Wrap(fault.Invalid, err, "%s is not a directory",
 			d.path).WithRemedy("specify a directory; it need not exist yet")

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 )
 
 // files is the storage backend of an archive. File names are relative paths, separated by slashes.
@@ -23,6 +25,8 @@ type files interface {
 	// sub returns the backend of a subfolder, whose name must end with a slash.
 	sub(folder string) files
 }
+
+const noSpaceRemedy = "add space, or delete old backups: almanac backup prune LOCATION --keep DURATION"
 
 type file struct {
 	name    string // including the folder
@@ -50,6 +54,24 @@ func (f file) isOwn() bool { return ownFile.MatchString(f.name) }
 func (a *Archive) ownFiles(ctx context.Context, folder string) ([]file, error) {
 	all, err := a.files.list(ctx, folder)
 	return slices.DeleteFunc(all, func(f file) bool { return !f.isOwn() }), err
+}
+
+// maxRemovals is the maximum number of files that are removed concurrently.
+const maxRemovals = 8
+
+// removeAll removes files in no particular order. It stops at the first error.
+func (a *Archive) removeAll(ctx context.Context, names []string) error {
+	removals, ctx := errgroup.WithContext(ctx)
+	removals.SetLimit(maxRemovals)
+	for _, name := range names {
+		removals.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			return a.files.remove(ctx, name)
+		})
+	}
+	return removals.Wait()
 }
 
 // backupName returns the name of a backup, given its manifest file or its draft manifest file.

@@ -17,13 +17,16 @@ type Pruned struct {
 	Backups []string // the deleted backups
 	Bytes   uint64   // the size of the deleted chunks
 	Spared  []Spared
+	// Deferred is the size of the unreferenced chunks that may belong to a backup in progress.
+	Deferred uint64
 }
 
 // Spared names an expired backup that Prune kept because no later backup supersedes it.
 type Spared struct{ Name, Reason string }
 
 // Prune deletes old backups. A backup is deleted if it was created before cutoff and a later backup
-// supersedes it. Prune then deletes unreferenced chunks that are more than a week old (S8).
+// supersedes it. Prune then deletes the chunks that only those backups needed. Any other
+// unreferenced chunk may belong to a backup in progress, and stays until it is a week old (S8).
 //
 // Prune never deletes files that do not belong to the archive. If the location has no backups,
 // Prune deletes nothing.
@@ -53,14 +56,22 @@ func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (do
 		Archive: a, now: now,
 		needed: make(map[string]bool), checked: make(map[string]error),
 	}
-	if p.candidates, err = a.ownFiles(ctx, chunks); err != nil {
-		return done, err
-	}
 	obsolete, err := p.choose(ctx, rule)
 	if err != nil {
 		return done, err
 	}
 	done.Spared = p.spared
+	if p.candidates, err = a.ownFiles(ctx, chunks); err != nil {
+		return done, err
+	}
+	// A chunk that a manifest names is no upload of a backup in progress. Such a backup may reuse
+	// it, but then protects it with a draft.
+	released := make(map[string]bool)
+	for _, name := range obsolete {
+		if err := a.collectChunks(ctx, file{name: manifests + name + ".json"}, released); err != nil {
+			return done, err
+		}
+	}
 	for _, name := range obsolete {
 		if err := a.files.remove(ctx, manifests+name+".json"); err != nil {
 			return done, err
@@ -70,16 +81,18 @@ func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (do
 	if err := p.markNeeded(ctx); err != nil {
 		return done, err
 	}
+	var garbage []string
 	for _, f := range p.candidates {
-		if p.needed[f.name] || now.Sub(f.modTime) <= gracePeriod {
-			continue
+		switch {
+		case p.needed[f.name]:
+		case released[f.name] || now.Sub(f.modTime) > gracePeriod:
+			garbage = append(garbage, f.name)
+			done.Bytes += uint64(f.bytes)
+		default:
+			done.Deferred += uint64(f.bytes)
 		}
-		if err := a.files.remove(ctx, f.name); err != nil {
-			return done, err
-		}
-		done.Bytes += uint64(f.bytes)
 	}
-	return done, nil
+	return done, a.removeAll(ctx, garbage)
 }
 
 type pruning struct {
@@ -255,13 +268,13 @@ func (p *pruning) markUnseen(ctx context.Context, seen map[string]bool) error {
 			case f.isOwn() && folder == drafts && p.now.Sub(f.modTime) > gracePeriod:
 				p.candidates = append(p.candidates, f)
 			case f.isOwn():
-				if err := p.markChunks(ctx, f); err != nil {
+				if err := p.collectChunks(ctx, f, p.needed); err != nil {
 					return unreadable(p.shown(f.name), err)
 				}
 			case path.Dir(f.name)+"/" == manifests && path.Ext(f.name) == ".json" && f.bytes <= maxRenamedManifest:
 				// This file may be a manifest that a user has renamed. Such a backup can still be
 				// restored, so keep its chunks.
-				err := p.markChunks(ctx, f)
+				err := p.collectChunks(ctx, f, p.needed)
 				if kind := fault.KindOf(err); err != nil && kind != fault.Corrupt && kind != fault.PermissionDenied {
 					return err
 				}
@@ -271,8 +284,9 @@ func (p *pruning) markUnseen(ctx context.Context, seen map[string]bool) error {
 	return nil
 }
 
-func (p *pruning) markChunks(ctx context.Context, manifest file) error {
-	text, err := p.load(ctx, manifest.name)
+// collectChunks adds the names of a manifest's chunk files to a set. It ignores a missing manifest.
+func (a *Archive) collectChunks(ctx context.Context, manifest file, set map[string]bool) error {
+	text, err := a.load(ctx, manifest.name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -284,7 +298,7 @@ func (p *pruning) markChunks(ctx context.Context, manifest file) error {
 		return err
 	}
 	for c := range m.Chunks() {
-		p.needed[c.path()] = true
+		set[c.path()] = true
 	}
 	return nil
 }

@@ -152,17 +152,21 @@ func TestPrune(t *testing.T) {
 	saved(t, a, b1, now.Add(-50*day), "abc")
 	saved(t, a, b2, now.Add(-40*day), "axc")
 	saved(t, a, b3, now.Add(-10*day), "axy")
-	if _, err := a.Begin(t.Context(), b4, now); err != nil {
-		t.Fatal(err)
-	}
+	running, err := a.Begin(t.Context(), b4, now)
+	must(t, err)
+	chunked(t, running, "axq")
+	size := running.Sent() // of each chunk
+
+	// The chunks of the deleted backups go at once. The upload of the running backup stays a week.
 	done, err := a.Prune(t.Context(), now.Add(-30*day), now)
 	must(t, err)
-	if !slices.Equal(done.Backups, []string{b2, b1}) || done.Bytes > 0 || len(chunkFiles(t, path)) != 5 {
+	if !slices.Equal(done.Backups, []string{b2, b1}) || done.Bytes != 2*size || done.Deferred != size ||
+		len(chunkFiles(t, path)) != 4 {
 		t.Errorf("pruned %+v, and there are %q", done, chunkFiles(t, path))
 	}
 	aged(t, path, 8*day)
-	if done, err = a.Prune(t.Context(), now.Add(-30*day), now); err != nil || done.Bytes == 0 ||
-		len(chunkFiles(t, path)) != 3 {
+	if done, err = a.Prune(t.Context(), now.Add(-30*day), now); err != nil || done.Bytes != size ||
+		done.Deferred != 0 || len(chunkFiles(t, path)) != 3 {
 		t.Errorf("pruned %+v, %v, and there are %q", done, err, chunkFiles(t, path))
 	}
 	whole(t, a, b3, "axy")

@@ -272,7 +272,7 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 				"in the bucket")
 	case isFull(response):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
-			b.name, b.server).WithRemedy("free space in the bucket; `almanac backup prune` deletes old backups")
+			b.name, b.server).WithRemedy(noSpaceRemedy)
 	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew the credentials, and run the command again")

@@ -30,8 +30,8 @@ type Saving struct {
 	sent  uint64
 }
 
-// gracePeriod is how long Prune keeps files that no manifest refers to. Such files may belong to a
-// backup in progress, because a backup writes its manifest last.
+// gracePeriod is how long Prune keeps files for which it has seen no manifest. Such files may
+// belong to a backup in progress, because a backup writes its manifest last.
 const gracePeriod = 7 * 24 * time.Hour
 
 // Begin starts a backup with the given name. If the archive already has backups, the new one is

@@ -106,8 +106,9 @@ func TestThinKeepsSafeguards(t *testing.T) {
 				must(t, os.Truncate(filepath.Join(path, chunk.path()), 3))
 			}
 			done, err := a.Thin(t.Context(), policy, now.Add(6*day))
-			if err != nil || len(done.Backups) != test.deleted || done.Bytes != 0 {
-				t.Errorf("within the grace period: %+v, %v", done, err)
+			left := chunkFiles(t, path)
+			if err != nil || len(done.Backups) != test.deleted || len(left) != 2-test.deleted {
+				t.Errorf("within the grace period: %+v, %q, %v", done, left, err)
 			}
 			_, err = a.Thin(t.Context(), policy, now.Add(8*day))
 			if left := chunkFiles(t, path); err != nil || len(left) != 2-test.deleted {
