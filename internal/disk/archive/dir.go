@@ -32,7 +32,14 @@ func (d *dir) blockChunks() {
 }
 
 func (d *dir) write(_ context.Context, name string, data []byte) error {
-	return d.explain(d.replace(name, data))
+	err := d.explain(d.replace(name, data))
+	if fault.KindOf(err) == fault.DiskFull {
+		return refusedWrite{err}
+	}
+	if err != nil {
+		return err
+	}
+	return d.explain(syncDir(filepath.Dir(d.at(name))))
 }
 
 func (d *dir) replace(name string, data []byte) error {
@@ -54,9 +61,8 @@ func (d *dir) replace(name string, data []byte) error {
 	}
 	if err != nil {
 		_ = os.Remove(f.Name())
-		return err
 	}
-	return syncDir(filepath.Dir(d.at(name)))
+	return err
 }
 
 // syncDir makes the entries of a directory durable, if possible. Windows and some network file

@@ -13,7 +13,8 @@ import (
 
 // files is the storage backend of an archive. File names are relative paths, separated by slashes.
 type files interface {
-	// write stores a file durably and atomically.
+	// write stores a file durably and atomically. After any error but a refusedWrite, the file may
+	// have been stored, or may still appear.
 	write(ctx context.Context, name string, data []byte) error
 	// read fails with fs.ErrNotExist if there is no such file.
 	read(ctx context.Context, name string) ([]byte, error)
@@ -25,6 +26,11 @@ type files interface {
 	// sub returns the backend of a subfolder, whose name must end with a slash.
 	sub(folder string) files
 }
+
+// refusedWrite is the error of a write that has certainly stored nothing, for lack of space.
+type refusedWrite struct{ error }
+
+func (e refusedWrite) Unwrap() error { return e.error }
 
 const noSpaceRemedy = "add space, or delete old backups: almanac backup prune LOCATION --keep DURATION"
 

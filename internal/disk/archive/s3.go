@@ -121,12 +121,18 @@ func (b *bucket) checkPrefix() error {
 func (b *bucket) sub(folder string) files { return &bucket{b.connection, b.prefix + folder} }
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {
-	return b.retry(ctx, func(client *minio.Client) error {
+	attempts := 0
+	err := b.retry(ctx, func(client *minio.Client) error {
+		attempts++
 		// A single-part upload with a checksum stores the object completely or not at all.
 		o := minio.PutObjectOptions{SendContentMd5: true, DisableMultipart: true}
 		_, err := client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), o)
 		return err
 	})
+	if fault.KindOf(err) == fault.DiskFull && attempts == 1 { // An earlier attempt may have succeeded.
+		return refusedWrite{err}
+	}
+	return err
 }
 
 func (b *bucket) read(ctx context.Context, name string) (data []byte, err error) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"maps"
 	"math"
 	"slices"
@@ -28,6 +29,9 @@ type Saving struct {
 	mu    sync.Mutex       // guards the following fields
 	known map[string]Chunk // chunks that are already in the archive; see chunkKey for the map's keys
 	sent  uint64
+	// private holds the files that this backup may have written, and that no other backup can refer
+	// to. Other backups learn of chunks only from a manifest.
+	private map[string]bool
 }
 
 // gracePeriod is how long Prune keeps files for which it has seen no manifest. Such files may
@@ -37,7 +41,10 @@ const gracePeriod = 7 * 24 * time.Hour
 // Begin starts a backup with the given name. If the archive already has backups, the new one is
 // incremental to the most recent.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
-	s := &Saving{Archive: a, name: name, began: now, baseRanges: make(map[uint64]Range), known: make(map[string]Chunk)}
+	s := &Saving{
+		Archive: a, name: name, began: now,
+		baseRanges: make(map[uint64]Range), known: make(map[string]Chunk), private: make(map[string]bool),
+	}
 	if a.key != nil {
 		if err := a.markEncrypted(ctx); err != nil {
 			return nil, err
@@ -143,7 +150,7 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 		c.File = randomFileName()
 	}
 	var err error
-	if c.Stored, err = s.store(ctx, c.path(), packed); err != nil {
+	if c.Stored, err = s.storePrivate(ctx, c.path(), packed); err != nil {
 		return c, err
 	}
 	s.mu.Lock()
@@ -151,6 +158,14 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	s.known[chunkKey(r, from)] = c
 	s.sent += uint64(c.Stored)
 	return c, nil
+}
+
+// storePrivate writes a file that Abort deletes. Even a write that fails may store the file.
+func (s *Saving) storePrivate(ctx context.Context, name string, data []byte) (size int64, err error) {
+	s.mu.Lock()
+	s.private[name] = true
+	s.mu.Unlock()
+	return s.store(ctx, name, data)
 }
 
 // ReadBack verifies a chunk that Put has stored.
@@ -192,7 +207,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	// a concurrent Prune safe (S8). Prune first deletes backups, and then reads drafts and
 	// manifests to find the chunks in use. Either Prune sees this draft and keeps its chunks, or
 	// Finish sees that the base backup is gone.
-	if _, err := s.store(ctx, drafts+file, text); err != nil {
+	if _, err := s.storePrivate(ctx, drafts+file, text); err != nil {
 		return false, err
 	}
 	if s.base != "" {
@@ -210,9 +225,21 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	if err := s.checkUnchanged(ctx); err != nil {
 		return false, err
 	}
-	if _, err := s.store(ctx, manifests+file, text); err != nil {
+	_, err := s.store(ctx, manifests+file, text)
+	if !errors.As(err, new(refusedWrite)) {
+		// Even after an error, the manifest may exist or still appear. Another backup may then
+		// reuse its chunks, and outlive it. A look at the location could not rule that out.
+		clear(s.private)
+	}
+	if err != nil {
 		return false, err
 	}
 	_ = s.files.remove(ctx, drafts+file) // if this fails, Prune removes the draft manifest later
 	return true, nil
+}
+
+// Abort deletes the uploads and the draft of a backup that has failed. It does nothing if Finish
+// has stored the manifest, or may have. Call it last, when all other calls have returned.
+func (s *Saving) Abort(ctx context.Context) error {
+	return s.removeAll(ctx, slices.Sorted(maps.Keys(s.private)))
 }
