@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"io"
 	"strings"
 	"testing"
 
@@ -10,7 +11,7 @@ import (
 func TestFailureRemedyWarnsThatAbortEndsWait(t *testing.T) {
 	for _, awaited := range []bool{false, true} {
 		w := restoreRun{backup: &archive.Manifest{}, awaited: awaited}
-		if got := w.failureRemedy(); strings.Contains(got, "opens the cluster") != awaited {
+		if got := w.failureRemedy(io.ErrUnexpectedEOF); strings.Contains(got, "opens the cluster") != awaited {
 			t.Errorf("awaited is %t, and the remedy is %q", awaited, got)
 		}
 	}

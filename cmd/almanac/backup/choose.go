@@ -22,6 +22,9 @@ import (
 type backupChoice struct {
 	name   string
 	before pastTime
+	// chosen is the name under which read has found the backup. It differs from the name in the
+	// manifest if a user has renamed that file.
+	chosen string
 }
 
 func (c *backupChoice) addFlags(cmd *cobra.Command) {
@@ -43,7 +46,8 @@ func (c *backupChoice) read(ctx context.Context, a *cli.App, from *archive.Archi
 		return nil, cli.Usage(errors.New("--backup and --before cannot be combined"), "omit one of them")
 	}
 	if c.name != "" && c.name != latest {
-		return from.Read(ctx, strings.TrimSuffix(c.name, ".json")) // also accept the manifest's file name
+		c.chosen = strings.TrimSuffix(c.name, ".json") // also accept the manifest's file name
+		return from.Read(ctx, c.chosen)
 	}
 	entries, err := from.Entries(ctx)
 	if err != nil {
@@ -68,7 +72,8 @@ func (c *backupChoice) read(ctx context.Context, a *cli.App, from *archive.Archi
 	if err := checkNotSalvaged(entries); err != nil {
 		return nil, err
 	}
-	m, err := from.Read(ctx, entries[len(entries)-1].Name)
+	c.chosen = entries[len(entries)-1].Name
+	m, err := from.Read(ctx, c.chosen)
 	if err == nil && c.before.given {
 		c.announce(a, m)
 	}

@@ -68,7 +68,7 @@ It lists the intact backups, and reports an error for each backup that is not in
 			if err != nil {
 				return err
 			}
-			err = printBackups(a, entries)
+			err = printBackups(a, skipPruned(a, entries))
 			if len(entries) == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
 					args[0]).WithRemedy("create one: almanac backup create %s", from.Arguments())
@@ -78,6 +78,26 @@ It lists the intact backups, and reports an error for each backup that is not in
 	}
 	cmd.Flags().StringVar(&only, "backup", "", "check only the backup with this name, or \"latest\"")
 	return cmd
+}
+
+// skipPruned removes the backups that were pruned during their verification, with a note. That is
+// no failure, unless no other backup has been verified.
+func skipPruned(a *cli.App, entries []archive.Entry) []archive.Entry {
+	var remaining []archive.Entry
+	for _, e := range entries {
+		if !archive.IsPruned(e.Err) {
+			remaining = append(remaining, e)
+		}
+	}
+	if len(remaining) == 0 {
+		return entries
+	}
+	for _, e := range entries {
+		if archive.IsPruned(e.Err) {
+			a.Note(e.Err.Error())
+		}
+	}
+	return remaining
 }
 
 // latest selects the newest backup in the flag --backup.

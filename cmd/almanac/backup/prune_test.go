@@ -1,13 +1,16 @@
 package backup
 
 import (
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/test/fakes3"
 )
 
 func TestPruneReportsDeferredChunks(t *testing.T) {
@@ -26,4 +29,62 @@ func TestPruneReportsDeferredChunks(t *testing.T) {
 	}
 	c.run(t, 0, "backup", "prune", dir, "--keep=0s").wantCount(t, "2.0 KiB of chunks belong to no finished backup", 1)
 	c.run(t, 0, "backup", "prune", dir, "--keep=0s", "-o=json").wantCount(t, `"deferred_bytes":2048`, 1)
+}
+
+// twoBackups returns an S3 location, and the name of the older of its two backups. They share no
+// chunk.
+func twoBackups(t *testing.T) (store *fakes3.Store, location, older string) {
+	t.Helper()
+	store, location = fakes3.New(t), "s3://"+fakes3.Bucket
+	a, err := archive.Open(location)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range uint16(2) {
+		s, err := a.Begin(t.Context(), archive.Name(time.Time{}, i), time.Now())
+		if err != nil {
+			t.Fatal(err)
+		}
+		chunk, err := s.Put(t.Context(), 7, nil, []byte("records"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		m := &archive.Manifest{
+			Revision: uint64(i + 1), Owners: []archive.Owner{{Keyspace: "k", ID: 5}},
+			Ranges: []archive.Range{{ID: 7, Keyspace: 5, Chunks: []archive.Chunk{chunk}}},
+		}
+		if _, err := s.Finish(t.Context(), m, time.Now()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return store, location, archive.Name(time.Time{}, 0)
+}
+
+func TestReadersReportThatTheirBackupWasPruned(t *testing.T) {
+	for _, test := range []struct {
+		command string
+		code    int
+		remedy  string
+	}{
+		{"restore LOCATION --backup=OLDER", cli.ExitError, "restore --abort"},
+		{"restore LOCATION --backup=OLDER --dry-run", cli.ExitError, "choose another backup"},
+		{"backup verify LOCATION --backup=OLDER", cli.ExitError, "choose another backup"},
+		{"backup verify LOCATION", 0, "note: "},
+	} {
+		t.Run(test.command, func(t *testing.T) {
+			var c idleCluster
+			store, location, older := twoBackups(t)
+			store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
+				if strings.HasSuffix(r.URL.Path, ".zst") {
+					store.Intercept(nil)
+					c.run(t, 0, "backup", "prune", location, "--keep=0s")
+				}
+			})
+			line := strings.NewReplacer("LOCATION", location, "OLDER", older).Replace(test.command)
+			out := c.run(t, test.code, strings.Fields(line)...)
+			out.wantCount(t, "backup "+older+" was pruned while", 1)
+			out.wantCount(t, test.remedy, 1)
+			out.wantCount(t, "--resume", 0)
+		})
+	}
 }

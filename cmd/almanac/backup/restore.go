@@ -152,7 +152,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 			return err
 		}
 		if err := w.check(ctx, r.dry); err != nil {
-			return err
+			return from.ExplainPruned(ctx, r.backup.chosen, err)
 		}
 		if len(r.keyspaces)+len(r.topics) == 0 {
 			w.warnOmitted()
@@ -170,7 +170,8 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 			err := w.run(ctx)
 			w.meter.Clear()
 			if err != nil {
-				return cli.Partial(err, w.failureRemedy())
+				err = from.ExplainPruned(ctx, r.backup.chosen, err)
+				return cli.Partial(err, w.failureRemedy(err))
 			}
 			if w.awaited {
 				a.Note(waitEnded + "; to start their work, run `almanac group resume --all`")
@@ -187,7 +188,10 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 }
 
 // failureRemedy tells the user how to proceed after the restore has failed partway.
-func (w *restoreRun) failureRemedy() string {
+func (w *restoreRun) failureRemedy(err error) string {
+	if archive.IsPruned(err) { // The restore cannot be resumed.
+		return "after that restore, discard any leftovers of this one with `almanac restore --abort`"
+	}
 	resume := "to continue the restore, run the command again with --resume, and select the same backup with " +
 		"--backup " + w.backup.Name
 	if !w.awaited {

@@ -152,18 +152,20 @@ func (s *service) verify(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	intact := 0
+	var intact, unusable int
 	for _, e := range entries {
 		switch {
 		case e.Err == nil:
 			intact++
+		case archive.IsPruned(e.Err):
 		case archive.IsDamage(e.Err), fault.KindOf(e.Err) == fault.Unimplemented:
+			unusable++
 			s.log.Error("backup cannot be restored", "backup", e.Name, "error", e.Err.Error())
 		default:
 			return e.Err
 		}
 	}
-	s.log.Info("backups verified", "intact", intact, "unusable", len(entries)-intact)
+	s.log.Info("backups verified", "intact", intact, "unusable", unusable)
 	return nil
 }
 

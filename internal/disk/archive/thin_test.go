@@ -118,7 +118,7 @@ func TestThinKeepsSafeguards(t *testing.T) {
 	}
 }
 
-func TestVerifyOmitsConcurrentlyPrunedBackup(t *testing.T) {
+func TestVerifyReportsConcurrentlyPrunedBackup(t *testing.T) {
 	a, _ := opened(t)
 	saveManifest(t, a, b1, Manifest{}, "a")
 	saveManifest(t, a, b2, Manifest{}, "x")
@@ -126,7 +126,7 @@ func TestVerifyOmitsConcurrentlyPrunedBackup(t *testing.T) {
 	must(t, err)
 	pruneAll(t, a, b2)
 	entries, err = a.Verify(t.Context(), entries, func(uint64) {})
-	if err != nil || len(entries) != 1 || entries[0].Err != nil {
+	if err != nil || len(entries) != 2 || !IsPruned(entries[0].Err) || entries[1].Err != nil {
 		t.Errorf("got %+v, %v", entries, err)
 	}
 }

@@ -3,6 +3,7 @@ package archive
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
@@ -15,30 +16,43 @@ func IsDamage(err error) bool {
 }
 
 // Verify reads all chunks of the backups, and returns their entries, with Err set in each that it
-// could not prove intact. It omits backups that a concurrent prune has deleted. It calls progress
-// with the size of the records that it has read so far.
+// could not prove intact. That includes backups that were pruned meanwhile; see IsPruned. It calls
+// progress with the size of the records that it has read so far.
 func (a *Archive) Verify(ctx context.Context, entries []Entry, progress func(bytes uint64)) ([]Entry, error) {
 	v := verification{Archive: a, progress: progress, checked: make(map[string]error)}
 	var results []Entry
 	for _, e := range entries {
 		if e.Err == nil {
-			e.Err = v.check(ctx, e.Name)
+			e.Err = a.ExplainPruned(ctx, e.Name, v.check(ctx, e.Name))
 		}
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
-		}
-		if fault.KindOf(e.Err) == fault.NotFound && a.isDeleted(ctx, e.Name) {
-			continue
 		}
 		results = append(results, e)
 	}
 	return results, nil
 }
 
-func (a *Archive) isDeleted(ctx context.Context, name string) bool {
-	_, err := a.Read(ctx, name)
-	return fault.KindOf(err) == fault.NotFound
+// ExplainPruned returns the error for a failed read of the named backup. That is err, unless a file
+// is missing because the backup has been pruned. A prune deletes the manifest before the chunks.
+func (a *Archive) ExplainPruned(ctx context.Context, name string, err error) error {
+	if fault.KindOf(err) != fault.NotFound {
+		return err
+	}
+	if _, manifestErr := a.Read(ctx, name); fault.KindOf(manifestErr) != fault.NotFound {
+		return err
+	}
+	return prunedError{fault.New(fault.NotFound, "backup %s was pruned while this command was reading it", name).
+		WithRemedy("stop `almanac backup run` and other prunes until the command has ended, and choose another "+
+			"backup from `almanac backup list %s`", a.Arguments())}
 }
+
+type prunedError struct{ error }
+
+func (e prunedError) Unwrap() error { return e.error }
+
+// IsPruned reports whether err means that a backup was deleted while it was being read.
+func IsPruned(err error) bool { return errors.As(err, new(prunedError)) }
 
 type verification struct {
 	*Archive
