@@ -31,9 +31,9 @@ on this machine or an s3:// URL.
 The command takes a backup when it starts, and then at each interval. It reads all new data back
 before it completes a backup, and verifies all backups at the destination once a day.
 
-Once an hour, it deletes old backups. By default, it keeps every backup for two hours, one an hour
-for two days, and one a day for 30 days. It deletes only backups that "almanac backup run" has
-made, and has the same safeguards as "almanac backup prune".
+Once an hour, and whenever the destination is full, it deletes old backups. By default, it keeps
+every backup for two hours, one an hour for two days, and one a day for 30 days. It deletes only
+backups that "almanac backup run" has made, and has the same safeguards as "almanac backup prune".
 
 The command exits with an error if it cannot open the destination, or if its first backup is
 denied access. It logs all other failures, and retries with exponential backoff.`,

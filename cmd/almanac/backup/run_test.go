@@ -244,6 +244,25 @@ func TestRunCompletesNoBackupThatItCannotReadBack(t *testing.T) {
 	c.run(t, 0, "backup", "list", location).wantCount(t, "there is no backup", 1)
 }
 
+// The store has room for two backups. None has expired when it becomes full.
+func TestRunThinsFullLocation(t *testing.T) {
+	var stored atomic.Int64
+	fakes3.New(t).Intercept(func(w http.ResponseWriter, r *http.Request) {
+		switch isManifest := strings.Contains(r.URL.Path, "/backups/"); {
+		case r.Method == http.MethodPut && stored.Load() == 2:
+			fakes3.Reject(w, http.StatusInsufficientStorage, "XMinioStorageFull")
+		case r.Method == http.MethodPut && isManifest:
+			stored.Add(1)
+		case r.Method == http.MethodDelete && isManifest:
+			stored.Store(1)
+		}
+	})
+	var c idleCluster
+	log, stop := c.start(t, "s3://"+fakes3.Bucket, "--every=1s", "--keep=2s")
+	defer stop()
+	poll.True(t, "the third backup", func() bool { return strings.Count(log.String(), "backup created") >= 3 })
+}
+
 func TestRunRejectsBadSettings(t *testing.T) {
 	var c idleCluster
 	c.failure.Store("permission_denied")

@@ -42,8 +42,8 @@ func (s *service) run(ctx context.Context) error {
 		return err
 	}
 
-	// Maintenance has its own goroutine, so that a long verification delays no backup, and so that
-	// a prune can free a full disk while backups fail. S8 makes that safe.
+	// Maintenance has its own goroutine, so that a long verification delays no backup. S8 makes
+	// that safe.
 	var maintenance sync.WaitGroup
 	defer maintenance.Wait()
 	maintenance.Go(func() { s.maintain(ctx) })
@@ -85,11 +85,17 @@ func (s *service) nextBackoff(previous time.Duration) time.Duration {
 }
 
 // backUp takes one backup. It connects each time, and so picks up renewed certificates and a
-// cluster that has replaced a lost one.
+// cluster that has replaced a lost one. If the location is full, it prunes for the next attempt.
 func (s *service) backUp(ctx context.Context) error {
 	began := time.Now()
 	b := backupRun{interval: s.interval, noThrottle: s.noThrottle}
-	if err := s.app.With(ctx, func(c *client.Client) error { return b.create(ctx, s.app, c, s.to) }); err != nil {
+	err := s.app.With(ctx, func(c *client.Client) error { return b.create(ctx, s.app, c, s.to) })
+	if fault.KindOf(err) == fault.DiskFull {
+		policy := s.policy
+		policy.Refused = b.manifest.Time()
+		s.prune(ctx, policy)
+	}
+	if err != nil {
 		return err
 	}
 	took := time.Since(began)
@@ -107,9 +113,7 @@ func (s *service) maintain(ctx context.Context) {
 	var verified time.Time
 	for {
 		began := time.Now()
-		if err := s.prune(ctx); err != nil && ctx.Err() == nil {
-			s.log.Error("pruning failed", cli.ErrorAttr(err))
-		}
+		s.prune(ctx, s.policy)
 		if began.Sub(verified) >= verifyInterval {
 			if err := s.verify(ctx); err == nil {
 				verified = began
@@ -123,12 +127,18 @@ func (s *service) maintain(ctx context.Context) {
 	}
 }
 
-func (s *service) prune(ctx context.Context) error {
+// prune deletes the backups that the policy does not keep, and logs the result.
+func (s *service) prune(ctx context.Context, policy archive.Retention) {
+	if err := s.thin(ctx, policy); err != nil && ctx.Err() == nil {
+		s.log.Error("pruning failed", cli.ErrorAttr(err))
+	}
+}
+
+func (s *service) thin(ctx context.Context, policy archive.Retention) error {
 	names, err := s.to.List(ctx)
 	if err != nil || len(names) == 0 { // An empty location is normal until the first backup succeeds.
 		return err
 	}
-	policy := s.policy
 	policy.Interval = s.interval
 	pruned, err := s.to.Thin(ctx, policy, time.Now())
 	if err != nil {

@@ -272,13 +272,13 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	case response.Code == minio.NoSuchBucket:
 		return fault.New(fault.NotFound, "there is no bucket %q at %s",
 			b.name, b.server).WithRemedy("create the bucket, or specify another one")
+	case isFull(response): // Some stores report an exceeded quota with the status of a denial.
+		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
+			b.name, b.server).WithRemedy(noSpaceRemedy)
 	case response.StatusCode == http.StatusForbidden, response.StatusCode == http.StatusUnauthorized:
 		return fault.Wrap(fault.PermissionDenied, err, "no access to bucket %q at %s", b.name, b.server).
 			WithRemedy("check the credentials, and that they permit listing, reading, writing and deleting objects " +
 				"in the bucket")
-	case isFull(response):
-		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
-			b.name, b.server).WithRemedy(noSpaceRemedy)
 	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew the credentials, and run the command again")

@@ -81,6 +81,7 @@ func TestS3ErrorsHaveRemedies(t *testing.T) {
 		"no rights":    {http.StatusForbidden, "AccessDenied", fault.PermissionDenied},
 		"a wrong key":  {http.StatusForbidden, "SignatureDoesNotMatch", fault.PermissionDenied},
 		"no space":     {http.StatusInsufficientStorage, "XMinioStorageFull", fault.DiskFull},
+		"over quota":   {http.StatusForbidden, "QuotaExceeded", fault.DiskFull},
 		"no bucket":    {http.StatusNotFound, "NoSuchBucket", fault.NotFound},
 		"out of order": {http.StatusInternalServerError, "InternalError", fault.Unavailable},
 	} {

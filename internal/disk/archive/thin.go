@@ -15,6 +15,8 @@ type Retention struct {
 
 	// Interval is the normal time between two backups.
 	Interval time.Duration
+	// Refused is the cluster's time of a backup for which the location had no space, if any.
+	Refused time.Time
 }
 
 // Thin deletes the scheduled backups that the policy does not keep. In all other respects it works
@@ -24,17 +26,20 @@ func (a *Archive) Thin(ctx context.Context, policy Retention, now time.Time) (Pr
 }
 
 func (r Retention) expired(entries []Entry, now time.Time) map[string]bool {
+	// A longer gap is an outage or a jump of the cluster's time, and does not count as age.
+	// Thinning itself leaves gaps of up to two days.
+	maxGap := r.Interval + min(48*time.Hour, r.Daily)
 	// Backups age only while new ones arrive. Neither the loss of the cluster nor a jump of this
 	// machine's clock then deletes the backups that an operator is about to need.
 	newest := entries[len(entries)-1].Manifest.Time()
+	if r.Refused.After(newest) { // Otherwise nothing would ever expire in a full location.
+		newest = newest.Add(min(r.Refused.Sub(newest), maxGap))
+	}
 	if newest.Before(now) {
 		now = newest
 	}
 	expired := make(map[string]bool)
 	next := make(map[string]time.Time) // the time of the following scheduled backup, by cluster ID
-	// A longer gap is an outage or a jump of the cluster's time, and does not count as age.
-	// Thinning itself leaves gaps of up to two days.
-	maxGap := r.Interval + min(48*time.Hour, r.Daily)
 	var gaps time.Duration
 	later := newest
 	for _, e := range slices.Backward(entries) {

@@ -1,6 +1,7 @@
 package archive
 
 import (
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -60,6 +61,23 @@ func TestRetentionDoesNotCountLongGaps(t *testing.T) {
 	}
 	if age := at.Sub(entries[0].Manifest.Time()); age != 30*day {
 		t.Errorf("a month after the gaps, the oldest backup has the age %v", age)
+	}
+}
+
+func TestRetentionCountsUpToTwoDaysOfAFullLocation(t *testing.T) {
+	full := time.Date(2027, 3, 1, 12, 0, 0, 0, time.UTC)
+	var entries []Entry
+	for age := 30 * day; age >= 0; age -= day {
+		entries = append(entries, Entry{Name: age.String(), Manifest: new(scheduledAt(full.Add(-age)))})
+	}
+	for refusedAfter, want := range map[time.Duration]int{0: 0, day: 1, 2 * day: 2, 100 * day: 2} {
+		policy := usualRetention
+		policy.Refused = full.Add(refusedAfter)
+		expired := policy.expired(entries, full.Add(100*day))
+		maps.DeleteFunc(expired, func(_ string, expired bool) bool { return !expired })
+		if len(expired) != want {
+			t.Errorf("after %v, the backups %v have expired; want %d", refusedAfter, expired, want)
+		}
 	}
 }
 
