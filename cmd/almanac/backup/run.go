@@ -36,7 +36,9 @@ every backup for two hours, one an hour for two days, and one a day for 30 days.
 backups that "almanac backup run" has made, and has the same safeguards as "almanac backup prune".
 
 The command exits with an error if it cannot open the destination, or if its first backup is
-denied access. It logs all other failures, and retries with exponential backoff.`,
+denied access. It also exits if authentication with the cluster or with S3 fails for 15 seconds,
+so that its supervisor restarts it with the current secrets. It logs all other failures, and
+retries with exponential backoff.`,
 		Example: `almanac backup run s3://company-backups/almanac --every 5m
 almanac backup run /mnt/backups --every 1h --keep 1y --key-file backup.key`,
 		Args: cli.CheckArgs,

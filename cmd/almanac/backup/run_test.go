@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // idleCluster serves snapshots of two chunks that never change, so that commands can run for days
@@ -190,6 +191,51 @@ func TestRunBacksOffAndRecovers(t *testing.T) {
 		log.wantCount(t, "backup created", 1)
 		log.wantCount(t, "level=ERROR", 8)
 	})
+}
+
+func TestRunExitsWhenAuthenticationKeepsFailing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var c idleCluster
+		go func() {
+			for _, step := range []struct {
+				after  time.Duration
+				reason string
+			}{
+				{time.Minute, "unauthenticated"},
+				{4*time.Minute + 10*time.Second, ""}, // One backup has failed.
+				{time.Minute, "unauthenticated"},
+			} {
+				<-time.After(step.after)
+				c.failure.Store(step.reason)
+			}
+		}()
+		log := &output{}
+		ctx := poll.Context(t, time.Hour)
+		code := execute(ctx, &cli.App{Out: log, Err: log}, c.respond, "backup", "run", t.TempDir())
+		if code != cli.ExitError {
+			t.Errorf("backup run exits with %d", code)
+		}
+		log.wantCount(t, "backup created", 2)
+		log.wantCount(t, "backup failed", 2)
+		log.wantCount(t, "(unauthenticated)", 1)
+	})
+}
+
+// This test is slow because a server on a socket cannot run in simulated time.
+func TestRunExitsAfterRotationOfS3Key(t *testing.T) {
+	tier.Slow(t)
+	store := fakes3.New(t)
+	store.Intercept(func(_ http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodDelete { // This is the last request of the first backup.
+			store.Intercept(func(w http.ResponseWriter, _ *http.Request) {
+				fakes3.Reject(w, http.StatusForbidden, "InvalidAccessKeyId")
+			})
+		}
+	})
+	var c idleCluster
+	log := c.run(t, cli.ExitError, "backup", "run", "s3://"+fakes3.Bucket, "--every=1s")
+	log.wantCount(t, "backup created", 1)
+	log.wantCount(t, "error: no access to bucket", 1)
 }
 
 func TestRunReplacesCorruptChunksWithinADay(t *testing.T) {

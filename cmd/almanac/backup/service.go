@@ -17,6 +17,10 @@ const (
 	verifyInterval = day
 	// firstRetryDelay is long because a failing backup can block the cluster's writes for seconds.
 	firstRetryDelay = 30 * time.Second
+	// credentialsTimeout is how long authentication may fail before the service exits. A rotation
+	// changes a server and the service's files at different moments, so the first failure is not
+	// final. But only a restart reads the environment, a token, a password or the CAs of S3 again.
+	credentialsTimeout = 15 * time.Second
 )
 
 // service is a running `almanac backup run`. It stores no state of its own: after a start, a
@@ -30,7 +34,7 @@ type service struct {
 	noThrottle bool
 }
 
-// run takes backups until ctx ends.
+// run takes backups until ctx ends, or until authentication keeps failing.
 func (s *service) run(ctx context.Context) error {
 	s.log.Info("backups started", "every", cli.SpanText(s.interval), "keep", cli.SpanText(s.policy.Daily))
 	if s.interval < time.Minute {
@@ -46,13 +50,25 @@ func (s *service) run(ctx context.Context) error {
 	// that safe.
 	var maintenance sync.WaitGroup
 	defer maintenance.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	maintenance.Go(func() { s.maintain(ctx) })
 
 	var backoff time.Duration
+	var rejectedAt time.Time // when authentication first failed after the last backup
 	for ctx.Err() == nil {
+		if needsNewCredentials(err) {
+			if rejectedAt.IsZero() {
+				rejectedAt = time.Now()
+			}
+			if time.Since(rejectedAt) >= credentialsTimeout {
+				return err
+			}
+		}
 		next := began.Add(s.interval)
 		if err == nil {
 			backoff = 0
+			rejectedAt = time.Time{}
 		} else {
 			backoff = s.nextBackoff(backoff)
 			next = time.Now().Add(backoff)
@@ -73,6 +89,11 @@ func isDenied(err error) bool {
 	reason := client.ReasonOf(err)
 	return reason == client.ReasonUnauthenticated || reason == "permission_denied" ||
 		fault.KindOf(err) == fault.PermissionDenied
+}
+
+// needsNewCredentials reports whether authentication has failed, with the cluster or with S3.
+func needsNewCredentials(err error) bool {
+	return client.ReasonOf(err) == client.ReasonUnauthenticated || archive.NeedsNewCredentials(err)
 }
 
 // nextBackoff doubles the delay after a failure. The limit is the interval, but at least a minute

@@ -257,6 +257,21 @@ func isFull(response minio.ErrorResponse) bool {
 		strings.Contains(response.Code, "Quota")
 }
 
+// NeedsNewCredentials reports whether the client and the S3 server have failed to authenticate each
+// other. Keys from the environment and the trusted CAs are read only once in a process.
+func NeedsNewCredentials(err error) bool {
+	var response minio.ErrorResponse
+	errors.As(err, &response)
+	return isDenied(response) || fault.KindOf(err) == fault.Unauthenticated || isUntrusted(err)
+}
+
+// isDenied reports whether the server has denied access. Not all stores say whether the cause is an
+// unknown key or a missing permission. Some report an exceeded quota with the same status.
+func isDenied(response minio.ErrorResponse) bool {
+	status := response.StatusCode
+	return (status == http.StatusForbidden || status == http.StatusUnauthorized) && !isFull(response)
+}
+
 // explain converts an S3 error to a fault.Error that tells the user how to fix the problem.
 func (b *bucket) explain(ctx context.Context, err error) error {
 	var response minio.ErrorResponse
@@ -272,14 +287,15 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	case response.Code == minio.NoSuchBucket:
 		return fault.New(fault.NotFound, "there is no bucket %q at %s",
 			b.name, b.server).WithRemedy("create the bucket, or specify another one")
-	case isFull(response): // Some stores report an exceeded quota with the status of a denial.
+	case isFull(response):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
 			b.name, b.server).WithRemedy(noSpaceRemedy)
-	case response.StatusCode == http.StatusForbidden, response.StatusCode == http.StatusUnauthorized:
+	case isDenied(response):
 		return fault.Wrap(fault.PermissionDenied, err, "no access to bucket %q at %s", b.name, b.server).
 			WithRemedy("check the credentials, and that they permit listing, reading, writing and deleting objects " +
 				"in the bucket")
-	case strings.HasPrefix(response.Code, "ExpiredToken"):
+	case strings.HasPrefix(response.Code, "ExpiredToken"), response.Code == "TokenRefreshRequired",
+		response.Code == "InvalidToken":
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew the credentials, and run the command again")
 	case isUntrusted(err):

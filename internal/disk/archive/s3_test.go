@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -104,6 +105,36 @@ func TestS3ErrorsHaveRemedies(t *testing.T) {
 				t.Errorf("got %v", err)
 			}
 		})
+	}
+}
+
+func TestNeedsNewCredentialsRecognizesRejections(t *testing.T) {
+	a, store := inS3(t)
+	for _, test := range []struct {
+		status int
+		code   string
+		want   bool
+	}{
+		{http.StatusForbidden, "InvalidAccessKeyId", true},
+		{http.StatusForbidden, "AccessDenied", true},
+		{http.StatusBadRequest, "ExpiredToken", true},
+		{http.StatusBadRequest, "InvalidToken", true},
+		{http.StatusForbidden, "QuotaExceeded", false},
+		{http.StatusNotFound, "NoSuchBucket", false},
+	} {
+		store.Intercept(func(w http.ResponseWriter, _ *http.Request) { fakes3.Reject(w, test.status, test.code) })
+		if _, err := a.List(t.Context()); NeedsNewCredentials(err) != test.want {
+			t.Errorf("%s: %v", test.code, err)
+		}
+	}
+
+	untrusted := httptest.NewTLSServer(http.NotFoundHandler())
+	defer untrusted.Close()
+	t.Setenv("AWS_ENDPOINT_URL", untrusted.URL)
+	a, err := Open(place)
+	must(t, err)
+	if _, err := a.List(t.Context()); !NeedsNewCredentials(err) {
+		t.Errorf("an untrusted certificate: %v", err)
 	}
 }
 
