@@ -44,7 +44,10 @@ oldest unprocessed event.`,
 			case count < 0:
 				return cli.Usagef("--count must not be negative")
 			}
-			return a.With(cmd.Context(), func(c *client.Client) error { return top(cmd.Context(), a, c, order, count) })
+			lines := a.JSON() || !cli.IsTerminal(a.Out)
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				return top(cmd.Context(), a, c, order, count, lines)
+			})
 		},
 	}
 	cmd.Flags().StringVar(&by, "by", "ops",
@@ -76,13 +79,15 @@ func operations(n *almanacv1.NodeOverview) (sum float64) {
 	return sum
 }
 
-// top refreshes the display `count` times. If count is 0, it runs until ctx is done. On a terminal,
-// top tolerates errors once one refresh has succeeded, and keeps showing the last data.
+// top refreshes the display `count` times. If count is 0, it runs until ctx is done. Unless it
+// prints lines of JSON, top tolerates outages once one refresh has succeeded, and keeps showing the
+// last data.
 func top(
 	ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int,
+	lines bool,
 ) error {
-	lines := a.JSON() || !cli.IsTerminal(a.Out)
 	var last *almanacv1.OverviewResponse
+	var lastErr error
 	tick := time.NewTicker(refreshInterval)
 	defer tick.Stop()
 	for shown := 1; ; shown++ {
@@ -92,12 +97,16 @@ func top(
 			return nil
 		case err != nil && (last == nil || lines):
 			return err
+		// After the first rejection, a client with a password logs in again.
+		case isUnauthenticated(err) && isUnauthenticated(lastErr):
+			return err
 		case err == nil:
 			last = now
 			slices.SortStableFunc(now.Nodes, func(a, b *almanacv1.NodeOverview) int {
 				return cmp.Compare(order(b), order(a))
 			})
 		}
+		lastErr = err
 		if lines {
 			err = a.EmitJSON(topRecord(last))
 		} else {
@@ -113,6 +122,8 @@ func top(
 		}
 	}
 }
+
+func isUnauthenticated(err error) bool { return client.ReasonOf(err) == client.ReasonUnauthenticated }
 
 // topLines returns the lines of one screen of `almanac top`. If refreshErr is set, the last refresh
 // failed, and o holds older data.

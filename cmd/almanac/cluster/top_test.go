@@ -1,13 +1,22 @@
 package cluster
 
 import (
+	"context"
 	"errors"
+	"io"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"unicode"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
 // seen returns the overview of a cluster whose names come from untrusted users.
@@ -73,4 +82,36 @@ func TestTopOrders(t *testing.T) {
 			t.Errorf("by %s, node %d comes first", by, n.Node.NodeId)
 		}
 	}
+}
+
+func TestTopExitsWhenItsCredentialsStayRejected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := clienttest.Start()
+		defer node.Stop()
+		refreshes := 0
+		respond := func(
+			ctx context.Context, method string, request, response any,
+			conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption,
+		) error {
+			if _, ok := response.(*almanacv1.OverviewResponse); !ok {
+				return invoke(ctx, method, request, response, conn, options...)
+			}
+			refreshes++
+			if refreshes == 1 || refreshes == 3 {
+				return nil
+			}
+			return clienttest.StatusError(codes.Unauthenticated, "unauthenticated", "the token is unknown")
+		}
+		c, err := client.Open(t.Context(), client.Options{Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{
+			clienttest.Network{"a:1": node}.DialOption(), grpc.WithChainUnaryInterceptor(respond),
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		err = top(t.Context(), &cli.App{Out: io.Discard}, c, operations, 10, false)
+		if !isUnauthenticated(err) || refreshes != 5 {
+			t.Errorf("top ends after %d refreshes with %v", refreshes, err)
+		}
+	})
 }
