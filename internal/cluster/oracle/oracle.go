@@ -6,7 +6,7 @@
 // ("anchors") its time to that median after an election, and corrects it periodically. To keep
 // timestamps increasing across failovers, the oracle issues timestamps only below an upper bound
 // that the system range has persisted. The bound is at most one election timeout ahead of oracle
-// time. This distance is called the window.
+// time. This distance is called the window. Slow commits extend it by up to four seconds.
 //
 // The package is a pure state machine with no knowledge of leases, messages or logs. The caller
 // passes in monotonic time, polls the voters' wall clocks and proposes the bound. Before the caller
@@ -41,8 +41,9 @@ type Options struct {
 	// Election is the election timeout. It must be a whole number of milliseconds, and at least 2
 	// ms. The default is 1 s. The oracle uses it for three things:
 	//   - The persisted upper bound on timestamps lies this far ahead of the oracle's time. This
-	//     distance is called the window.
-	//   - A new leader waits at most this long for its time to pass the previous leader's bound.
+	//     distance is called the window. Slow commits extend it.
+	//   - A new leader waits at most this long, plus that extension, for its time to pass the
+	//     previous leader's bound.
 	//   - A poll of the voters' clocks times out after this long.
 	Election time.Duration
 	// SampleEvery is how often the oracle polls the voters' wall clocks, once it has set its
@@ -118,6 +119,10 @@ type Effects struct {
 
 // Oracle issues timestamps. It is not safe for concurrent use.
 type Oracle struct {
+	// MayExtend lets slow commits extend the window. Set it only if every possible successor waits
+	// for the extension.
+	MayExtend bool
+
 	opt      Options
 	windowMS int64 // Options.Election in milliseconds
 
@@ -135,14 +140,16 @@ type Oracle struct {
 
 	ready   bool
 	readyAt clock.Mono     // when this node applied the first entry of its term
+	jumpAt  clock.Mono     // by then, the previous leader's time would have reached its bound
 	floor   base.Timestamp // earlier leaders may have issued any timestamp below this one
 	waiting bool           // the WaitingForBound event has been emitted in this term
 	serving bool           // the oracle may issue timestamps
 
 	bound      base.Timestamp // persisted upper bound, which is higher than every timestamp issued so far
-	proposed   base.Timestamp
+	proposed   base.Timestamp // highest bound that this leader has proposed since its time last jumped
 	proposedAt clock.Mono
 	latest     base.Timestamp // highest timestamp that this node has issued, in any term
+	extension  extension
 
 	retiringUntil clock.Mono // until this time, the oracle keeps its upper bound close to its current time; see Retire
 
@@ -181,6 +188,8 @@ func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 	o.ready, o.readyAt = true, o.now
 	o.bound, o.floor = bound, max(bound, o.latest+1)
 	o.proposed = bound
+	o.jumpAt = o.now.Add(o.opt.Election + extensionOf(bound))
+	o.extension = extension{}
 }
 
 // StepDown notifies the oracle that this node no longer leads the system range. Call it before the
@@ -220,6 +229,7 @@ func (o *Oracle) BoundApplied(b base.Timestamp, now clock.Mono) {
 	o.observe(now)
 	if o.ready {
 		o.bound = max(o.bound, b)
+		o.extension.applied(b, o.now, o.opt.Election)
 	}
 }
 
@@ -239,20 +249,19 @@ func (o *Oracle) Tick(now clock.Mono) Effects {
 }
 
 // endWait decides when a new leader's oracle can start issuing timestamps. Its time must first
-// reach o.floor, the previous leader's upper bound on timestamps. The wait lasts at most one
-// election timeout, starting when this leader applied the first entry of its term. After that, the
-// oracle's time jumps forward to o.floor.
+// reach o.floor, the previous leader's upper bound on timestamps. The wait lasts at most as long
+// as that leader's window, including its extension, starting when this leader applied the first
+// entry of its term. After that, the oracle's time jumps forward to o.floor.
 //
-// The jump is safe. The previous leader kept its bound at most one election timeout ahead of its
-// own time. If it were still running, its time would have reached the bound by now. The jump
-// therefore never makes an event fire early, and the wait delays events by at most one election
-// timeout.
+// The jump is safe. The previous leader kept its bound at most that window ahead of its own time.
+// If it were still running, its time would have reached the bound by now. The jump therefore never
+// makes an event fire early, and the wait delays events by at most that window.
 func (o *Oracle) endWait() {
 	if o.serving || !o.ready || !o.anchored {
 		return
 	}
 	if ahead := msCeil(o.floor) - o.time.ms(o.now); ahead > 0 {
-		if o.now < o.readyAt.Add(o.opt.Election) {
+		if o.now < o.jumpAt {
 			if !o.waiting {
 				o.waiting = true
 				o.emit(Event{Kind: WaitingForBound, By: millis(ahead)})
@@ -272,7 +281,8 @@ func (o *Oracle) endWait() {
 
 // Retire prepares the oracle for a transfer of leadership. The next leader cannot issue timestamps
 // until its time passes the persisted upper bound. Retire shortens that wait. For the next election
-// timeout, new bounds lie only a tenth as far ahead of the oracle's time as usual.
+// timeout, new bounds lie only a tenth as far ahead of the oracle's time as usual. An extension
+// stays, because the oracle could issue no timestamps without it.
 //
 // Retire returns true once the current bound is that close. Call it repeatedly until it does.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
@@ -283,7 +293,10 @@ func (o *Oracle) Retire(now clock.Mono) (near bool) {
 
 // aheadMS returns the distance between the oracle's current time and the next upper bound on
 // timestamps that it proposes, in milliseconds.
-func (o *Oracle) aheadMS() int64 {
+func (o *Oracle) aheadMS() int64 { return o.unextendedMS() + o.extension.ms }
+
+// unextendedMS returns the part of aheadMS that does not depend on the speed of commits.
+func (o *Oracle) unextendedMS() int64 {
 	if o.now < o.retiringUntil {
 		return max(o.windowMS/10, 1)
 	}
@@ -292,7 +305,7 @@ func (o *Oracle) aheadMS() int64 {
 
 // renewBound returns the next upper bound on timestamps to propose, or 0 if none is needed yet. A
 // new bound normally lies one election timeout ahead of the oracle's time. The oracle renews it
-// when half of that time is left, so that Issue rarely has to wait for replication.
+// when half of that time has passed, so that Issue rarely has to wait for replication.
 func (o *Oracle) renewBound() base.Timestamp {
 	if o.renewAt() > o.now {
 		return 0
@@ -302,7 +315,15 @@ func (o *Oracle) renewBound() base.Timestamp {
 		o.counters.BoundRetries++
 		o.emit(Event{Kind: BoundRetried, By: o.now.Sub(o.proposedAt)})
 	}
-	o.proposed, o.proposedAt = base.TimestampAt(ms), o.now
+	// If the window has shrunk, the oracle repeats its highest proposal. A lower one could not be
+	// timed, because the earlier proposal would seem to complete it.
+	if bound := o.extension.bound(ms); bound > o.proposed {
+		o.proposed = bound
+		if o.MayExtend {
+			o.extension.proposed(bound, o.now)
+		}
+	}
+	o.proposedAt = o.now
 	return o.proposed
 }
 
@@ -312,7 +333,8 @@ func (o *Oracle) renewAt() clock.Mono {
 		return never
 	}
 	at := o.now
-	if wait := o.bound.Millis() - o.aheadMS()/2 - o.time.ms(o.now); wait > 0 {
+	reserveMS := o.unextendedMS()/2 + o.extension.ms
+	if wait := o.bound.Millis() - reserveMS - o.time.ms(o.now); wait > 0 {
 		at = o.now.Add(millis(wait))
 	}
 	if o.proposed > o.bound {
@@ -367,7 +389,7 @@ func (o *Oracle) Unavailable() error {
 		return fault.New(fault.Unavailable,
 			"the timestamp oracle is waiting for its time to pass the highest timestamp that the previous leader may "+
 				"have issued").
-			WithRemedy("retry within an election timeout")
+			WithRemedy("retry within a few seconds")
 	}
 	return nil
 }
@@ -392,7 +414,7 @@ func (o *Oracle) NextWake(now clock.Mono) clock.Mono {
 	at := min(o.round.wakeAt(o.opt.Election), o.renewAt())
 	if o.ready && o.anchored && !o.serving {
 		passed := o.now.Add(millis(msCeil(o.floor) - o.time.ms(o.now)))
-		at = min(at, max(o.now, min(passed, o.readyAt.Add(o.opt.Election))))
+		at = min(at, max(o.now, min(passed, o.jumpAt)))
 	}
 	return at
 }

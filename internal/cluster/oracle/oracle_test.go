@@ -29,6 +29,7 @@ type cluster struct {
 	trueT time.Duration // since startMS
 	nodes []*node
 	mail  []message
+	slow  time.Duration // added to each commit
 
 	term   uint64
 	leader int
@@ -156,14 +157,17 @@ func (c *cluster) checkPace(n *node, now clock.Mono) {
 
 func (c *cluster) propose(i int, b base.Timestamp) {
 	n := c.nodes[i]
-	if s := n.Status(c.mono(n)); b > base.TimestampAt(s.TimeMS+window.Milliseconds()) {
+	if s := n.Status(c.mono(n)); millis(b.Millis()-s.TimeMS) > window+extensionOf(b) {
 		c.t.Fatalf("bound %v is more than a window ahead of oracle time %d", b, s.TimeMS)
+	}
+	if e := extensionOf(b); e > maxExtension || (e > 0 && !n.MayExtend) {
+		c.t.Fatalf("the window is extended by %v", e)
 	}
 	if rapid.IntRange(0, 9).Draw(c.t, "lose proposal") == 0 {
 		return
 	}
 	delay := time.Duration(rapid.IntRange(0, 300).Draw(c.t, "commit in")) * time.Millisecond
-	c.send(i, delay, func() {
+	c.send(i, c.slow+delay, func() {
 		if c.leader == i { // a deposed leader's proposals do not commit
 			c.bound = max(c.bound, b)
 			n.BoundApplied(b, c.mono(n))

@@ -46,7 +46,7 @@ type Transfer struct {
 	//
 	// The oracle persists an upper bound on the timestamps that it issues. The next leader must
 	// wait until its clock passes that bound (T3). If Prepared is set, the transfer waits until the
-	// bound is close to the current time, but for at most one election timeout.
+	// bound is close to the current time, which takes at most one window of the oracle.
 	Prepared bool
 }
 
