@@ -20,6 +20,8 @@ type DiskSpeed interface {
 	Overflowed()
 	// Evacuating reports whether the node's leaders should transfer leadership.
 	Evacuating(now clock.Mono) bool
+	// SlowCommits reports whether every commit probably takes about a second or more.
+	SlowCommits() bool
 }
 
 // saveRace times one log write at a time against the commit of its entries.

@@ -103,6 +103,9 @@ func (l *leaderState) waitsForSave(p *Proposal) bool {
 	if l.r.savesEnded == l.r.savesBegun {
 		return false
 	}
+	if disk := l.r.opts.DiskSpeed; disk != nil && disk.SlowCommits() {
+		return false // Two more fsyncs could exceed the write's deadline.
+	}
 	return l.r.savesEnded <= p.savesBegun
 }
 

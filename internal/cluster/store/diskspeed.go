@@ -83,6 +83,16 @@ func (d *diskSpeed) Evacuating(now clock.Mono) bool {
 	return (d.outlier.Load() && d.lagging(now)) || d.store.Stalled() != nil
 }
 
+// SlowCommits implements replica.DiskSpeed. A commit takes up to two fsyncs. The node knows only
+// its own disk, and assumes that the others are as slow unless it has lost a comparison.
+func (d *diskSpeed) SlowCommits() bool {
+	_, last := d.store.commits.Delays(d.store.opts.Clock.Coarse())
+	return last > d.store.opts.ElectionTimeout()/2 && !d.outlier.Load()
+}
+
+// SlowCommits reports whether every commit probably takes about a second or more.
+func (s *Store) SlowCommits() bool { return s.speed.SlowCommits() }
+
 // WatchDisk looks for a slow disk and for blocked workers. Call it at least once a second. It never
 // waits for the disk.
 func (s *Store) WatchDisk() {

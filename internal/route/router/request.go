@@ -138,7 +138,17 @@ func (q *Request) AttemptTimeout() time.Duration {
 	if !q.Idempotent {
 		return left
 	}
-	return max(left/2, min(left, q.router.opts.Attempt))
+	return max(left/2, q.shortAttempt(left))
+}
+
+// shortAttempt returns how much of the time left an attempt gets if it waits for a commit, and its
+// leader may be hung. While commits are slow, it gets all the time, because a retry would have to
+// wait for a commit of its own.
+func (q *Request) shortAttempt(left time.Duration) time.Duration {
+	if q.router.store.SlowCommits() {
+		return left
+	}
+	return min(left, q.router.opts.Attempt)
 }
 
 // Sent records that the current attempt could take effect from now on. A Task must call Sent just

@@ -1,0 +1,61 @@
+package router
+
+import (
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// saveVote gives the router's node a range of its own, whose first fsync takes the given time.
+func saveVote(t *testing.T, r *Router, hand *clock.Manual, fsync time.Duration) {
+	t.Helper()
+	d := desc(7, "", "", r.store.Node())
+	d.Span, d.Keyspace = keys.KeyspaceSpan(base.DefaultKeyspace), base.DefaultKeyspace
+	d.Protocol, d.SpanEpoch, d.ConfigEpoch, d.NextReplica = base.ProtocolRaft, 1, 1, 2
+	d.Replicas[0].Role = base.RoleVoter
+	if err := r.store.CreateReplica(d, base.MaxTimestamp); err != nil {
+		t.Fatal(err)
+	}
+	for range 100 {
+		hand.Advance(100 * time.Millisecond)
+		for _, w := range r.store.Workers() {
+			w.Iterate()
+		}
+		if c := r.store.Committer(); c.Pending() {
+			c.Take()
+			hand.Advance(fsync)
+			c.Commit()
+			return
+		}
+	}
+	t.Fatal("the replica has saved nothing")
+}
+
+// A short attempt gets past a hung leader. If commits take longer, though, no attempt succeeds.
+func TestExtendWaitsForSlowCommits(t *testing.T) {
+	for fsync, wantsLong := range map[time.Duration]bool{time.Millisecond: false, 1500 * time.Millisecond: true} {
+		r, tap, hand := newRouter(t)
+		r.opts.Timeout = time.Hour
+		saveVote(t, r, hand, fsync)
+		req := &wire.Extend{Topic: 1, Group: 1, Claims: []wire.Claim{{}}}
+		d := desc(5, "", "", 2)
+		d.Span = keys.PartitionSpan(req.Topic, 0, 1)
+		r.Remember(d)
+		var timeout time.Duration
+		tap.answer = func(c *wire.Call) {
+			timeout = time.Duration(c.TimeoutMS) * time.Millisecond
+			r.peers.Receive(2, []wire.Message{{Reply: &wire.Reply{ID: c.ID, Fault: fault.New(fault.Invalid, "stop")}}})
+		}
+		if _, err := r.Extend(t.Context(), req); fault.KindOf(err) != fault.Invalid {
+			t.Fatalf("the extension has not reached the leader: %v", err)
+		}
+		if long := timeout > r.opts.Attempt; long != wantsLong {
+			t.Errorf("after an fsync of %v, an attempt has %v", fsync, timeout)
+		}
+	}
+}
