@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"time"
 
@@ -159,7 +160,7 @@ func (w *World) found() {
 	}
 	// The other runs stay at the previous release's feature level.
 	if w.cfg.Damage || w.cfg.Jobs != 0 || w.cfg.Sleeps || w.cfg.Workflows || w.cfg.Seed%4 != 3 {
-		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(command.Level), nil))
+		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(cmp.Or(w.cfg.Level, command.Level)), nil))
 	}
 	if w.cfg.Grow {
 		set("moves-per-node", "10")

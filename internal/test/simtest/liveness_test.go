@@ -33,6 +33,7 @@ type lasting struct {
 	*sleeper
 	victim   *node
 	requests int
+	oneRange bool // the requests include no transaction over two ranges
 }
 
 // lastingFaults are the faults that the guarantee covers.
@@ -129,6 +130,9 @@ func (l *lasting) request(n *node, mustSucceed bool) {
 		get := wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(key)}}}
 		n.router.BeginRead(context.Background(), requestTimeout, get, func(_ wire.ReadReply, err error) { done(err) })
 	})
+	if l.oneRange {
+		return
+	}
 	send("transaction", func(key []byte, by base.RequestAttempt, done func(error)) {
 		job := timeline.Item{Partition: partition(base.Partition(l.rng.IntN(partitions))), Publish: &timeline.NewEvent{}}
 		n.txns.Begin(requestTimeout, by, &mvcc.Update{Writes: []mvcc.Write{{Key: key}}}, []timeline.Item{job},

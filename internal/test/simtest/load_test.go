@@ -286,7 +286,8 @@ func inside[T any](w *World, n *node, limit time.Duration, start func(func(T, er
 
 // ask makes a call through a gateway.
 func (w *World) ask(gw *node, to base.NodeID, m wire.Method, r base.RangeID, body []byte, done func([]byte, error)) {
-	w.askFor(w.between(100*time.Millisecond, 900*time.Millisecond), gw, to, m, r, body, done)
+	timeout := max(w.between(100*time.Millisecond, 900*time.Millisecond), w.cfg.CallTimeout)
+	w.askFor(timeout, gw, to, m, r, body, done)
 }
 
 // askFor does the same as ask, with a time limit for the callee.

@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -200,8 +201,8 @@ func (n *node) open() error {
 			o.Start, o.Logger, o.Cache = s, n.w.logger(n.id), recent
 			return raft.New(o)
 		}, base.ProtocolChain: n.w.chain},
-		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
-		ElectionTicks: electionTicks, Supervised: n.w.hasPlacement(),
+		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers,
+		Tick: cmp.Or(n.w.cfg.Tick, tick), ElectionTicks: electionTicks, Supervised: n.w.hasPlacement(),
 		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.relay,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    n.w.dispatchOptions(),

@@ -59,6 +59,12 @@ type Config struct {
 	// Liveness is set by the tests of lasting faults. Queues are then large enough for all
 	// requests, and nodes do not learn that a cut has broken their connections.
 	Liveness bool
+	// Tick is a tenth of the election timeout. The default is half of the product's.
+	Tick time.Duration
+	// CallTimeout is how long a client waits for one attempt. By default, that is below a second.
+	CallTimeout time.Duration
+	// Level is the feature level to which the cluster is finalized. By default the seed decides.
+	Level uint32
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.

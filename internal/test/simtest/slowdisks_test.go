@@ -1,0 +1,253 @@
+package simtest
+
+import (
+	"fmt"
+	"testing"
+	"testing/cryptotest"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+// These tests cover the extension of the oracle's window (T3). They use the product's election
+// timeout, because they check its guarantee in seconds.
+
+const (
+	productTick = 100 * time.Millisecond
+	// throttledFsync is longer than a window without an extension.
+	throttledFsync = 1500 * time.Millisecond
+)
+
+// timestampProbe fetches timestamps all the time, and checks that they are ordered and not early.
+type timestampProbe struct {
+	l            *lasting
+	highest      base.Timestamp
+	receivedAt   clock.Mono
+	longestPause time.Duration
+}
+
+func startProbed(t *testing.T, cfg Config) (*lasting, *timestampProbe) {
+	cfg.Tick, cfg.CallTimeout = productTick, requestTimeout
+	l := startLasting(t, cfg)
+	p := &timestampProbe{l: l, receivedAt: l.mono()}
+	p.fetch()
+	return l, p
+}
+
+func (p *timestampProbe) fetch() {
+	l := p.l
+	l.after(50*time.Millisecond, p.fetch)
+	n, before := l.anyNode(), p.highest
+	if n == l.victim {
+		return
+	}
+	n.deliver(func() {
+		n.store.Timestamps().FetchTimestamps(1, func(ts base.Timestamp, err error) {
+			if err == nil {
+				p.received(ts, before)
+			}
+		})
+	})
+}
+
+func (p *timestampProbe) received(ts, before base.Timestamp) {
+	l := p.l
+	if ts <= before {
+		l.violated("T3: the oracle issued %v after %v", ts, before)
+	}
+	if earlyMS := ts.Millis() - l.trueMS(); earlyMS > honestOffset.Milliseconds()+slackMS {
+		l.violated("T3: a timestamp is %d ms early", earlyMS)
+	}
+	p.highest = max(p.highest, ts)
+	p.longestPause = max(p.longestPause, l.mono().Sub(p.receivedAt))
+	p.receivedAt = l.mono()
+}
+
+// extension returns the extension of the oracle's current bound.
+func (l *lasting) extension() time.Duration {
+	n := l.orderer(base.SystemRange)
+	if n == nil {
+		return 0
+	}
+	status := n.store.Replica(base.SystemRange).Oracle
+	if status == nil {
+		return 0
+	}
+	return time.Duration(status.Bound.Logical()) * time.Millisecond
+}
+
+func (l *lasting) requireExtension(least time.Duration) {
+	l.t.Helper()
+	if l.runUntil(l.mono().Add(5*time.Second), func() bool { return l.extension() >= least }); l.extension() < least {
+		l.violated("the window is extended by %v, want at least %v", l.extension(), least)
+	}
+	requireNoViolation(l.t, l.World)
+}
+
+func (w *World) slowAllDisks(fsync time.Duration) {
+	for _, n := range w.nodes {
+		n.slow = fsync
+	}
+}
+
+// stall lets the disks of some nodes hang for a while.
+func (l *lasting) stall(d time.Duration, nodes ...*node) {
+	for _, n := range nodes {
+		n.slow = time.Hour
+	}
+	l.runUntil(l.mono().Add(time.Second), func() bool { return l.orderer(base.SystemRange).commit != 0 })
+	l.runFor(d)
+	for _, n := range nodes {
+		n.diskGoesOn()
+	}
+}
+
+func TestSlowDisksOnAllNodesServeRequests(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	for _, tc := range []struct {
+		nodes    int
+		fsync    time.Duration
+		oneRange bool // a transaction over two ranges needs more commits than fit into its deadline
+	}{
+		{1, throttledFsync, true},
+		{3, throttledFsync, true},
+		{5, 2 * time.Second, true},
+		{3, 800 * time.Millisecond, false},
+	} {
+		t.Run(fmt.Sprintf("nodes=%d,fsync=%v", tc.nodes, tc.fsync), func(t *testing.T) {
+			l, p := startProbed(t, Config{Seed: *first, Nodes: tc.nodes, Protocol: base.ProtocolRaft})
+			l.oneRange = tc.oneRange
+			l.publish(l.trueMS()) // The first publish takes another commit, to raise the range's level.
+			l.slowAllDisks(tc.fsync)
+			l.serve(12*time.Second, false)
+			p.longestPause = 0
+			dueMS := l.trueMS() + 10_000
+			l.publish(dueMS)
+			l.serve(15*time.Second, true)
+			l.requireFired(dueMS)
+			l.runFor(requestTimeout)
+			if p.longestPause > time.Second/2 {
+				l.violated("the oracle has paused for %v", p.longestPause)
+			}
+
+			l.slowAllDisks(0)
+			l.runFor(10 * time.Second)
+			if e := l.extension(); e != 0 {
+				l.violated("the window is still extended by %v", e)
+			}
+			requireNoViolation(t, l.World)
+		})
+	}
+}
+
+// The run's final checks show that no job was early or lost.
+func TestSlowDisksOnAllNodesRunJobs(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	cfg := Config{
+		Seed: *first, Nodes: 3, Protocol: base.ProtocolRaft, Small: true, Jobs: anyFaults,
+		Tick: productTick, CallTimeout: requestTimeout,
+	}
+	cryptotest.SetGlobalRandom(t, cfg.Seed)
+	report(t, cfg, run(cfg, func(w *World) {
+		w.runFor(10 * time.Second)
+		w.slowAllDisks(throttledFsync)
+		w.runFor(20 * time.Second) // Jobs that were due before the fault have ended by then.
+		before := w.count
+		w.runFor(20 * time.Second)
+		if w.count.Jobs == before.Jobs || w.count.Extensions == before.Extensions || w.count.Acked == before.Acked {
+			w.violated("jobs make no progress: the counts went from %+v to %+v", before, w.count)
+		}
+	}))
+}
+
+// A released node would jump to an extended bound too early.
+func TestSlowDisksExtendNoWindowBelowItsLevel(t *testing.T) {
+	l, _ := startProbed(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolRaft, Level: command.ExtendedWindowLevel - 1})
+	l.slowAllDisks(throttledFsync)
+	l.runUntil(l.mono().Add(15*time.Second), func() bool { return l.extension() != 0 })
+	if e := l.extension(); e != 0 {
+		l.violated("the window is extended by %v", e)
+	}
+	requireNoViolation(t, l.World)
+}
+
+// slowCommits are the ways in which the oracle's node, the victim, comes to extend its window.
+var slowCommits = []struct {
+	name   string
+	inject func(*lasting)
+}{
+	{"own-disk-slow", func(l *lasting) { // It is just too fast for a handover.
+		l.victim.slow = 480 * time.Millisecond
+		l.serve(4*time.Second, false)
+		l.requireExtension(time.Second / 2)
+	}},
+	{"own-disk-stalls", func(l *lasting) {
+		l.stall(900*time.Millisecond, l.victim)
+		l.requireExtension(time.Second)
+	}},
+	{"all-disks-stall", func(l *lasting) {
+		l.stall(3*time.Second, l.nodes...)
+		l.requireExtension(4 * time.Second)
+	}},
+	{"all-disks-slow", func(l *lasting) {
+		l.slowAllDisks(2500 * time.Millisecond)
+		l.serve(10*time.Second, false)
+		l.requireExtension(4 * time.Second)
+		for _, n := range l.nodes {
+			n.diskGoesOn()
+		}
+	}},
+}
+
+// oracleLosses are the ways in which the victim stops running the oracle.
+var oracleLosses = []struct {
+	name   string
+	inject func(*lasting)
+}{
+	{"crash", func(l *lasting) { l.victim.crash(none) }},
+	{"freeze", func(l *lasting) { l.victim.pause(time.Hour) }},
+	{"stalled-disk", func(l *lasting) { l.victim.slow = time.Hour }},
+	{"blocked-workers", func(l *lasting) { l.victim.blocked = true }},
+	{"handover", func(l *lasting) {
+		l.victim.deliver(func() { _ = l.victim.store.Post(base.SystemRange, replica.Transfer{Prepared: true}) })
+		// A disk that is only somewhat slow would stay in its chains, and delay their writes.
+		l.after(3*time.Second, l.victim.diskGoesOn)
+	}},
+	{"restart-of-all", (*lasting).restartAll},
+}
+
+// The successor must neither jump to the extended bound, nor wait for it too long. The seed selects
+// the protocol and the size of the cluster.
+func TestOracleFailoverWithAnExtendedWindow(t *testing.T) {
+	tier.Long(t)
+	tier.ReplayOnFailure(t)
+	for i, slow := range slowCommits {
+		for j, loss := range oracleLosses {
+			for seed := *first; seed < *first+uint64(*livenessSeeds); seed++ {
+				variant := seed + uint64(i+j)
+				cfg := Config{
+					Seed: seed, Nodes: 3 + 2*int(variant/2%2),
+					Protocol: [...]base.Protocol{base.ProtocolRaft, base.ProtocolChain}[variant%2],
+				}
+				name := fmt.Sprintf("%s/%s/seed=%d,%v,nodes=%d", slow.name, loss.name, seed, cfg.Protocol, cfg.Nodes)
+				t.Run(name, func(t *testing.T) {
+					l, p := startProbed(t, cfg)
+					l.victim = l.orderer(base.SystemRange)
+					l.endure(func(l *lasting) {
+						slow.inject(l)
+						p.longestPause = 0 // A pause that has not ended still counts in full.
+						loss.inject(l)
+					}, false)
+					t.Logf("the oracle has paused for %v", p.longestPause)
+					if p.longestPause > recoveryBound {
+						t.Errorf("the pause exceeds %v", recoveryBound)
+					}
+				})
+			}
+		}
+	}
+}
