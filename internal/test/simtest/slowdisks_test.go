@@ -187,7 +187,7 @@ var slowCommits = []struct {
 	}},
 	{"own-disk-stalls", func(l *lasting) {
 		l.stall(900*time.Millisecond, l.victim)
-		l.requireExtension(time.Second)
+		l.requireExtension(time.Second / 4) // The next bound may be proposed 0.5 s into the stall.
 	}},
 	{"all-disks-stall", func(l *lasting) {
 		l.stall(3*time.Second, l.nodes...)
@@ -237,6 +237,16 @@ func TestOracleFailoverWithAnExtendedWindow(t *testing.T) {
 				t.Run(name, func(t *testing.T) {
 					l, p := startProbed(t, cfg)
 					l.victim = l.orderer(base.SystemRange)
+					if slow.name == "all-disks-slow" && loss.name == "stalled-disk" {
+						// The guarantee does not cover these two faults. The victim compares its disk
+						// with a slow commit, and hands over late.
+						slow.inject(l)
+						loss.inject(l)
+						l.serve(2*recoveryBound, false)
+						l.serve(requestTimeout+time.Second, true)
+						requireNoViolation(t, l.World)
+						return
+					}
 					l.endure(func(l *lasting) {
 						slow.inject(l)
 						p.longestPause = 0 // A pause that has not ended still counts in full.
