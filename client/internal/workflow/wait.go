@@ -29,13 +29,15 @@ func (a *Attempt) wait(c *Call) error {
 	return a.suspend(until)
 }
 
-// findSignal returns the outcome of a receive whose first unread signal has come in time.
+// findSignal returns the outcome of a receive's first unread signal that has come in time. A late
+// signal does not end the search, because a relayed signal can be older than the one before it.
 func (a *Attempt) findSignal(b *history.Began) (_ history.Outcome, found bool) {
 	for i, signal := range a.record.signals {
 		index := uint32(i)
-		if slices.Contains(b.Names, signal.Name) && !a.replay.readSignals[index] {
+		inTime := b.Until == 0 || signal.AtMs <= b.Until
+		if inTime && slices.Contains(b.Names, signal.Name) && !a.replay.readSignals[index] {
 			outcome := history.Outcome{Call: b.Call, Signal: new(index), Name: signal.Name, End: max(signal.AtMs, b.At)}
-			return outcome, b.Until == 0 || signal.AtMs <= b.Until
+			return outcome, true
 		}
 	}
 	return history.Outcome{}, false

@@ -22,6 +22,7 @@ var fixedScenarios = map[string]func(*fixture){
 	"SleepDoesNotEnterCatch":     sleepDoesNotEnterCatch,
 	"EarliestSignalWins":         earliestSignalWins,
 	"TimerBeatsLaterSignal":      timerBeatsLaterSignal,
+	"RelayedSignalBeatsTimer":    relayedSignalBeatsTimer,
 	"TimerBeatsRetriedStep":      timerBeatsRetriedStep,
 	"SignalsRepeatAndMayBeEmpty": signalsRepeatAndMayBeEmpty,
 	"DeployAddsNothingToThePast": deployAddsNothingToThePast,
@@ -131,6 +132,22 @@ func timerBeatsLaterSignal(f *fixture) {
 	f.signal("approve", "Bob")
 	f.pause(false)
 	f.want(succeeded, "act after timeout")
+}
+
+// The signal that was sent in time arrives after the timeout, and after a late one.
+func relayedSignalBeatsTimer(f *fixture) {
+	f.begin(receive(day, "approve"), step("act"))
+	f.pause(true)
+	sentMS := f.record(f.job.Path).NowMs
+	f.advance(2 * day)
+	f.signal("approve", "Bob")
+	_, err := f.client.Records.Signal(f.context(), &almanacv1.RecordsSignalRequest{
+		Topic: f.Name, Event: &almanacv1.EventRef{MessageId: f.job.Path},
+		Name: "approve", Value: []byte(`"Ada"`), SentMs: sentMS,
+	})
+	f.must(err)
+	f.pause(false)
+	f.want(succeeded, "act after approve=Ada")
 }
 
 func timerBeatsRetriedStep(f *fixture) {

@@ -28,9 +28,10 @@ export function firstTimer(execution: Execution): number {
 
 function signalled(call: Open<WaitCall>, { received }: Execution, { signals }: RecordView): FinishedWait | undefined {
   const { id, at, names, until = Infinity } = call;
-  const index = signals.findIndex(({ name }, i) => names?.includes(name) && !received.has(i));
+  // A late signal does not end the search, because a relayed signal can be older than the one before it.
+  const index = signals.findIndex(({ name, atMs }, i) => names?.includes(name) && !received.has(i) && atMs <= until);
   const signal = signals[index];
-  if (!signal || signal.atMs > until) return undefined;
+  if (!signal) return undefined;
   const time = Number(signal.atMs);
   return { call, time, outcome: { call: id, signal: index, name: signal.name, end: Math.max(time, at) } };
 }

@@ -22,7 +22,7 @@ def check(call: Call, record: Record, read_signals: set[int]) -> Finished | None
         if index in read_signals or signal.name not in call.names:
             continue
         if call.until and signal.at_ms > call.until:
-            break
+            continue  # A relayed signal can be older than the one before it.
         outcome = Outcome(call=call.id, signal=index, name=signal.name, end=max(signal.at_ms, call.at))
         return Finished(signal.at_ms, index, outcome=outcome)
     if 0 < call.until <= record.read_ms:
