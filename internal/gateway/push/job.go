@@ -3,7 +3,10 @@ package push
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
+	"regexp"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -13,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -180,8 +184,20 @@ func (s *sender) post(ctx context.Context, d *wire.Delivery) verdict {
 	if err != nil {
 		return verdict{result: observe.PushFailed, cause: describe(err)}
 	}
-	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
-	id := fmt.Sprintf("evt_%s_%d_%d-%d", g.WebhookPrefix(d.Event.Revision), d.Partition.Partition,
+	return s.poster.post(ctx, g.Push, webhookID(&g, d), body, func() bool { return s.mayPost(ctx, g.Push) })
+}
+
+// rowSeed matches the seed that the outbox's relay adds, which is its row's UUID.
+var rowSeed = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+
+// webhookID returns the ID by which receivers deduplicate. A message ID would not do, because it
+// can be reused. A row of the outbox keeps its ID when it is replayed into another position. Other
+// seeds do not count, because earlier releases have pushed their events under their positions.
+func webhookID(g *catalogue.Group, d *wire.Delivery) string {
+	if seed := timeline.Seed(d.Event.Headers); rowSeed.MatchString(seed) {
+		sum := sha256.Sum256([]byte(seed + g.Name))
+		return "evt_" + hex.EncodeToString(sum[:16])
+	}
+	return fmt.Sprintf("evt_%s_%d_%d-%d", g.WebhookPrefix(d.Event.Revision), d.Partition.Partition,
 		d.Event.Handle.DueMS, d.Event.Handle.Seq)
-	return s.poster.post(ctx, g.Push, id, body, func() bool { return s.mayPost(ctx, g.Push) })
 }

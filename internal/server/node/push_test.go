@@ -25,6 +25,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -350,6 +351,35 @@ func TestWebhookIDsDifferBetweenClusters(t *testing.T) {
 	}
 	if len(prefixes) != 4 {
 		t.Errorf("four groups have the prefixes %v", prefixes)
+	}
+}
+
+func TestWebhookIDOfARelayedEventIsTheSameInEveryCluster(t *testing.T) {
+	t.Parallel()
+	seeds := map[string]string{
+		"row":       "5d0c1a52-7b1e-4c0e-9a57-0d6f3f1c2b11",
+		"other row": "5d0c1a52-7b1e-4c0e-9a57-0d6f3f1c2b12",
+		"child":     "key/hash/0",
+	}
+	clustersOfID := make(map[string]int)
+	var repeated []string
+	for range 2 {
+		p := startPushed(t, func(http.ResponseWriter, *http.Request, string) {})
+		for _, name := range slices.Sorted(maps.Keys(seeds)) {
+			headers := []client.Header{{Name: timeline.HeaderSeed, Value: []byte(seeds[name])}}
+			_, err := p.Events.Publish(p.ctx, "t", client.NewEvent{Payload: []byte(name), Headers: headers})
+			if err != nil {
+				t.Fatal(err)
+			}
+			id := p.idOf(name, 1)
+			clustersOfID[id]++
+			if clustersOfID[id] > 1 {
+				repeated = append(repeated, name)
+			}
+		}
+	}
+	if !slices.Equal(repeated, []string{"other row", "row"}) {
+		t.Errorf("the events %q have repeated an ID: %v", repeated, clustersOfID)
 	}
 }
 

@@ -215,7 +215,7 @@ func (x *recordReader) view(ref *Ref) (j JobView, err error) {
 // viewOfEvent returns what is known about a job apart from its record.
 func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
 	j := JobView{Status: StatusReady, Position: e.Position, Revision: e.Revision}
-	j.Seed = string(headerValue(e.Headers, HeaderSeed))
+	j.Seed = Seed(e.Headers)
 	nowMS := max(x.clockMS, x.NowMS)
 	state, err := x.p.deliveryState(x.r, &x.g, e.Position)
 	if err != nil {

@@ -30,6 +30,9 @@ func headerValue(headers []Header, name string) []byte {
 	return nil
 }
 
+// Seed returns the value of an event's HeaderSeed, or "".
+func Seed(headers []Header) string { return string(headerValue(headers, HeaderSeed)) }
+
 // IsWorkflow reports whether an event with these headers starts a workflow.
 func IsWorkflow(headers []Header) bool {
 	return bytes.HasPrefix(headerValue(headers, headerTask), []byte(workflowPrefix))
