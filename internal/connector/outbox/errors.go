@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"context"
 	"crypto/x509"
 	"errors"
 	"net"
@@ -49,6 +50,9 @@ func errorCode(err error) string {
 
 // explain names PostgreSQL as the source of an error, and adds a remedy.
 func explain(err error) error {
+	if errors.Is(err, context.Canceled) { // The user has interrupted the command.
+		return err
+	}
 	e := fault.New(fault.Unavailable, "PostgreSQL: %v", err)
 	if isCertificateError(err) {
 		return loginError{e.WithRemedy("check the server's certificate, and TLS parameters such as sslrootcert")}
