@@ -18,6 +18,7 @@ import (
 // unknown which of a topic's rows have been applied.
 type disagreement struct {
 	topic         string
+	keyspace      string // of the head
 	settled, head position
 	appliedAt     time.Time // of the head
 }
@@ -30,9 +31,15 @@ func (d *disagreement) Error() string {
 // Unwrap supplies the error's kind and remedy.
 func (d *disagreement) Unwrap() error {
 	return fault.New(fault.Conflict, "%s", d.Error()).WithRemedy(
-		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay ran with " +
-			"--keep-applied, run `almanac outbox adopt --rows replay`; after any other restore or a clone, " +
-			"run `almanac outbox adopt --rows keep` or `almanac outbox adopt --rows discard`")
+		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay ran with "+
+			"--keep-applied, run %s; after any other restore or a clone, run %s or %s",
+		adoptCommand("replay", d.keyspace), adoptCommand("keep", d.keyspace), adoptCommand("discard", d.keyspace))
+}
+
+// adoptCommand returns a command for a remedy. It names the keyspace, because in another one every
+// topic disagrees, and `adopt` would abandon all their batches.
+func adoptCommand(rows, keyspace string) string {
+	return fmt.Sprintf("`almanac outbox adopt --rows %s --keyspace %s`", rows, fault.ShellQuote(keyspace))
 }
 
 // reconcile settles the batches that Almanac has applied, and returns the head on which both sides
@@ -60,7 +67,9 @@ func (r *Relay) reconcile(ctx context.Context, l ledger, topic string) (head, er
 			continue
 		}
 		// Look twice, because the receipt may have been settled and pruned between the reads.
-		found := disagreement{topic: topic, settled: settled, head: h.Position, appliedAt: h.appliedAt}
+		found := disagreement{
+			topic: topic, keyspace: r.keyspaceName(), settled: settled, head: h.Position, appliedAt: h.appliedAt,
+		}
 		if found == suspected {
 			return head{}, &found
 		}

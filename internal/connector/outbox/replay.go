@@ -87,8 +87,8 @@ func (r *Relay) replay(ctx context.Context, result *ReplayResult) error {
 	}
 	if len(refusals) > 0 {
 		return fault.New(fault.Conflict, "%s", strings.Join(refusals, "; ")).WithRemedy(
-			"check the database, the endpoints and the keyspace; to continue without the missing calls " +
-				"of these topics, run `almanac outbox adopt --rows keep`")
+			"check the database, the endpoints and the keyspace; to continue without the missing calls "+
+				"of these topics, run %s", adoptCommand("keep", r.keyspaceName()))
 	}
 	return nil
 }
@@ -162,7 +162,8 @@ func (r *Relay) planReplay(ctx context.Context, d *disagreement) (replayPlan, er
 			switch {
 			case reached.position == position{} && b.keyspace != r.keyspaceName():
 				// In the wrong keyspace, every topic seems to be new since the backup.
-				return replayPlan{refusal: "its relay has used --keyspace " + fault.ShellQuote(b.keyspace)}, nil
+				return replayPlan{}, fault.New(fault.Conflict, "cannot replay topic %q: its relay has used --keyspace %s",
+					d.topic, fault.ShellQuote(b.keyspace)).WithRemedy("run %s", adoptCommand("replay", b.keyspace))
 			case b.previous.Batch == d.head.Batch && b.previous != d.head:
 				return replayPlan{refusal: otherHistory}, nil
 			case b.previous != reached.position:

@@ -180,7 +180,7 @@ func TestReplayRefusesGapAndNamesItsPeriod(t *testing.T) {
 	f.await(waitingTopics, "whole")
 
 	// After the remedy, new batches take the numbers of the abandoned ones.
-	wantError(t, err, "--rows keep")
+	wantError(t, err, "--rows keep --keyspace default")
 	f.adopt(false, "jobs")
 	f.relayJob("f")
 	f.relayJob("g")
@@ -197,7 +197,7 @@ func TestReplayRefusesAnotherKeyspace(t *testing.T) {
 	d.exec("SELECT almanac.publish('jobs', 'once')")
 	d.await(keptBatchCount, "1")
 	out, err := d.command("outbox", "adopt", "--rows=replay", "--database", d.url("relay")).CombinedOutput()
-	if err == nil || !strings.Contains(string(out), "its relay has used --keyspace outbox") {
+	if err == nil || !strings.Contains(string(out), "run `almanac outbox adopt --rows replay --keyspace outbox`") {
 		t.Errorf("%v: %s", err, out)
 	}
 	d.await("SELECT batch::text FROM almanac.outbox_topics", "1")
