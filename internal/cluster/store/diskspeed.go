@@ -48,6 +48,12 @@ func (d *diskSpeed) slow(now clock.Mono) bool {
 	return d.lagging(now) || last > d.store.opts.ElectionTimeout() || d.store.Stalled() != nil
 }
 
+// fsyncTime implements replication.Start.FsyncTime.
+func (d *diskSpeed) fsyncTime(now clock.Mono) time.Duration {
+	unfinished, last := d.store.commits.Delays(now)
+	return max(unfinished, last)
+}
+
 // Compare implements replica.DiskSpeed.
 func (d *diskSpeed) Compare(now clock.Mono, own, others time.Duration) {
 	if own >= max(d.store.opts.ElectionTimeout(), allocator.SlowerFactor*others) {

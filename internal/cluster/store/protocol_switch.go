@@ -40,6 +40,7 @@ func (l *protocolSwitcher) machine(
 		Lease:         l.lease.of(d.Range),
 		Steady:        o.Steady,
 		DiskSlow:      l.speed.slow,
+		FsyncTime:     l.speed.fsyncTime,
 		Tick:          o.Tick,
 		ElectionTicks: o.ElectionTicks,
 		Restarted:     restarted,

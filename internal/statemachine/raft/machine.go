@@ -14,6 +14,7 @@ package raft
 
 import (
 	"fmt"
+	"time"
 
 	etcdraft "go.etcd.io/raft/v3"
 	pb "go.etcd.io/raft/v3/raftpb"
@@ -48,9 +49,10 @@ type Machine struct {
 	// over. The Raft library ignores that message while membership changes are unapplied, so
 	// Machine.Applied passes it to the library again.
 	timeoutNow        *pb.Message
-	campaignTicksLeft int    // for how many more ticks to retry a requested election
-	deferredTicks     int    // ticks since the leader's last message that the Raft library has not received yet
-	readyCommit       uint64 // the commit index as of the last Ready
+	termBegan         clock.Mono // when this replica entered its term; 0 if it has started in that term
+	campaignTicksLeft int        // for how many more ticks to retry a requested election
+	deferredTicks     int        // ticks since the leader's last message that the Raft library has not received yet
+	readyCommit       uint64     // the commit index as of the last Ready
 	logEnd            logEnd
 
 	proposed      []base.Entry // proposals not yet passed to the Raft library
@@ -147,6 +149,7 @@ func (m *Machine) observe() {
 		s.Successor = base.ReplicaID(st.LeadTransferee) // always 0 on a follower
 	}
 	if s.Term != was {
+		m.termBegan = m.now
 		m.rounds.reset(m.rounds.voters)
 		m.deferredTicks, m.storage.members.changed, m.timeoutNow = 0, 0, nil
 	}
@@ -213,6 +216,9 @@ func (m *Machine) tick() {
 	if m.sleep.idleTicks++; !m.status.IsLeader {
 		m.sleep.idleTicks = 0
 	}
+	if m.awaitsVotes() {
+		return
+	}
 	m.deferredTicks++
 	if m.withheld() {
 		// The replica has just restarted and must not campaign yet. The tick stays in
@@ -251,10 +257,30 @@ func (m *Machine) tick() {
 // not exist yet.
 const campaignRetryTicks = 20
 
+const (
+	// fsyncsPerElection counts the saves of a candidate's vote and then of a voter's. Each may first
+	// wait for an fsync in progress.
+	fsyncsPerElection = 4
+	// maxVoteTimeouts limits the wait for votes, in election timeouts, because one fsync that has
+	// stalled does not predict the next.
+	maxVoteTimeouts = 8
+)
+
+// awaitsVotes reports whether this term's election may still be waiting for disks. A new campaign
+// would cancel it, so with slow disks on all nodes, no election would ever finish.
+func (m *Machine) awaitsVotes() bool {
+	if m.status.Leader != 0 || m.termBegan == 0 || m.opts.FsyncTime == nil {
+		return false
+	}
+	timeout := m.opts.Tick * time.Duration(m.opts.ElectionTicks)
+	wait := min(fsyncsPerElection*m.opts.FsyncTime(m.now), maxVoteTimeouts*timeout)
+	return m.now.Sub(m.termBegan) < wait
+}
+
 // campaign starts an election now. It does nothing while this replica's vote lease (its promise not
-// to help elect another leader) is active.
+// to help elect another leader) is active, or while another election awaits its votes.
 func (m *Machine) campaign() {
-	if m.voteLeaseActive() {
+	if m.voteLeaseActive() || m.awaitsVotes() {
 		return
 	}
 	m.flush()

@@ -36,6 +36,8 @@ type Start struct {
 	// DiskSlow reports whether the node's disk is currently too slow to win an election. It may be
 	// nil.
 	DiskSlow func(now clock.Mono) bool
+	// FsyncTime estimates how long the node's next fsync will take. It may be nil.
+	FsyncTime func(now clock.Mono) time.Duration
 
 	// Restarted is false only for a newly created replica. A restarted replica might have forgotten
 	// a vote lease that it granted earlier. A vote lease is a promise not to help elect another

@@ -144,6 +144,29 @@ func TestSlowDisksOnAllNodesServeRequests(t *testing.T) {
 	}
 }
 
+// A new campaign would cancel the election before its votes are saved.
+func TestSlowDisksOnAllNodesElectLeaders(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	for _, nodes := range []int{3, 5} {
+		for _, fsync := range []time.Duration{700 * time.Millisecond, throttledFsync} {
+			for _, loss := range oracleLosses[:2] { // a crash and a freeze
+				t.Run(fmt.Sprintf("nodes=%d,fsync=%v,%s", nodes, fsync, loss.name), func(t *testing.T) {
+					l, _ := startProbed(t, Config{Seed: *first, Nodes: nodes, Protocol: base.ProtocolRaft})
+					l.oneRange = true
+					l.publish(l.trueMS())
+					l.victim = l.orderer(base.SystemRange)
+					l.slowAllDisks(fsync)
+					l.serve(12*time.Second, false)
+					loss.inject(l)
+					l.serve(recoveryBound+20*fsync, false)
+					l.serve(requestTimeout+time.Second, true)
+					requireNoViolation(t, l.World)
+				})
+			}
+		}
+	}
+}
+
 // The run's final checks show that no job was early or lost.
 func TestSlowDisksOnAllNodesRunJobs(t *testing.T) {
 	tier.ReplayOnFailure(t)
