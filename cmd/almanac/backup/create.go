@@ -112,18 +112,10 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 	return nil
 }
 
-// cleanupTimeout is how long a stopped command may continue to delete its uploads. Supervisors
-// typically kill a process 30 s after they have asked it to stop.
-const cleanupTimeout = 10 * time.Second
-
 // abortIfUnfinished deletes the uploads of a failed backup, which no later backup would reuse. It
 // also does so if the end of ctx was the cause of the failure.
 func (s *backupRun) abortIfUnfinished(ctx context.Context) {
-	aborting, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancel()
-	stop := context.AfterFunc(ctx, func() { time.AfterFunc(cleanupTimeout, cancel) })
-	defer stop()
-	if err := s.to.Abort(aborting); err != nil {
+	if err := s.to.Abort(ctx); err != nil {
 		s.app.Note(fmt.Sprintf("cannot delete the uploads of the failed backup, so they stay for a week: %v", err))
 	}
 }

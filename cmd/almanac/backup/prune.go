@@ -3,6 +3,7 @@ package backup
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -61,6 +62,9 @@ it is a week old. The command never deletes files that Almanac did not write.`,
 			fmt.Fprintf(a.Err, "retention is %s: pruning backups from before %s\n", &keep, cutoff.Format(time.RFC3339))
 			pruned, err := from.Prune(cmd.Context(), cutoff, now)
 			if err != nil {
+				if len(pruned.Backups) > 0 {
+					a.Note("these backups were deleted before the error: " + strings.Join(pruned.Backups, ", "))
+				}
 				return err
 			}
 			for _, spared := range pruned.Spared {

@@ -62,6 +62,21 @@ func (a *Archive) ownFiles(ctx context.Context, folder string) ([]file, error) {
 	return slices.DeleteFunc(all, func(f file) bool { return !f.isOwn() }), err
 }
 
+// cleanupTimeout is how long a stopped command may continue to delete files. Supervisors typically
+// kill a process 30 s after they have asked it to stop.
+const cleanupTimeout = 10 * time.Second
+
+// cleanupContext returns a context that ends cleanupTimeout after ctx. It is for deleting the files
+// that would otherwise stay for a week.
+func cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	cleanup, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(cleanupTimeout, cancel) })
+	return cleanup, func() {
+		stop()
+		cancel()
+	}
+}
+
 // maxRemovals is the maximum number of files that are removed concurrently.
 const maxRemovals = 8
 

@@ -1,6 +1,7 @@
 package archive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -72,27 +73,43 @@ func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (do
 			return done, err
 		}
 	}
-	for _, name := range obsolete {
+	// No later prune could tell the released chunks from uploads, so this one frees them even after
+	// an error or an interruption.
+	done.Backups, err = a.removeManifests(ctx, obsolete)
+	cleanup, cancel := cleanupContext(ctx)
+	defer cancel()
+	sweepErr := p.sweep(cleanup, released, &done)
+	return done, cmp.Or(err, sweepErr)
+}
+
+// removeManifests deletes backups until the first error, and returns the names of the deleted ones.
+func (a *Archive) removeManifests(ctx context.Context, names []string) (removed []string, err error) {
+	for _, name := range names {
 		if err := a.files.remove(ctx, manifests+name+".json"); err != nil {
-			return done, err
+			return removed, err
 		}
-		done.Backups = append(done.Backups, name)
+		removed = append(removed, name)
 	}
+	return removed, nil
+}
+
+// sweep deletes the candidates that no backup needs, if they were released or are old enough.
+func (p *pruning) sweep(ctx context.Context, released map[string]bool, done *Pruned) error {
 	if err := p.markNeeded(ctx); err != nil {
-		return done, err
+		return err
 	}
 	var garbage []string
 	for _, f := range p.candidates {
 		switch {
 		case p.needed[f.name]:
-		case released[f.name] || now.Sub(f.modTime) > gracePeriod:
+		case released[f.name] || p.now.Sub(f.modTime) > gracePeriod:
 			garbage = append(garbage, f.name)
 			done.Bytes += uint64(f.bytes)
 		default:
 			done.Deferred += uint64(f.bytes)
 		}
 	}
-	return done, a.removeAll(ctx, garbage)
+	return p.removeAll(ctx, garbage)
 }
 
 type pruning struct {

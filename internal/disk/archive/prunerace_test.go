@@ -151,3 +151,33 @@ func TestPruneFindsChunksThatPassBetweenBackups(t *testing.T) {
 		whole(t, a, holder, "abc")
 	}
 }
+
+func TestPruneFreesChunksAfterAnErrorOrAnInterruption(t *testing.T) {
+	for _, failure := range []error{errors.New("access denied"), context.Canceled} {
+		a, path := opened(t)
+		saveManifest(t, a, b1, Manifest{Revision: 1}, "a")
+		saveManifest(t, a, b2, Manifest{Revision: 2}, "b")
+		saveManifest(t, a, b3, Manifest{Revision: 3}, "c")
+		ctx, interrupt := context.WithCancel(t.Context())
+		removals := 0
+		failing := a.using(hookedFiles{a.files, func(operation, name string) error {
+			if operation != "remove" || !strings.HasPrefix(name, manifests) {
+				return nil
+			}
+			removals++
+			if removals == 1 {
+				return nil
+			}
+			if errors.Is(failure, context.Canceled) {
+				interrupt()
+			}
+			return failure
+		}})
+		pruned, err := failing.Prune(ctx, time.Now().Add(time.Hour), time.Now())
+		interrupt()
+		if left := chunkFiles(t, path); !errors.Is(err, failure) || len(pruned.Backups) != 1 || len(left) != 2 {
+			t.Errorf("the prune has deleted %v, left the chunks %v, and ended with %v", pruned.Backups, left, err)
+		}
+		whole(t, a, b3, "c")
+	}
+}

@@ -241,5 +241,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 // Abort deletes the uploads and the draft of a backup that has failed. It does nothing if Finish
 // has stored the manifest, or may have. Call it last, when all other calls have returned.
 func (s *Saving) Abort(ctx context.Context) error {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
 	return s.removeAll(ctx, slices.Sorted(maps.Keys(s.private)))
 }
