@@ -162,8 +162,7 @@ func (r *Relay) planReplay(ctx context.Context, d *disagreement) (replayPlan, er
 			switch {
 			case reached.position == position{} && b.keyspace != r.keyspaceName():
 				// In the wrong keyspace, every topic seems to be new since the backup.
-				return replayPlan{}, fault.New(fault.Conflict, "cannot replay topic %q: its relay has used --keyspace %s",
-					d.topic, fault.ShellQuote(b.keyspace)).WithRemedy("run %s", adoptCommand("replay", b.keyspace))
+				return replayPlan{}, wrongKeyspace(d.topic, b.keyspace)
 			case b.previous.Batch == d.head.Batch && b.previous != d.head:
 				return replayPlan{refusal: otherHistory}, nil
 			case b.previous != reached.position:
@@ -180,6 +179,11 @@ func (r *Relay) planReplay(ctx context.Context, d *disagreement) (replayPlan, er
 		return replayPlan{refusal: missing.String()}, nil
 	}
 	return plan, nil
+}
+
+func wrongKeyspace(topic, used string) error {
+	return fault.New(fault.Conflict, "cannot replay topic %q: its relay has used --keyspace %s",
+		topic, fault.ShellQuote(used)).WithRemedy("run %s", adoptCommand("replay", used))
 }
 
 // gap is the period that contains all batches that were not kept. A zero time leaves it open.

@@ -258,8 +258,8 @@ func (m *Machine) tick() {
 const campaignRetryTicks = 20
 
 const (
-	// fsyncsPerElection counts the saves of a candidate's vote and then of a voter's. Each may first
-	// wait for an fsync in progress.
+	// fsyncsPerElection counts the saves of a candidate's vote and then of a voter's. Each may
+	// first wait for an fsync in progress.
 	fsyncsPerElection = 4
 	// maxVoteTimeouts limits the wait for votes, in election timeouts, because one fsync that has
 	// stalled does not predict the next.
