@@ -15,9 +15,11 @@ func TestJobDoesNotFailWhileTheDiskIsStalled(t *testing.T) {
 	holdJobThroughStall(t, time.Minute, func(ctx context.Context, _ *member) { <-ctx.Done() })
 }
 
-// Only a write reveals that the oracle is too slow.
+// The fsyncs outlast the oracle's longest window. The node stops watching its disk, so that only a
+// write reveals that the oracle is too slow.
 func TestJobDoesNotFailWhileWritesGetNoTimestamps(t *testing.T) {
-	holdJobThroughStall(t, 2*time.Second, func(ctx context.Context, m *member) {
+	holdJobThroughStall(t, 6*time.Second, func(ctx context.Context, m *member) {
+		m.node.world.supervised.Store(false)
 		for ctx.Err() == nil {
 			_, _ = m.events.Publish(ctx, events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 1)})
 		}
