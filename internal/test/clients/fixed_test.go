@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/test/clients/program"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
