@@ -91,7 +91,11 @@ func TestReferenceDetectsInjectedBugs(t *testing.T) {
 			t.Run(b.name+"-"+in.name, func(t *testing.T) {
 				in.driver = b.inject(t, in)
 				t.Parallel()
-				differences := runRandomPrograms(newQueue(t, c, randomAckDeadline), []interpreter{in}, seeds)
+				// A client that stores no failure repeats a hung step forever, so its job has no result.
+				features := featuresOf(in)
+				features.TimeLimits = false
+				jobs := generateJobs(features, seeds)
+				differences := runRandomPrograms(newQueue(t, c, randomAckDeadline), []interpreter{in}, jobs)
 				if len(differences) == 0 {
 					t.Fatal("no job differs from its reference")
 				}

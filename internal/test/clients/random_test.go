@@ -60,7 +60,7 @@ func TestWorkflowsMatchReference(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				q := newQueue(t, c, randomAckDeadline)
 				q.Attempts = 50 // Each lost delivery uses up an attempt, and must not kill the job.
-				differences := runRandomPrograms(q, team, seeds)
+				differences := runRandomPrograms(q, team, generateJobs(featuresOf(team...), seeds))
 				for _, difference := range differences[:min(len(differences), 3)] {
 					t.Error(difference)
 				}
@@ -97,8 +97,7 @@ func generateJobs(features program.Features, seeds int) (jobs []randomJob) {
 
 // runRandomPrograms runs programs while the team's workers replace each other, and returns how the
 // jobs differ from their references.
-func runRandomPrograms(q *queue, team []interpreter, seeds int) (differences []string) {
-	jobs := generateJobs(featuresOf(team...), seeds)
+func runRandomPrograms(q *queue, team []interpreter, jobs []randomJob) (differences []string) {
 	compared := newComparison(q)
 	random := rand.New(rand.NewPCG(*firstSeed, 1))
 	ctx, stopSenders := context.WithCancel(q.t.Context())

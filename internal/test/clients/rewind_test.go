@@ -43,18 +43,13 @@ func TestWorkflowsFinishAfterRewinds(t *testing.T) {
 func rewindRandomPrograms(q *queue, in interpreter, seeds int) {
 	features := program.Features{Branches: in.branches, JoinedErrors: featuresOf(in).JoinedErrors}
 	jobs := generateJobs(features, seeds)
-	for i := range jobs {
-		job := &jobs[i]
-		job.Path += "-rewound" // No other ID has this one as its prefix.
-		work := block(program.Sequence, job.Main, failingStep("last", program.Always))
-		job.Main = block(program.Saga, work, cleanupStep("alert")) // The alert makes the failure permanent.
-		q.enqueue(job.Job)
-		for _, signal := range job.signals {
-			q.must(q.sendSignal(q.context(), job.Path, signal))
-		}
-	}
 	compared := newComparison(q)
-	for i, job := range jobs {
+	for i := range jobs {
+		// With all jobs at once, the wait for the first would grow with the number of seeds.
+		if i%programsPerWorker == 0 {
+			q.enqueueToDie(jobs[i:min(i+programsPerWorker, len(jobs))])
+		}
+		job := jobs[i]
 		r := &repair{comparison: compared, job: job, random: rand.New(rand.NewPCG(*firstSeed+uint64(i), 2))}
 		if err := r.run(); err != nil {
 			q.t.Fatalf("%s: %v\n%s%s", job.Path, err, q.describe(job.Job, q.record(job.Path)), r.trace.String())
@@ -66,6 +61,20 @@ func rewindRandomPrograms(q *queue, in interpreter, seeds int) {
 	}
 	if lines := q.lines("unexpected"); len(lines) > 0 {
 		q.errorf("calls have thrown %q", lines)
+	}
+}
+
+// enqueueToDie gives the jobs a last step that fails, and starts them.
+func (q *queue) enqueueToDie(jobs []randomJob) {
+	for i := range jobs {
+		job := &jobs[i]
+		job.Path += "-rewound" // No other ID has this one as its prefix.
+		work := block(program.Sequence, job.Main, failingStep("last", program.Always))
+		job.Main = block(program.Saga, work, cleanupStep("alert")) // The alert makes the failure permanent.
+		q.enqueue(job.Job)
+		for _, signal := range job.signals {
+			q.must(q.sendSignal(q.context(), job.Path, signal))
+		}
 	}
 }
 
