@@ -129,6 +129,10 @@ func (t *term) read(at base.Timestamp) error {
 		}
 	}
 	t.view.Settings = t.settings(t.view.Catalogue.Settings.All())
+	// The term has rejected all heartbeats so far, for seconds if it had to wait for the oracle. A
+	// live node needs time to report before it may count as dead, but the whole of DeadAfter would
+	// let the loss of a node cost more than 10 s.
+	t.view.Since = max(t.view.Since, t.now.Add(-t.opts.DeadAfter/2))
 	t.fence, t.asOf, t.nodesAt, t.ready = at, at, at, true
 	t.raiseLevel()
 	return nil

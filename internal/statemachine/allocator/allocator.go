@@ -22,7 +22,7 @@ import (
 type View struct {
 	Settings
 	Catalogue *catalogue.Memory
-	Since     clock.Mono            // when the current leader's term began
+	Since     clock.Mono            // when the current leader's term began, or later if it was slow to start
 	DeadAfter time.Duration         // a node counts as dead after this long without a report
 	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved

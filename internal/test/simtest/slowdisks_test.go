@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"testing/cryptotest"
 	"time"
@@ -198,6 +199,38 @@ func TestSlowDisksExtendNoWindowBelowItsLevel(t *testing.T) {
 	requireNoViolation(t, l.World)
 }
 
+// A new placement leader accepts no heartbeats until its oracle has passed the extended bound.
+func TestWaitForAnExtendedWindowEvictsNoChainMember(t *testing.T) {
+	l, _ := startProbed(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolChain})
+	old := l.orderer(base.SystemRange)
+	l.slowAllDisks(950 * time.Millisecond)
+	l.serve(10*time.Second, false)
+	l.requireExtension(2500 * time.Millisecond)
+	for _, n := range l.nodes {
+		n.diskGoesOn()
+	}
+	l.victim = old
+	old.crash(none)
+	l.runUntil(l.mono().Add(recoveryBound), l.hasEvictedHealthyNode)
+	if l.hasEvictedHealthyNode() {
+		l.violated("a chain has evicted a healthy node")
+	}
+	requireNoViolation(t, l.World)
+}
+
+func (l *lasting) hasEvictedHealthyNode() bool {
+	for _, n := range l.others() {
+		for _, v := range n.store.Replicas() {
+			for _, member := range v.Descriptor.Replicas {
+				if member.Role == base.RoleOut && member.Node != l.victim.id {
+					return true
+				}
+			}
+		}
+	}
+	return false
+}
+
 // slowCommits are the ways in which the oracle's node, the victim, comes to extend its window.
 var slowCommits = []struct {
 	name   string
@@ -260,9 +293,13 @@ func TestOracleFailoverWithAnExtendedWindow(t *testing.T) {
 				t.Run(name, func(t *testing.T) {
 					l, p := startProbed(t, cfg)
 					l.victim = l.orderer(base.SystemRange)
-					if slow.name == "all-disks-slow" && loss.name == "stalled-disk" {
-						// The guarantee does not cover these two faults. The victim compares its disk
-						// with a slow commit, and hands over late.
+					// The guarantee does not cover a slowdown of all disks that another disk fault follows.
+					// The victim compares its disk with a slow commit, and hands over late. Or a chain
+					// must wait for the oracle, and then for the lease of a member that cannot be fenced.
+					handsOverLate := slow.name == "all-disks-slow" && loss.name == "stalled-disk"
+					waitsForLease := strings.HasPrefix(slow.name, "all-disks") && loss.name == "blocked-workers" &&
+						cfg.Protocol == base.ProtocolChain
+					if handsOverLate || waitsForLease {
 						slow.inject(l)
 						loss.inject(l)
 						l.serve(2*recoveryBound, false)
