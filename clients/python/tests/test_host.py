@@ -44,6 +44,11 @@ asyncio.run(AsyncAlmanac(endpoint).work(topic, "g", handle))
 sys.exit(1)
 """
 
+# A signal that another thread receives does not interrupt the main thread's wait.
+SIGTERM_REACHES_ANOTHER_THREAD = """
+Almanac(endpoint).work(topic, "g", lambda _: (time.sleep(0.5), signal.raise_signal(signal.SIGTERM)))
+"""
+
 LATE_PATCH = """
 import gevent.monkey; gevent.monkey.patch_all()
 Almanac(endpoint).transaction(lambda tx: tx.get(topic))
@@ -63,6 +68,7 @@ SCRIPTS = {
     "loop": PRELUDE + LOOP_ENDS_AFTER_A_JOB,
     "sigterm": PRELUDE + HOST_HANDLES_SIGTERM,
     "sigterm and exit": PRELUDE + HOST_EXITS_ON_SIGTERM,
+    "sigterm on another thread": PRELUDE + SIGTERM_REACHES_ANOTHER_THREAD,
     "gevent after the import": PRELUDE + LATE_PATCH + GEVENT,
     "gevent": "import gevent.monkey; gevent.monkey.patch_all()" + PRELUDE + GEVENT,
 }

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -24,6 +25,10 @@ from almanac._core.callbacks import call_blocking
 A = TypeVar("A")
 T = TypeVar("T")
 P = ParamSpec("P")
+
+# Python runs a signal's handler only when the main thread wakes. A signal does not wake that thread
+# if it reaches another one, or arrives just before the wait.
+_SIGNAL_CHECK_INTERVAL = 1
 
 # The key is the process ID, because C code can fork without running Python's hooks.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
@@ -129,7 +134,9 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     ended: Future[None] = Future()
     call = _Call(coroutine, ended.set_result)
     try:
-        ended.result()
+        while not ended.done():
+            with suppress(FutureTimeoutError):
+                ended.result(_SIGNAL_CHECK_INTERVAL)
     except BaseException:
         call.cancel()
         raise
