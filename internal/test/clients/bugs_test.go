@@ -52,7 +52,7 @@ var bugs = []bug{{
 }, {
 	name: "FailureNotStored", interpreters: []string{"typescript"},
 	file:     "clients/typescript/src/workflows/history.ts",
-	original: "const stated =",
+	original: "for (const name of Object.keys(entry)",
 	mutated:  "entry = { ...entry, outcomes: entry.outcomes?.filter(({ error }) => !error) }; %s",
 }, {
 	name: "FailureNotStored", interpreters: []string{"blocking", "asyncio"},
