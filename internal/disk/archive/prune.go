@@ -62,7 +62,8 @@ func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (do
 		return done, err
 	}
 	done.Spared = p.spared
-	if p.candidates, err = a.ownFiles(ctx, chunks); err != nil {
+	p.candidates, err = a.ownFiles(ctx, chunks)
+	if err != nil {
 		return done, err
 	}
 	// A chunk that a manifest names is no upload of a backup in progress. Such a backup may reuse

@@ -150,7 +150,8 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 		c.File = randomFileName()
 	}
 	var err error
-	if c.Stored, err = s.storePrivate(ctx, c.path(), packed); err != nil {
+	c.Stored, err = s.storePrivate(ctx, c.path(), packed)
+	if err != nil {
 		return c, err
 	}
 	s.mu.Lock()
