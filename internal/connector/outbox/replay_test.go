@@ -247,6 +247,25 @@ func TestReplayLeavesBatchesThatFollowAnotherReplay(t *testing.T) {
 	f.await(waitingTopics)
 }
 
+// The old cluster's receipts prove to its relay that the replayed rows have been applied.
+func TestReplayCanBeRepeatedAfterOldRelayHasUndoneIt(t *testing.T) {
+	f := newFixture(t)
+	f.keepApplied()
+	f.relayJob("once")
+	oldRelay := f.relay
+	f.restore(nil)
+	f.wantReplay(1)
+
+	_, _, err := oldRelay.relayBatch(f.ctx, "jobs", maxBatchRows)
+	check(t, err)
+	f.await(waitingTopics)
+	wantError(t, f.relay.checkSides(f.ctx), "--rows replay")
+
+	f.wantReplay(1)
+	f.drain("jobs")
+	f.wantPayloads("jobs", "once")
+}
+
 func TestCommandReplaysAndListsChanges(t *testing.T) {
 	d := newDeployment(t)
 	d.relay = NewRelay(d.relay.db, d.node.Client(), Options{KeepApplied: 1})
