@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -117,5 +118,32 @@ func TestEventWaitsForTheRetryOfItsKey(t *testing.T) {
 	later := f.keyed("a", "b")
 	if got := positions(f.pump()[1]); len(got) != 1 || got[0] != later[1] {
 		t.Errorf("the member has received %v, instead of only %v", got, later[1])
+	}
+}
+
+// Retention sets aside the events that wait for their keys, so the cursor can pass a retry before a
+// new leader has read up to it.
+func TestRetryKeepsItsTurnWhenCursorPassesUnreadEvents(t *testing.T) {
+	f := newOrderedFixture(t, timeline.Policy{BackoffMS: 1, BackoffMaxMS: 1})
+	ps := f.keyed("b", "a", "a")
+	f.pump()
+	fail := func(generation uint64, failures ...timeline.Failure) {
+		f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
+			Partition: modelParts[0], Group: 1, Generation: generation, Failures: failures,
+		}}})
+	}
+	fail(1, timeline.Failure{Position: ps[1], Kind: timeline.FailureNack, Attempt: 1})
+
+	f.d = New(Options{})
+	f.open(2, 1000, modelParts[0])
+	f.openGroup()
+	fail(2,
+		timeline.Failure{Position: ps[0], Kind: timeline.FailureAside},
+		timeline.Failure{Position: ps[2], Kind: timeline.FailureAside})
+	f.nowMS += 10
+	got := positions(f.pump()[2])
+	slices.SortFunc(got, base.Position.Compare)
+	if !slices.Equal(got, ps[:2]) {
+		t.Errorf("the member has received %v, want %v", got, ps[:2])
 	}
 }

@@ -305,6 +305,7 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 	}
 	if l.group.Cursor.Compare(l.scan) > 0 {
 		l.scan = l.group.Cursor
+		l.catchUp() // Otherwise a later event of the same key could take the slot of an item in l.ahead.
 	}
 }
 
