@@ -54,6 +54,15 @@ func (d *deployment) almanac(args ...string) string {
 	return output(d.t, d.command(args...))
 }
 
+// wantFailure runs a command that must fail with a message.
+func (d *deployment) wantFailure(message string, args ...string) {
+	d.t.Helper()
+	out, err := d.command(args...).CombinedOutput()
+	if err == nil || !strings.Contains(string(out), message) {
+		d.t.Errorf("%q: got %v, want a failure with %q:\n%s", args, err, message, out)
+	}
+}
+
 func (d *deployment) startRelay(url string, flags ...string) *localcluster.Process {
 	args := append([]string{"outbox", "relay", "--database", url, "--endpoints", d.cluster.Endpoints()}, flags...)
 	relay := &localcluster.Process{

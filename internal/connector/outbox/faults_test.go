@@ -228,6 +228,7 @@ func TestRelaysMatchModelUnderFaults(t *testing.T) {
 	// The faults must leave no gap in the kept batches.
 	relays[1].Kill() // It would settle the replayed rows again, by the old cluster's receipts.
 	d.useNewCluster()
+	d.createTopic("mail", client.TopicOptions{})
 	_, err = d.replay()
 	check(t, err)
 	d.await("SELECT count(*)::text FROM almanac.outbox", fmt.Sprint(len(calls)))

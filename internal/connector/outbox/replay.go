@@ -44,9 +44,9 @@ const (
 // Replay returns the kept rows that a restored cluster lacks to the outbox, from where a relay
 // applies them again. The keyspace must be that of the relays.
 //
-// If the kept rows of a topic are incomplete, Replay leaves that topic unchanged, and fails after
-// it has replayed the others. The result is valid even with an error. Replay is safe to interrupt
-// and to repeat.
+// If a topic is missing or not paused, or its kept rows are incomplete, Replay leaves that topic
+// unchanged, and fails after it has replayed the others. The result is valid even with an error.
+// Replay is safe to interrupt and to repeat.
 func Replay(ctx context.Context, db *Database, c *client.Client, keyspace string) (ReplayResult, error) {
 	r := NewRelay(db, c, Options{Keyspace: keyspace})
 	r.keepsBatches = true // A batch that Replay settles may be missing from an older backup.
@@ -71,7 +71,7 @@ func (r *Relay) replay(ctx context.Context, result *ReplayResult) error {
 	if err != nil {
 		return err
 	}
-	var refusals []string
+	var refusals, pauseSteps []string
 	for _, d := range found {
 		plan, err := r.planReplay(ctx, d)
 		if err != nil {
@@ -81,9 +81,21 @@ func (r *Relay) replay(ctx context.Context, result *ReplayResult) error {
 			refusals = append(refusals, fmt.Sprintf("cannot replay topic %q: %s", d.topic, plan.refusal))
 			continue
 		}
+		steps, err := r.stepsToPause(ctx, d.topic)
+		if err != nil {
+			return err
+		}
+		if len(steps) > 0 {
+			pauseSteps = append(pauseSteps, steps...)
+			continue
+		}
 		if err := r.replayParts(ctx, d.topic, plan.parts, result); err != nil {
 			return err
 		}
+	}
+	// This error comes first, because the remedy for a refusal would abandon these topics too.
+	if len(pauseSteps) > 0 {
+		return notPaused(pauseSteps)
 	}
 	if len(refusals) > 0 {
 		return fault.New(fault.Conflict, "%s", strings.Join(refusals, "; ")).WithRemedy(

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/client"
 )
@@ -79,6 +80,7 @@ func TestReplayReturnsRowsUnchangedAndListsChanges(t *testing.T) {
 	rows = append(rows, f.column(wholeRows)...)
 
 	f.restore(backup)
+	f.createTopic("new", client.TopicOptions{})
 	want := []string{
 		"agrees cancel waiting", "jobs reschedule skipped", "jobs replace ak", "jobs cancel waiting",
 		"new cancel replayed",
@@ -166,6 +168,7 @@ func TestReplayRefusesGapAndNamesItsPeriod(t *testing.T) {
 	f.exec("UPDATE almanac.outbox_applied SET applied_at = '2026-01-01 00:00Z'::timestamptz + batch * interval '1 hour'")
 
 	f.restore(nil)
+	f.createTopic("whole", client.TopicOptions{})
 	result, err := f.replay()
 	wantError(t, err, `topic "jobs": calls that were relayed between 2026-01-01T02:00:00Z and 2026-01-01T04:00:00Z`)
 	if !slices.Equal(result.Topics, []ReplayedTopic{{"whole", 1}}) {
@@ -190,16 +193,36 @@ func TestReplayRefusesGapAndNamesItsPeriod(t *testing.T) {
 	f.wantPayloads("jobs", "f", "g")
 }
 
+func TestCommandReplaysOnlyPausedTopics(t *testing.T) {
+	d := newDeployment(t)
+	d.relay = NewRelay(d.relay.db, d.node.Client(), Options{KeepApplied: time.Hour})
+	_, err := d.node.Client().Events.CreateTopic(d.ctx, "new", client.TopicOptions{})
+	check(t, err)
+	d.exec("SELECT almanac.publish('jobs', 'a'), almanac.publish('new', 'b')")
+	d.drain("jobs")
+	d.drain("new")
+
+	adopt := []string{"outbox", "adopt", "--rows=replay", "--database", d.url("relay")}
+	d.wantFailure(`create topic "new"`, adopt...)
+	d.await(waitingTopics, "jobs")
+	d.almanac("topic", "create", "new")
+	d.almanac("group", "create", "new", "--group", "workers")
+	const pause = "group pause new --group workers"
+	d.wantFailure("run `almanac "+pause+"`", adopt...)
+	d.await(waitingTopics, "jobs")
+	d.almanac(strings.Fields(pause)...)
+	d.almanac(adopt...)
+	d.await(waitingTopics, "jobs", "new")
+}
+
 func TestReplayRefusesAnotherKeyspace(t *testing.T) {
 	d := newDeployment(t)
 	d.almanac("keyspace", "create", "outbox")
 	d.startRelay(d.url("relay"), "--keyspace=outbox", "--keep-applied=1h")
 	d.exec("SELECT almanac.publish('jobs', 'once')")
 	d.await(keptBatchCount, "1")
-	out, err := d.command("outbox", "adopt", "--rows=replay", "--database", d.url("relay")).CombinedOutput()
-	if err == nil || !strings.Contains(string(out), "run `almanac outbox adopt --rows replay --keyspace outbox`") {
-		t.Errorf("%v: %s", err, out)
-	}
+	d.wantFailure("run `almanac outbox adopt --rows replay --keyspace outbox`",
+		"outbox", "adopt", "--rows=replay", "--database", d.url("relay"))
 	d.await("SELECT batch::text FROM almanac.outbox_topics", "1")
 }
 
