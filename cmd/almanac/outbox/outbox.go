@@ -153,9 +153,10 @@ func newAdoptCommand(a *cli.App) *cobra.Command {
 The command changes only the topics on which the two sides disagree.
 
 A restore of Almanac loses the calls that were relayed after its backup. If the relay ran with
---keep-applied, --rows replay returns them to the outbox. It then lists the cancels, replacements
-and reschedules in the outbox, which you should review. It refuses a topic that is missing, has a
-consumer group that is not paused, or has a gap in its kept rows. You can interrupt and repeat it.
+--keep-applied, --rows replay returns them to the outbox. It then lists the calls whose effect
+depends on their timing, such as cancels, which you should review. It refuses a topic that is
+missing, has a consumer group that is not paused, or has a gap in its kept rows. You can interrupt
+and repeat it.
 
 The other modes bring no calls back, and print the time of each topic's last call that has
 survived. The waiting rows may have been applied before. With --rows keep, the relay applies them,

@@ -30,8 +30,9 @@ func printReplay(a *cli.App, result outbox.ReplayResult) error {
 	}
 	a.Note("review the jobs of these calls: " +
 		"a cancel can end a job that no longer knows of its work since the backup, " +
-		"or miss a job that a workflow will enqueue again, " +
-		"and a replacement or reschedule can find its job already due")
+		"or miss a job that a workflow will enqueue again; " +
+		"a replacement or reschedule can find its job already due; " +
+		"and an overdue publish can overtake the jobs of its key that were due earlier")
 	var changes []*cli.Record
 	for _, c := range result.Changes {
 		changes = append(changes, new(cli.Record).

@@ -26,8 +26,9 @@ type ReplayedTopic struct {
 	Rows  int
 }
 
-// Change is a cancel, replacement or reschedule that waits in the outbox after a restore. It will
-// find its event in another state than the application expected, so an operator must review it.
+// Change is a call that waits in the outbox after a restore. Its effect depends on its timing, so
+// an operator must review it. A cancel, replacement or reschedule can find its event in another
+// state. An overdue publish with a key can overtake that key's jobs that were due earlier.
 type Change struct {
 	Topic     string
 	Seq       int64
@@ -37,8 +38,10 @@ type Change struct {
 }
 
 const (
-	changeColumns = `seq, operation, id, coalesce(key, ''), ceil(extract(epoch FROM called_at) * 1000)::bigint`
-	isChange      = `operation IN ('cancel', 'replace', 'reschedule')`
+	changeColumns = `seq, operation, coalesce(id, ''), coalesce(key, ''),
+		ceil(extract(epoch FROM called_at) * 1000)::bigint`
+	isChange = `(operation IN ('cancel', 'replace', 'reschedule')
+		OR operation = 'publish' AND key <> '' AND due_at > called_at AND due_at <= now())`
 )
 
 // Replay returns the kept rows that a restored cluster lacks to the outbox, from where a relay

@@ -71,7 +71,9 @@ func TestReplayReturnsRowsUnchangedAndListsChanges(t *testing.T) {
 		SELECT almanac.signal('jobs', 'a', 'paid', '1', 'k');
 		SELECT almanac.reschedule('jobs', 'skipped', delay => '1 hour');
 		SELECT almanac.publish('jobs', 'replaced', 'a', 'k', delay => '2 hours', replace => true);
-		SELECT almanac.publish('new', 'first');
+		SELECT almanac.publish('new', 'first', key => 'immediate');
+		SELECT almanac.publish('new', 'delayed', key => 'overdue', delay => '1 millisecond');
+		SELECT almanac.publish('new', 'delayed without a key', delay => '1 millisecond');
 		SELECT almanac.cancel('new', 'replayed')`)
 	rows := f.column(wholeRows)
 	f.drain("jobs")
@@ -83,9 +85,9 @@ func TestReplayReturnsRowsUnchangedAndListsChanges(t *testing.T) {
 	f.createTopic("new", client.TopicOptions{})
 	want := []string{
 		"agrees cancel waiting", "jobs reschedule skipped", "jobs replace ak", "jobs cancel waiting",
-		"new cancel replayed",
+		"new publish overdue", "new cancel replayed",
 	}
-	for _, replayedRows := range [][]int{{5, 2}, nil} {
+	for _, replayedRows := range [][]int{{5, 4}, nil} {
 		var got []string
 		for _, c := range f.wantReplay(replayedRows...).Changes {
 			got = append(got, fmt.Sprint(c.Topic, " ", c.Operation, " ", c.ID, c.Key))
