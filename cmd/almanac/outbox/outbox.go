@@ -144,6 +144,7 @@ func newAdoptCommand(a *cli.App) *cobra.Command {
 	var source database
 	var options outbox.Options
 	var rows string
+	var yes bool
 	modes := []string{"replay", "keep", "discard"}
 	cmd := &cobra.Command{
 		Use:   "adopt",
@@ -160,7 +161,8 @@ and repeat it.
 
 The other modes bring no calls back, and print the time of each topic's last call that has
 survived. The waiting rows may have been applied before. With --rows keep, the relay applies them,
-possibly for a second time. With --rows discard, they move to the table almanac.outbox_failures.`,
+possibly for a second time. With --rows discard, they move to the table almanac.outbox_failures.
+Both modes ask for confirmation if PostgreSQL has kept any of the lost calls.`,
 		Example: "  almanac outbox adopt --rows replay --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -176,7 +178,11 @@ possibly for a second time. With --rows discard, they move to the table almanac.
 				if rows == "replay" {
 					return replay(cmd.Context(), a, db, c, options.Keyspace)
 				}
-				topics, err := outbox.NewRelay(db, c, options).Adopt(cmd.Context(), rows == "discard")
+				relay := outbox.NewRelay(db, c, options)
+				if err := confirmAbandoning(cmd.Context(), a, relay, yes); err != nil {
+					return err
+				}
+				topics, err := relay.Adopt(cmd.Context(), rows == "discard")
 				if err != nil {
 					return err
 				}
@@ -193,6 +199,7 @@ possibly for a second time. With --rows discard, they move to the table almanac.
 	}
 	source.flag(cmd)
 	cli.KeyspaceVar(cmd.Flags(), &options.Keyspace)
+	cli.YesFlag(cmd, &yes)
 	cmd.Flags().StringVar(&rows, "rows", "",
 		"replay the lost rows, or only keep or discard the waiting ones (required)")
 	_ = cmd.RegisterFlagCompletionFunc("rows", // the flag exists

@@ -3,6 +3,7 @@ package outbox
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/almanacdb/almanac/client"
@@ -17,6 +18,20 @@ func replay(ctx context.Context, a *cli.App, db *outbox.Database, c *client.Clie
 		a.Note(nothingToAdopt)
 	}
 	return cmp.Or(err, printReplay(a, result))
+}
+
+// confirmAbandoning asks before the other modes of `adopt` make a replay impossible.
+func confirmAbandoning(ctx context.Context, a *cli.App, relay *outbox.Relay, yes bool) error {
+	if yes {
+		return nil
+	}
+	topics, err := relay.TopicsWithKeptCalls(ctx)
+	if err != nil || len(topics) == 0 {
+		return err
+	}
+	a.Note("PostgreSQL has kept calls that this cluster and keyspace lack; " +
+		"if Almanac was restored, use --rows replay, which applies them again")
+	return a.Confirm(false, true, fmt.Sprintf("abandoning the kept calls of the topics %q", topics))
 }
 
 func printReplay(a *cli.App, result outbox.ReplayResult) error {

@@ -49,6 +49,35 @@ func (db *Database) checkKeptTable(ctx context.Context) error {
 	return err
 }
 
+// TopicsWithKeptCalls returns the topics that have kept batches which Almanac lacks. After Adopt,
+// those batches cannot be replayed.
+func (r *Relay) TopicsWithKeptCalls(ctx context.Context) ([]string, error) {
+	// The schema or the grants may be those of a release without the table.
+	readable, err := query(ctx, r.db, pgx.RowTo[bool],
+		"SELECT coalesce(has_table_privilege(to_regclass('almanac.outbox_applied'), 'SELECT'), false)")
+	if err != nil {
+		return nil, err
+	}
+	if !readable[0] {
+		return nil, nil
+	}
+	found, err := r.disagreements(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var topics []string
+	for _, d := range found {
+		kept, err := r.db.keptBatches(ctx, d.topic, d.head.Batch, d.settled.Batch)
+		if err != nil {
+			return nil, err
+		}
+		if len(kept) > 0 {
+			topics = append(topics, d.topic)
+		}
+	}
+	return topics, nil
+}
+
 // pruneKeptPeriodically runs until ctx ends. It does not depend on new rows, so it also prunes idle
 // topics.
 func (r *Relay) pruneKeptPeriodically(ctx context.Context) {

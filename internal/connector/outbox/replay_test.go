@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/almanactest"
 	"github.com/almanacdb/almanac/client"
 )
 
@@ -215,6 +216,36 @@ func TestCommandReplaysOnlyPausedTopics(t *testing.T) {
 	d.almanac(strings.Fields(pause)...)
 	d.almanac(adopt...)
 	d.await(waitingTopics, "jobs", "new")
+}
+
+func TestCommandAsksBeforeItAbandonsKeptCalls(t *testing.T) {
+	d := newDeployment(t)
+	loseCall := func(keep time.Duration) {
+		other := almanactest.Start(t).Client()
+		_, err := other.Events.CreateTopic(d.ctx, "jobs", client.TopicOptions{})
+		check(t, err)
+		d.relay = NewRelay(d.relay.db, other, Options{KeepApplied: keep})
+		d.relayJob("lost")
+	}
+	adopt := func(rows string, flags ...string) []string {
+		return append([]string{"outbox", "adopt", "--rows", rows, "--database", d.url("relay")}, flags...)
+	}
+	loseCall(time.Hour)
+	for _, rows := range []string{"keep", "discard"} {
+		d.wantFailure("use --rows replay", adopt(rows)...)
+	}
+	d.await("SELECT batch::text FROM almanac.outbox_topics", "1")
+	d.almanac(adopt("keep", "--yes")...)
+
+	// A relay without the option keeps nothing, whether or not it could.
+	for _, setUp := range []string{
+		"TRUNCATE almanac.outbox_applied", "REVOKE ALL ON almanac.outbox_applied FROM relay", dropKeptTable,
+	} {
+		d.exec(setUp)
+		loseCall(0)
+		d.almanac(adopt("keep")...)
+		d.await("SELECT batch::text FROM almanac.outbox_topics", "0")
+	}
 }
 
 func TestReplayRefusesAnotherKeyspace(t *testing.T) {
