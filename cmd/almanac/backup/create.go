@@ -71,7 +71,9 @@ almanac backup create /mnt/backups --exclude carts`,
 			if err != nil {
 				return err
 			}
-			err = a.With(cmd.Context(), func(c *client.Client) error { return s.create(cmd.Context(), a, c, to) })
+			ctx, stop := cli.UntilHangup(cmd.Context()) // A killed backup would leave its uploads.
+			defer stop()
+			err = a.With(ctx, func(c *client.Client) error { return s.create(ctx, a, c, to) })
 			if err != nil {
 				return err
 			}

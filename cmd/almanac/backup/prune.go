@@ -60,7 +60,9 @@ it is a week old. The command never deletes files that Almanac did not write.`,
 			now := time.Now()
 			cutoff := now.Add(-keep.duration)
 			fmt.Fprintf(a.Err, "retention is %s: pruning backups from before %s\n", &keep, cutoff.Format(time.RFC3339))
-			pruned, err := from.Prune(cmd.Context(), cutoff, now)
+			ctx, stop := cli.UntilHangup(cmd.Context()) // A killed prune would leave its chunks.
+			defer stop()
+			pruned, err := from.Prune(ctx, cutoff, now)
 			if err != nil {
 				if len(pruned.Backups) > 0 {
 					a.Note("these backups were deleted before the error: " + strings.Join(pruned.Backups, ", "))

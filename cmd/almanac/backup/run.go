@@ -57,7 +57,9 @@ almanac backup run /mnt/backups --every 1h --keep 1y --key-file backup.key`,
 				app: a, log: a.Logger(), to: to, interval: f.every, noThrottle: f.noThrottle,
 				policy: archive.Retention{All: f.keepAll, Hourly: f.keepHourly, Daily: f.keep.duration},
 			}
-			return s.run(cmd.Context())
+			ctx, stop := cli.UntilHangup(cmd.Context()) // A killed backup would leave its uploads.
+			defer stop()
+			return s.run(ctx)
 		},
 	}
 	flags := cmd.Flags()
