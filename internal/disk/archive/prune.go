@@ -129,7 +129,7 @@ func (p *pruning) choose(ctx context.Context, rule expiryRule) (obsolete []strin
 		return nil, err
 	}
 	if len(entries) == 0 { // The location may be wrong, or its manifests may be unreachable.
-		return nil, p.NoBackup()
+		return nil, p.nothingToPrune(ctx)
 	}
 	for _, e := range slices.Backward(entries) {
 		if e.Err != nil {
@@ -154,6 +154,21 @@ func (p *pruning) choose(ctx context.Context, rule expiryRule) (obsolete []strin
 		kept[m.Cluster] = append(kept[m.Cluster], e)
 	}
 	return obsolete, nil
+}
+
+// nothingToPrune returns the error for a location without backups. Chunks in it may be the uploads
+// of a killed first backup, but only an operator can rule out that their manifests were moved.
+func (p *pruning) nothingToPrune(ctx context.Context) error {
+	leftovers, err := p.ownFiles(ctx, chunks)
+	if err != nil {
+		return err
+	}
+	if len(leftovers) == 0 {
+		return p.NoBackup()
+	}
+	return fault.New(fault.NotFound, "there is no backup in %s, but it has chunks, such as those of a killed backup",
+		p.location).WithRemedy("if no backup is running, and none is missing from %s, delete the folder %s there",
+		p.shown(manifests), p.shown(chunks))
 }
 
 // reasonToKeep explains why an expired backup must be kept. It returns "" if a later backup

@@ -2,9 +2,11 @@ package archive
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -198,6 +200,27 @@ func TestPruneStopsAtUnreadableManifest(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 		whole(t, a, b1, "abc")
+	}
+}
+
+func TestPruneNamesUploadsOfKilledFirstBackup(t *testing.T) {
+	a, path := opened(t)
+	now := time.Now()
+	wantRemedy := func(want string) {
+		t.Helper()
+		_, err := a.Prune(t.Context(), now, now)
+		if f, ok := errors.AsType[*fault.Error](err); !ok || !strings.Contains(f.Remedy, want) {
+			t.Errorf("got %#v, want the remedy %q", err, want)
+		}
+	}
+	wantRemedy("create a backup")
+	killed, err := a.Begin(t.Context(), b1, now)
+	must(t, err)
+	chunked(t, killed, "abc")
+	aged(t, path, 8*day)
+	wantRemedy("delete the folder chunks/")
+	if len(chunkFiles(t, path)) != 3 {
+		t.Error("the prune has deleted chunks")
 	}
 }
 
