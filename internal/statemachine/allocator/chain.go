@@ -323,7 +323,7 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
 		return m.Fails, nil
-	case m.diskStalled():
+	case m.diskStalled() && c.hasFasterDisk(m):
 		return fmt.Sprintf("the disk of node %d is stalled", m.Node), nil
 	case !m.Report.Active || m.Report.ConfigEpoch != c.Epoch:
 		return "", nil

@@ -152,6 +152,14 @@ func TestChainSteps(t *testing.T) {
 				c.Members[i].Report.WaitsFor, c.Members[i].Report.WaitedMS = c.Members[i].Replica, 3000
 			}
 		}, ""},
+		{"all disks are slow", "1 2 3", func(c *Chain) {
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 1, 3000
+			c.member(2).Disk.DelayMS, c.member(3).Disk.DelayMS = 1500, 1500
+		}, ""},
+		{"all disks are slow, and one saves nothing", "1 2 3", func(c *Chain) {
+			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 1, 6000
+			c.member(2).Disk.DelayMS, c.member(3).Disk.DelayMS = 1500, 1500
+		}, "fence 1: the disk of node 11 is stalled"},
 		{"one that was put out saves nothing yet", "1 2 3-", func(c *Chain) {
 			c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 3, 3000
 		}, ""},

@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 )
@@ -47,6 +48,15 @@ func (p *Pass) blockedMembers(d *base.RangeDescriptor) (nodes []base.NodeID) {
 		return nil
 	}
 	return nodes
+}
+
+// hasFasterDisk reports whether the disk of another serving replica is much faster than m's stalled
+// write. If all disks are slow, an eviction would only reduce the number of copies.
+func (c *Chain) hasFasterDisk(m *Member) bool {
+	return slices.ContainsFunc(c.Members, func(o Member) bool {
+		isPeer := o.Replica != m.Replica && o.Role == base.RoleServing && o.reporting()
+		return isPeer && SlowerFactor*o.Disk.DelayMS <= m.Report.WaitedMS
+	})
 }
 
 // failSlowDisks marks a replica for eviction if its disk is slow, and two other serving replicas

@@ -218,11 +218,27 @@ func TestWaitForAnExtendedWindowEvictsNoChainMember(t *testing.T) {
 	requireNoViolation(t, l.World)
 }
 
+// A save can wait for the previous fsync, so that it takes as long as one on a stalled disk.
+func TestSlowDisksOnAllNodesEvictNoChainMember(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	for _, fsync := range []time.Duration{1600 * time.Millisecond, 1900 * time.Millisecond} {
+		l, _ := startProbed(t, Config{Seed: *first, Nodes: 3, Protocol: base.ProtocolChain})
+		l.slowAllDisks(fsync)
+		for range 60 {
+			l.serve(time.Second, false)
+			if l.hasEvictedHealthyNode() {
+				t.Fatalf("with fsyncs of %v, a chain has evicted a node", fsync)
+			}
+		}
+		requireNoViolation(t, l.World)
+	}
+}
+
 func (l *lasting) hasEvictedHealthyNode() bool {
 	for _, n := range l.others() {
 		for _, v := range n.store.Replicas() {
 			for _, member := range v.Descriptor.Replicas {
-				if member.Role == base.RoleOut && member.Node != l.victim.id {
+				if member.Role == base.RoleOut && l.node(member.Node) != l.victim {
 					return true
 				}
 			}
