@@ -20,7 +20,7 @@ type DiskSpeed interface {
 	Overflowed()
 	// Evacuating reports whether the node's leaders should transfer leadership.
 	Evacuating(now clock.Mono) bool
-	// SlowCommits reports whether every commit probably takes about a second or more.
+	// SlowCommits reports whether commits probably take about a second or more.
 	SlowCommits() bool
 }
 

@@ -19,14 +19,18 @@ const (
 	// relapse doubles the probation, unless the disk has been well for maxProbation.
 	minProbation = 10 * time.Second
 	maxProbation = 10 * time.Minute
+	// slowCommitMemory is how long commits count as slow after a slow fsync. A throttled volume
+	// finishes some fsyncs quickly, so the last one does not predict the next.
+	slowCommitMemory = 5 * time.Second
 )
 
 // diskSpeed detects a stalled or very slow disk. Its unit is the election timeout. A disk that is
 // merely slow makes the node decline leadership. Only one that is slower than its peers makes the
 // node give leadership up, so nothing moves if all disks are slow.
 type diskSpeed struct {
-	store   *Store
-	outlier atomic.Bool // the disk has lost a comparison, and has been slow since
+	store            *Store
+	outlier          atomic.Bool  // the disk has lost a comparison, and has been slow since
+	slowCommitsUntil atomic.Int64 // a clock.Mono
 
 	mu           sync.Mutex
 	blockedFor   time.Duration // how long a worker has been blocked
@@ -89,14 +93,22 @@ func (d *diskSpeed) Evacuating(now clock.Mono) bool {
 	return (d.outlier.Load() && d.lagging(now)) || d.store.Stalled() != nil
 }
 
-// SlowCommits implements replica.DiskSpeed. A commit takes up to two fsyncs. The node knows only
-// its own disk, and assumes that the others are as slow unless it has lost a comparison.
-func (d *diskSpeed) SlowCommits() bool {
-	_, last := d.store.commits.Delays(d.store.opts.Clock.Coarse())
-	return last > d.store.opts.ElectionTimeout()/2 && !d.outlier.Load()
+// synced records the duration of an fsync of the log. A commit takes up to two of them.
+func (d *diskSpeed) synced(took time.Duration) {
+	opts := &d.store.opts
+	opts.Observe.LogSynced(took)
+	if took > opts.ElectionTimeout()/2 {
+		d.slowCommitsUntil.Store(int64(opts.Clock.Coarse().Add(slowCommitMemory)))
+	}
 }
 
-// SlowCommits reports whether every commit probably takes about a second or more.
+// SlowCommits implements replica.DiskSpeed. The node knows only its own disk, and assumes that the
+// others are as slow unless it has lost a comparison.
+func (d *diskSpeed) SlowCommits() bool {
+	return d.store.opts.Clock.Coarse() < clock.Mono(d.slowCommitsUntil.Load()) && !d.outlier.Load()
+}
+
+// SlowCommits reports whether commits probably take about a second or more.
 func (s *Store) SlowCommits() bool { return s.speed.SlowCommits() }
 
 // WatchDisk looks for a slow disk and for blocked workers. Call it at least once a second. It never

@@ -256,7 +256,7 @@ func Open(o Options) (*Store, error) {
 		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, IdleCPUs: o.IdleCPUs,
 	}, s)
 	s.disk.dropBackups = s.backups.DropAll
-	s.commits = scheduler.NewCommitter(o.Transport, o.Clock, o.Observe.LogSynced, o.Fatal)
+	s.commits = scheduler.NewCommitter(o.Transport, o.Clock, s.speed.synced, o.Fatal)
 	s.requestLogs = make([]mvcc.RequestLog, 1+o.Workers)
 	for range s.requestLogs {
 		s.workers = append(s.workers, scheduler.NewWorker(scheduler.Options{

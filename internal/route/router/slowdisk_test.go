@@ -11,8 +11,10 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// saveVote gives the router's node a range of its own, whose first fsync takes the given time.
-func saveVote(t *testing.T, r *Router, hand *clock.Manual, fsync time.Duration) {
+const slowFsync = 1500 * time.Millisecond
+
+// runFsyncs gives the router's node a range of its own, whose first fsyncs take the given times.
+func runFsyncs(t *testing.T, r *Router, hand *clock.Manual, fsyncs ...time.Duration) {
 	t.Helper()
 	d := desc(7, "", "", r.store.Node())
 	d.Span, d.Keyspace = keys.KeyspaceSpan(base.DefaultKeyspace), base.DefaultKeyspace
@@ -28,20 +30,33 @@ func saveVote(t *testing.T, r *Router, hand *clock.Manual, fsync time.Duration) 
 		}
 		if c := r.store.Committer(); c.Pending() {
 			c.Take()
-			hand.Advance(fsync)
+			hand.Advance(fsyncs[0])
 			c.Commit()
+			fsyncs = fsyncs[1:]
+		}
+		if len(fsyncs) == 0 {
 			return
 		}
 	}
-	t.Fatal("the replica has saved nothing")
+	t.Fatal("the replica has saved too little")
 }
 
 // A short attempt gets past a hung leader. If commits take longer, though, no attempt succeeds.
 func TestExtendWaitsForSlowCommits(t *testing.T) {
-	for fsync, wantsLong := range map[time.Duration]bool{time.Millisecond: false, 1500 * time.Millisecond: true} {
+	for _, tc := range []struct {
+		fsyncs    []time.Duration
+		idle      time.Duration
+		wantsLong bool
+	}{
+		{[]time.Duration{time.Millisecond}, 0, false},
+		{[]time.Duration{slowFsync}, 0, true},
+		{[]time.Duration{slowFsync, time.Millisecond}, time.Second, true},
+		{[]time.Duration{slowFsync, time.Millisecond}, 5 * time.Second, false},
+	} {
 		r, tap, hand := newRouter(t)
 		r.opts.Timeout = time.Hour
-		saveVote(t, r, hand, fsync)
+		runFsyncs(t, r, hand, tc.fsyncs...)
+		hand.Advance(tc.idle)
 		req := &wire.Extend{Topic: 1, Group: 1, Claims: []wire.Claim{{}}}
 		d := desc(5, "", "", 2)
 		d.Span = keys.PartitionSpan(req.Topic, 0, 1)
@@ -54,8 +69,8 @@ func TestExtendWaitsForSlowCommits(t *testing.T) {
 		if _, err := r.Extend(t.Context(), req); fault.KindOf(err) != fault.Invalid {
 			t.Fatalf("the extension has not reached the leader: %v", err)
 		}
-		if long := timeout > r.opts.Attempt; long != wantsLong {
-			t.Errorf("after an fsync of %v, an attempt has %v", fsync, timeout)
+		if long := timeout > r.opts.Attempt; long != tc.wantsLong {
+			t.Errorf("%v after fsyncs of %v, an attempt has %v", tc.idle, tc.fsyncs, timeout)
 		}
 	}
 }
