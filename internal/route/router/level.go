@@ -41,7 +41,7 @@ func (r *Router) AwaitLevel(ctx context.Context, level uint32, feature string) e
 		}
 		select {
 		case <-ctx.Done():
-			return timeoutError(ctx, base.SystemRange, nil)
+			return r.timeoutError(ctx, base.SystemRange, nil)
 		case <-time.After(levelInterval):
 		}
 	}

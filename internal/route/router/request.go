@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"fmt"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -555,12 +556,12 @@ func (q *Request) timeoutError() error {
 		return fault.Wrap(fault.Stopped, q.lastErr, "the node is shutting down")
 	}
 	if q.route == nil {
-		return timeoutError(q.ctx, 0, q.lastErr)
+		return q.router.timeoutError(q.ctx, 0, q.lastErr)
 	}
-	return timeoutError(q.ctx, q.route.Desc.Range, q.lastErr)
+	return q.router.timeoutError(q.ctx, q.route.Desc.Range, q.lastErr)
 }
 
-func timeoutError(ctx context.Context, id base.RangeID, last error) error {
+func (r *Router) timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	if ctx.Err() == context.Canceled {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the caller cancelled the request")
 	}
@@ -578,8 +579,12 @@ func timeoutError(ctx context.Context, id base.RangeID, last error) error {
 	default:
 		f = fault.New(fault.Deadline, "range %d did not respond in time", id)
 	}
-	f = f.OnRange(id).
-		WithRemedy("find the range's nodes with `almanac cluster ranges`, and restart those that are down")
+	remedy := "find the range's nodes with `almanac cluster ranges`, and restart those that are down"
+	if r.store.SlowCommits() {
+		remedy = fmt.Sprintf("the disk of node %d is very slow, which can cause this error while all nodes are up; "+
+			"check the disks with `almanac cluster status`, and restart no running node", r.store.Node())
+	}
+	f = f.OnRange(id).WithRemedy("%s", remedy)
 	if last != nil {
 		f.Cause = last
 	}

@@ -327,6 +327,7 @@ func TestHull(t *testing.T) {
 // A timeout error names its cause. It reports a range without a leader only if the last response
 // indicated that.
 func TestTimeoutErrorNamesCause(t *testing.T) {
+	r, _, _ := newRouter(t)
 	for _, tc := range []struct {
 		id   base.RangeID
 		last error
@@ -338,7 +339,7 @@ func TestTimeoutErrorNamesCause(t *testing.T) {
 		{5, fault.New(fault.Restamp, "late"), "range 5 did not respond in time"},
 		{5, nil, "range 5 did not respond in time"},
 	} {
-		err := timeoutError(t.Context(), tc.id, tc.last)
+		err := r.timeoutError(t.Context(), tc.id, tc.last)
 		if fault.KindOf(err) != fault.Deadline || !strings.Contains(err.Error(), tc.want) ||
 			tc.last != nil && !errors.Is(err, tc.last) {
 			t.Errorf("range %d, last %v: %v", tc.id, tc.last, err)

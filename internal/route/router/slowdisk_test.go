@@ -1,6 +1,7 @@
 package router
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -72,5 +73,14 @@ func TestExtendWaitsForSlowCommits(t *testing.T) {
 		if long := timeout > r.opts.Attempt; long != tc.wantsLong {
 			t.Errorf("%v after fsyncs of %v, an attempt has %v", tc.idle, tc.fsyncs, timeout)
 		}
+	}
+}
+
+func TestTimeoutErrorNamesSlowDisk(t *testing.T) {
+	r, _, hand := newRouter(t)
+	runFsyncs(t, r, hand, slowFsync)
+	f := fault.As(r.timeoutError(t.Context(), 5, fault.NotLeaderOf(5, 0)))
+	if !strings.Contains(f.Remedy, "is very slow") {
+		t.Errorf("the remedy is: %s", f.Remedy)
 	}
 }
