@@ -158,7 +158,7 @@ func TestEarlyAndLate(t *testing.T) {
 	check := func(rd replication.Ready) {
 		for _, out := range rd.Early {
 			switch b := bodyOf(out.Message); b.kind {
-			case pb.MsgAppResp, pb.MsgVoteResp, pb.MsgPreVoteResp:
+			case pb.MsgAppResp, pb.MsgVoteResp:
 				t.Fatalf("early %+v", b)
 			case pb.MsgApp, pb.MsgHeartbeat:
 				if b.round == 0 {
@@ -168,7 +168,7 @@ func TestEarlyAndLate(t *testing.T) {
 		}
 		for _, out := range rd.Late {
 			b := bodyOf(out.Message)
-			if b.kind == pb.MsgApp || b.kind == pb.MsgHeartbeat {
+			if b.kind == pb.MsgApp || b.kind == pb.MsgHeartbeat || b.kind == pb.MsgPreVoteResp {
 				t.Fatalf("late %+v", b)
 			}
 			if !rd.Save {

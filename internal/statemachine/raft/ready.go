@@ -159,9 +159,14 @@ func (m *Machine) release(out *replication.Ready) {
 func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
 	s := save{entries: rd.Entries, snapshot: out.Snapshot}
 	for _, r := range msg.GetResponses() {
-		if r.GetTo() == uint64(m.opts.Replica) {
+		switch {
+		case r.GetTo() == uint64(m.opts.Replica):
 			s.then = append(s.then, r)
-		} else {
+		case r.GetType() == pb.MsgPreVoteResp && !r.GetReject():
+			// A pre-vote promises nothing. If it waited, two rivals would both become candidates
+			// when the later of their saves ends, and so split the vote.
+			out.Early = append(out.Early, m.message(r))
+		default:
 			out.Late = append(out.Late, m.message(r))
 		}
 	}
