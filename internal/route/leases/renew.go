@@ -79,8 +79,8 @@ func (s *Leases) propose(list []renewal) {
 	for i := range list {
 		b.Ops[i] = list[i].op
 	}
-	ctx := context.Background()
-	s.router.BeginLeases(ctx, renewTimeout, base.RequestID{}, b, func(res router.LeaseResults, err error) {
+	ctx, timeout := context.Background(), s.router.CommitTimeout(renewTimeout)
+	s.router.BeginLeases(ctx, timeout, base.RequestID{}, b, func(res router.LeaseResults, err error) {
 		switch fault.KindOf(err) {
 		case fault.WrongRange:
 			s.send(list)

@@ -127,7 +127,7 @@ func (r *Router) askLeader(
 	// jobs.
 	q := &Request{Span: span, Gated: m != wire.MethodExtend}
 	q.Task = Attempt(func(q *Request) {
-		q.call(q.Leader(), m, q.route.Desc.Range, body, q.shortAttempt(q.TimeLeft()), func(b []byte, err error) {
+		q.call(q.Leader(), m, q.route.Desc.Range, body, q.shortAttempt(), func(b []byte, err error) {
 			q.step(func() {
 				if err == nil {
 					err = decode(b)

@@ -166,6 +166,11 @@ func (t *readTask) Send(*Request) {
 					t.serveLocal(at, err)
 				})
 			})
+	case !t.req.Newest && r.store.SlowCommits():
+		// A read at a fresh timestamp waits for the writes in flight. That leaves it no time to
+		// wait for an earlier shared request too.
+		r.allow(&t.Request, nil, replica.ReadIndex{Spans: t.req.Spans()}, t.deadline,
+			func(at base.Timestamp, err error) { r.allowed([]*readTask{t}, at, err) })
 	default:
 		r.shareReadIndex(t)
 	}
@@ -249,7 +254,7 @@ func (t *readTask) serveRemote() {
 		t.Leader()
 	}
 	to := t.target
-	t.call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), min(t.TimeLeft(), r.opts.Attempt),
+	t.call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), t.shortAttempt(),
 		func(b []byte, err error) {
 			if req.From != 0 {
 				r.latencies.recordLatency(to, r.store.Clock().Coarse().Sub(began), err)

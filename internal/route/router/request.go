@@ -139,17 +139,13 @@ func (q *Request) AttemptTimeout() time.Duration {
 	if !q.Idempotent {
 		return left
 	}
-	return max(left/2, q.shortAttempt(left))
+	return max(left/2, q.shortAttempt())
 }
 
-// shortAttempt returns how much of the time left an attempt gets if it waits for a commit, and its
-// leader may be hung. While commits are slow, it gets all the time, because a retry would have to
-// wait for a commit of its own.
-func (q *Request) shortAttempt(left time.Duration) time.Duration {
-	if q.router.store.SlowCommits() {
-		return left
-	}
-	return min(left, q.router.opts.Attempt)
+// shortAttempt returns the timeout of an attempt that may wait for a commit, and whose leader may
+// be hung.
+func (q *Request) shortAttempt() time.Duration {
+	return min(q.TimeLeft(), q.router.CommitTimeout(q.router.opts.Attempt))
 }
 
 // Sent records that the current attempt could take effect from now on. A Task must call Sent just

@@ -143,6 +143,16 @@ func within(ctx context.Context, timeout time.Duration) (context.Context, contex
 	return context.WithTimeout(ctx, timeout)
 }
 
+// CommitTimeout returns how long to wait for a commit. That is normally the short time which the
+// caller allows a leader that may be hung. While commits are slow, it is the time of a whole
+// request, because a retry would have to wait for a commit of its own.
+func (r *Router) CommitTimeout(short time.Duration) time.Duration {
+	if r.store.SlowCommits() {
+		return max(short, r.opts.Timeout)
+	}
+	return short
+}
+
 // withCallerMargin returns a timeout slightly shorter than d, so that the response reaches the
 // caller before the caller times out.
 func withCallerMargin(d time.Duration) time.Duration { return d - min(d/10, 100*time.Millisecond) }

@@ -123,7 +123,7 @@ type proposal struct {
 func (t *Transactions) newProposal(
 	key []byte, limit time.Duration, h command.Header, body func(*router.Route) any,
 ) *proposal {
-	o := &proposal{router: t.router, header: h, body: body, timeout: limit}
+	o := &proposal{router: t.router, header: h, body: body, timeout: t.router.CommitTimeout(limit)}
 	o.Task, o.Span, o.Writes, o.Idempotent = o, base.PointSpan(key), true, true
 	return o
 }
