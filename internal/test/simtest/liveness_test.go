@@ -33,7 +33,6 @@ type lasting struct {
 	*sleeper
 	victim   *node
 	requests int
-	oneRange bool // the requests include no transaction over two ranges
 }
 
 // lastingFaults are the faults that the guarantee covers.
@@ -105,35 +104,36 @@ func (l *lasting) restartAll() {
 	}
 }
 
+// send starts a request in a node, and gives it an unused key and request ID.
+func (l *lasting) send(
+	n *node, name string, mustSucceed bool, begin func(key []byte, by base.RequestAttempt, done func(error)),
+) {
+	l.requests++
+	key := logical(fmt.Sprint("liveness/", l.requests))
+	id := base.RequestID{Client: uint64(l.requests), Number: base.RequestNumberAt(l.trueMS() - 1000)}
+	inside(l.World, n, requestTimeout+time.Second, func(answer func(bool, error)) {
+		begin(key, base.RequestAttempt{Request: id}, func(err error) { answer(true, err) })
+	}, func(_ bool, err error) {
+		if err != nil && mustSucceed {
+			l.violated("a %s through %v failed with %v: %v", name, n, fault.KindOf(err), err)
+		}
+	})
+}
+
 // request sends a put, a get and a transaction over two ranges through a node.
 func (l *lasting) request(n *node, mustSucceed bool) {
-	send := func(name string, begin func(key []byte, by base.RequestAttempt, done func(error))) {
-		l.requests++
-		key := logical(fmt.Sprint("liveness/", l.requests))
-		id := base.RequestID{Client: uint64(l.requests), Number: base.RequestNumberAt(l.trueMS() - 1000)}
-		inside(l.World, n, requestTimeout+time.Second, func(answer func(bool, error)) {
-			begin(key, base.RequestAttempt{Request: id}, func(err error) { answer(true, err) })
-		}, func(_ bool, err error) {
-			if err != nil && mustSucceed {
-				l.violated("a %s through %v failed with %v: %v", name, n, fault.KindOf(err), err)
-			}
-		})
-	}
-	send("put", func(key []byte, by base.RequestAttempt, done func(error)) {
+	l.send(n, "put", mustSucceed, func(key []byte, by base.RequestAttempt, done func(error)) {
 		put := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(key)})
 		n.store.Timestamps().FetchTimestamps(1, func(base.Timestamp, error) { // a router needs the time
 			n.router.BeginTxn(context.Background(), requestTimeout, by, put,
 				func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
 		})
 	})
-	send("get", func(key []byte, _ base.RequestAttempt, done func(error)) {
+	l.send(n, "get", mustSucceed, func(key []byte, _ base.RequestAttempt, done func(error)) {
 		get := wire.ReadRequest{Newest: true, Reads: []wire.Read{{Span: base.PointSpan(key)}}}
 		n.router.BeginRead(context.Background(), requestTimeout, get, func(_ wire.ReadReply, err error) { done(err) })
 	})
-	if l.oneRange {
-		return
-	}
-	send("transaction", func(key []byte, by base.RequestAttempt, done func(error)) {
+	l.send(n, "transaction", mustSucceed, func(key []byte, by base.RequestAttempt, done func(error)) {
 		job := timeline.Item{Partition: partition(base.Partition(l.rng.IntN(partitions))), Publish: &timeline.NewEvent{}}
 		n.txns.Begin(requestTimeout, by, &mvcc.Update{Writes: []mvcc.Write{{Key: key}}}, []timeline.Item{job},
 			func(_ base.Timestamp, err error) { done(err) })

@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -10,7 +11,10 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/leases"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -110,18 +114,16 @@ func (l *lasting) stall(d time.Duration, nodes ...*node) {
 func TestSlowDisksOnAllNodesServeRequests(t *testing.T) {
 	tier.ReplayOnFailure(t)
 	for _, tc := range []struct {
-		nodes    int
-		fsync    time.Duration
-		oneRange bool // a transaction over two ranges needs more commits than fit into its deadline
+		nodes int
+		fsync time.Duration
 	}{
-		{1, throttledFsync, true},
-		{3, throttledFsync, true},
-		{5, 2 * time.Second, true},
-		{3, 800 * time.Millisecond, false},
+		{1, throttledFsync},
+		{3, throttledFsync},
+		{5, 2 * time.Second},
+		{3, 800 * time.Millisecond},
 	} {
 		t.Run(fmt.Sprintf("nodes=%d,fsync=%v", tc.nodes, tc.fsync), func(t *testing.T) {
 			l, p := startProbed(t, Config{Seed: *first, Nodes: tc.nodes, Protocol: base.ProtocolRaft})
-			l.oneRange = tc.oneRange
 			l.publish(l.trueMS()) // The first publish takes another commit, to raise the range's level.
 			l.slowAllDisks(tc.fsync)
 			l.serve(12*time.Second, false)
@@ -145,7 +147,47 @@ func TestSlowDisksOnAllNodesServeRequests(t *testing.T) {
 	}
 }
 
-// A new campaign would cancel the election before its votes are saved.
+// Reads of a busy key wait for a commit, as renewals do. With five nodes, two have no replica.
+func TestSlowDisksOnAllNodesServeBusyReadsAndRenewals(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	for _, nodes := range []int{1, 3, 5} {
+		t.Run(fmt.Sprintf("nodes=%d", nodes), func(t *testing.T) {
+			l, _ := startProbed(t, Config{Seed: *first, Nodes: nodes, Protocol: base.ProtocolRaft})
+			l.serve(2*time.Second, true) // Each router learns the time.
+			l.slowAllDisks(throttledFsync)
+			l.useBusyKey(12*time.Second, false)
+			l.useBusyKey(15*time.Second, true)
+			l.runFor(requestTimeout + time.Second)
+			requireNoViolation(t, l.World)
+		})
+	}
+}
+
+// useBusyKey writes one key through each node in turn, reads it at a fresh timestamp, and renews a
+// lease. The lease need not exist, because its renewal goes through the log all the same.
+func (l *lasting) useBusyKey(d time.Duration, mustSucceed bool) {
+	const interval = 300 * time.Millisecond
+	key := base.PointSpan(logical("busy"))
+	put := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: key})
+	get := wire.ReadRequest{Reads: []wire.Read{{Span: key}}}
+	for i := range int(d / interval) {
+		n := l.nodes[i%len(l.nodes)]
+		l.send(n, "put", mustSucceed, func(_ []byte, by base.RequestAttempt, done func(error)) {
+			n.router.BeginTxn(context.Background(), requestTimeout, by, put,
+				func(_ *mvcc.TxnResult, _ base.Timestamp, err error) { done(err) })
+		})
+		l.send(n, "read", mustSucceed, func(_ []byte, _ base.RequestAttempt, done func(error)) {
+			n.router.BeginRead(context.Background(), requestTimeout, get, func(_ wire.ReadReply, err error) { done(err) })
+		})
+		l.send(n, "renewal", mustSucceed, func(_ []byte, _ base.RequestAttempt, done func(error)) {
+			leases.New(n.router, nil).Renew(base.DefaultKeyspace, 1, "", func(_ leases.Renewed, err error) { done(err) })
+		})
+		l.runFor(interval)
+	}
+}
+
+// A new campaign would cancel the election before its votes are saved. The transactions keep the
+// disks busy, so that two replicas campaign during one fsync.
 func TestSlowDisksOnAllNodesElectLeaders(t *testing.T) {
 	tier.ReplayOnFailure(t)
 	for _, nodes := range []int{3, 5} {
@@ -153,10 +195,11 @@ func TestSlowDisksOnAllNodesElectLeaders(t *testing.T) {
 			for _, loss := range oracleLosses[:2] { // a crash and a freeze
 				t.Run(fmt.Sprintf("nodes=%d,fsync=%v,%s", nodes, fsync, loss.name), func(t *testing.T) {
 					l, _ := startProbed(t, Config{Seed: *first, Nodes: nodes, Protocol: base.ProtocolRaft})
-					l.oneRange = true
 					l.publish(l.trueMS())
 					l.victim = l.orderer(base.SystemRange)
-					l.slowAllDisks(fsync)
+					for i, n := range l.nodes { // Disks in lockstep would split the vote more often.
+						n.slow = fsync + time.Duration(i)*5*time.Millisecond
+					}
 					l.serve(12*time.Second, false)
 					loss.inject(l)
 					l.serve(recoveryBound+20*fsync, false)
