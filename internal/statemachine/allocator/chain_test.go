@@ -160,6 +160,17 @@ func TestChainSteps(t *testing.T) {
 			c.member(1).Report.WaitsFor, c.member(1).Report.WaitedMS = 1, 6000
 			c.member(2).Disk.DelayMS, c.member(3).Disk.DelayMS = 1500, 1500
 		}, "fence 1: the disk of node 11 is stalled"},
+		{"one of two is slow", "1 2 3~", func(c *Chain) {
+			c.member(2).Disk = DiskHealth{DelayMS: 5000, SlowForMS: 4000}
+			c.member(3).Report.Commit = 0
+			c.failSlowDisks()
+		}, ""},
+		{"one of two is blocked since before the record", "1 2 3~", func(c *Chain) {
+			c.member(2).Disk = DiskHealth{DelayMS: 5000, SlowForMS: 4000, Blocked: true}
+			c.member(2).Report.ConfigEpoch = 6
+			c.member(3).Report.Commit = 0
+			c.failSlowDisks()
+		}, "fence 2: the disk of node 12 is too slow"},
 		{"one that was put out saves nothing yet", "1 2 3-", func(c *Chain) {
 			c.member(3).Report.WaitsFor, c.member(3).Report.WaitedMS = 3, 3000
 		}, ""},

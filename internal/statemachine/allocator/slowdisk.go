@@ -61,6 +61,9 @@ func (c *Chain) hasFasterDisk(m *Member) bool {
 
 // failSlowDisks marks a replica for eviction if its disk is slow, and two other serving replicas
 // have much faster ones. An idle chain would otherwise notice only when a write hangs.
+//
+// For a blocked replica, one faster peer is enough. It saves no copy anyway, and it installs no new
+// record, so after one, its neighbours' complaints no longer count.
 func (c *Chain) failSlowDisks() {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -74,7 +77,7 @@ func (c *Chain) failSlowDisks() {
 				faster++
 			}
 		}
-		if faster >= 2 {
+		if faster >= 2 || faster == 1 && m.Disk.Blocked {
 			m.Fails = fmt.Sprintf("the disk of node %d is too slow", m.Node)
 		}
 	}
