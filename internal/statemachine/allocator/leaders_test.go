@@ -70,6 +70,29 @@ func TestLeaders(t *testing.T) {
 	}
 }
 
+// Node 1 has handed two of its four ranges to node 2, and only one of them has reported that.
+func TestLeadersCountAHalfReportedTransferOnce(t *testing.T) {
+	for _, reporter := range []base.NodeID{1, 2} {
+		v := view(t, 2)
+		for i := range base.RangeID(4) {
+			v.hold(t, catalogue.NewRange(10+i, keys.PartitionSpan(7, base.Partition(i), base.Partition(i+1)), 0, 7,
+				[]base.NodeID{1, 2}))
+		}
+		v.report(t, 1, 2)
+		for _, r := range v.held(reporter) {
+			if r.Range < 12 {
+				v.Moved[r.Range] = Moved{To: 2, At: minute - 1}
+				r.IsLeader = reporter == 2
+				r.Term++
+				v.set(reporter, r)
+			}
+		}
+		if got := v.Pass(minute).Leaders(); len(got) > 0 {
+			t.Errorf("after the report of node %d: %v", reporter, got)
+		}
+	}
+}
+
 // The oracle's node leads as many ranges as others, and the first if there are few.
 func TestLeadersPreferOracleNode(t *testing.T) {
 	for _, x := range []struct {

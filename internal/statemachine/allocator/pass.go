@@ -231,11 +231,28 @@ func (p *Pass) countTransfers() {
 			delete(p.Moved, id)
 			continue
 		}
-		from, to := p.hosts[p.Leader(id, p.now)], p.hosts[d.NodeOf(m.To)]
-		if to != nil && from != nil {
-			p.countTransfer(id, from, to)
+		if to := p.hosts[d.NodeOf(m.To)]; to != nil {
+			p.countRequestedTransfer(d, to)
 		}
 	}
+}
+
+// countRequestedTransfer counts a range for the target of its transfer, and for no other node. The
+// two nodes report a transfer at different times, so both or neither may claim the range.
+func (p *Pass) countRequestedTransfer(d *base.RangeDescriptor, to *host) {
+	if d.Range == base.SystemRange {
+		p.oracle = to
+		return
+	}
+	if p.Leader(d.Range, p.now) != to.id {
+		p.transfers++
+	}
+	for _, r := range p.reports.of(d.Range) {
+		if claimant := p.hosts[r.node]; claimant != nil && r.IsLeader {
+			claimant.plan(p.siblings(d), leadership(d, -1))
+		}
+	}
+	to.plan(p.siblings(d), leadership(d, 1))
 }
 
 // countTransfer updates the leader counts as if a range's leadership had moved between two nodes.
