@@ -128,7 +128,7 @@ func TestUnimplementedMethodsExplainThemselves(t *testing.T) {
 			err := call(r.ctx(), r.conn, full)
 			text := status.Convert(err).Message()
 			if status.Code(err) != codes.Unimplemented || !strings.HasPrefix(text, name) ||
-				!strings.Contains(text, "is not implemented yet") || !strings.Contains(text, "(") {
+				!strings.Contains(text, "is not implemented; ") || !strings.Contains(text, "(") {
 				t.Errorf("%s: %v", full, err)
 			}
 		}

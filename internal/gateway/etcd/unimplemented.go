@@ -2,7 +2,6 @@ package etcd
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -10,31 +9,28 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// unimplemented lists the methods of the etcd API that are not implemented yet.
+// unimplemented lists the methods of the etcd API that Almanac does not implement. All but
+// RangeStream operate etcd itself.
 var unimplemented = map[string]unimplementedMethod{
 	"RangeStream":   {"reads a range in chunks", "use Range with a limit"},
 	"MemberAdd":     {"adds a node to the cluster", "start the new node with --join instead"},
-	"MemberRemove":  {purpose: "removes a node from the cluster"},
-	"MemberUpdate":  {purpose: "changes the peer addresses of a node"},
-	"MemberPromote": {purpose: "promotes a learner to a voter"},
-	"Hash":          {purpose: "hashes a whole state store"},
-	"HashKV":        {purpose: "hashes the keys at a revision"},
+	"MemberRemove":  {"removes a node from the cluster", "use `almanac cluster leave` instead"},
+	"MemberUpdate":  {"changes the peer addresses of a node", "restart the node with a new --advertise-peer instead"},
+	"MemberPromote": {"promotes a learner to a voter", "the cluster promotes new replicas by itself"},
+	"Hash":          {"hashes a whole state store", "use `almanac cluster verify` instead"},
+	"HashKV":        {"hashes the keys at a revision", "use `almanac cluster verify` instead"},
 	"Snapshot":      {"streams a copy of the state store", "use `almanac backup` instead"},
-	"MoveLeader":    {purpose: "transfers leadership to another node"},
-	"Downgrade":     {purpose: "prepares the cluster for an older version"},
+	"MoveLeader":    {"transfers leadership to another node", "use `almanac cluster transfer-leader` instead"},
+	"Downgrade":     {"prepares the cluster for an older version", "you can roll back until an upgrade is finalized"},
 }
 
 // unimplementedMethod holds the parts of the error message for an unimplemented method: what the
-// method is for, and optional advice on what to use instead.
+// method is for, and advice on what to use instead.
 type unimplementedMethod struct{ purpose, advice string }
 
 // statusError returns the gRPC error for a call to the unimplemented method.
 func (m unimplementedMethod) statusError(name string) error {
-	text := fmt.Sprintf("%s (%s) is not implemented yet", name, m.purpose)
-	if m.advice != "" {
-		text += "; " + m.advice
-	}
-	return status.Error(codes.Unimplemented, text)
+	return status.Errorf(codes.Unimplemented, "%s (%s) is not implemented; %s", name, m.purpose, m.advice)
 }
 
 // register adds a gRPC service to r. By default, a method that Almanac does not implement fails
