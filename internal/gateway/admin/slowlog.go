@@ -20,6 +20,7 @@ var longPolls = []string{
 	almanacv1.Events_Receive_FullMethodName, almanacv1.Events_ReceiveAny_FullMethodName,
 	almanacv1.Records_Await_FullMethodName, almanacv1.Records_AwaitAll_FullMethodName,
 	almanacv1.Cluster_Merge_FullMethodName,
+	"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign",
 }
 
 // slowLog limits the rate of the slow request log.

@@ -6,6 +6,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -43,6 +45,16 @@ func (s *Server) Methods() auth.Methods {
 		pb.Maintenance_Status_FullMethodName:     auth.Unmetered(viewing),
 		pb.Maintenance_Alarm_FullMethodName:      auth.Unmetered(viewing),
 		pb.Maintenance_Defragment_FullMethodName: auth.Unmetered(viewing),
+
+		lockpb.Lock_Lock_FullMethodName:             auth.Metered(s.keyAccessRule),
+		lockpb.Lock_Unlock_FullMethodName:           auth.Metered(s.keyAccessRule),
+		electionpb.Election_Campaign_FullMethodName: auth.Metered(s.keyAccessRule),
+		electionpb.Election_Proclaim_FullMethodName: auth.Metered(s.keyAccessRule),
+		electionpb.Election_Resign_FullMethodName:   auth.Metered(s.keyAccessRule),
+		electionpb.Election_Leader_FullMethodName:   auth.Metered(s.keyAccessRule),
+		electionpb.Election_Observe_FullMethodName: {
+			Rule: s.keyAccessRule, Metering: auth.Paced, Stream: admission.WatchStream,
+		},
 
 		pb.Auth_Authenticate_FullMethodName:       auth.Unmetered(auth.Public),
 		pb.Auth_UserGet_FullMethodName:            auth.Recorded(s.adminUnlessOwn, "name"),
@@ -126,8 +138,8 @@ func (s *Server) leaseRule(ctx context.Context, request any) ([]rbac.Grant, erro
 	return s.authorizer.LeaseRule(name)(ctx, request)
 }
 
-// keyAccessRule is the authorization rule for KV requests. It returns the permissions that the
-// request needs for its keys in the selected keyspace.
+// keyAccessRule is the authorization rule for the requests on keys, locks and elections. It returns
+// the permissions that the request needs for its keys in the selected keyspace.
 func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	name, err := s.keyspaceToAuthorize(ctx)
 	if err != nil {
@@ -143,6 +155,19 @@ func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, 
 		n.delete(r)
 	case *pb.TxnRequest:
 		err = n.txn(r, 1)
+	case *lockpb.LockRequest:
+		n.contend(r.GetName(), r.GetLease())
+	case *lockpb.UnlockRequest:
+		n.add(rbac.Write, r.GetKey(), nil)
+	case *electionpb.CampaignRequest:
+		n.contend(r.GetName(), r.GetLease())
+	case *electionpb.ProclaimRequest:
+		n.lead(r.GetLeader())
+	case *electionpb.ResignRequest:
+		n.lead(r.GetLeader())
+	case *electionpb.LeaderRequest:
+		key, rangeEnd := queueKeys(r.GetName())
+		n.add(rbac.Read, key, rangeEnd)
 	}
 	// A request that touches no key still reveals whether the keyspace exists, so require
 	// permission to see the keyspace.
@@ -185,6 +210,23 @@ func (n *requiredGrants) delete(r *pb.DeleteRangeRequest) {
 	if n.add(rbac.Write, r.GetKey(), r.GetRangeEnd()); r.GetPrevKv() {
 		n.add(rbac.Read, r.GetKey(), r.GetRangeEnd())
 	}
+}
+
+// contend adds the permissions that a contender for a lock or an election needs.
+func (n *requiredGrants) contend(name []byte, lease int64) {
+	key, rangeEnd := queueKeys(name)
+	n.add(rbac.Read, key, rangeEnd)
+	if lease == 0 { // the key depends on a lease that has not been granted yet
+		n.add(rbac.Write, key, rangeEnd)
+		return
+	}
+	n.add(rbac.Write, contenderKey(name, lease), nil)
+}
+
+// lead adds the permissions for a write that depends on the key of an election's leader.
+func (n *requiredGrants) lead(leader *electionpb.LeaderKey) {
+	n.add(rbac.Read, leader.GetKey(), nil)
+	n.add(rbac.Write, leader.GetKey(), nil)
 }
 
 // txn adds the permissions that a transaction needs for its compares and for both branches.

@@ -1,7 +1,7 @@
-// Package etcd serves etcd's v3 API for keys, watches, leases, users and roles. It validates
-// requests as etcd does, and translates messages, keys, revisions and errors. An etcd revision is
-// an Almanac timestamp. The package relies on the router and the lower layers to locate keys,
-// replicate writes and obtain timestamps.
+// Package etcd serves etcd's v3 API for keys, watches, leases, locks, elections, users and roles.
+// It validates requests as etcd does, and translates messages, keys, revisions and errors. An etcd
+// revision is an Almanac timestamp. The package relies on the router and the lower layers to locate
+// keys, replicate writes and obtain timestamps.
 package etcd
 
 import (
@@ -10,10 +10,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
+	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
@@ -50,6 +53,8 @@ type Options struct {
 	// Watches and Leases serve the services of the same names.
 	Watches Watches
 	Leases  Leases
+	// MemoryLimiter accounts for the responses to the observers of elections. nil means no limit.
+	MemoryLimiter *admission.MemoryLimiter
 }
 
 // Server serves the etcd API. It is safe for concurrent use.
@@ -65,6 +70,7 @@ type Server struct {
 	timeout       time.Duration
 	authorizer    *auth.Authorizer
 	access        Access
+	memoryLimiter *admission.MemoryLimiter
 	remainders    *remainders
 	stopping      context.Context
 	stop          context.CancelFunc
@@ -95,7 +101,7 @@ func New(k Keys, n Node, o Options) *Server {
 		watches: o.Watches, leases: o.Leases, stopping: stopping, stop: stop, remainders: &remainders{},
 		authorizer: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
 		keys: k, node: n, keyspace: o.Keyspace, keyspaceName: "default", timeout: o.Timeout,
-		prefixLen: len(keys.User(o.Keyspace, nil)),
+		prefixLen: len(keys.User(o.Keyspace, nil)), memoryLimiter: o.MemoryLimiter,
 	}
 }
 
@@ -107,6 +113,8 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})
 	register(r, pb.Watch_ServiceDesc, &watchServer{Server: s})
 	register(r, pb.Lease_ServiceDesc, &leaseServer{Server: s})
+	register(r, lockpb.Lock_ServiceDesc, &lockServer{Server: s})
+	register(r, electionpb.Election_ServiceDesc, &electionServer{Server: s})
 	register(r, pb.Auth_ServiceDesc, &authServer{Server: s})
 }
 

@@ -251,7 +251,8 @@ func newRigOn(t *testing.T, keys Keys, o Options) *rig {
 	}}}
 	lis := bufconn.Listen(1 << 20)
 	server := grpc.NewServer(grpc.MaxRecvMsgSize(MaxReceiveBytes))
-	New(keys, r.node, o).Register(server)
+	services := New(keys, r.node, o)
+	services.Register(server)
 	go func() { _ = server.Serve(lis) }()
 	r.dial = []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -267,6 +268,7 @@ func newRigOn(t *testing.T, keys Keys, o Options) *rig {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
+		services.Stop()
 		_ = r.cli.Close()
 		_ = r.conn.Close()
 		server.Stop()

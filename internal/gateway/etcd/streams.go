@@ -24,7 +24,7 @@ const (
 	streamRetryDelay     = 50 * time.Millisecond
 )
 
-// Stop ends all streams, because clients would otherwise keep them open.
+// Stop ends all streams and waits for locks, because clients would otherwise keep them open.
 func (s *Server) Stop() { s.stop() }
 
 // streamContext returns a context that also ends when the server stops.
@@ -34,6 +34,17 @@ func (s *Server) streamContext(ctx context.Context) (context.Context, context.Ca
 	return ctx, func(cause error) {
 		detach()
 		cancel(cause)
+	}
+}
+
+// newSignal returns a channel, and a function that makes it ready without blocking.
+func newSignal() (wake <-chan struct{}, signal func()) {
+	c := make(chan struct{}, 1)
+	return c, func() {
+		select {
+		case c <- struct{}{}:
+		default:
+		}
 	}
 }
 

@@ -74,13 +74,7 @@ type watcher struct {
 func (s *watchServer) Watch(client pb.Watch_WatchServer) error {
 	ctx, cancel := s.streamContext(client.Context())
 	defer cancel(nil)
-	wake := make(chan struct{}, 1)
-	signal := func() {
-		select {
-		case wake <- struct{}{}:
-		default:
-		}
-	}
+	wake, signal := newSignal()
 	w := &watchStream{
 		Server: s.Server, ctx: ctx, client: client, updates: s.watches.NewStream(signal),
 		byID: make(map[int64]*watcher),

@@ -168,9 +168,6 @@ func (g *EtcdGateway) health(x *exchange) error {
 }
 
 func (g *EtcdGateway) call(x *exchange, method string) error {
-	if p := x.r.URL.Path; strings.Contains(p, "/lock/") || strings.Contains(p, "/election/") {
-		return status.Error(codes.Unimplemented, "etcd's Lock and Election services are not implemented")
-	}
 	if method == "" {
 		return status.Errorf(codes.NotFound,
 			"the path %q is not part of etcd's JSON gateway; Almanac's metrics and its own HTTP API are "+
@@ -187,16 +184,7 @@ func (g *EtcdGateway) call(x *exchange, method string) error {
 	if s, ok := x.streams[method]; ok {
 		return g.stream(x, method, s)
 	}
-	reply, err := x.invoke(method, func(to proto.Message) error {
-		body, err := x.etcdBody()
-		if err != nil || len(body) == 0 {
-			return err
-		}
-		if err := x.memory.AdmitJSON(body); err != nil {
-			return err
-		}
-		return unmarshalEtcd(body, to)
-	})
+	reply, err := x.invoke(method, x.receiveEtcd)
 	if err != nil {
 		return err
 	}
@@ -205,6 +193,18 @@ func (g *EtcdGateway) call(x *exchange, method string) error {
 		x.respond("application/json", http.StatusOK, body)
 	}
 	return err
+}
+
+// receiveEtcd decodes a body that is a single request. An empty body is an empty request.
+func (x *exchange) receiveEtcd(to proto.Message) error {
+	body, err := x.etcdBody()
+	if err != nil || len(body) == 0 {
+		return err
+	}
+	if err := x.memory.AdmitJSON(body); err != nil {
+		return err
+	}
+	return unmarshalEtcd(body, to)
 }
 
 // etcdBody reads a whole body, without a byte-order mark and surrounding white space.

@@ -31,15 +31,21 @@ type etcdStream struct {
 func (g *EtcdGateway) stream(x *exchange, method string, handler stream) error {
 	s, maxBytes := &etcdStream{exchange: x}, int64(4*g.opts.KeyBytes+4<<10) // two keys in base64
 	// Without a length, the client may wait for responses before it sends more requests.
-	duplex := x.r.ContentLength < 0
-	if duplex {
+	duplex := handler.clientStreams && x.r.ContentLength < 0
+	switch {
+	case !handler.clientStreams:
+		s.next = func(to proto.Message) error {
+			defer x.memory.Leave() // streams have their own memory budget
+			return x.receiveEtcd(to)
+		}
+	case duplex:
 		_ = x.control.EnableFullDuplex()
 		if x.r.ProtoMajor == 1 { // the response may end in the middle of the request body
 			x.w.Header().Set("Connection", "close")
 		}
 		s.next = decodeEtcdRequests(x.r.Body, maxBytes)
 		x.memory.Leave() // streams have their own memory budget
-	} else {
+	default:
 		body, err := x.etcdBody()
 		if err != nil {
 			return err

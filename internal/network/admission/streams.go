@@ -78,6 +78,15 @@ type connStreams struct {
 	kind   StreamKind
 }
 
+// EnterStream admits a unary call as a stream, because it is about to wait for an unlimited time.
+// The caller must call the returned function after the wait.
+func (c *Call) EnterStream(ctx context.Context, kind StreamKind) (leave func(), err error) {
+	if c.in == nil {
+		return func() {}, nil
+	}
+	return c.in.enterStream(ctx, kind)
+}
+
 // enterStream admits a stream, or returns a Busy error. On success, the caller must call the
 // returned function when the stream ends.
 func (in *MemoryLimiter) enterStream(ctx context.Context, kind StreamKind) (leave func(), err error) {

@@ -125,6 +125,17 @@ func (m *Meter) take(bytes int) (waitMS int64, limit uint64, unit string) {
 	return 0, 0, ""
 }
 
+// ChargeRequest charges a request that the node makes for the user, even above the user's limit.
+func (m *Meter) ChargeRequest() {
+	if m == nil {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.requests.Wait(m.authorizer.opts.Mono(), float64(m.rates.Requests)) // refills first, as in takeBytes
+	m.requests.Take(1)
+}
+
 // Charge charges the bytes of a response to the user.
 func (m *Meter) Charge(response any) {
 	if m != nil {

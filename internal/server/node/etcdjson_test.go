@@ -134,7 +134,7 @@ func TestJSONGatewayRejectsBadInput(t *testing.T) {
 		{"an oversized body", "POST /v3/kv/put", value(5 << 20), `^400 .*request is too large`},
 		{"a body that is too large once decoded", "POST /v3/kv/txn", `{"compare":[` + strings.Repeat("{},", 500_000) + `{}]}`,
 			`^400 .*request is too large`},
-		{"a missing service", "POST /v3/lock/lock", `{}`, `^501 `},
+		{"malformed JSON for an observer", "POST /v3/election/observe", `{"name`, `^400 .*not a valid LeaderRequest`},
 		{"an unknown path", "POST /v3/kv/nothing", `{}`, `^404 .*"code":5`},
 		{"a path of the HTTP API", "GET /v1/kv/a", ``, `^404 .*--http`},
 		{"a wrong method", "GET /v3/kv/range", ``, `^501 .*use POST`},

@@ -1,0 +1,166 @@
+package etcd
+
+import (
+	"context"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/route/watch"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+const (
+	// implicitTTL is the time to live, in seconds, of the lease that a call gets if it names none.
+	implicitTTL = 60
+	// withdrawalTimeout lets a withdrawal outlast a failover. If it fails, the key ends with its
+	// lease.
+	withdrawalTimeout = 15 * time.Second
+)
+
+// errSessionExpired is etcd's error for a waiter whose key has been deleted.
+var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
+
+// contender is the place of one call of Lock or Campaign in a queue.
+type contender struct {
+	*lockQueue
+	key     []byte
+	lease   int64
+	created int64 // the key's create revision, which is the position in the queue
+	written int64 // the revision of this call's write, which is later if the key already existed
+}
+
+// joinQueue writes the key of a contender. If an earlier call with the same lease has created the
+// key, this call takes over its position.
+func (s *Server) joinQueue(ctx context.Context, name []byte, lease int64, value []byte) (*contender, error) {
+	q, err := s.openQueue(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	if lease == 0 {
+		granted, err := (&leaseServer{Server: s}).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: implicitTTL})
+		if err != nil {
+			return nil, err
+		}
+		lease = granted.ID
+	}
+	c := &contender{lockQueue: q, key: contenderKey(name, lease), lease: lease}
+	put := &pb.PutRequest{Key: c.key, Value: value, Lease: lease, PrevKv: true}
+	// A cancelled write could still commit, and leave a key that the call cannot withdraw.
+	result, header, err := q.commit(context.WithoutCancel(ctx), put, mvcc.OneOp(q.putOp(put)))
+	if err != nil {
+		return nil, err
+	}
+	c.written = header.Revision
+	c.created = header.Revision
+	if prev := result.Ops[0].Prev; len(prev) > 0 {
+		c.created = int64(prev[0].CreateRevision)
+	}
+	return c, nil
+}
+
+// acquire waits until the contender is the holder, and returns a revision at which it was. The wait
+// also ends if the caller loses a permission, or the server stops. A failed contender withdraws.
+func (c *contender) acquire(ctx context.Context, method string) (base.Timestamp, error) {
+	needs := requiredGrants{keyspace: c.keyspaceName}
+	needs.contend(c.name, c.lease)
+	permitted, endWatch := c.authorizer.Watch(ctx, method, needs.grants...)
+	running, cancel := c.streamContext(permitted)
+	defer cancel(nil)
+	revision, err := c.awaitTurn(running)
+	if err != nil && running.Err() != nil {
+		err = streamStatus(running)
+	}
+	if denial := endWatch(); denial != nil {
+		err = denial
+	}
+	if err != nil {
+		c.withdraw()
+		return 0, keyspaceStatus(ctx, err)
+	}
+	return revision, nil
+}
+
+func (c *contender) awaitTurn(ctx context.Context) (base.Timestamp, error) {
+	ahead, revision, err := c.predecessor(ctx)
+	if err != nil || ahead == nil {
+		return revision, err
+	}
+	// Waiters use the memory for streams, because the holder needs that for requests to unlock.
+	call := admission.CallOf(ctx)
+	leave, err := call.EnterStream(ctx, admission.WatchStream)
+	if err != nil {
+		return 0, status.Error(codes.ResourceExhausted,
+			"each waiting call counts as a watch stream, and "+messageWithRemedy(fault.As(err)))
+	}
+	defer leave()
+	for ahead != nil {
+		call.Leave()
+		_, err = c.awaitChange(ctx, revision,
+			watch.Request{Span: c.span(ahead.Key, nil), NoPuts: true},
+			watch.Request{Span: c.span(c.key, nil), NoPuts: true})
+		if err != nil {
+			return 0, err
+		}
+		ahead, revision, err = c.predecessor(ctx)
+		if err != nil {
+			return 0, err
+		}
+	}
+	return revision, nil
+}
+
+// predecessor returns the key directly ahead of the contender, or nil if the contender is the
+// holder, and the revision of the read. It fails if the contender's own key has been deleted.
+func (c *contender) predecessor(ctx context.Context) (*mvccpb.KeyValue, base.Timestamp, error) {
+	own := &pb.RangeRequest{Key: c.key, KeysOnly: true}
+	ahead := holderRequest(c.name)
+	ahead.SortOrder = pb.RangeRequest_DESCEND
+	ahead.MaxCreateRevision = c.created - 1
+	ahead.KeysOnly = true
+	// A rate limit must not reject the read: the waiter would lose its place, or hold up the queue.
+	c.authorizer.MeterOf(ctx).ChargeRequest()
+	found, revision, err := c.readKeys(ctx, 0, own, ahead)
+	if err != nil {
+		return nil, 0, err
+	}
+	if found[0].GetCreateRevision() != c.created {
+		return nil, 0, errSessionExpired
+	}
+	return found[1], revision, nil
+}
+
+// withdraw deletes the contender's key, unless another call may depend on it. It needs no
+// permission, because the caller may just have lost it.
+func (c *contender) withdraw() {
+	ctx, cancel := context.WithTimeout(context.Background(), withdrawalTimeout)
+	defer cancel()
+	_ = retryOnStream(ctx, func(ctx context.Context) error {
+		_, _, err := c.keys.Txn(ctx, base.RequestAttempt{}, c.withdrawal())
+		if c.stopping.Err() != nil {
+			return nil // further attempts would delay the shutdown
+		}
+		return err
+	})
+}
+
+func (c *contender) withdrawal() *mvcc.Txn {
+	key := c.span(c.key, nil)
+	removal := []mvcc.Op{{Kind: mvcc.OpDelete, Span: key}}
+	if c.created != c.written {
+		// The earlier call may have reported success, unless a predecessor still exists.
+		isHolder := mvcc.Compare{
+			Span: c.span(queueKeys(c.name)), Target: mvcc.TargetCreate, Relation: mvcc.Greater, Number: c.created - 1,
+		}
+		removal = []mvcc.Op{{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{Compares: []mvcc.Compare{isHolder}, Else: removal}}}
+	}
+	// A later call, such as the client's retry on another node, has written the key again.
+	isLastCall := mvcc.Compare{Span: key, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: c.written}
+	return &mvcc.Txn{Compares: []mvcc.Compare{isLastCall}, Then: removal}
+}
