@@ -100,7 +100,7 @@ func normalize(v any) any {
 			switch {
 			case name == "header":
 				v[name] = "header"
-			case strings.HasSuffix(name, "_revision"), name == "token", name == "peerURLs", name == "name",
+			case strings.HasSuffix(name, "_revision"), name == "rev", name == "token", name == "peerURLs", name == "name",
 				name == "ID" && v["clientURLs"] != nil, name == "message" && !strings.HasPrefix(text, "etcdserver:"):
 				v[name] = fmt.Sprintf("%T", value)
 			case name == "clientURLs":
@@ -113,7 +113,7 @@ func normalize(v any) any {
 	return v
 }
 
-// jsonCalls run in order. In base64, YQ== is "a", Yg== is "b" and Yw== is "c".
+// jsonCalls run in order. In base64, YQ== is "a", Yg== is "b", Yw== is "c" and Yy83 is "c/7".
 var jsonCalls = []jsonCall{
 	{request: "POST /v3/kv/put", body: `{"key":"YQ==","value":"Yg"}`},
 	{request: "POST /v3beta/kv/put", body: `{"key":"YQ==","prevKv":true,"unknown":{}}`},
@@ -132,6 +132,15 @@ var jsonCalls = []jsonCall{
 	{request: "POST /v3/watch", body: `{"create_request":{"key":"Yg==","start_revision":1}}`, chunks: 2},
 	{request: "POST /v3/watch", body: `{"create_request":{"key":"Yg==","range_end":"YQ=="}}`, chunks: 1},
 	{request: "POST /v3/lease/keepalive", body: `{"ID":7}`},
+	{request: "POST /v3/lock/lock", body: `{"name":"Yw==","lease":7}`},
+	{request: "POST /v3/lock/unlock", body: `{"key":"Yy83"}`},
+	{request: "POST /v3/election/leader", body: `{"name":"Yw=="}`},
+	{request: "POST /v3/election/campaign", body: `{"name":"Yw==","lease":"7","value":"YQ=="}`},
+	{request: "POST /v3/election/leader", body: `{"name":"Yw=="}`},
+	{request: "POST /v3/election/observe", body: `{"name":"Yw=="}`, chunks: 1},
+	{request: "POST /v3/election/proclaim", body: `{"leader":{"key":"Yy83","rev":1,"lease":7}}`},
+	{request: "POST /v3/election/resign", body: `{"leader":{"key":"Yy83","rev":1,"lease":7}}`},
+	{request: "POST /v3/election/resign"},
 	{request: "POST /v3/kv/lease/leases"},
 	{request: "POST /v3/kv/lease/revoke", body: `{"ID":7}`},
 	{request: "POST /v3/lease/revoke", body: `{"ID":7}`},
