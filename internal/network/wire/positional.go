@@ -17,8 +17,8 @@ import (
 )
 
 // This file has the encoding of control messages below command.ProtobufLevel. It is frozen, and
-// does not encode later fields. Delete it, and the two uses of `positional`, once a rolling upgrade
-// can no longer start below that level.
+// does not encode later fields. Never delete it: every release opens the data of all earlier ones,
+// and such a cluster uses this encoding until a finalization raises its level.
 
 type positional interface {
 	appendPositional(b []byte) []byte
