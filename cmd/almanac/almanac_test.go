@@ -211,7 +211,7 @@ func TestUsage(t *testing.T) {
 	if r := s.run(); r.code != 0 || !strings.Contains(r.out, "Usage:") {
 		t.Errorf("bare: %+v", r)
 	}
-	if r := s.run("--help"); r.code != 0 || !strings.Contains(r.out, "4 KiB") {
+	if r := s.run("--help"); r.code != 0 || !strings.Contains(r.out, "Usage:") {
 		t.Errorf("help: %+v", r)
 	}
 }

@@ -107,6 +107,9 @@ func (c *manualChecker) command(args []string) (problems []string) {
 	if cmd.HasSubCommands() && len(rest) > 0 && commandWord.MatchString(rest[0]) {
 		return []string{cmd.CommandPath() + " has no command " + rest[0]}
 	}
+	if cmd.Name() == "help" {
+		return c.command(rest) // The arguments name a command or a help topic.
+	}
 	for _, arg := range rest {
 		if arg == "--" {
 			break
@@ -143,6 +146,7 @@ func TestManualCheckerFindsUnknownCommandsAndFlags(t *testing.T) {
 	for text, want := range map[string]string{
 		"Run `almanac token\ncreate`.":                              "almanac token has no command create",
 		"Run `almanac tokens`.":                                     "almanac has no command tokens",
+		"Run `almanac help clocks`.":                                "almanac has no command clocks",
 		"Run `group reset --cron X`.":                               "almanac group reset has no flag --cron",
 		"Run `put --never`.":                                        "no command has the flag --never",
 		"Pass `--never=1`.":                                         "no command has the flag --never",

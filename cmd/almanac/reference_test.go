@@ -45,10 +45,15 @@ func commandLineReference(root *cobra.Command) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# Command line\n\n<!-- Generated. To update, run: %s -->\n\n", referenceCommand)
 	b.WriteString("This page lists every command and flag of `almanac`. For details and examples, run\n" +
-		"`almanac COMMAND --help`. `almanac --help` describes the formats of times, durations and sizes, and the\n" +
-		"exit codes.\n\n| command | purpose |\n|---|---|\n")
-	for _, cmd := range root.Commands() {
-		fmt.Fprintf(&b, "| [`%s`](#almanac-%[1]s) | %s |\n", cmd.Name(), cmd.Short)
+		"`almanac COMMAND --help`. The [help topics](#help-topics) at the end describe the formats of times and\n" +
+		"sizes, the output and the exit codes.\n")
+	for _, group := range root.Groups() {
+		fmt.Fprintf(&b, "\n%s\n\n| command | purpose |\n|---|---|\n", group.Title)
+		for _, cmd := range root.Commands() {
+			if cmd.GroupID == group.ID {
+				fmt.Fprintf(&b, "| [`%s`](#almanac-%[1]s) | %s |\n", cmd.Name(), cmd.Short)
+			}
+		}
 	}
 	b.WriteString("\n## Global flags\n\nAll commands accept these flags.\n")
 	writeFlagTable(&b, root.PersistentFlags())
@@ -67,6 +72,10 @@ func commandLineReference(root *cobra.Command) string {
 		}
 		writeFlagTable(&b, cmd.LocalFlags())
 	})
+	b.WriteString("\n## Help topics\n")
+	for _, topic := range helpTopics {
+		fmt.Fprintf(&b, "\n### almanac help %s\n\n```text\n%s\n```\n", topic.name, topic.text)
+	}
 	return b.String()
 }
 

@@ -17,10 +17,12 @@ func NewEventCommand(a *cli.App) *cobra.Command {
 	event := &cobra.Command{
 		Use:     "event",
 		Example: "almanac event publish reminders 'call back' --in 5s",
-		Short:   "Publish, schedule, receive and inspect events",
+		Short:   "Publish, receive and inspect events; retry, signal and cancel jobs and workflows",
 		Long: `Publish, schedule, receive and inspect events. An event is a payload with a due time, stored in
 a topic. The event is "pending" until its due time. It then becomes "due", and is delivered to
-every consumer group of the topic.`,
+every consumer group of the topic.
+
+Each job and each workflow is an event too: see "almanac help jobs".`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}

@@ -50,9 +50,9 @@ from stdin, pass - as PAYLOAD.
 Several events: --count N publishes N events. The suffixes -1 to -N are appended to the payload,
 and also to the message ID if you pass --id.
 
-Times: --at accepts the formats listed in "almanac --help". A time without a date means today.
-Times in the past are rejected, except in two formats that programs use. These past times make
-the event due immediately:
+Times: --at accepts the formats listed in "almanac help times". A time without a date means
+today. Times in the past are rejected, except in two formats that programs use. These past times
+make the event due immediately:
   - an RFC 3339 time that is at most one day old
   - a Unix time in milliseconds; a value so small that it looks like seconds is rejected
 

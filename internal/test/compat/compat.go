@@ -78,7 +78,7 @@ func (now List) Missing(before List) (missing []string) {
 }
 
 var (
-	subcommands = regexp.MustCompile(`(?ms)^Available Commands:\n(.*?)\n\n`)
+	subcommands = regexp.MustCompile(`(?ms)^(?:Available Commands|Commands [^\n]*):\n(.*?)\n\n`)
 	usage       = regexp.MustCompile(`(?m)^Usage:\n  almanac (.*)$`)
 	flag        = regexp.MustCompile(`(?m)^ +(?:-(\w), )?--([a-z-]+)(?: (\S+))?   .*?(?:\(default ([^()]*)\))?$`)
 )
@@ -109,7 +109,7 @@ func Commands(ctx context.Context, p Program, command ...string) (l List) {
 		}
 	}
 	l.add(strings.Join(append([]string{"almanac"}, command...), " "), words)
-	if m := subcommands.FindStringSubmatch(help); m != nil {
+	for _, m := range subcommands.FindAllStringSubmatch(help, -1) {
 		for line := range strings.Lines(m[1]) {
 			if name := strings.Fields(line)[0]; name != "help" && name != "completion" {
 				l = append(l, Commands(ctx, p, append(slices.Clone(command), name)...)...)

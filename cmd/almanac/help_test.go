@@ -1,0 +1,69 @@
+package main
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+// helpSection returns the paragraph of a help page that has a row for the name.
+func helpSection(help, name string) string {
+	for section := range strings.SplitSeq(help, "\n\n") {
+		if strings.Contains(section, "\n  "+name+" ") {
+			return section
+		}
+	}
+	return ""
+}
+
+func TestHelpReachesCommandsWithinFiveLines(t *testing.T) {
+	s := newShell(t)
+	for _, args := range [][]string{{"--help"}, {"help"}, nil} {
+		lines := strings.Split(s.ok(args...), "\n")
+		if !slices.ContainsFunc(lines[:5], regexp.MustCompile(`^  demo +\w`).MatchString) {
+			t.Errorf("%q begins with %q", args, lines[:5])
+		}
+	}
+}
+
+func TestHelpListsEveryCommandInAGroup(t *testing.T) {
+	help := newShell(t).ok("--help")
+	root := newRootCommand(&cli.App{})
+	root.InitDefaultHelpCmd()
+	root.InitDefaultCompletionCmd()
+	for _, cmd := range root.Commands() {
+		want := "Commands "
+		if cmd.IsAdditionalHelpTopicCommand() {
+			want = "Topics "
+		}
+		if section := helpSection(help, cmd.Name()); !strings.HasPrefix(section, want) {
+			t.Errorf("%s is in the section %q, want one that begins with %q", cmd.Name(), section, want)
+		}
+	}
+	for _, name := range []string{"event", "dlq", "group", "schedule"} {
+		if section := helpSection(help, name); !strings.HasPrefix(section, "Commands for jobs, workflows") {
+			t.Errorf("%s is not among the commands for jobs and workflows, but in %q", name, section)
+		}
+	}
+}
+
+func TestHelpTopicsDescribeFormatsAndLimits(t *testing.T) {
+	s := newShell(t)
+	for topic, want := range map[string]string{
+		"connecting": "--request-timeout",
+		"exit-codes": "invalid usage",
+		"jobs":       "almanac event signal",
+		"limits":     "4 KiB",
+		"output":     "<field>_base64",
+		"sizes":      "512MiB",
+		"times":      "PT15M",
+	} {
+		// For an unknown topic, cobra prints the list of commands.
+		if help := s.ok("help", topic); !strings.Contains(help, want) || strings.Contains(help, "Usage:") {
+			t.Errorf("the topic %s is not a text about %q:\n%s", topic, want, help)
+		}
+	}
+}
