@@ -40,15 +40,16 @@ func newDemoCommand(a *cli.App) *cobra.Command {
 		Short:   "Start a local cluster and run a guided tour of it",
 		Long: `Start a local cluster and run a guided tour of it. Each node runs as a separate process. The
 tour has these steps:
-  1. Write keys.
-  2. Schedule events.
-  3. Commit a sample shop order in one transaction.
-  4. Kill a node while more orders are being committed.
-  5. Read the data back.
-  6. Receive the scheduled events.
-  7. Split a range (shard) in two.
-  8. Replace the dead node with a new node.
-  9. Run order workflows, one of which is refunded. The dashboard shows their steps.
+   1. Write keys.
+   2. Schedule events.
+   3. Commit a sample shop order in one transaction.
+   4. Kill a node while more orders are being committed.
+   5. Read the data back.
+   6. Receive the scheduled events.
+   7. Split a range (shard) in two.
+   8. Replace the dead node with a new node.
+   9. Read from each replica of a chain (chain replication).
+  10. Run order workflows, one of which is refunded. The dashboard shows their steps.
 
 After the tour, the cluster keeps running until you press Ctrl-C. To stop it automatically, pass
 --exit.`,
@@ -181,7 +182,7 @@ func (d *demo) showLogs() {
 func (d *demo) tour(ctx context.Context) error {
 	for _, step := range []func(context.Context) error{
 		d.form, d.writeKeys, d.schedule, d.commitFirstOrder, d.kill, d.readBack, d.watchFire, d.split, d.replace,
-		d.runWorkflows,
+		d.readFromChain, d.runWorkflows,
 	} {
 		if err := step(ctx); err != nil {
 			return err

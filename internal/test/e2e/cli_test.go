@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -660,15 +661,35 @@ func shellCluster(s shell) {
 	}
 }
 
-// TestDemo checks that "almanac demo" succeeds.
+var (
+	demoChain     = regexp.MustCompile(`is a chain of the nodes \[([\d ]+)\]`)
+	demoCleanRead = regexp.MustCompile(`node (\d+) returns tea = 3.50 .*\(read path: clean\)`)
+)
+
+// TestDemo checks that "almanac demo" succeeds, and that each replica of its chain serves a read.
 func TestDemo(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
-	for _, args := range [][]string{{"demo", "--exit"}, {"demo", "--exit", "--secure", "--nodes", "1"}} {
+	for _, test := range []struct {
+		args     []string
+		replicas int
+	}{
+		{[]string{"demo", "--exit"}, 3},
+		{[]string{"demo", "--exit", "--secure", "--nodes", "1"}, 1},
+	} {
+		args := test.args
 		// The demo's nodes must not try to join the cluster that the user's environment names.
 		a := run(t, 3*time.Minute, "", "env", append([]string{"ALMANAC_JOIN=127.0.0.1:1", binary}, args...)...)
 		if a.code != 0 || !strings.Contains(a.out, "order-1002: refunded") {
 			t.Fatalf("%v: exit %d after %v\n%s%s", args, a.code, a.took, a.out, a.err)
+		}
+		var readers []string
+		for _, read := range demoCleanRead.FindAllStringSubmatch(a.out, -1) {
+			readers = append(readers, read[1])
+		}
+		chain := demoChain.FindStringSubmatch(a.out)
+		if chain == nil || len(readers) != test.replicas || strings.Join(readers, " ") != chain[1] {
+			t.Errorf("%v: the nodes %v served reads, want all %d of the chain:\n%s", args, readers, test.replicas, a.out)
 		}
 		t.Logf("%v took %v", args, a.took.Round(time.Millisecond))
 	}
