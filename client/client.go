@@ -1,18 +1,48 @@
-// Package client is the Go client for Almanac. It runs background jobs, reads and writes keys, runs
-// transactions, publishes and consumes events, and administers the cluster.
+// Package client is the Go client for Almanac. It reads and writes keys, runs tasks and workflows,
+// publishes and consumes events, and administers the cluster. A program opens one [Client]:
+//
+//	c, err := client.Open(ctx, client.Options{Endpoints: []string{"127.0.0.1:7400"}})
+//
+// # Keys
+//
+// [KV] reads, writes and watches keys. Each write returns its revision, at which [At] can read the
+// key later:
+//
+//	revision, err := c.KV.Put(ctx, []byte("orders/17"), []byte("open"))
+//	order, err := c.KV.Get(ctx, []byte("orders/17"))
+//
+// [Client.Update] runs a transaction, which can change keys and enqueue or cancel jobs atomically.
 //
 // # Tasks
 //
-// A kind of job is one declaration, which producers and workers share:
+// A [Task] is a function that runs in the background, and is retried if it fails. Each call of it
+// is a job. Producers and workers share the task's declaration:
 //
-//	var mail = client.NewQueue("mail", client.QueueOptions{})
-//	var welcome = client.NewTask[int, string](mail, "welcome", client.TaskOptions{Attempts: 10})
+//	var shop = client.NewQueue("shop", client.QueueOptions{})
+//	var welcome = client.NewTask[int, string](shop, "welcome", client.TaskOptions{Attempts: 10})
 //
 //	handle, err := welcome.Enqueue(ctx, c, 17)
 //	err = c.Serve(ctx, client.ServeOptions{Concurrency: 20}, welcome.Handler(sendWelcome))
 //
-// A handler becomes a durable workflow with [Step], [Sleep] and [WaitFor]. To deliver each event to
-// several groups, use [Events.Publish] and [Events.Work].
+// # Workflows
+//
+// A [Workflow] is enqueued and served like a task, but it can wait for months, and it continues
+// after a crash. Its function does its work in [RunStep], which stores each result. It waits with
+// [Flow.Sleep], or with [Receive] for a signal from [Handle.SendSignal]:
+//
+//	var order = client.NewWorkflow[int, bool](shop, "order", client.TaskOptions{})
+//
+//	func runOrder(flow *client.Flow, id int) (bool, error) {
+//		if _, err := client.RunStep(flow, "reserve", reserve); err != nil {
+//			return false, err
+//		}
+//		_, paid, err := client.Receive[any](flow, 24*time.Hour, "paid")
+//		return paid, err
+//	}
+//
+// # Events
+//
+// To deliver each event to several consumer groups, use [Events.Publish] and [Events.Work].
 //
 // # Conventions
 //

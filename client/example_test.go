@@ -1,3 +1,5 @@
+//go:build !windows
+
 package client_test
 
 import (
@@ -6,228 +8,132 @@ import (
 	"log"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/server/dev"
 )
 
-// docs/developing/go-client.md shows the bodies of the following functions. A test in
-// internal/test/lint checks that the page and this file match.
+// A key keeps its past versions, and a write can depend on the version that it replaces.
+func Example_keys() {
+	ctx := context.Background()
+	c, stop := openDevelopmentNode(ctx)
+	defer stop()
 
-func connectAndRun(ctx context.Context) error {
-	c, err := client.Open(ctx, client.Options{Endpoints: []string{"127.0.0.1:7400"}})
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-
-	if err := writeAndReadKeys(ctx, c); err != nil {
-		return err
-	}
-	if err := publishReminder(ctx, c); err != nil {
-		return err
-	}
-	if err := receiveReminder(ctx, c); err != nil {
-		return err
-	}
-	return workOnReminders(ctx, c)
-}
-
-var (
-	mail    = client.NewQueue("mail", client.QueueOptions{Rate: 100})
-	welcome = client.NewTask[int, string](mail, "welcome", client.TaskOptions{Attempts: 10, Timeout: time.Minute})
-)
-
-func serveMail(ctx context.Context, c *client.Client) error {
-	send := welcome.Handler(func(ctx context.Context, user int) (string, error) {
-		return fmt.Sprint("welcomed user ", user), nil // an error retries the job
-	})
-	return c.Serve(ctx, client.ServeOptions{Concurrency: 20}, send)
-}
-
-func welcomeUser(ctx context.Context, c *client.Client) error {
-	handle, err := welcome.Using(client.EnqueueOptions{Delay: time.Second}).Enqueue(ctx, c, 17)
-	if err != nil {
-		return err
-	}
-	text, err := handle.Result(ctx)
-	fmt.Println(text) // welcomed user 17
-	return err
-}
-
-var (
-	shop     = client.NewQueue("shop", client.QueueOptions{})
-	purchase = client.NewWorkflow[string, string](shop, "purchase", client.TaskOptions{})
-)
-
-func runPurchase(flow *client.Flow, id string) (string, error) {
-	payment, err := client.RunStep(flow, "charge", func(ctx context.Context) (string, error) {
-		return charge(ctx, id, client.IdempotencyKey(ctx))
-	})
-	if err != nil {
-		return "", err
-	}
-	_, err = client.RunStep(flow, "ship", func(ctx context.Context) (string, error) {
-		return ship(ctx, id)
-	}, client.StepAttempts(5), client.StepTimeout(30*time.Second))
-	if err != nil { // a *client.StepError or client.ErrCancelled
-		_, refundErr := client.RunStep(flow, "refund", func(ctx context.Context) (any, error) {
-			return nil, refund(ctx, payment)
-		}, client.NotCancellable())
-		if refundErr != nil {
-			return "", refundErr // makes the job dead, so that you can retry the refund
-		}
-		return "", err
-	}
-	reply, received, err := client.Receive[any](flow, 7*24*time.Hour, "keep", "return")
-	if !received {
-		return "keep", err
-	}
-	return reply.Name, err
-}
-
-var counter = client.NewWorkflow[int, int](shop, "counter", client.TaskOptions{})
-
-func runCounter(flow *client.Flow, total int) (int, error) {
-	for range 100 {
-		signal, _, err := client.Receive[int](flow, 0, "add", "stop")
-		if err != nil || signal.Name == "stop" {
-			return total, err
-		}
-		total += signal.Value
-	}
-	return counter.Restart(flow, total)
-}
-
-func bookTrip(flow *client.Flow, _ string) (string, error) {
-	var flight, hotel string
-	err := flow.All(
-		client.NewStep("flight", &flight, bookFlight),
-		client.NewStep("hotel", &hotel, bookHotel),
-	)
-	return flight + hotel, err
-}
-
-// These stand for other services.
-var (
-	charge                func(ctx context.Context, id, key string) (string, error)
-	ship                  func(ctx context.Context, id string) (string, error)
-	refund                func(ctx context.Context, payment string) error
-	bookFlight, bookHotel func(context.Context) (string, error)
-)
-
-var _, _, _ = purchase.Handler(runPurchase), purchase.Handler(bookTrip), counter.Handler(runCounter)
-
-func writeAndReadKeys(ctx context.Context, c *client.Client) error {
 	key := []byte("users/ada")
-	first, err := c.KV.Put(ctx, key, []byte("balance 100")) // returns the revision of the write
-	if err != nil {
-		return err
-	}
-	// Compare-and-swap: this write fails with compare_failed if the key has changed since first.
-	if _, err := c.KV.CompareAndPut(ctx, key, []byte("balance 90"), first); err != nil {
-		return err
-	}
-	old, err := c.KV.Get(ctx, key, client.At(first)) // without At, Get reads the current version
-	if err != nil {
-		return err
-	}
-	fmt.Printf("%s\n", old.Value) // balance 100
+	first := must(c.KV.Put(ctx, key, []byte("balance 100")))
+	must(c.KV.CompareAndPut(ctx, key, []byte("balance 90"), first))
+	_, err := c.KV.CompareAndPut(ctx, key, []byte("balance 80"), first)
+	fmt.Println("a stale write:", client.ReasonOf(err))
 
-	// Scan reads any number of keys at one revision.
-	for kv, err := range c.KV.Scan(ctx, client.Prefix([]byte("users/")), client.ScanOptions{}) {
-		if err != nil {
-			return err
-		}
-		fmt.Printf("%s: %s\n", kv.Key, kv.Value)
-	}
-	return nil
+	fmt.Printf("now: %s\n", must(c.KV.Get(ctx, key)).Value)
+	fmt.Printf("before: %s\n", must(c.KV.Get(ctx, key, client.At(first))).Value)
+	// Output:
+	// a stale write: compare_failed
+	// now: balance 90
+	// before: balance 100
 }
 
-func publishReminder(ctx context.Context, c *client.Client) error {
-	if _, err := c.Events.CreateTopic(ctx, "reminders", client.TopicOptions{IfNotExists: true}); err != nil {
-		return err
-	}
-	_, err := c.Events.Publish(ctx, "reminders", client.NewEvent{
-		Payload:   []byte("call Ada"),
-		MessageID: "ada-1", // a second publish with this ID is ignored as a duplicate
-		Due:       time.Now().Add(2 * time.Second),
-	})
-	return err
-}
-
-func receiveReminder(ctx context.Context, c *client.Client) error {
-	sub, err := c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "reminders", Group: "callers"})
-	if err != nil {
-		return err
-	}
-	event, err := sub.Next(ctx) // blocks until an event is due
-	if err != nil {
-		return err
-	}
-	fmt.Printf("%s, %v late\n", event.Payload, event.Lateness())
-	if err := sub.Ack(event); err != nil { // without an ack, the event is redelivered
-		return err
-	}
-	return sub.Close(ctx) // waits until the ack is committed
-}
-
-func workOnReminders(ctx context.Context, c *client.Client) error {
-	o := client.WorkOptions{Concurrency: 20}
-	o.Topic, o.Group = "reminders", "callers"
-	return c.Events.Work(ctx, o, func(ctx context.Context, event *client.Event) error {
-		if time.Now().Hour() < 8 {
-			return client.Snooze(time.Hour) // runs again later, and does not count as a failure
-		}
-		_, err := fmt.Printf("%s\n", event.Payload)
-		return err // nil acks the event, and an error nacks it
-	})
-}
-
-func compareAndSwapWithEtcd(ctx context.Context) error {
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"127.0.0.1:7400"}, DialTimeout: 5 * time.Second})
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	resp, err := c.Txn(ctx).
-		If(clientv3.Compare(clientv3.CreateRevision("leader"), "=", 0)).
-		Then(clientv3.OpPut("leader", "me")).
-		Else(clientv3.OpGet("leader")).
-		Commit()
-	if err != nil {
-		return err
-	}
-	fmt.Println(resp.Succeeded, resp.Header.Revision)
-	return nil
-}
-
-// This example writes and reads keys, and then publishes and receives an event. It needs a node on
-// the default port, so the tests compile it but do not run it.
-func Example() {
-	if err := connectAndRun(context.Background()); err != nil {
-		log.Fatal(err)
-	}
-}
-
-// This example enqueues a job, runs it, and prints its result. It needs a node on the default port,
-// so the tests compile it but do not run it.
+// One transaction stores an order and enqueues its job, so the worker always finds the order.
 func Example_tasks() {
 	ctx := context.Background()
-	c, err := client.Open(ctx, client.Options{})
-	if err != nil {
-		log.Fatal(err)
+	c, stop := openDevelopmentNode(ctx)
+	defer stop()
+
+	shop := client.NewQueue("shop", client.QueueOptions{})
+	confirm := client.NewTask[string, string](shop, "confirm", client.TaskOptions{Attempts: 10})
+
+	handler := confirm.Handler(func(ctx context.Context, key string) (string, error) {
+		order, err := c.KV.Get(ctx, []byte(key))
+		if err != nil {
+			return "", err // An error retries the job.
+		}
+		return fmt.Sprintf("confirmed %s", order.Value), nil
+	})
+	serving, stopServing := context.WithCancel(ctx)
+	defer stopServing()
+	go func() { _ = c.Serve(serving, client.ServeOptions{}, handler) }()
+
+	var job client.Handle[string]
+	must(c.Update(ctx, func(tx *client.Tx) (err error) {
+		tx.Put([]byte("orders/17"), []byte("two teapots"))
+		job, err = confirm.Using(client.EnqueueOptions{Tx: tx}).Enqueue(ctx, c, "orders/17")
+		return err
+	}))
+	fmt.Println(must(job.Result(ctx)))
+	// Output: confirmed two teapots
+}
+
+// A workflow runs a step, and then waits up to a day for a signal.
+func Example_workflows() {
+	ctx := context.Background()
+	c, stop := openDevelopmentNode(ctx)
+	defer stop()
+
+	shop := client.NewQueue("shop", client.QueueOptions{})
+	order := client.NewWorkflow[int, string](shop, "order", client.TaskOptions{})
+
+	handler := order.Handler(func(flow *client.Flow, id int) (string, error) {
+		// The cluster stores the step's result, so a replay after a crash does not reserve again.
+		parcel, err := client.RunStep(flow, "reserve", func(context.Context) (string, error) {
+			return fmt.Sprint("parcel ", id), nil
+		})
+		if err != nil {
+			return "", err
+		}
+		payment, paid, err := client.Receive[string](flow, 24*time.Hour, "paid")
+		if !paid {
+			return parcel + " has expired", err
+		}
+		return parcel + " was paid by " + payment.Value, err
+	})
+	serving, stopServing := context.WithCancel(ctx)
+	defer stopServing()
+	go func() { _ = c.Serve(serving, client.ServeOptions{}, handler) }()
+
+	job := must(order.Enqueue(ctx, c, 17))
+	must(job.SendSignal(ctx, "paid", "card"))
+	fmt.Println(must(job.Result(ctx)))
+	// Output: parcel 17 was paid by card
+}
+
+// Each consumer group receives an event once it is due.
+func ExampleEvents_Publish() {
+	ctx := context.Background()
+	c, stop := openDevelopmentNode(ctx)
+	defer stop()
+
+	must(c.Events.CreateTopic(ctx, "reminders", client.TopicOptions{}))
+	must(c.Events.Publish(ctx, "reminders", client.NewEvent{Payload: []byte("call Ada"), Delay: 10 * time.Millisecond}))
+
+	for _, group := range []string{"mail", "audit"} {
+		sub := must(c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "reminders", Group: group}))
+		event := must(sub.Next(ctx))
+		fmt.Printf("%s: %s\n", group, event.Payload)
+		check(sub.Ack(event))
+		check(sub.Close(ctx)) // Close waits until the ack is committed.
 	}
-	go func() { log.Fatal(serveMail(ctx, c)) }()
-	if err := welcomeUser(ctx, c); err != nil {
-		log.Fatal(err)
+	// Output:
+	// mail: call Ada
+	// audit: call Ada
+}
+
+// openDevelopmentNode starts an empty node in this process, and connects to it. A program calls
+// client.Open instead, and a test calls almanactest.Start. Nodes do not run on Windows.
+func openDevelopmentNode(ctx context.Context) (c *client.Client, stop func()) {
+	node := must(dev.Start(ctx, dev.Options{}))
+	c = must(client.Open(ctx, client.Options{Endpoints: []string{node.Address()}}))
+	return c, func() {
+		_ = c.Close() // The node stops next.
+		node.Stop()
 	}
 }
 
-// This example runs a compare-and-swap transaction through etcd's client. It needs a node on the
-// default port, so the tests compile it but do not run it.
-func Example_etcd() {
-	if err := compareAndSwapWithEtcd(context.Background()); err != nil {
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func check(err error) {
+	if err != nil {
 		log.Fatal(err)
 	}
 }

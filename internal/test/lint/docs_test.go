@@ -127,7 +127,7 @@ func TestCodeOfPagesCompiles(t *testing.T) {
 	for page, source := range map[string]string{
 		"README.md":                       "almanactest/readme_test.go",
 		"docs/developing/flow-control.md": "almanactest/flow_test.go",
-		"docs/developing/go-client.md":    "client/example_test.go",
+		"docs/developing/go-client.md":    "client/manual_test.go",
 		"docs/developing/postgresql.md":   "internal/connector/outbox/manual_test.go",
 		"docs/developing/transactions.md": "client/recipes_test.go",
 	} {

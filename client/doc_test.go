@@ -1,0 +1,70 @@
+package client
+
+import (
+	"go/ast"
+	"go/doc"
+	"go/parser"
+	"go/token"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+func parseDocumentation(t *testing.T) *doc.Package {
+	t.Helper()
+	names, err := filepath.Glob("*.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	positions := token.NewFileSet()
+	var files []*ast.File
+	for _, name := range names {
+		file, err := parser.ParseFile(positions, name, nil, parser.ParseComments)
+		if err != nil {
+			t.Fatal(err)
+		}
+		files = append(files, file)
+	}
+	p, err := doc.NewFromFiles(positions, files, "client")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func TestPackageCommentLeadsWithKeysTasksAndWorkflows(t *testing.T) {
+	headings := regexp.MustCompile(`(?m)^# .*`).FindAllString(parseDocumentation(t).Doc, 3)
+	if got := strings.Join(headings, " "); got != "# Keys # Tasks # Workflows" {
+		t.Errorf("the first headings are %s", got)
+	}
+}
+
+func TestPackageCommentNamesNoDeprecatedFunction(t *testing.T) {
+	p := parseDocumentation(t)
+	functions := p.Funcs
+	for _, typ := range p.Types {
+		functions = append(functions, typ.Funcs...)
+		functions = append(functions, typ.Methods...)
+	}
+	deprecated := 0
+	for _, f := range functions {
+		if !strings.Contains(f.Doc, "\nDeprecated: ") {
+			continue
+		}
+		deprecated++
+		mentions := []string{"[" + f.Name + "]", "client." + f.Name}
+		if f.Recv != "" {
+			typeName, _, _ := strings.Cut(strings.TrimPrefix(f.Recv, "*"), "[")
+			mentions = []string{typeName + "." + f.Name + "]", "." + f.Name + "("}
+		}
+		for _, mention := range mentions {
+			if strings.Contains(p.Doc, mention) {
+				t.Errorf("the package comment has %s, which is deprecated", mention)
+			}
+		}
+	}
+	if deprecated == 0 {
+		t.Error("found no deprecated function")
+	}
+}
