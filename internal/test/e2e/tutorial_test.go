@@ -34,28 +34,62 @@ var (
 func TestTutorial(t *testing.T) {
 	tier.NeedProcesses(t)
 	t.Parallel()
-	page, err := os.ReadFile("../../../docs/getting-started/tutorial.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	text, addresses := tutorialPrograms.ReplaceAllString(string(page), ""), freeAddresses(t, 9)
-	for i, address := range addresses {
-		text = strings.ReplaceAll(text, fmt.Sprintf("127.0.0.1:74%d%d", i/3, i%3), address)
-	}
-	steps := tutorialStep.FindAllStringSubmatch(text, -1)
-	if matched := strings.Join(tutorialStep.FindAllString(text, -1), ""); len(steps) == 0 ||
-		strings.Count(matched, "```") != strings.Count(text, "```") {
-		t.Fatal("the tutorial has a block that is neither commands nor their output")
-	}
+	text, addresses := readGuide(t, "tutorial.md", 3)
 	shell := startTerminal(t,
 		// The first node uses the default ports.
 		"ALMANAC_LISTEN="+addresses[0], "ALMANAC_PEER="+addresses[1], "ALMANAC_HTTP="+addresses[2],
 		"ALMANAC_ENDPOINTS="+addresses[0], "TZ=UTC",
 		// With these settings, the build reuses the packages that TestMain has compiled.
 		"CGO_ENABLED=0", "GOFLAGS=-trimpath "+os.Getenv("GOFLAGS"))
+	for _, step := range guideSteps(t, tutorialPrograms.ReplaceAllString(text, "")) {
+		shell.paste(step[1], step[2])
+	}
+}
+
+// TestFourSystemsPage does the same with the page about the four systems. Only a full run builds
+// grpcurl, so other runs omit the block that needs it.
+func TestFourSystemsPage(t *testing.T) {
+	tier.NeedProcesses(t)
+	t.Parallel()
+	text, _ := readGuide(t, "four-systems.md", 4)
+	steps := guideSteps(t, text)
+	path := filepath.Dir(binary) + ":" + os.Getenv("PATH")
+	if tier.Enabled("ALMANAC_FULL") {
+		path = filepath.Dir(peerProgram(t, "grpcurl")) + ":" + path
+	} else {
+		steps = slices.DeleteFunc(steps, func(step []string) bool { return strings.HasPrefix(step[1], "grpcurl ") })
+	}
+	shell := startTerminal(t, "PATH="+path, "TZ=UTC")
 	for _, step := range steps {
 		shell.paste(step[1], step[2])
 	}
+}
+
+// readGuide returns a page of docs/getting-started, in which free addresses replace those of the
+// nodes. It also returns these addresses, three for each node.
+func readGuide(t *testing.T, name string, nodes int) (text string, addresses []string) {
+	t.Helper()
+	page, err := os.ReadFile("../../../docs/getting-started/" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text = string(page)
+	addresses = freeAddresses(t, 3*nodes)
+	for i, address := range addresses {
+		text = strings.ReplaceAll(text, fmt.Sprintf("127.0.0.1:74%d%d", i/3, i%3), address)
+	}
+	return text, addresses
+}
+
+// guideSteps returns the matches of tutorialStep, which must include every block of the text.
+func guideSteps(t *testing.T, text string) [][]string {
+	t.Helper()
+	steps := tutorialStep.FindAllStringSubmatch(text, -1)
+	matched := strings.Join(tutorialStep.FindAllString(text, -1), "")
+	if len(steps) == 0 || strings.Count(matched, "```") != strings.Count(text, "```") {
+		t.Fatal("the page has a block that is neither commands nor their output")
+	}
+	return steps
 }
 
 // terminal is a shell in the root of the repository, which exits when a command fails.
