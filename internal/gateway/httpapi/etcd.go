@@ -167,6 +167,14 @@ func (g *EtcdGateway) health(x *exchange) error {
 	return nil
 }
 
+// etcdWaits are the methods that occupy their connections while they wait for the holder of a lock.
+// Options.Streams limits them, so that the holder can still connect and unlock.
+var etcdWaits = map[string]bool{
+	"/v3lockpb.Lock/Lock":             true,
+	"/v3electionpb.Election/Campaign": true,
+	"/v3electionpb.Election/Observe":  true,
+}
+
 func (g *EtcdGateway) call(x *exchange, method string) error {
 	if method == "" {
 		return status.Errorf(codes.NotFound,
@@ -180,6 +188,13 @@ func (g *EtcdGateway) call(x *exchange, method string) error {
 	if e := x.r.Header.Get("Content-Encoding"); e != "" && e != "identity" {
 		return fault.New(fault.Invalid, "the content encoding %q is not supported", e).
 			WithRemedy("send the body uncompressed")
+	}
+	if etcdWaits[method] {
+		release, err := x.acquireSlot(&x.openStreams, x.opts.Streams, "for locks and elections")
+		if err != nil {
+			return err
+		}
+		defer release()
 	}
 	if s, ok := x.streams[method]; ok {
 		return g.stream(x, method, s)

@@ -213,6 +213,7 @@ func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 // newEtcdGateway returns a JSON gateway with no services registered yet.
 func (n *Node) newEtcdGateway(o httpapi.EtcdOptions) *httpapi.EtcdGateway {
 	o.Unary, o.Local, o.MaxWait = n.admin.Unary, n.ports.Client.Local(), n.opts.ClientTimeout
+	o.Streams = n.ports.Client.Limit() / 2
 	o.Host, _, _ = net.SplitHostPort(n.Address())
 	o.Authenticates, o.Status = n.admin.AccessControlEnabled, etcd.StatusOf
 	o.Stream = n.admin.Stream
