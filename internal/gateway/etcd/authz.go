@@ -47,14 +47,15 @@ func (s *Server) Methods() auth.Methods {
 		pb.Maintenance_Defragment_FullMethodName: auth.Unmetered(viewing),
 
 		lockpb.Lock_Lock_FullMethodName:             auth.Metered(s.keyAccessRule),
-		lockpb.Lock_Unlock_FullMethodName:           auth.Metered(s.keyAccessRule),
 		electionpb.Election_Campaign_FullMethodName: auth.Metered(s.keyAccessRule),
 		electionpb.Election_Proclaim_FullMethodName: auth.Metered(s.keyAccessRule),
-		electionpb.Election_Resign_FullMethodName:   auth.Metered(s.keyAccessRule),
 		electionpb.Election_Leader_FullMethodName:   auth.Metered(s.keyAccessRule),
 		electionpb.Election_Observe_FullMethodName: {
 			Rule: s.keyAccessRule, Metering: auth.Paced, Stream: admission.WatchStream,
 		},
+		// Waiters could use up the holder's rate limit, so the handlers only charge these two.
+		lockpb.Lock_Unlock_FullMethodName:         auth.Unmetered(s.keyAccessRule),
+		electionpb.Election_Resign_FullMethodName: auth.Unmetered(s.keyAccessRule),
 
 		pb.Auth_Authenticate_FullMethodName:       auth.Unmetered(auth.Public),
 		pb.Auth_UserGet_FullMethodName:            auth.Recorded(s.adminUnlessOwn, "name"),

@@ -64,6 +64,7 @@ func (s *electionServer) Proclaim(
 
 // Resign implements electionpb.ElectionServer. It also succeeds if the leadership has ended.
 func (s *electionServer) Resign(ctx context.Context, r *electionpb.ResignRequest) (*electionpb.ResignResponse, error) {
+	s.authorizer.MeterOf(ctx).ChargeRequest()
 	removal := &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: r.Leader.GetKey()}}
 	result, err := s.writeAsLeader(ctx, r.Leader, &pb.RequestOp{Request: removal})
 	if err != nil {

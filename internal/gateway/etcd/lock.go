@@ -29,6 +29,7 @@ func (s *lockServer) Lock(ctx context.Context, r *lockpb.LockRequest) (*lockpb.L
 
 // Unlock implements lockpb.LockServer.
 func (s *lockServer) Unlock(ctx context.Context, r *lockpb.UnlockRequest) (*lockpb.UnlockResponse, error) {
+	s.authorizer.MeterOf(ctx).ChargeRequest()
 	deleted, err := (&kvServer{Server: s.Server}).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: r.Key})
 	if err != nil {
 		return nil, err

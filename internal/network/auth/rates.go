@@ -125,7 +125,7 @@ func (m *Meter) take(bytes int) (waitMS int64, limit uint64, unit string) {
 	return 0, 0, ""
 }
 
-// ChargeRequest charges a request that the node makes for the user, even above the user's limit.
+// ChargeRequest charges a request that must not be rejected, even above the user's limit.
 func (m *Meter) ChargeRequest() {
 	if m == nil {
 		return

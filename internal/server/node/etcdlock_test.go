@@ -3,11 +3,12 @@ package node
 import (
 	"bufio"
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
-	"net/http"
+	"net"
 	"strings"
 	"testing"
 	"time"
@@ -178,7 +179,7 @@ func TestRevocationEndsWaitAndObserver(t *testing.T) {
 	wantCode(t, "the observer", err, codes.PermissionDenied)
 }
 
-func TestRateLimitCountsTheReadsOfAWaiterButRejectsOnlyNewCalls(t *testing.T) {
+func TestRateLimitRejectsNeitherWaitersNorReleases(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, map[string][]string{"ann": {"read:default/q/*", "write:default/q/*"}})
 	l, root := newLocker(t, s.Node), s.as("root")
@@ -202,8 +203,12 @@ func TestRateLimitCountsTheReadsOfAWaiterButRejectsOnlyNewCalls(t *testing.T) {
 	wantCode(t, "the wait", <-done, codes.OK)
 	_, err = l.Lock(s.as("ann"), &lockpb.LockRequest{Name: []byte("q")})
 	if !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
-		t.Errorf("the next call: %v", err)
+		t.Errorf("the next call, after the waiter's reads have used up the limit: %v", err)
 	}
+	_, err = l.Unlock(s.as("ann"), ahead[0])
+	wantCode(t, "Unlock above the limit", err, codes.OK)
+	_, err = l.Resign(s.as("ann"), &electionpb.ResignRequest{Leader: &electionpb.LeaderKey{Key: ahead[0].Key}})
+	wantCode(t, "Resign above the limit", err, codes.OK)
 }
 
 func TestWaitersDoNotKeepTheHolderFromUnlocking(t *testing.T) {
@@ -278,6 +283,35 @@ func TestWaitIsNotLoggedAsSlow(t *testing.T) {
 	}
 }
 
+// beginLock calls Lock for the name "q" on a connection of its own.
+func (c *jsonClient) beginLock(lease int64) (disconnect func()) {
+	conn, err := net.Dial("tcp", strings.TrimPrefix(c.url, "http://"))
+	if err != nil {
+		c.Fatal(err)
+	}
+	body := fmt.Sprintf(`{"name":"cQ==","lease":"%d"}`, lease)
+	fmt.Fprintf(conn, "POST /v3/lock/lock HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+	disconnect = func() { _ = conn.Close() }
+	c.Cleanup(disconnect)
+	return disconnect
+}
+
+func TestJSONWaitersLeaveConnectionsForTheHolder(t *testing.T) {
+	t.Parallel()
+	n, c := startWithGateway(t, func(o *Options) { o.Limits.Connections = 20 })
+	l, ctx := newLocker(t, n), poll.Context(t, time.Minute)
+	held := l.hold(ctx)
+	for range 10 {
+		c.beginLock(l.grant(ctx))
+	}
+	awaitWaiters(t, n, 10)
+	for _, path := range []string{"lock/lock", "election/campaign", "election/observe"} {
+		c.want("POST /v3/"+path, `{"name":"cQ=="}`, `^429 `)
+	}
+	c.want("POST /v3/lock/unlock", `{"key":"`+base64.StdEncoding.EncodeToString(held.Key)+`"}`, `^200 `)
+	awaitWaiters(t, n, 9)
+}
+
 // In base64, cQ== is "q" and cS8x is "q/1".
 func TestJSONGatewayServesLocksAndElections(t *testing.T) {
 	t.Parallel()
@@ -287,13 +321,7 @@ func TestJSONGatewayServesLocksAndElections(t *testing.T) {
 	}
 	c.want("POST /v3/lock/lock", `{"name":"cQ==","lease":1}`, `^200 .*"key":"cS8x"}$`)
 	l, ctx := newLocker(t, n), poll.Context(t, time.Minute)
-	waiting, disconnect := context.WithCancel(ctx)
-	request, err := http.NewRequestWithContext(waiting, http.MethodPost, c.url+"/v3/lock/lock",
-		strings.NewReader(`{"name":"cQ==","lease":2}`))
-	if err != nil {
-		t.Fatal(err)
-	}
-	go c.Do(request)
+	disconnect := c.beginLock(2)
 	awaitWaiters(t, n, 1)
 	disconnect()
 	l.awaitKeys(ctx, 1)
