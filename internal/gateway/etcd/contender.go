@@ -1,8 +1,8 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -16,13 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-const (
-	// implicitTTL is the time to live, in seconds, of the lease that a call gets if it names none.
-	implicitTTL = 60
-	// withdrawalTimeout lets a withdrawal outlast a failover. If it fails, the key ends with its
-	// lease.
-	withdrawalTimeout = 15 * time.Second
-)
+// implicitTTL is the time to live, in seconds, of the lease that a call gets if it names none.
+const implicitTTL = 60
 
 // errSessionExpired is etcd's error for a waiter whose key has been deleted.
 var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
@@ -51,18 +46,45 @@ func (s *Server) joinQueue(ctx context.Context, name []byte, lease int64, value 
 		lease = granted.ID
 	}
 	c := &contender{lockQueue: q, key: contenderKey(name, lease), lease: lease}
-	put := &pb.PutRequest{Key: c.key, Value: value, Lease: lease, PrevKv: true}
-	// A cancelled write could still commit, and leave a key that the call cannot withdraw.
-	result, header, err := q.commit(context.WithoutCancel(ctx), put, mvcc.OneOp(q.putOp(put)))
-	if err != nil {
+	if err := c.write(ctx, value); err != nil {
 		return nil, err
 	}
-	c.written = header.Revision
-	c.created = header.Revision
-	if prev := result.Ops[0].Prev; len(prev) > 0 {
-		c.created = int64(prev[0].CreateRevision)
-	}
 	return c, nil
+}
+
+// write creates the contender's key, or else replaces the version that it has just read. A call
+// that its client has given up thus never overwrites the key of the client's retry.
+func (c *contender) write(ctx context.Context, value []byte) error {
+	put := &pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}
+	var existing mvcc.KeyValue
+	for ctx.Err() == nil {
+		txn := &mvcc.Txn{
+			Compares: []mvcc.Compare{c.isWrittenAt(int64(existing.ModRevision))},
+			Then:     []mvcc.Op{c.putOp(put)},
+			Else:     []mvcc.Op{c.rangeOp(&pb.RangeRequest{Key: c.key, KeysOnly: true})},
+		}
+		// A cancelled write could still commit, and leave a key that the call cannot withdraw.
+		result, header, err := c.commit(context.WithoutCancel(ctx), put, txn)
+		if err != nil {
+			return err
+		}
+		if result.Succeeded {
+			c.written = header.Revision
+			c.created = cmp.Or(int64(existing.CreateRevision), c.written)
+			return nil
+		}
+		existing = mvcc.KeyValue{}
+		if found := result.Ops[0].Range.KVs; len(found) > 0 {
+			existing = found[0]
+		}
+	}
+	return StatusOf(ctx, ctx.Err())
+}
+
+// isWrittenAt compares the revision of the last write of the contender's key, which is 0 if the key
+// does not exist.
+func (c *contender) isWrittenAt(revision int64) mvcc.Compare {
+	return mvcc.Compare{Span: c.span(c.key, nil), Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: revision}
 }
 
 // acquire waits until the contender is the holder, and returns a revision at which it was. The wait
@@ -137,22 +159,22 @@ func (c *contender) predecessor(ctx context.Context) (*mvccpb.KeyValue, base.Tim
 }
 
 // withdraw deletes the contender's key, unless another call may depend on it. It needs no
-// permission, because the caller may just have lost it.
+// permission, because the caller may just have lost it. During an outage it continues in the
+// background, because the key would block the queue for as long as its lease is renewed.
 func (c *contender) withdraw() {
-	ctx, cancel := context.WithTimeout(context.Background(), withdrawalTimeout)
-	defer cancel()
-	_ = retryOnStream(ctx, func(ctx context.Context) error {
+	attempt := func(ctx context.Context) error {
 		_, _, err := c.keys.Txn(ctx, base.RequestAttempt{}, c.withdrawal())
-		if c.stopping.Err() != nil {
-			return nil // further attempts would delay the shutdown
-		}
 		return err
-	})
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), streamAttemptTimeout)
+	defer cancel()
+	if err := attempt(ctx); temporary(err) {
+		go func() { _ = retryOnStream(c.stopping, attempt) }()
+	}
 }
 
 func (c *contender) withdrawal() *mvcc.Txn {
-	key := c.span(c.key, nil)
-	removal := []mvcc.Op{{Kind: mvcc.OpDelete, Span: key}}
+	removal := []mvcc.Op{{Kind: mvcc.OpDelete, Span: c.span(c.key, nil)}}
 	if c.created != c.written {
 		// The earlier call may have reported success, unless a predecessor still exists.
 		isHolder := mvcc.Compare{
@@ -160,7 +182,6 @@ func (c *contender) withdrawal() *mvcc.Txn {
 		}
 		removal = []mvcc.Op{{Kind: mvcc.OpTxn, Txn: &mvcc.Txn{Compares: []mvcc.Compare{isHolder}, Else: removal}}}
 	}
-	// A later call, such as the client's retry on another node, has written the key again.
-	isLastCall := mvcc.Compare{Span: key, Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: c.written}
-	return &mvcc.Txn{Compares: []mvcc.Compare{isLastCall}, Then: removal}
+	// A later call, such as the client's retry on another node, may have taken the key over.
+	return &mvcc.Txn{Compares: []mvcc.Compare{c.isWrittenAt(c.written)}, Then: removal}
 }

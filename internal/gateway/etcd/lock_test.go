@@ -1,12 +1,14 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -239,8 +241,8 @@ func TestCancelledWaitLeavesNoKey(t *testing.T) {
 // hookedKeys lets a test delay the reads and writes of a real cluster, or make them fail.
 type hookedKeys struct {
 	Keys
-	beforeRead, beforeWithdrawal, afterPut atomic.Pointer[func(context.Context) error]
-	withdrawals                            chan struct{} // receives each finished withdrawal
+	beforeRead, beforePut, afterPut, beforeWithdrawal atomic.Pointer[func(context.Context) error]
+	withdrawals                                       atomic.Int64 // the number that have finished
 }
 
 func setHook(hook *atomic.Pointer[func(context.Context) error], f func(context.Context) error) {
@@ -267,23 +269,26 @@ func (k *hookedKeys) Range(
 }
 
 func (k *hookedKeys) Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error) {
-	if len(txn.Compares) > 0 && txn.Compares[0].Target == mvcc.TargetMod {
-		if err := runHook(ctx, &k.beforeWithdrawal); err != nil {
+	if txn.Then[0].Kind == mvcc.OpPut {
+		if err := runHook(ctx, &k.beforePut); err != nil {
 			return nil, 0, err
 		}
-		defer func() { k.withdrawals <- struct{}{} }()
-		return k.Keys.Txn(context.WithoutCancel(ctx), by, txn) // as if it were already on its way
+		result, revision, err := k.Keys.Txn(ctx, by, txn)
+		return result, revision, cmp.Or(err, runHook(ctx, &k.afterPut))
 	}
-	result, revision, err := k.Keys.Txn(ctx, by, txn)
-	if err == nil && txn.Then[0].Kind == mvcc.OpPut {
-		err = runHook(ctx, &k.afterPut)
+	if len(txn.Compares) == 0 { // Unlock
+		return k.Keys.Txn(ctx, by, txn)
 	}
-	return result, revision, err
+	if err := runHook(ctx, &k.beforeWithdrawal); err != nil {
+		return nil, 0, err
+	}
+	defer k.withdrawals.Add(1)
+	return k.Keys.Txn(context.WithoutCancel(ctx), by, txn) // as if it were already on its way
 }
 
 func newHookedClient(t *testing.T) (*queueClient, *hookedKeys) {
 	cluster := routertest.New(t, "q/2")
-	keys := &hookedKeys{Keys: cluster.Txns[1].Keys(), withdrawals: make(chan struct{}, 10)}
+	keys := &hookedKeys{Keys: cluster.Txns[1].Keys()}
 	r := newRigOn(t, keys, Options{Watches: cluster.Watches[1], Leases: cluster.Leases[1]})
 	return newQueueClient(t, r.conn), keys
 }
@@ -304,14 +309,58 @@ func TestCallThatIsCancelledDuringItsWriteLeavesNoKey(t *testing.T) {
 	poll.True(t, "the withdrawal", func() bool { return c.key(2) == nil })
 }
 
-func TestWaitAndWithdrawalOutlastFailovers(t *testing.T) {
+// The node is paused, or waits for a leader, while the client gives up and retries elsewhere.
+func TestAbandonedCallDoesNotOverwriteItsRetry(t *testing.T) {
 	c, keys := newHookedClient(t)
-	noLeader := func(context.Context) error { return fault.New(fault.Unavailable, "no leader") }
-	setHook(&keys.beforeRead, noLeader)
+	resume := make(chan struct{})
+	setHook(&keys.beforePut, func(context.Context) error {
+		<-resume
+		return nil
+	})
+	abandoned := c.begin(func(ctx context.Context) error { return campaign(ctx, c, 1) })
+	poll.True(t, "the start of the write", func() bool { return keys.beforePut.Load() == nil })
+	abandoned.cancel()
+	<-abandoned.done
+	won, err := c.Campaign(c.ctx, &electionpb.CampaignRequest{Name: queueName, Lease: 1, Value: []byte("retry")})
+	c.must(won, err)
+	setHook(&keys.afterPut, func(context.Context) error { return nil })
+	close(resume)
+	poll.True(t, "the end of the write", func() bool { return keys.afterPut.Load() == nil })
+	c.must(c.Leader(c.ctx, &electionpb.LeaderRequest{Name: queueName})) // leaves time for a second write
+	if kv := c.key(1); kv.GetModRevision() != won.Leader.Rev {
+		t.Errorf("the leader's key is now %v", kv)
+	}
+}
+
+func TestWaitOutlastsFailover(t *testing.T) {
+	c, keys := newHookedClient(t)
+	setHook(&keys.beforeRead, func(context.Context) error { return fault.New(fault.Unavailable, "no leader") })
 	c.must(nil, lock(c.ctx, c, 1))
-	setHook(&keys.beforeWithdrawal, noLeader)
-	c.enqueue(lock, 2).cancel()
-	poll.True(t, "the withdrawal", func() bool { return c.key(2) == nil })
+}
+
+func TestWithdrawalOutlastsItsCallAndAnyOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, keys := newHookedClient(t)
+		c.must(nil, lock(c.ctx, c, 1))
+		var outage func(context.Context) error
+		end := time.Now().Add(40 * time.Second)
+		outage = func(context.Context) error {
+			if time.Now().Before(end) {
+				setHook(&keys.beforeWithdrawal, outage)
+			}
+			return fault.New(fault.Unavailable, "no leader")
+		}
+		setHook(&keys.beforeWithdrawal, outage)
+		setHook(&keys.beforeRead, func(context.Context) error { return fault.New(fault.Internal, "injected") })
+		c.wantError("injected")(nil, lock(c.ctx, c, 2))
+		if !time.Now().Before(end) {
+			t.Error("the call has waited for the end of the outage")
+		}
+		time.Sleep(time.Until(end) + time.Second)
+		if c.key(2) != nil {
+			t.Error("the key remains")
+		}
+	})
 }
 
 // A client gives up on a node that is cut off, and gets the lock through another one.
@@ -333,7 +382,7 @@ func TestLateWithdrawalKeepsTheKeyOfARetry(t *testing.T) {
 	c.unlock(1)
 	c.must(nil, <-retry.done) // it has kept its place ahead of the lease 3
 	heal()
-	<-keys.withdrawals
+	poll.True(t, "the withdrawal", func() bool { return keys.withdrawals.Load() == 1 })
 	if c.key(2) == nil {
 		t.Error("the abandoned call has released the lock")
 	}
