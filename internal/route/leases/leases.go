@@ -51,10 +51,8 @@ func (s *Leases) Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64, o
 		return Granted{}, err
 	}
 	var request base.RequestID
-	for !s.router.AssignRequestID(&request) {
-		if err := s.router.CheckRequest(ctx, request); err != nil {
-			return Granted{}, err
-		}
+	if err := s.router.EnsureRequestID(ctx, &request); err != nil {
+		return Granted{}, err
 	}
 	for id == 0 {
 		id = int64(s.number() & math.MaxInt64)

@@ -280,6 +280,18 @@ func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+maxRequestTimeLead.Milliseconds()
 }
 
+// EnsureRequestID is like AssignRequestID, but asks the oracle if necessary.
+func (r *Router) EnsureRequestID(ctx context.Context, id *base.RequestID) error {
+	if r.AssignRequestID(id) {
+		return nil
+	}
+	if err := r.CheckRequest(ctx, *id); err != nil {
+		return err
+	}
+	r.AssignRequestID(id) // now succeeds: CheckRequest has fetched the timestamp that an ID needs
+	return nil
+}
+
 // CheckRequest validates the time that is embedded in a request ID. It fetches a fresh timestamp
 // from the oracle, and rejects the ID if its time is too far ahead of that timestamp. After
 // CheckRequest has succeeded, a call of AssignRequestID returns true.

@@ -28,11 +28,8 @@ func (t *Transactions) Txn(
 			return nil, 0, err
 		}
 	}
-	if !t.router.AssignRequestID(&by.Request) {
-		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
-			return nil, 0, err
-		}
-		t.router.AssignRequestID(&by.Request) // now succeeds: CheckRequest has fetched the timestamp that an ID needs
+	if err := t.router.EnsureRequestID(ctx, &by.Request); err != nil {
+		return nil, 0, err
 	}
 	large, err := t.mayDeleteMany(ctx, by, txn)
 	if err != nil {

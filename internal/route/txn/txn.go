@@ -181,12 +181,8 @@ var errTooOld = fault.New(fault.Unimplemented,
 // may themselves be waiting for those locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
-	if !t.router.AssignRequestID(&x.by.Request) {
-		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
-			return 0, err
-		}
-		// succeeds now, because CheckRequest has fetched the timestamp that an ID needs
-		t.router.AssignRequestID(&x.by.Request)
+	if err := t.router.EnsureRequestID(ctx, &x.by.Request); err != nil {
+		return 0, err
 	}
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
