@@ -3,6 +3,7 @@ package etcd
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -25,10 +26,12 @@ var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
 // contender is the place of one call of Lock or Campaign in a queue.
 type contender struct {
 	*lockQueue
-	key     []byte
-	lease   int64
-	created int64 // the key's create revision, which is the position in the queue
-	written int64 // the revision of this call's write, which is later if the key already existed
+	key   []byte
+	lease int64
+	// created is the key's create revision, which is the position in the queue. written is the
+	// revision of this call's write, which is later if the key already existed.
+	created, written int64
+	request          base.RequestID // the ID of that write
 }
 
 // joinQueue writes the key of a contender. If an earlier call with the same lease has created the
@@ -52,25 +55,32 @@ func (s *Server) joinQueue(ctx context.Context, name []byte, lease int64, value 
 	return c, nil
 }
 
-// write creates the contender's key, or else replaces the version that it has just read. A call
-// that its client has given up thus never overwrites the key of the client's retry.
+// write creates the contender's key, or else replaces the version that it has just read. A write
+// that commits after the client has given up and retried thus leaves the retry's key alone.
 func (c *contender) write(ctx context.Context, value []byte) error {
 	put := &pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}
 	var existing mvcc.KeyValue
 	for ctx.Err() == nil {
+		c.created = int64(existing.CreateRevision)
+		c.request = base.RequestID{}
+		if err := c.keys.EnsureRequestID(ctx, &c.request); err != nil {
+			return StatusOf(ctx, err)
+		}
 		txn := &mvcc.Txn{
 			Compares: []mvcc.Compare{c.isWrittenAt(int64(existing.ModRevision))},
 			Then:     []mvcc.Op{c.putOp(put)},
 			Else:     []mvcc.Op{c.rangeOp(&pb.RangeRequest{Key: c.key, KeysOnly: true})},
 		}
-		// A cancelled write could still commit, and leave a key that the call cannot withdraw.
-		result, header, err := c.commit(context.WithoutCancel(ctx), put, txn)
+		// After a cancellation, the write could commit later than the withdrawal looks for it.
+		result, header, err := c.commit(context.WithoutCancel(ctx), c.request, put, txn)
+		if errors.Is(err, etcdErrors[fault.UnknownOutcome]) {
+			c.withdraw()
+		}
 		if err != nil {
 			return err
 		}
 		if result.Succeeded {
-			c.written = header.Revision
-			c.created = cmp.Or(int64(existing.CreateRevision), c.written)
+			c.recordWrite(header.Revision)
 			return nil
 		}
 		existing = mvcc.KeyValue{}
@@ -79,6 +89,11 @@ func (c *contender) write(ctx context.Context, value []byte) error {
 		}
 	}
 	return StatusOf(ctx, ctx.Err())
+}
+
+func (c *contender) recordWrite(revision int64) {
+	c.written = revision
+	c.created = cmp.Or(c.created, revision)
 }
 
 // isWrittenAt compares the revision of the last write of the contender's key, which is 0 if the key
@@ -162,15 +177,24 @@ func (c *contender) predecessor(ctx context.Context) (*mvccpb.KeyValue, base.Tim
 // permission, because the caller may just have lost it. During an outage it continues in the
 // background, because the key would block the queue for as long as its lease is renewed.
 func (c *contender) withdraw() {
-	attempt := func(ctx context.Context) error {
-		_, _, err := c.keys.Txn(ctx, base.RequestAttempt{}, c.withdrawal())
-		return err
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), streamAttemptTimeout)
 	defer cancel()
-	if err := attempt(ctx); temporary(err) {
-		go func() { _ = retryOnStream(c.stopping, attempt) }()
+	if err := c.attemptWithdrawal(ctx); temporary(err) {
+		go func() { _ = retryOnStream(c.stopping, c.attemptWithdrawal) }()
 	}
+}
+
+func (c *contender) attemptWithdrawal(ctx context.Context) error {
+	if c.written == 0 { // the outcome of the write is unknown
+		search := mvcc.Op{Kind: mvcc.OpRange, Span: c.span(c.key, nil), Range: mvcc.RangeOptions{Writer: c.request}}
+		found, _, err := c.read(ctx, search, 0, false)
+		if err != nil || len(found.KVs) == 0 {
+			return err
+		}
+		c.recordWrite(int64(found.KVs[0].ModRevision))
+	}
+	_, _, err := c.keys.Txn(ctx, base.RequestAttempt{}, c.withdrawal())
+	return err
 }
 
 func (c *contender) withdrawal() *mvcc.Txn {

@@ -46,6 +46,9 @@ type Keys interface {
 		ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 	) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
+	// EnsureRequestID generates an ID for a write, by which a read can find that write (K10).
+	EnsureRequestID(ctx context.Context, id *base.RequestID) error
+
 	// Compact raises a keyspace's GC threshold to the given timestamp, and waits until every range
 	// has applied the new threshold (K8). It returns a revision from the timestamp oracle that is
 	// at or above the threshold. It fails with Compacted if the threshold is already that high.

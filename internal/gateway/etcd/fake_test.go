@@ -300,6 +300,8 @@ func (r *rig) get(key string, opts ...clientv3.OpOption) *clientv3.GetResponse {
 	return resp
 }
 
+func (*fakeKeys) EnsureRequestID(context.Context, *base.RequestID) error { return nil }
+
 func (*fakeKeys) ResolveRevision(_ context.Context, n base.Timestamp, _ base.Span) (base.Timestamp, error) {
 	return n, nil
 }

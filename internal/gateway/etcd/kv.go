@@ -70,7 +70,7 @@ func (k *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, 
 	if err := checkPut(r); err != nil {
 		return nil, err
 	}
-	result, header, err := s.commit(ctx, r, mvcc.OneOp(s.putOp(r)))
+	result, header, err := s.commit(ctx, base.RequestID{}, r, mvcc.OneOp(s.putOp(r)))
 	if err != nil {
 		return nil, err
 	}
@@ -86,7 +86,7 @@ func (k *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*
 	if err := checkDelete(r); err != nil {
 		return nil, err
 	}
-	result, header, err := s.commit(ctx, r, mvcc.OneOp(s.deleteOp(r)))
+	result, header, err := s.commit(ctx, base.RequestID{}, r, mvcc.OneOp(s.deleteOp(r)))
 	if err != nil {
 		return nil, err
 	}
@@ -119,7 +119,7 @@ func (k *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 		}
 		return s.txnResponse(result, s.readHeader(revision)), nil
 	}
-	result, header, err := s.commit(ctx, r, txn)
+	result, header, err := s.commit(ctx, base.RequestID{}, r, txn)
 	if err != nil {
 		return nil, err
 	}
@@ -144,9 +144,9 @@ func (k *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Co
 	return &pb.CompactionResponse{Header: s.header(revision)}, nil
 }
 
-// commit checks the size of a write request r and commits its transaction.
+// commit checks the size of a write request r and commits its transaction. The ID is optional.
 func (s *Server) commit(
-	ctx context.Context, r proto.Message, txn *mvcc.Txn,
+	ctx context.Context, id base.RequestID, r proto.Message, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, *pb.ResponseHeader, error) {
 	if err := s.checkSize(r, txn); err != nil {
 		return nil, nil, err
@@ -163,7 +163,7 @@ func (s *Server) commit(
 		}
 		txn.SetLeaseUser(user.Owner)
 	}
-	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
+	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{Request: id}, txn)
 	if err != nil {
 		s.authorizer.AuditLeaseError(ctx, s.keyspaceName, err)
 		if txn.Any((*mvcc.Op).DeletesSpan) { // the request itself is small, as that of a read is

@@ -309,6 +309,24 @@ func TestCallThatIsCancelledDuringItsWriteLeavesNoKey(t *testing.T) {
 	poll.True(t, "the withdrawal", func() bool { return c.key(2) == nil })
 }
 
+func TestWriteWithUnknownOutcomeIsWithdrawn(t *testing.T) {
+	c, keys := newHookedClient(t)
+	unknown := func(context.Context) error { return fault.New(fault.UnknownOutcome, "the quorum is lost") }
+	timedOut := c.wantError("etcdserver: request timed out, possibly due to previous leader failure")
+	setHook(&keys.afterPut, unknown)
+	timedOut(nil, lock(c.ctx, c, 1))
+	if c.key(1) != nil {
+		t.Error("the key of a write that has committed remains")
+	}
+
+	c.must(nil, lock(c.ctx, c, 1))
+	setHook(&keys.beforePut, unknown)
+	timedOut(nil, lock(c.ctx, c, 1))
+	if c.key(1) == nil {
+		t.Error("a write that has not committed has released the lock of another call")
+	}
+}
+
 // The node is paused, or waits for a leader, while the client gives up and retries elsewhere.
 func TestAbandonedCallDoesNotOverwriteItsRetry(t *testing.T) {
 	c, keys := newHookedClient(t)
