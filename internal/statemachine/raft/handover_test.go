@@ -226,3 +226,26 @@ func TestSuccessorCampaignsAfterApplyingMembershipChange(t *testing.T) {
 		t.Errorf("asked: %v, then %+v", asked, next.machine.Status())
 	}
 }
+
+// A replica that has lost contact with its leader is asking for pre-votes. In that state, the Raft
+// library ignores a request to take over.
+func TestIgnoredTransferDoesNotStartALaterElection(t *testing.T) {
+	c := quiet(t, 3)
+	l := c.elect(1)
+	c.run(5 * testTick)
+	c.isolate(2)
+	c.run(time.Second)
+	next, term := c.peer(2), l.machine.Status().Term
+	if err := next.machine.Step(c.clock(next), message(1, 2, body{kind: pb.MsgTimeoutNow, term: term})); err != nil {
+		t.Fatal(err)
+	}
+	c.heal()
+	c.run(time.Second)
+	if _, err := c.propose(l, "much later"); err != nil {
+		t.Fatal(err)
+	}
+	c.run(5 * testTick)
+	if st := l.machine.Status(); !st.IsLeader || st.Term != term {
+		t.Errorf("the leader of term %d is now %+v", term, st)
+	}
+}

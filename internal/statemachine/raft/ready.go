@@ -251,4 +251,7 @@ func (m *Machine) Applied(mark base.LogMark) {
 		_ = m.node.Step(m.timeoutNow)
 	}
 	m.observe()
+	if m.status.Applied == m.status.Commit {
+		m.timeoutNow = nil // a later write would otherwise resume a transfer that the leader has given up
+	}
 }

@@ -48,8 +48,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	}
 	m.observe()
 	// If the term has not changed, the Raft library ignored the request to start an election. Keep
-	// the request, to retry it later.
-	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term {
+	// the request if an unapplied membership change may be the reason.
+	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term && m.status.Applied < m.status.Commit {
 		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
