@@ -374,7 +374,7 @@ func TestWithdrawalOutlastsItsCallAndAnyOutage(t *testing.T) {
 		if !time.Now().Before(end) {
 			t.Error("the call has waited for the end of the outage")
 		}
-		time.Sleep(time.Until(end) + time.Second)
+		poll.Until(t, time.Minute, "the withdrawal", func(context.Context) int64 { return 1 - keys.withdrawals.Load() })
 		if c.key(2) != nil {
 			t.Error("the key remains")
 		}
