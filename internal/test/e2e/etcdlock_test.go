@@ -54,11 +54,15 @@ type exclusionCheck struct {
 }
 
 func (x *exclusionCheck) hold(ctx context.Context, token int64) {
-	if x.holders.Add(1) > 1 {
+	holders := x.holders.Add(1)
+	if holders > 1 {
 		x.t.Error("two clients hold the lock")
 	}
-	if token != 0 && x.token.Swap(token) >= token {
-		x.t.Errorf("the revision %d is not above that of an earlier holder", token)
+	if token != 0 {
+		earlier := x.token.Swap(token)
+		if earlier >= token {
+			x.t.Errorf("the revision %d is not above %d of an earlier holder", token, earlier)
+		}
 	}
 	proctest.Pause(ctx, 10*time.Millisecond)
 	x.holders.Add(-1)
