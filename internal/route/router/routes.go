@@ -104,13 +104,22 @@ func (c *routeCache) setLeader(id base.RangeID, leader base.NodeID) {
 }
 
 // after returns the node that follows the given node in the range's replica list, wrapping around
-// at the end.
+// at the end. The first replica follows a node that is not in the list, such as a former leader.
 func (r *Route) after(node base.NodeID) base.NodeID {
 	list := r.Desc.Replicas
-	if i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == node }); i >= 0 {
-		return list[(i+1)%len(list)].Node
+	if len(list) == 0 {
+		return node
 	}
-	return node
+	i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == node })
+	return list[(i+1)%len(list)].Node
+}
+
+// firstChoice returns the cached leader, or else the node of the first replica.
+func (r *Route) firstChoice() base.NodeID {
+	if r.Leader != 0 || len(r.Desc.Replicas) == 0 {
+		return r.Leader
+	}
+	return r.Desc.Replicas[0].Node
 }
 
 // markUnresponsive records that a node did not respond, and so may be hung. If that node was the
@@ -120,10 +129,8 @@ func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for n, r := range c.routes {
-		list := r.Desc.Replicas
-		i := slices.IndexFunc(list, func(d base.ReplicaDescriptor) bool { return d.Node == node })
-		if r.Desc.Range == id && i >= 0 && (r.Leader == node || r.Leader == 0 && i == 0) {
-			c.routes[n] = &Route{r.Desc, list[(i+1)%len(list)].Node}
+		if r.Desc.Range == id && r.firstChoice() == node {
+			c.routes[n] = &Route{r.Desc, r.after(node)}
 		}
 	}
 }
