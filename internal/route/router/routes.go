@@ -6,6 +6,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -200,25 +201,31 @@ func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 // several adjacent ranges then needs only one lookup.
 var lookupOptions = mvcc.RangeOptions{Limit: 16}
 
-// lookUp finds the range that contains key by reading the catalogue, and then continues the
-// request.
-func (q *Request) lookUp(key []byte) {
-	q.state.Store(waiting)
+// loadRoutes reads the descriptor of the range that contains key from the catalogue, and caches it.
+// It calls done once, before the timeout expires.
+func (r *Router) loadRoutes(ctx context.Context, timeout time.Duration, key []byte, done func(error)) {
 	read := newReadTask(wire.ReadRequest{
 		Newest: true, Reads: []wire.Read{{Span: catalogue.RangesAfter(key), Options: lookupOptions}},
 	})
 	read.done = func(reply wire.ReadReply, err error) {
-		q.step(func() {
-			if err == nil {
-				err = q.router.cacheDescriptors(key, reply.Results[0].KVs)
-			}
-			q.lookedUp(err)
-		})
+		if err == nil {
+			err = r.cacheDescriptors(key, reply.Results[0].KVs)
+		}
+		done(err)
 	}
-	left := q.deadline.Sub(q.router.store.Clock().Mono())
-	begun := q.router.Begin(spans.Detach(q.ctx), left, &read.Request)
+	begun := r.Begin(ctx, timeout, &read.Request)
 	invariant.Check(begun,
 		"a read of the system range must start at once, because the route to that range is always known")
+}
+
+// lookUp finds the range that contains key by reading the catalogue, and then continues the
+// request.
+func (q *Request) lookUp(key []byte) {
+	q.state.Store(waiting)
+	left := q.deadline.Sub(q.router.store.Clock().Mono())
+	q.router.loadRoutes(spans.Detach(q.ctx), left, key, func(err error) {
+		q.step(func() { q.lookedUp(err) })
+	})
 }
 
 // lookedUp continues the request after a catalogue lookup.
