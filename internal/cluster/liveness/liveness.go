@@ -176,6 +176,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas,
 		LowDisk: reply.LowDisk, Silent: reply.Silent,
 	}
+	for _, n := range reply.Nodes {
+		cluster.Members = append(cluster.Members, n.Node)
+	}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{
 			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),

@@ -203,7 +203,8 @@ type Store struct {
 	pending      pendingMessages
 	lastReported atomic.Pointer[logstore.Tombstone] // the tombstone that Store.Removed returned most recently
 	liveCounter  liveCounter
-	quotas       atomic.Pointer[wire.Quotas] // nil until placement has sent a list
+	quotas       atomic.Pointer[wire.Quotas]   // nil until placement has sent a list
+	members      atomic.Pointer[[]base.NodeID] // nil until placement has sent a list
 	gc           collector
 	switcher     protocolSwitcher
 	flusher      flusher
@@ -290,6 +291,8 @@ type Cluster struct {
 	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease       // a new lease for this node; nil if none was granted
 	Quotas       *wire.Quotas // nil means no change
+	// Members lists all nodes of the cluster. An empty list means no change.
+	Members []base.NodeID
 	// LowDisk lists the live nodes that are low on disk space, and Silent those that send no
 	// heartbeats.
 	LowDisk, Silent []base.NodeID
@@ -314,6 +317,9 @@ func (s *Store) Learn(c Cluster) {
 	s.gc.beginRound()
 	if c.Quotas != nil {
 		s.quotas.Store(c.Quotas)
+	}
+	if len(c.Members) > 0 {
+		s.members.Store(&c.Members)
 	}
 	if c.Lease != nil {
 		s.lease.last.Store(c.Lease)
@@ -351,6 +357,13 @@ func (s *Store) lastOutage(now clock.Mono) clock.Mono {
 func (s *Store) Silent(n base.NodeID) bool {
 	last := s.learned.Load()
 	return last != nil && n != s.Node() && slices.Contains(last.Silent, n)
+}
+
+// IsMember reports whether a node was in the last list of nodes that the placement service sent.
+// Before the first list, every node counts as a member.
+func (s *Store) IsMember(n base.NodeID) bool {
+	members := s.members.Load()
+	return members == nil || slices.Contains(*members, n)
 }
 
 // DeadNodes returns the number of nodes that send no heartbeats. `known` is false unless this node

@@ -68,6 +68,7 @@ type Request struct {
 	lockRetries  int          // how many attempts ran into a lock
 	lockAt       clock.Mono   // when an attempt first ran into a lock
 	fresh        bool         // this attempt's route came from the catalogue, not from the cache
+	reloaded     bool         // see reloadDesertedRoute
 	admittedTo   base.RangeID // the range whose admission control has admitted the request; 0 if none
 	lastErr      error        // the error that caused the last retry
 	ambiguous    error        // error of an earlier attempt whose outcome is unknown; nil if there was no such attempt
@@ -291,6 +292,7 @@ func (q *Request) startAttempt() {
 }
 
 func (q *Request) send() {
+	q.reloadDesertedRoute()
 	q.startSpan()
 	q.state.Store(waiting)
 	q.sentAt = q.router.store.Clock().Coarse()

@@ -228,6 +228,28 @@ func (q *Request) lookUp(key []byte) {
 	})
 }
 
+// reloadDesertedRoute reloads the request's route in the background, at most once, if none of its
+// nodes is left to redirect the request. The route stays cached meanwhile, so that a range that is
+// merely down still fails with its own error.
+func (q *Request) reloadDesertedRoute() {
+	r := q.router
+	if q.reloaded || !r.deserted(q.route) {
+		return
+	}
+	q.reloaded = true
+	r.loadRoutes(context.Background(), r.opts.Timeout, q.route.Desc.Span.Start, func(error) {})
+}
+
+// deserted reports whether all nodes of a route are silent or have been removed.
+func (r *Router) deserted(rt *Route) bool {
+	if rt.Desc.Range == base.SystemRange { // heartbeats keep its route current
+		return false
+	}
+	return !slices.ContainsFunc(rt.Desc.Replicas, func(d base.ReplicaDescriptor) bool {
+		return r.store.IsMember(d.Node) && !r.store.Silent(d.Node)
+	})
+}
+
 // lookedUp continues the request after a catalogue lookup.
 func (q *Request) lookedUp(err error) {
 	q.state.Store(running)

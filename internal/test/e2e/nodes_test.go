@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"os/exec"
 	"slices"
 	"strconv"
@@ -15,6 +16,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -142,4 +145,50 @@ func move(t *testing.T, c *cluster) {
 		a.out != fmt.Sprintf(`{"range_id":%s,"leader":%s}`+"\n", id, node) {
 		t.Fatalf("transfer: %+v", a)
 	}
+}
+
+// Every node caches the route to a range. The only node of that route then leaves the cluster, so it
+// cannot redirect their next requests. HTTP makes each node route its own request.
+func TestNodesFindARangeWhoseOldNodesHaveLeft(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	c := start(t, 4)
+	ctx := poll.Context(t, 2*time.Minute)
+	keyspace := &almanacv1.KeyspacesCreateRequest{Name: "single", Replicas: 1}
+	if _, err := c.Client.Keyspaces.Create(ctx, keyspace); err != nil {
+		t.Fatal(err)
+	}
+	putThrough := func(nodes []*localcluster.Node) {
+		t.Helper()
+		for _, n := range nodes {
+			url := "http://" + n.HTTP + "/v1/kv/single/k"
+			request, _ := http.NewRequestWithContext(ctx, http.MethodPut, url, strings.NewReader("v"))
+			request.Close = true
+			response, err := http.DefaultClient.Do(request)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_ = response.Body.Close()
+			if response.StatusCode != http.StatusNoContent {
+				t.Errorf("a put through %s ended with %s", n.HTTP, response.Status)
+			}
+		}
+	}
+	putThrough(c.Nodes)
+
+	ranges, err := c.Client.Cluster.Ranges(ctx, "single", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	owner := c.Leader(base.RangeID(ranges[0].GetRangeId()))
+	if a := run(t, time.Minute, "", binary, "cluster", "leave", "--endpoints", owner.Address); a.code != 0 {
+		t.Fatalf("leave: %+v", a)
+	}
+	poll.Until(t, 20*time.Second, "the process to end", func(context.Context) string {
+		if owner.Running() {
+			return "it runs"
+		}
+		return ""
+	})
+	putThrough(slices.DeleteFunc(slices.Clone(c.Nodes), func(n *localcluster.Node) bool { return n == owner }))
 }
