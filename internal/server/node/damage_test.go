@@ -358,8 +358,10 @@ func (v *victims) damage(t *testing.T, i int, kind fileKind, d int) fate {
 			t.Fatalf("fails again: %v", failed)
 		}
 	}
+	// Either start may have made a repair, whose quarantined copy is gone once the replicas are whole.
+	repaired := strings.Contains(said.String()+v.logs[i].String(), "the state store is corrupt; the damaged replicas")
 	f := unharmed
-	if !slices.Equal(before, aside(t, dir)) || strings.Contains(v.logs[i].String(), "the state store is corrupt") {
+	if repaired || !slices.Equal(before, aside(t, dir)) {
 		f = rebuilt
 	}
 	if failed != nil && f != rebuilt {
