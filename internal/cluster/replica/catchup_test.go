@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -135,5 +136,22 @@ func TestLearnerIsNotPromotedWhileItLacksLargeEntries(t *testing.T) {
 		if g.turn(promote); (o.kind() == fault.Busy) != (acked < applied) {
 			t.Errorf("with entry %d of %d, the promotion returned %v", acked, applied, o)
 		}
+	}
+}
+
+// A leader can fall asleep while the learner's snapshot is in flight. It then sends no heartbeats,
+// so it would never learn that the learner has caught up.
+func TestRejectedPromotionWakesTheLeader(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	add, _ := g.change([]base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}})
+	g.turn(add)
+	g.fill(4)
+	g.r.trunc.bytes += 10 * truncateBytes
+	g.m.notices = nil
+	promote, o := g.change(nil, base.RoleVoter, base.RoleVoter, base.RoleOutgoing, base.RoleIncoming)
+	g.turn(promote)
+	if o.kind() != fault.Busy || !slices.Contains(g.m.notices, replication.Notice(replication.Wake{})) {
+		t.Errorf("the promotion returned %v, and the protocol got the notices %v", o, g.m.notices)
 	}
 }

@@ -24,7 +24,7 @@ func (c *ChangeMembers) Reject(cause error) { c.Done(cause) }
 // Deadline implements Item.
 func (c *ChangeMembers) Deadline() clock.Mono { return c.Until }
 
-func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
+func (c *ChangeMembers) deliver(r *Replica, now clock.Mono) {
 	if r.leaderFor(c) == nil {
 		return
 	}
@@ -42,6 +42,7 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	for _, m := range c.Change.Members {
 		was, _ := d.ReplicaOn(m.Node)
 		if was.Role == base.RoleLearner && m.Role.IsNewVoter() && r.farBehind(m.Replica) {
+			r.machine.Notice(now, replication.Wake{}) // a sleeping leader hears of no progress
 			c.Reject(fault.New(fault.Busy, "replica %d of range %d has not caught up", m.Replica, r.id).OnRange(r.id))
 			return
 		}
