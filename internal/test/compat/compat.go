@@ -136,12 +136,12 @@ func RunSession(ctx context.Context, commands, node Program, dir string) (l List
 	var nodes sync.WaitGroup
 	defer nodes.Wait()
 	defer stop()
-	start := func(n *localcluster.Node) error {
+	start := func(n *localcluster.Node, probe string) error {
 		_, args := n.Command()
 		nodes.Go(func() { node(ctx, args...) })
 		for {
 			words := make(map[string]bool)
-			err := request(ctx, "GET", "http://"+n.HTTP+"/readyz", "", words) // fails until the node listens
+			err := request(ctx, "GET", "http://"+n.HTTP+probe, "", words) // fails until the node listens
 			if words["status=200"] {
 				return nil
 			}
@@ -152,7 +152,8 @@ func RunSession(ctx context.Context, commands, node Program, dir string) (l List
 			}
 		}
 	}
-	if err := start(first); err != nil {
+	// The session expects the first node to have caught up, which it does only after it is ready.
+	if err := start(first, "/readyz?caught-up"); err != nil {
 		return nil, err
 	}
 	second, err := cluster.Add()
@@ -170,7 +171,7 @@ func RunSession(ctx context.Context, commands, node Program, dir string) (l List
 		case line == "" || method == "#":
 			continue
 		case method == "start":
-			if err := start(second); err != nil {
+			if err := start(second, "/readyz"); err != nil {
 				return nil, err
 			}
 		case method == "write":
