@@ -21,7 +21,7 @@ import (
 //
 // Each release that adds a feature level also adds a format, so that earlier releases refuse to
 // start once the level is in use. Provide a conversion from every released format; so far these are
-// 1 and 8 to 13 (see convert.go). Each record starts with its own format version, so an old record
+// 1 and 8 to 14 (see convert.go). Each record starts with its own format version, so an old record
 // needs no conversion as long as its decoder still supports it.
 const (
 	// Format is the format of a directory until Dir.Finalize raises it. That includes a new
@@ -31,11 +31,11 @@ const (
 	// repairFormat introduced the files for scrubbing, for repairs and for a full disk.
 	repairFormat = 11
 	// FinalFormat is the newest format that this binary supports.
-	FinalFormat = 14
+	FinalFormat = 15
 )
 
 // levelFormats holds the format of each feature level that needs a finalization.
-var levelFormats = map[uint32]uint64{5: repairFormat, 6: 12, 7: 13, 8: FinalFormat}
+var levelFormats = map[uint32]uint64{5: repairFormat, 6: 12, 7: 13, 8: 14, 9: FinalFormat}
 
 const (
 	lockFile     = "LOCK"

@@ -65,7 +65,10 @@ func TestFinalizeRaisesTheFormatPermanently(t *testing.T) {
 	for _, step := range []struct {
 		level  uint32
 		format uint64
-	}{{4, 10}, {5, 11}, {6, 12}, {7, 13}, {command.Level, FinalFormat}, {command.Level, FinalFormat}, {5, FinalFormat}} {
+	}{
+		{4, 10}, {5, 11}, {6, 12}, {7, 13}, {8, 14},
+		{command.Level, FinalFormat}, {command.Level, FinalFormat}, {5, FinalFormat},
+	} {
 		d = mustOpen(t, path)
 		if err := errors.Join(d.Upgrade(), d.Finalize(step.level), d.Upgrade(), d.Close()); err != nil {
 			t.Fatal(err)

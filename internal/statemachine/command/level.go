@@ -10,7 +10,7 @@ import (
 //
 // If a release adds a kind of command or changes a command's semantics, it must increment Level. It
 // must also record the new level for that command in the table `kinds`.
-const Level = 8
+const Level = 9
 
 // AutomaticLevel is the highest feature level that a cluster reaches as soon as all its nodes
 // support it. Every later level waits until an upgrade is finalized.
