@@ -106,6 +106,7 @@ func (d *Dir) Close() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.closed = true
+	unlock(d.lock)
 	return d.lock.Close()
 }
 

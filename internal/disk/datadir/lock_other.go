@@ -19,3 +19,5 @@ func checkPlatform() error {
 }
 
 func lock(*os.File) (held bool, err error) { return false, errors.ErrUnsupported }
+
+func unlock(*os.File) {}

@@ -22,3 +22,7 @@ func lock(f *os.File) (held bool, err error) {
 	}
 	return false, err
 }
+
+// unlock releases the lock. Closing the file does not suffice while this process is starting a
+// child, which has a copy of every descriptor until it executes its program.
+func unlock(f *os.File) { _ = unix.Flock(int(f.Fd()), unix.LOCK_UN) }
