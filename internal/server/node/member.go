@@ -444,7 +444,10 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Fatal:         n.failure.set,
 		LogCorrupt:    func(err error) { s.onCorruption("log", unreadable(s.dir.Log(), err)) },
 	})
-	return unreadable(s.dir.Path(), err)
+	if err != nil {
+		return unreadable(s.dir.Path(), err)
+	}
+	return s.endOpening()
 }
 
 // raft creates the protocol state machine for a replica of a Raft range.

@@ -20,7 +20,8 @@ import (
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
 // The next start repairs the state store, which costs only the replicas that are unreadable (S10).
 // If that is not possible or does not help, the node rebuilds; see rebuild.go. If the node finds
-// the corruption while opening its stores, it takes these steps without exiting.
+// the corruption while opening its stores or loading its replicas, it takes these steps without
+// exiting.
 
 // open opens the data directory and both stores, repairing them first if necessary.
 func (s *stores) open(path string) (err error) {

@@ -250,6 +250,37 @@ func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	}
 }
 
+func TestNodeKeepsRunningAfterARepairWhileItLoadsItsReplicas(t *testing.T) {
+	t.Parallel()
+	options, nodes := three(t)
+	put(t, connect(t, nodes...), "a", "1")
+	whole(t, nodes[2])
+	stop(nodes[2])
+	// The first block of a file has the states of the replicas, which the node reads after it has
+	// opened the store.
+	files, _ := filepath.Glob(filepath.Join(options[2].DataDir, "state", "*.sst"))
+	for _, name := range files {
+		b, err := os.ReadFile(name)
+		if err == nil {
+			b[20] ^= 1
+			err = os.WriteFile(name, b, 0o600)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	log := &said{}
+	options[2].Logger = slog.New(slog.NewTextHandler(log, nil))
+	n := start(t, options[2])
+	if err := n.failure.get(); err != nil || !strings.Contains(log.String(), "the damaged replicas will get") {
+		t.Fatalf("the start has ended with %v:\n%s", err, log)
+	}
+	whole(t, n)
+	if got := localValue(t, n, "a"); got != "1" {
+		t.Errorf("a is %q", got)
+	}
+}
+
 // A node with a corrupt journal must not rebuild while another replica of its ranges is corrupt
 // too, although that node does not know it yet.
 func TestRebuildFindsTheSecondBitFirst(t *testing.T) {

@@ -39,8 +39,8 @@ type stores struct {
 	stalledSince atomic.Pointer[time.Time] // nil unless the state store is delaying writes
 
 	mu sync.Mutex
-	// corruption is the first corruption that a store has reported since it was opened. While
-	// `opening` is true, it does not stop the node, because openEngines returns it.
+	// corruption is the first corruption that a store has reported since it was opened. From
+	// openEngines until endOpening, it does not stop the node, because they return it instead.
 	opening    bool
 	corruption error
 }
@@ -54,10 +54,7 @@ func (s *stores) openEngines() (err error) {
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.opening = false
-		if err == nil {
-			err = s.corruption
-		}
+		err = cmp.Or(err, s.corruption)
 	}()
 	if err := s.openLog(); err != nil {
 		return err
@@ -73,6 +70,15 @@ func (s *stores) openEngines() (err error) {
 		err = s.self.Load(s.log, s.dir)
 	}
 	return unreadable(s.dir.Log(), err)
+}
+
+// endOpening makes any later corruption stop the node, unless it returns an earlier one. The node
+// calls it once it has loaded its replicas.
+func (s *stores) endOpening() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.opening = s.corruption != nil
+	return s.corruption
 }
 
 func (s *stores) openLog() (err error) {
