@@ -37,6 +37,10 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 			"rejected a heartbeat from an outdated process: a newer process has started as node %d",
 			from)
 	}
+	// A relayed heartbeat has passed no handshake with this node, so it may come from a copy.
+	if t.opts.Admits != nil && !t.opts.Admits(report.Node.NodeDescriptor) {
+		return fault.New(fault.Unavailable, "the previous process of node %d may still be running", from)
+	}
 	if t.writing {
 		t.waiting = append(t.waiting, r)
 		return nil

@@ -184,3 +184,33 @@ func TestMoves(t *testing.T) {
 	}
 	poll.True(t, "the end of a move to a drained node", func() bool { return len(operators()) == 0 })
 }
+
+// The heartbeat of a copy can arrive through a relay that cannot reach the original.
+func TestHeartbeatReplacesAProcessOnlyOnceItsSuccessorIsAdmitted(t *testing.T) {
+	p := lead(t)
+	r, err := p.do(&wire.PlacementRequest{Register: &base.NodeDescriptor{Peer: "old:1", Address: "old:2"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	record := func() catalogue.Node {
+		return in(p, func() catalogue.Node { return *p.term.view.Catalogue.Node(r.Node) })
+	}
+	successor := record()
+	successor.Peer = "new:1"
+	successor.Incarnation = base.Incarnation{Directory: 1, Starts: 2}
+	for _, admitted := range []bool{false, true} {
+		answered := make(chan error, 1)
+		heartbeat := &request{done: func(_ []byte, err error) { answered <- err }}
+		heartbeat.do = func(now *term, request *request) {
+			now.opts.Admits = func(base.NodeDescriptor) bool { return admitted }
+			body := wire.Encode(command.Level, &wire.Heartbeat{Full: true, Node: successor})
+			if err := now.heartbeat(request, r.Node, body); err != nil {
+				request.respond(nil, err)
+			}
+		}
+		p.box.post(func() { p.submit(heartbeat) })
+		if err := <-answered; (err == nil) != admitted || (record() == successor) != admitted {
+			t.Errorf("admitted: %v; the response is %v, and the record %+v", admitted, err, record())
+		}
+	}
+}

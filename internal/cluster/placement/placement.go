@@ -45,6 +45,9 @@ type Options struct {
 	// SplitBytes is the size above which a range is split automatically, unless its keyspace sets
 	// its own size. The default is 96 MiB.
 	SplitBytes uint64
+	// Admits reports whether a newer process of a node may replace the previous one. It must not
+	// block. By default, every process may.
+	Admits func(base.NodeDescriptor) bool
 }
 
 // Placement is the placement service. While this node leads the system range, it handles heartbeats

@@ -109,7 +109,7 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
 	rejection = h.check(t.opts.Cluster)
 	if rejection == nil {
-		rejection = t.opts.Meet(h.node, t.otherProcessActive(&h.node))
+		rejection = t.opts.Meet(h.node)
 	}
 	response = t.ownHandshake(h.class)
 	if rejection != nil {
@@ -139,9 +139,10 @@ func (t *Links) ownHandshake(class Class) handshake {
 	return handshake{version: protocolVersion, cluster: t.opts.Cluster, class: class, node: t.opts.Self}
 }
 
-// otherProcessActive reports whether another process is using the same node ID as the given peer.
-// It counts only processes that are connected and have sent data within activeWindow.
-func (t *Links) otherProcessActive(peer *base.NodeDescriptor) bool {
+// OtherProcessActive reports whether another process is using the same node ID as the given peer.
+// It counts only processes that are connected and have sent data within activeWindow, so a result
+// of false does not show that such a process has ended.
+func (t *Links) OtherProcessActive(peer *base.NodeDescriptor) bool {
 	since := time.Now().Add(-activeWindow).UnixMilli()
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -188,7 +188,7 @@ func (l *link) checkPeer(theirs *handshake) error {
 		l.t.opts.Listener.Refused(l.key.node, err)
 		return err
 	}
-	return l.t.opts.Meet(theirs.node, l.t.otherProcessActive(&theirs.node))
+	return l.t.opts.Meet(theirs.node)
 }
 
 // pump sends queued messages until the stream ends or the transport closes. It returns why the

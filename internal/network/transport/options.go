@@ -43,11 +43,9 @@ type Options struct {
 	Cluster base.ClusterID
 	// Meet is an optional callback that validates a peer during the handshake of every incoming and
 	// outgoing connection. If it returns an error, the transport rejects the connection. On an
-	// incoming connection, the transport also sends the error to the peer.
-	//
-	// The argument `elsewhere` signals a duplicate node ID. It is true if another process with the
-	// peer's ID is connected and has sent data recently. Meet is called concurrently.
-	Meet func(peer base.NodeDescriptor, elsewhere bool) error
+	// incoming connection, the transport also sends the error to the peer. Meet is called
+	// concurrently, and may block for a part of the 5 s that a handshake can take.
+	Meet func(peer base.NodeDescriptor) error
 	// Resolve returns the peer address of a node, as host:port. It is called concurrently, before
 	// every attempt to connect, and must not block.
 	Resolve func(base.NodeID) (addr string, ok bool)
@@ -156,7 +154,7 @@ func (o Options) withDefaults() (Options, error) {
 		o.Rand = rand.Float64
 	}
 	if o.Meet == nil {
-		o.Meet = func(base.NodeDescriptor, bool) error { return nil }
+		o.Meet = func(base.NodeDescriptor) error { return nil }
 	}
 	if o.Observe == nil {
 		o.Observe = observe.Join()

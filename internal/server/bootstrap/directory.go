@@ -11,8 +11,8 @@ import (
 )
 
 // Directory holds the newest known descriptor of each node in the cluster. A descriptor has the
-// node's addresses and its incarnation, which identifies one run of the node's process. A Directory
-// is safe for concurrent use.
+// node's addresses and its incarnation, which identifies one run of the node's process. Newer
+// processes enter it through a Succession. A Directory is safe for concurrent use.
 type Directory struct {
 	mu    sync.RWMutex
 	nodes map[base.NodeID]base.NodeDescriptor
@@ -27,54 +27,69 @@ type Directory struct {
 func NewDirectory(lists ...[]base.NodeDescriptor) *Directory {
 	d := &Directory{nodes: make(map[base.NodeID]base.NodeDescriptor)}
 	for _, list := range lists {
-		d.Learn(list)
+		for _, n := range list {
+			d.merge(n)
+		}
 	}
 	return d
 }
 
-// Learn merges node descriptors into the directory, and returns the nodes whose peer address has
-// changed. It ignores a descriptor if the directory already has one from a more recent run of the
-// same node.
-func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, n := range list {
-		old, ok := d.nodes[n.Node]
-		if ok && n.Incarnation != old.Incarnation && !n.Incarnation.After(old.Incarnation) {
-			continue
-		}
-		if ok && old.Peer != n.Peer {
-			moved = append(moved, n.Node)
-		}
-		d.set(n)
-	}
-	return moved
-}
-
-// Meet records the descriptor that a peer presented when it connected. It rejects the peer if a
-// newer process has used the same node ID. If `elsewhere` is true, another process with that ID is
-// still running, and Meet rejects the peer even if the peer is the newer process.
-//
-// Meet accepts a node that is not in the directory yet. The placement service has assigned that
-// node's ID, and will soon announce the node.
-func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
+// merge stores a descriptor, unless the directory has one from a more recent run of the same node.
+// It reports whether the node's peer address has changed.
+func (d *Directory) merge(n base.NodeDescriptor) (moved bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	old, ok := d.nodes[n.Node]
-	switch was, is := old.Incarnation, n.Incarnation; {
+	if ok && n.Incarnation != old.Incarnation && !n.Incarnation.After(old.Incarnation) {
+		return false
+	}
+	d.set(n)
+	return ok && old.Peer != n.Peer
+}
+
+// predecessor returns the known process of n's node, and whether n has started after it.
+func (d *Directory) predecessor(n base.NodeDescriptor) (previous base.NodeDescriptor, succeeds bool) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	previous, ok := d.nodes[n.Node]
+	return previous, ok && n.Incarnation.After(previous.Incarnation)
+}
+
+// replace stores the successor of a process. It returns false if the node's descriptor has changed
+// in the meantime.
+func (d *Directory) replace(previous, successor base.NodeDescriptor) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.nodes[previous.Node] != previous {
+		return false
+	}
+	d.set(successor)
+	return true
+}
+
+// check returns an Invalid error if a process cannot have started from the same data directory as
+// the known process of its node, or has started before it.
+//
+// It accepts a node that is not in the directory yet. The placement service has assigned that
+// node's ID, and will soon announce the node.
+func (d *Directory) check(n base.NodeDescriptor) error {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	old, ok := d.nodes[n.Node]
+	was, is := old.Incarnation, n.Incarnation
+	otherInstance := old.Instance != 0 && n.Instance != old.Instance
+	switch {
 	case !ok || is == was:
-	case is.Directory == was.Directory && (is.Starts == was.Starts || n.Instance != old.Instance && old.Instance != 0):
-		return fault.New(fault.Invalid, "two processes are running as node %d, on copies of one data directory", n.Node)
+		return nil
+	case is.Directory == was.Directory && (is.Starts == was.Starts || otherInstance):
+		return fault.New(fault.Invalid,
+			"two processes have started as node %d, on copies of one data directory; the first was at %s",
+			n.Node, old.Peer)
 	case !is.After(was):
 		return fault.New(fault.Invalid,
 			"the data directory is stale: node %d has since run with another data directory, or with a more recent "+
 				"copy of this one",
 			n.Node)
-	case elsewhere:
-		return fault.New(fault.Unavailable, "another process is currently running as node %d", n.Node)
-	}
-	if ok {
-		d.set(n)
 	}
 	return nil
 }

@@ -1,7 +1,6 @@
 package bootstrap
 
 import (
-	"cmp"
 	"encoding/hex"
 	"errors"
 	"log/slog"
@@ -15,48 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
-
-// Only one process at a time is accepted for a node, because a copy of a data directory must not
-// vote alongside the original.
-func TestDirectoryAcceptsOneProcessPerNode(t *testing.T) {
-	was := base.Incarnation{Directory: 2, Starts: 5, Process: 77}
-	for name, c := range map[string]struct {
-		is        base.Incarnation
-		instance  base.InstanceID // 0: the same
-		elsewhere bool
-		want      fault.Kind
-	}{
-		"the same":                        {is: was},
-		"the same, on another connection": {is: was, elsewhere: true},
-		"after a restart":                 {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}},
-		"after a restart, the other lives": {is: base.Incarnation{Directory: 2, Starts: 6, Process: 1}, elsewhere: true,
-			want: fault.Unavailable},
-		"on a new directory": {is: base.Incarnation{Directory: 3, Starts: 1, Process: 1}},
-		"on an old copy": {is: base.Incarnation{Directory: 2, Starts: 4, Process: 1},
-			want: fault.Invalid},
-		"on a copy, started as often": {is: base.Incarnation{Directory: 2, Starts: 5, Process: 1},
-			want: fault.Invalid},
-		"on the directory before": {is: base.Incarnation{Directory: 1, Starts: 9, Process: 1},
-			want: fault.Invalid},
-		"after the loss of a copy": {is: base.Incarnation{Directory: 2, Starts: 9, Process: 1}, instance: 8,
-			want: fault.Invalid},
-	} {
-		t.Run(name, func(t *testing.T) {
-			d := NewDirectory([]base.NodeDescriptor{{Node: 3, Peer: "old:1", Instance: 7, Incarnation: was}})
-			n := base.NodeDescriptor{Node: 3, Peer: "new:1", Instance: cmp.Or(c.instance, 7), Incarnation: c.is}
-			if err := d.Meet(n, c.elsewhere); fault.KindOf(err) != c.want {
-				t.Fatalf("%v", err)
-			}
-			if addr, _ := d.Peer(3); c.is != was && (addr == "new:1") != (c.want == 0) {
-				t.Errorf("afterwards node 3 is looked for at %s", addr)
-			}
-		})
-	}
-	d := NewDirectory([]base.NodeDescriptor{{Node: 3, Peer: "new:1", Incarnation: was}})
-	if moved := d.Learn([]base.NodeDescriptor{{Node: 3, Peer: "old:1"}}); len(moved) != 0 {
-		t.Errorf("an older record moved %v", moved)
-	}
-}
 
 // The identity copy is written after the record in the log store. If the log store's record is from
 // an earlier start, the store has lost its most recent writes.

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -95,7 +94,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			return err
 		}
 		h.checkClock(sentMS, reply.Clock)
-		h.learn(reply.Nodes)
+		h.succession.Learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)
 		h.connected()
 		system, level = reply.System, reply.Level
@@ -218,13 +217,6 @@ func (h *heartbeats) expelled() {
 		h.node.opts.Logger.Error("cannot record that this node has left its cluster", "err", err)
 	}
 	h.node.failure.finish(reason)
-}
-
-// learn updates the nodes' addresses, and reconnects to the nodes whose address has changed.
-func (h *heartbeats) learn(nodes []base.NodeDescriptor) {
-	for _, moved := range h.directory.Learn(nodes) {
-		h.transport.Kick(moved)
-	}
 }
 
 func (h *heartbeats) capacity() allocator.Capacity {

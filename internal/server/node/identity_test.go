@@ -14,19 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-func TestDuplicateNodeIsReportedOnlyIfItPersists(t *testing.T) {
-	var w duplicateDetector
-	now := time.Now()
-	for _, c := range []struct {
-		after time.Duration
-		want  bool
-	}{{0, false}, {4, false}, {8, false}, {11, true}, {30, false}, {34, false}, {38, false}, {42, true}} {
-		if got := w.persists(now.Add(c.after * time.Second)); got != c.want {
-			t.Errorf("after %d s: %v", c.after, got)
-		}
-	}
-}
-
 // empty removes what is in a directory.
 func empty(t *testing.T, dir string) {
 	t.Helper()

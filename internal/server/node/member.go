@@ -50,6 +50,7 @@ type member struct {
 	node       *Node
 	clock      *suspendAwareClock
 	directory  *bootstrap.Directory
+	succession *bootstrap.Succession
 	transport  *transport.Links
 	relay      *relay.Relay
 	peers      *rpc.Peers
@@ -84,13 +85,18 @@ func newMember(n *Node) (m *member, err error) {
 		m.clock.setWall(d.Start.UnixMilli())
 	}
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
+	m.succession = bootstrap.NewSuccession(bootstrap.SuccessionOptions{
+		Directory: m.directory, Cluster: id.Bootstrap.Cluster, Dial: n.dial,
+		OtherProcessActive: func(d *base.NodeDescriptor) bool { return m.transport.OtherProcessActive(d) },
+		Moved:              func(node base.NodeID) { m.transport.Kick(node) },
+	})
 	// Create the transport first, because the RPC layer and the store send messages through it.
 	m.transport, err = transport.NewLinks(transport.Options{
 		Self:     n.self.Descriptor(),
 		Cluster:  id.Bootstrap.Cluster,
 		Dial:     n.dial,
 		Resolve:  m.directory.Peer,
-		Meet:     m.directory.Meet,
+		Meet:     m.succession.Meet,
 		Handler:  receiver(func(from base.NodeID, msgs []wire.Message) { m.relay.Receive(from, msgs) }),
 		Carrier:  n.opts.PeerTransport,
 		Logger:   n.opts.Logger,
@@ -118,6 +124,7 @@ func newMember(n *Node) (m *member, err error) {
 		Bootstrap: &id.Bootstrap,
 		Closed:    id.FormedWithAccessControl,
 		DownAfter: n.opts.DownAfter,
+		Admits:    m.succession.Admits,
 	})
 	m.router = router.New(router.Options{
 		Store: m.store, Peers: m.peers,
@@ -214,11 +221,11 @@ func (m *member) start(ctx context.Context) error {
 	m.stopHeartbeats = stopHeartbeats
 	searching, connected := context.WithCancel(ctx)
 	h.connected = connected
-	n.work.Go(func() { n.bootstrapper.DiscoverMoved(searching, h.learn) })
+	n.work.Go(func() { n.bootstrapper.DiscoverMoved(searching, m.succession.Learn) })
 	n.work.Go(func() { h.run(beating) })
 	n.work.Go(func() { h.watchDisk(ctx) })
 	n.work.Go(func() { m.stats.sample(ctx) })
-	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, h.learn) })
+	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, m.succession.Learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	n.work.Go(func() { m.upgrades.Run(ctx) })
@@ -273,6 +280,7 @@ func (m *member) stop(ctx context.Context) {
 		m.node.opts.Logger.Warn("cannot flush the state store", "err", err)
 	}
 	m.relay.Close()
+	m.succession.Close()
 	m.transport.Close()
 	m.servers.peer.Stop()
 	m.stats.inFlight.Wait() // handlers of statistics requests may still be reading the state store
@@ -368,10 +376,8 @@ func (m *member) transportListener() transport.Listener {
 			m.peers.Lost(to)
 		}
 	}
-	var duplicate duplicateDetector
 	l.Refused = func(by base.NodeID, cause error) {
-		if kind := fault.KindOf(cause); kind == fault.Invalid ||
-			kind == fault.Unavailable && duplicate.persists(time.Now()) {
+		if fault.KindOf(cause) == fault.Invalid { // After any other error, the link dials again.
 			m.node.stores.failRejected(cause.Error())
 		}
 	}
@@ -382,24 +388,6 @@ func (m *member) transportListener() transport.Listener {
 		}
 	}
 	return l
-}
-
-// duplicateDetector detects that a second process is running with this node's ID. It acts only
-// after peers have kept reporting a duplicate for some time. A few reports are normal after a
-// restart, until the peers notice that the old process has exited.
-type duplicateDetector struct {
-	mu          sync.Mutex
-	first, last time.Time // when the current series of reports began and was last extended; a 5 s gap ends a series
-}
-
-func (t *duplicateDetector) persists(now time.Time) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if now.Sub(t.last) > 5*time.Second {
-		t.first = now
-	}
-	t.last = now
-	return now.Sub(t.first) > 10*time.Second
 }
 
 // openStore opens the store with its replicas.

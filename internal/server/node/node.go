@@ -193,6 +193,9 @@ func (n *Node) begin(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := n.bootstrapper.CheckOriginal(ctx); err != nil {
+		return n.stores.markRejected(err.Error())
+	}
 	return n.serve(ctx)
 }
 

@@ -196,18 +196,24 @@ func (s *stores) onCorruption(store string, err error) {
 }
 
 // failRejected stops the node because the cluster has rejected its data directory. The directory is
-// stale or a copy, so it lacks writes and votes that this node has acknowledged. failRejected also
-// writes a marker file, which prevents the node from restarting with this directory.
-func (s *stores) failRejected(reason string) {
+// stale or a copy, so it lacks writes and votes that this node has acknowledged.
+func (s *stores) failRejected(reason string) { s.fail(s.markRejected(reason)) }
+
+// markRejected writes a marker file, and returns the error with which the node exits. Without the
+// marker, a supervisor would keep restarting a copy, which could take over while its original
+// restarts.
+func (s *stores) markRejected(reason string) error {
 	if err := s.dir.MarkRejected(reason); err != nil {
 		s.logger.Error("cannot record that the cluster has rejected this data directory", "err", err)
 	}
-	s.fail(rejectedDirectoryError(s.dir.Path(), reason))
+	return rejectedDirectoryError(s.dir.Path(), reason)
 }
 
-// rejectedDirectoryError returns the error for a data directory that the cluster has rejected.
+// rejectedDirectoryError returns the error for a data directory that the cluster has rejected. The
+// node cannot know whether the directory has the last good copy of a range.
 func rejectedDirectoryError(path, reason string) error {
 	return fault.New(fault.Invalid, "the cluster has rejected data directory %s: %s", path, reason).
-		WithRemedy(
-			"give this node an empty --data-dir: it will join as a new node and get replicas from the other nodes")
+		WithRemedy("keep this directory until `almanac cluster status` reports no problem, because " +
+			"`almanac backup salvage` can still read it; to add this machine as a new node, start it with " +
+			"another, empty --data-dir")
 }

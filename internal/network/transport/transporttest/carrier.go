@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // RunCarrier tests transport.Links over one network protocol, such as TCP or gRPC. It runs the same
@@ -82,7 +83,7 @@ func testWrongNode(t *testing.T, p *Peers) {
 // tells the peer why.
 func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
-		o.Meet = func(peer base.NodeDescriptor, _ bool) error {
+		o.Meet = func(peer base.NodeDescriptor) error {
 			return fault.New(fault.Unavailable, "node %d is not welcome", peer.Node)
 		}
 	})
@@ -99,31 +100,19 @@ func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport detects two processes that are connected at the same time with the same node ID.
+// The transport reports that a process is sending messages under the node ID of another one.
 func testAnotherProcess(t *testing.T, p *Peers) {
-	met := make(chan bool, 1<<16)
-	a := p.start(1, func(o *transport.Options) {
-		o.Meet = func(_ base.NodeDescriptor, elsewhere bool) error { met <- elsewhere; return nil }
-	})
+	a := p.start(1, nil)
 	first := p.start(2, func(o *transport.Options) { o.Self.Incarnation.Process = 1 })
-	first.Send(1, calls, call(1, ""))
-	await(t, a.inbox)
-	if await(t, met) {
+	isActiveBeside := func(process uint64) bool {
+		first.Send(1, calls, call(1, ""))
+		await(t, a.inbox)
+		return a.OtherProcessActive(&base.NodeDescriptor{Node: 2, Incarnation: base.Incarnation{Process: process}})
+	}
+	if isActiveBeside(1) {
 		t.Error("the first process was mistaken for a second one")
 	}
-	second := p.start(2, func(o *transport.Options) { o.Self.Incarnation.Process = 2 })
-	noticed := false
-	for end := time.Now().Add(waitTimeout); !noticed && time.Now().Before(end); {
-		first.Send(1, calls, call(1, "")) // keep the first process active by sending data from it
-		second.Send(1, calls, call(2, ""))
-		select {
-		case noticed = <-met:
-		case <-time.After(time.Millisecond):
-		}
-	}
-	if !noticed {
-		t.Error("the second process was not noticed")
-	}
+	poll.True(t, "the first process to count as active", func() bool { return isActiveBeside(2) })
 }
 
 // The transport reports a message as dropped in two cases. Either Send rejected the message, or
