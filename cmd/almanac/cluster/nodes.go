@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -103,7 +104,7 @@ empty data directory, and pass only its own peer address to "almanac start --joi
 // then prints the result. The argument n is the node's initial status. The callback `poll` fetches
 // its current status.
 func waitForNodeState(
-	ctx context.Context, a *cli.App, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
+	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
 	poll func(context.Context) (*almanacv1.Node, error),
 ) error {
 	fresh := true // the caller has just fetched n, so skip the first poll
@@ -118,14 +119,30 @@ func waitForNodeState(
 			n = next
 		}
 		fresh = false
-		return fmt.Sprintf("node %d still has %d replicas and leads %d ranges",
-			n.GetNodeId(), replicasLeft(n), n.GetLeaders()), n.GetState() == string(until), nil
+		if n.GetState() == string(until) {
+			return "", true, nil
+		}
+		progress := fmt.Sprintf("node %d still has %d replicas and leads %d ranges",
+			n.GetNodeId(), replicasLeft(n), n.GetLeaders())
+		return progress + obstacles(ctx, c, n.GetNodeId()), false, nil
 	}); err != nil {
 		return err
 	}
 	r := &cli.Record{}
 	r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("state", n.GetState())
 	return a.Details(r.Num("replicas_left", int64(replicasLeft(n))).Num("leaders_left", int64(n.GetLeaders())))
+}
+
+// obstacles returns the cluster's problems that concern both a node and a range, such as a lack of
+// room for its replicas, as further clauses of a sentence. The cluster caches its overview.
+func obstacles(ctx context.Context, c *client.Client, node uint64) (clauses string) {
+	overview, _ := c.Cluster.Overview(ctx) // A drain can be followed without it.
+	for _, p := range overview.GetProblems() {
+		if slices.Contains(p.GetNodeIds(), node) && len(p.GetRangeIds()) > 0 {
+			clauses += "; " + p.GetText()
+		}
+	}
+	return clauses
 }
 
 func replicasLeft(n *almanacv1.Node) uint32 { return max(n.GetRanges(), n.GetReplicas()) }
@@ -164,7 +181,7 @@ take over as leaders of its ranges (shards).`,
 		if err != nil {
 			return err
 		}
-		return waitForNodeState(ctx, a, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) {
+		return waitForNodeState(ctx, a, c, w, n, allocator.Drained, func(ctx context.Context) (*almanacv1.Node, error) {
 			return drainingNode(ctx, c, id)
 		})
 	})
@@ -204,7 +221,7 @@ is the node's ID, as shown by "almanac cluster nodes".`,
 		if err != nil {
 			return err
 		}
-		return waitForNodeState(ctx, a, cli.WaitFlags{NoWait: true}, n, "", nil)
+		return waitForNodeState(ctx, a, c, cli.WaitFlags{NoWait: true}, n, "", nil)
 	})
 }
 
@@ -224,7 +241,7 @@ node's data directory, the process exits with an error.`,
 		if err != nil {
 			return err
 		}
-		return waitForNodeState(ctx, a, cli.WaitFlags{NoWait: true}, n, "", nil)
+		return waitForNodeState(ctx, a, c, cli.WaitFlags{NoWait: true}, n, "", nil)
 	})
 }
 
@@ -252,7 +269,7 @@ To finish the decommission, run the command again.`,
 					return err
 				}
 				id := n.GetNodeId()
-				return waitForNodeState(cmd.Context(), a, w, n, allocator.Removed,
+				return waitForNodeState(cmd.Context(), a, c, w, n, allocator.Removed,
 					func(ctx context.Context) (*almanacv1.Node, error) { return c.Cluster.Leave(ctx, id) })
 			})
 		},

@@ -188,7 +188,8 @@ func (t *operators) all() (list []wire.Operator) {
 }
 
 // unfinished reports placement work that has not completed. It returns one Problem for each node
-// that is being drained or is already drained, and one for each stuck placement task.
+// that is being drained or is already drained, one for each stuck placement task, and one if new
+// replicas lack disk space.
 func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {
@@ -204,7 +205,8 @@ func (t *operators) unfinished() (list []wire.Problem) {
 			Text: fmt.Sprintf("node %d is being drained: %d ranges still have replicas there, and it leads %d",
 				d.Node, s.Ranges, s.Leaders)})
 	}
-	for _, o := range t.view.Pass(t.now).Operators() {
+	pass := t.view.Pass(t.now)
+	for _, o := range pass.Operators() {
 		if t.stuck(o) {
 			change := "change its replicas"
 			if o.Kind == allocator.KindMerge {
@@ -215,7 +217,7 @@ func (t *operators) unfinished() (list []wire.Problem) {
 					o.Range, change, o.Reason, stuckTimeout)})
 		}
 	}
-	return list
+	return append(list, shortageProblems(pass.Shortage())...)
 }
 
 // stuck reports whether a running operator (a placement task, such as a replica move) has made no

@@ -155,7 +155,8 @@ func (p *Pass) voters(d *base.RangeDescriptor) []*host {
 
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
 // It prefers the node that shares the fewest failure domains with the replicas that the range will
-// keep. In a tie, it picks a node with room, and then the emptiest one.
+// keep. In a tie, it picks a node that stays uncrowded, and then the emptiest one. It skips a node
+// that the replica would fill, because that node would then reject writes.
 func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -166,7 +167,7 @@ func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 	t := p.siblings(d)
 	least := int64(0)
 	for _, h := range among {
-		if !p.accepts(h, d) {
+		if !p.accepts(h, d) || p.missingRoom(h, d.Range) > 0 {
 			continue
 		}
 		n := 2 * nearTo(h, others, nil)

@@ -64,7 +64,7 @@ func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
 			return nil, "" // the range will exit the Raft joint configuration automatically
 		case r.Role == base.RoleLearner && reason != "":
 			return without(d.Replicas, r), reason
-		case r.Role == base.RoleLearner && p.overfills(d, r):
+		case r.Role == base.RoleLearner && p.overfills(s, r):
 			return without(d.Replicas, r), fmt.Sprintf("the disk of node %d has filled up", r.Node)
 		case r.Role == base.RoleLearner:
 			learners = append(learners, r)
@@ -131,7 +131,8 @@ func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
 		return nil, false
 	}
-	if h = p.hosts[move.To]; !slices.Contains(p.spares, h) || !p.accepts(h, d) {
+	h = p.hosts[move.To]
+	if !slices.Contains(p.spares, h) || !p.accepts(h, d) || p.missingRoom(h, d.Range) > 0 {
 		return nil, true
 	}
 	return h, true

@@ -195,6 +195,9 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 			m.To, p.domains(d).In, m.Range)
 	case p.Nodes[m.To].Capacity.LowDisk():
 		problem = fmt.Sprintf("node %d is low on disk space", m.To)
+	case m.From != 0 && p.missingRoom(to, m.Range) > 0:
+		problem = fmt.Sprintf("node %d has no room for range %d: about %d MiB are missing",
+			m.To, m.Range, CeilMiB(p.missingRoom(to, m.Range)))
 	default:
 		return nil
 	}

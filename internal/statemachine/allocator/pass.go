@@ -136,6 +136,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		}
 		if d.Protocol == base.ProtocolChain {
 			p.chains = append(p.chains, s)
+			p.countSyncing(d)
 			continue
 		}
 		if len(d.Replicas) == p.wanted(d) && !p.unsteady(d) {
@@ -167,6 +168,16 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		}
 	}
 	return p
+}
+
+// countSyncing adds a chain's data to the bytes that are moving to the nodes of its new members.
+func (p *Pass) countSyncing(d *base.RangeDescriptor) {
+	for _, r := range d.Replicas {
+		h := p.hosts[r.Node]
+		if h != nil && r.Role == base.RoleSyncing && p.replica(r.Node, d.Range).Last == 0 {
+			h.incoming += p.size(d.Range)
+		}
+	}
 }
 
 func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
@@ -314,6 +325,7 @@ func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 // arrive updates the counts of node h after the pass has planned a new replica of range d on it.
 func (p *Pass) arrive(h *host, d *base.RangeDescriptor) {
 	h.plan(p.siblings(d), share{replicas: 1})
+	h.incoming += p.size(d.Range)
 	h.arriving++
 	busy := h.arriving >= p.Arrivals
 	if busy {

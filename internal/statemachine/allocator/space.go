@@ -88,9 +88,18 @@ func (p *Pass) markCrowded(nodes []*catalogue.Node) {
 // silent.
 func (v *View) Impaired() (lowDisk, silent []base.NodeID) { return v.lowDisk, v.silent }
 
-// overfills reports whether a learner is the target of a rebalancing move, on a disk that has
-// filled up since the move began.
-func (p *Pass) overfills(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
+// overfills reports whether a learner's disk has filled up since the learner was added. A repair
+// gives up only if the node refuses snapshots, and a rebalancing move earlier.
+func (p *Pass) overfills(d visitedRange, r base.ReplicaDescriptor) bool {
+	refusesSnapshot := slices.Contains(p.lowDisk, r.Node) && d.Range != base.SystemRange
+	if refusesSnapshot && p.replica(r.Node, d.Range).Last == 0 {
+		return true
+	}
+	return p.crowdsForBalance(d.RangeDescriptor, r)
+}
+
+// crowdsForBalance reports whether a learner is the target of a rebalancing move to a crowded disk.
+func (p *Pass) crowdsForBalance(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
 	return p.hosts[r.Node].crowded && p.Nodes[r.Node].Capacity.excess(relievedPercent) > 0 &&
 		d.Voters() >= p.wanted(d) && p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) == nil &&
 		p.Catalogue.MergeOf(d.Range) == nil &&
@@ -100,8 +109,25 @@ func (p *Pass) overfills(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool
 // fits reports whether node h can take a replica of a range without becoming crowded.
 func (p *Pass) fits(h *host, id base.RangeID) bool {
 	c := p.Nodes[h.id].Capacity
-	return c.DiskTotal == 0 || !h.crowded && c.excess(p.limit)+h.incoming+p.size(id) <= 0
+	if c.DiskTotal == 0 {
+		return true
+	}
+	return !h.crowded && c.excess(p.limit)+h.incoming+p.size(id) <= 0 && p.missingRoom(h, id) <= 0
 }
+
+// missingRoom returns how many bytes node h lacks for a replica of a range. The result is not
+// positive if the node could take the replica, and still accept writes: half of its reserve covers
+// compactions and the error of the estimate. The small system range works on a full disk too.
+func (p *Pass) missingRoom(h *host, id base.RangeID) int64 {
+	c := p.Nodes[h.id].Capacity
+	if c.DiskTotal == 0 || id == base.SystemRange {
+		return 0
+	}
+	return h.incoming + p.size(id) + int64(c.Reserve()*3/2) - int64(c.DiskFree)
+}
+
+// CeilMiB converts a missing number of bytes to MiB.
+func CeilMiB(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
 
 // size estimates the disk space of a replica of a range.
 func (v *View) size(id base.RangeID) (bytes int64) {

@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -15,10 +16,12 @@ const gib = 1 << 30
 type disks struct {
 	*simulated
 	foreign map[base.NodeID]uint64 // GiB that other programs use
+	// keepsReserves makes run fail as soon as a node is low on disk space.
+	keepsReserves bool
 }
 
 func withDisks(t *testing.T, nodes, ranges int) *disks {
-	s := &disks{simulate(t, nodes, ranges), make(map[base.NodeID]uint64)}
+	s := &disks{simulated: simulate(t, nodes, ranges), foreign: make(map[base.NodeID]uint64)}
 	s.steady("the start")
 	return s
 }
@@ -33,6 +36,9 @@ func (s *disks) run() (used []uint32, late int) {
 				s.set(id, r)
 			}
 			n.Capacity = Capacity{DiskTotal: 101 * gib, DiskFree: (101-s.foreign[id])*gib - n.bytes}
+			if s.keepsReserves && s.foreign[id]*gib+n.bytes > 100*gib {
+				s.t.Fatalf("after %d s, new replicas have filled the disk of node %d", second, id)
+			}
 		}
 		p := s.Pass(s.now)
 		ended, _ := p.Ended()
@@ -109,7 +115,7 @@ func TestBalancerAvoidsTheFullestOfCrowdedDisks(t *testing.T) {
 }
 
 func TestCrowdedDiskKeepsItsZoneInUse(t *testing.T) {
-	s := &disks{zoned(t, 12, 2, 1, 1), make(map[base.NodeID]uint64)}
+	s := &disks{simulated: zoned(t, 12, 2, 1, 1), foreign: make(map[base.NodeID]uint64)}
 	before, _ := s.run()
 	s.foreign[4] = 95 - uint64(before[3])
 	if used, _ := s.run(); used[3] != 95 {
@@ -117,5 +123,80 @@ func TestCrowdedDiskKeepsItsZoneInUse(t *testing.T) {
 	}
 	if hosts, err := s.Hosts(0, catalogue.Domains{}, s.now); err != nil || !slices.Contains(idsOf(hosts.Nodes), 4) {
 		t.Errorf("new ranges go to %v: %v", idsOf(hosts.Nodes), err)
+	}
+}
+
+// withFullDisks returns a cluster whose disks are all 93 % full, which leaves room for about a
+// third of a node's replicas.
+func withFullDisks(t *testing.T) *disks {
+	s := withDisks(t, 4, 20)
+	before, _ := s.run()
+	for i, used := range before {
+		s.foreign[base.NodeID(i+1)] = 93 - uint64(used)
+	}
+	s.run()
+	return s
+}
+
+func TestDrainWaitsForRoomAndReportsHowMuchIsMissing(t *testing.T) {
+	s := withFullDisks(t)
+	if got := s.Pass(s.now).Shortage(); len(got.Ranges) > 0 {
+		t.Fatalf("a complete cluster has the shortage %+v", got)
+	}
+	s.record(catalogue.DrainKey(4), catalogue.DrainTable.Encode(&catalogue.Drain{Node: 4}))
+	s.keepsReserves = true
+	_, late := s.run()
+	shortage := s.Pass(s.now).Shortage()
+	if late > 0 || len(shortage.Ranges) == 0 || !slices.Equal(shortage.Leaving, []base.NodeID{4}) {
+		t.Fatalf("the planner still took %d steps, and reports %+v", late, shortage)
+	}
+	if left := len(s.held(4)); left != len(shortage.Ranges) {
+		t.Errorf("node 4 keeps %d replicas, but %d lack room", left, len(shortage.Ranges))
+	}
+
+	for id, bytes := range shortage.Missing {
+		s.foreign[id] -= uint64(bytes+gib-1) / gib
+	}
+	s.run()
+	if got := s.Pass(s.now).Shortage(); len(got.Ranges) > 0 || len(s.held(4)) > 0 {
+		t.Errorf("with the missing space, node 4 keeps %d replicas: %+v", len(s.held(4)), got)
+	}
+}
+
+func TestMoveThatWouldFillADiskIsRejected(t *testing.T) {
+	s := withFullDisks(t)
+	for _, r := range s.held(1) {
+		d := s.Catalogue.Range(r.Range)
+		if _, has := d.ReplicaOn(4); has || r.Range == base.SystemRange {
+			continue
+		}
+		move := catalogue.Move{Range: r.Range, From: 1, To: 4}
+		if err := s.Pass(s.now).MayMove(move); err != nil {
+			t.Fatal(err)
+		}
+		s.Nodes[4].Capacity.DiskFree = gib + r.Bytes
+		if err := s.Pass(s.now).MayMove(move); err == nil || !strings.Contains(err.Error(), "520 MiB are missing") {
+			t.Errorf("the move gets the error %v", err)
+		}
+		return
+	}
+	t.Fatal("node 4 has every range of node 1")
+}
+
+// Another program fills the disk before the learner has got its snapshot.
+func TestLearnerLeavesADiskThatRefusesItsSnapshot(t *testing.T) {
+	s := withDisks(t, 4, 4)
+	s.run()
+	s.record(catalogue.DrainKey(4), catalogue.DrainTable.Encode(&catalogue.Drain{Node: 4}))
+	changes := s.Pass(s.now).Members()
+	added := changes[slices.IndexFunc(changes, func(c Change) bool { return c.Range != base.SystemRange })]
+	s.change(added)
+	learner := added.Members[len(added.Members)-1]
+	s.set(learner.Node, Replica{Range: added.Range, Replica: learner.Replica})
+	s.Nodes[learner.Node].Capacity.DiskFree = gib / 2
+	if !slices.ContainsFunc(s.Pass(s.now).Members(), func(c Change) bool {
+		return c.Range == added.Range && strings.Contains(c.Reason, "has filled up")
+	}) {
+		t.Errorf("the learner stays on node %d", learner.Node)
 	}
 }

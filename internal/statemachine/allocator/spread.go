@@ -27,7 +27,6 @@ func (p *Pass) spread(s visitedRange) ([]base.ReplicaDescriptor, string) {
 		return nil, ""
 	}
 	p.depart(from, d)
-	to.incoming += p.size(d.Range)
 	p.arrive(to, d)
 	return arriving(d, to), cause
 }
