@@ -26,7 +26,7 @@ var codecs = map[string]struct {
 	unmarshal func([]byte, proto.Message) error
 }{
 	"application/json":  {marshalLine, admitJSON, unmarshalJSON},
-	"application/proto": {proto.Marshal, (*admission.Call).Admit, protodecode.Unmarshal},
+	"application/proto": {proto.Marshal, (*admission.Call).AdmitBody, protodecode.Unmarshal},
 }
 
 // marshalLine encodes a message as JSON with a trailing newline, so that it prints well in a

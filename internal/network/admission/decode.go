@@ -19,6 +19,7 @@ import (
 const (
 	minMessageBytes     = 2
 	decodedMessageBytes = 192
+	decodedHeaderBytes  = 108
 	// jsonElementBytes covers an element of a growing list, or an entry of a map.
 	jsonElementBytes = 48
 	// numbersPerMessage is how many decoded numbers take as much memory as a message.
@@ -32,20 +33,8 @@ const (
 	minStreamDecodeBytes = 32 << 20
 )
 
-// AdmitJSON is like Admit for a request in JSON. It overestimates a request whose strings contain
-// punctuation, which base64 does not.
-func (c *Call) AdmitJSON(request []byte) error {
-	binaryBytes := base64.RawStdEncoding.DecodedLen(len(request))
-	if len(request) <= uncountedRequestBytes {
-		return c.Hold(2 * binaryBytes)
-	}
-	objects := bytes.Count(request, []byte("{"))
-	elements := bytes.Count(request, []byte(","))
-	return c.Hold(2*binaryBytes + objects*decodedMessageBytes + elements*jsonElementBytes)
-}
-
-// Admit reserves the memory for decoding a request into m, and for the command that will be built
-// from it. It returns the same errors as Hold.
+// Admit reserves the memory for decoding a gRPC request into m, and for the command that will be
+// built from it. It returns the same errors as Hold.
 func (c *Call) Admit(request []byte, m proto.Message) error {
 	if err := c.Hold(2 * len(request)); err != nil {
 		return err
@@ -53,7 +42,58 @@ func (c *Call) Admit(request []byte, m proto.Message) error {
 	if len(request) <= uncountedRequestBytes {
 		return nil
 	}
-	return c.Hold(decodedMessageBytes * countMessages(request, m.ProtoReflect().Descriptor(), 0))
+	return c.Hold(decodedMessageBytes * countMessages(request, m.ProtoReflect().Descriptor(), 0).all)
+}
+
+// AdmitBody is like Admit for an HTTP body. The call has reserved the body while it arrived, and
+// the command takes its place.
+func (c *Call) AdmitBody(body []byte, m proto.Message) error {
+	if err := c.Hold(len(body)); err != nil {
+		return err
+	}
+	if len(body) <= uncountedRequestBytes {
+		return nil
+	}
+	n := countMessages(body, m.ProtoReflect().Descriptor(), 0)
+	if err := c.Hold(decodedMessageBytes * (n.all - n.headers)); err != nil {
+		return err
+	}
+	return c.holdHeaders(decodedHeaderBytes * n.headers)
+}
+
+// AdmitJSON is like AdmitBody for a body in JSON. It overestimates a body whose strings contain
+// punctuation, which base64 does not.
+func (c *Call) AdmitJSON(body []byte) error {
+	binaryBytes := base64.RawStdEncoding.DecodedLen(len(body))
+	if len(body) <= uncountedRequestBytes {
+		return c.Hold(binaryBytes)
+	}
+	objects := bytes.Count(body, []byte("{"))
+	elements := bytes.Count(body, []byte(","))
+	return c.Hold(binaryBytes + objects*decodedMessageBytes + elements*jsonElementBytes)
+}
+
+// holdHeaders reserves memory for the headers of events. A valid batch can need more for them than
+// one call may hold, so they come from the limiter's pool Headers, if there is one.
+func (c *Call) holdHeaders(n int) error {
+	if c.in == nil || c.in.Headers == nil {
+		return c.Hold(n)
+	}
+	p := c.in.Headers
+	if int64(n) > p.Limit() {
+		return fault.New(fault.TooLarge,
+			"the headers of the request's events need more than %d MiB, which is the most that this node's --memory "+
+				"allows", p.Limit()>>20).
+			WithRemedy("write in smaller batches, or give the node more memory")
+	}
+	// Building and applying the command copies the headers twice more. A single batch does that in
+	// stages, but concurrent ones need all copies at once.
+	n = min(3*n, int(p.Limit()))
+	if n > 0 && !p.Take(n) {
+		return c.in.exhausted()
+	}
+	c.headers.Add(int64(n))
+	return nil
 }
 
 // streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a
@@ -69,7 +109,7 @@ func (l streamLimit) Admit(request []byte, m proto.Message) error {
 	if len(request)/minMessageBytes <= limit {
 		return nil
 	}
-	if n := countMessages(request, m.ProtoReflect().Descriptor(), 0); n > limit {
+	if n := countMessages(request, m.ProtoReflect().Descriptor(), 0).all; n > limit {
 		return fault.New(fault.TooLarge, "a message on the stream has %d nested messages, but this node allows only %d",
 			n, limit).WithRemedy("send smaller batches, or give the node more memory with --memory")
 	}
@@ -119,12 +159,20 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return protodecode.Unmarshal(whole.ReadOnlyData(), in.message)
 }
 
+// messageCount counts nested messages, and the headers of events among them.
+type messageCount struct{ all, headers int }
+
+const headerMessage protoreflect.FullName = "almanac.v1.Header"
+
 // countMessages returns the number of messages that are nested in an encoded message, or an upper
 // bound. The elements of other lists count too, because they also grow when they are decoded. It
 // stops at malformed data, as the decoder does.
-func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count int) {
+func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count messageCount) {
 	if depth == maxCountedDepth {
-		return len(b) / minMessageBytes
+		return messageCount{all: len(b) / minMessageBytes}
+	}
+	if d.FullName() == headerMessage {
+		return messageCount{headers: 1} // The caller counts it among all, and it has no nested messages.
 	}
 	for fields := d.Fields(); len(b) > 0; {
 		number, kind, n := protowire.ConsumeField(b)
@@ -136,11 +184,13 @@ func countMessages(b []byte, d protoreflect.MessageDescriptor, depth int) (count
 		case kind == protowire.BytesType && f.Message() != nil:
 			_, _, tag := protowire.ConsumeTag(b)
 			nested, _ := protowire.ConsumeBytes(b[tag:])
-			count += 1 + countMessages(nested, f.Message(), depth+1)
+			inner := countMessages(nested, f.Message(), depth+1)
+			count.all += 1 + inner.all
+			count.headers += inner.headers
 		case f.IsPacked():
-			count += 1 + n/numbersPerMessage
+			count.all += 1 + n/numbersPerMessage
 		case f.IsList():
-			count++
+			count.all++
 		}
 		b = b[n:]
 	}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // The input is repeated until it is large enough to be counted.
@@ -55,5 +56,31 @@ func TestAdmitCountsTheElementsOfLists(t *testing.T) {
 		if limiter.Begin().Admit(encoded, request) == nil {
 			t.Errorf("a %T was admitted with %d bytes", request, limiter.Bytes.Used())
 		}
+	}
+}
+
+func TestHTTPBodiesShareThePoolOfHeaders(t *testing.T) {
+	limiter := &MemoryLimiter{Bytes: NewPool(4 << 20), Headers: NewPool(10 << 20)}
+	admit := func(headers int) (*Call, error) {
+		event := &almanacv1.NewEvent{Headers: make([]*almanacv1.Header, headers)}
+		request := &almanacv1.PublishRequest{Events: []*almanacv1.NewEvent{event}}
+		body, _ := proto.Marshal(request)
+		call := limiter.Begin()
+		return call, call.AdmitBody(body, request)
+	}
+	first, err := admit(60_000)
+	if err != nil {
+		t.Fatal(err)
+	}
+	second, err := admit(60_000)
+	second.Leave()
+	if fault.KindOf(err) != fault.Busy {
+		t.Errorf("a second body gets %v", err)
+	}
+	first.Leave()
+	large, err := admit(100_000)
+	large.Leave()
+	if used := limiter.Headers.Used() + limiter.Bytes.Used(); fault.KindOf(err) != fault.TooLarge || used != 0 {
+		t.Errorf("a larger body gets %v, and %d bytes stay reserved", err, used)
 	}
 }

@@ -20,8 +20,11 @@ type MemoryLimiter struct {
 	Bytes *Pool
 	// Streams is the memory budget for open streams. nil means no limit.
 	Streams *Pool
+	// Headers is the memory budget for the headers of events in HTTP bodies. If it is nil, they
+	// count against Bytes.
+	Headers *Pool
 	// OnReject is an optional callback. It runs whenever a call is rejected because the pool Bytes
-	// is exhausted.
+	// or Headers is exhausted.
 	OnReject func()
 
 	part *Pool // optional cap on how much of Bytes this limiter's calls use together
@@ -73,8 +76,9 @@ func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call tracks the memory that one call has reserved. It is safe for concurrent use until Leave.
 type Call struct {
-	in   *MemoryLimiter
-	held atomic.Int64
+	in      *MemoryLimiter
+	held    atomic.Int64
+	headers atomic.Int64 // its part of MemoryLimiter.Headers
 }
 
 // Enter admits a new call, before the server has received the call's request message. It returns a
@@ -122,20 +126,30 @@ func (c *Call) Hold(n int) error {
 	if !p.Take(n) {
 		c.held.Add(-int64(n))
 		c.in.part.Put(n)
-		if c.in.OnReject != nil {
-			c.in.OnReject()
-		}
-		return fault.New(fault.Busy, "this node's memory budget for requests is exhausted").
-			WithRemedy("back off and retry, or give the node more memory with --memory")
+		return c.in.exhausted()
 	}
 	return nil
+}
+
+// exhausted reports a rejection, and returns its error.
+func (in *MemoryLimiter) exhausted() error {
+	if in.OnReject != nil {
+		in.OnReject()
+	}
+	return fault.New(fault.Busy, "this node's memory budget for requests is exhausted").
+		WithRemedy("back off and retry, or give the node more memory with --memory")
 }
 
 // Received reserves the memory that a received message needs. It returns the same errors as Hold.
 func (c *Call) Received(m any) error { return c.Hold(messageBytes(m)) }
 
 // Leave ends the call and releases its memory.
-func (c *Call) Leave() { c.releaseDownTo(0) }
+func (c *Call) Leave() {
+	c.releaseDownTo(0)
+	if c.headers.Load() > 0 {
+		c.in.Headers.Put(int(c.headers.Swap(0)))
+	}
+}
 
 func (c *Call) releaseDownTo(keep int64) (released int64) {
 	if released = c.held.Swap(keep) - keep; released > 0 {

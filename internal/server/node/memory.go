@@ -45,6 +45,9 @@ import (
 // The remainder, about a tenth, is not accounted for. It covers temporary copies, the state
 // store's memory for scans, and uncollected garbage.
 //
+// The decoded headers of HTTP batches can take up to M/3 more while those requests last, because
+// released clients send such batches. The memory that garbage usually takes covers that.
+//
 // Go's soft memory limit is only 7/8 M, because Go overshoots it during bursts of requests. In a
 // cgo build, the limit is further reduced by the shares that are allocated outside the Go heap. The
 // mapped executable, about 26 MiB, comes on top of the budget.
@@ -54,6 +57,7 @@ type memory struct {
 	idFilter      atomic.Int64 // bytes of the block cache's share that the filter of message IDs has borrowed
 	memtables     memtables
 	requests      *admission.Pool
+	headers       *admission.Pool
 	proposals     *admission.Pool
 	subscriptions *admission.Pool // deliveries on their way to subscribers
 	changes       *admission.Pool // changes on their way to watchers
@@ -88,6 +92,7 @@ func divideBudget(m int64) *memory {
 		cache:         m / 4,
 		memtables:     memtables{min(m/32, 32<<20), 3},
 		requests:      admission.NewPool(m / 8),
+		headers:       admission.NewPool(m / 3),
 		proposals:     admission.NewPool(m / 16),
 		subscriptions: admission.NewPool(m / 16),
 		changes:       admission.NewPool(m / 32),

@@ -55,10 +55,13 @@ func newServers(m *member) *servers {
 			Scarce: n.memory.scarceForReaders,
 		},
 	}
-	limiter := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
-		s.waits.NotePressure()
-		n.listener.Busy(observe.Memory)
-	}}
+	limiter := &admission.MemoryLimiter{
+		Bytes: n.memory.requests, Streams: n.memory.streams, Headers: n.memory.headers,
+		OnReject: func() {
+			s.waits.NotePressure()
+			n.listener.Busy(observe.Memory)
+		},
+	}
 	// admitting returns a gRPC service registrar that adds admission control to every service.
 	admitting := func(methods auth.Methods, status func(context.Context, error) error) *admission.Registrar {
 		return &admission.Registrar{
