@@ -49,6 +49,8 @@ type Request struct {
 	// been blocked, the request fails with Locked or Busy. 0 means that it is retried until its
 	// deadline.
 	MaxLockRetries int
+	// RetriesBusy makes the request retry while its leader is Busy, instead of failing at once.
+	RetriesBusy bool
 
 	router   *Router
 	ctx      context.Context
@@ -426,6 +428,8 @@ func (q *Request) handleError(err error) {
 	case q.mayBypassStall(err):
 		q.stall = fault.As(err).Text
 		q.router.routes.markUnresponsive(q.route.Desc.Range, q.target)
+		q.retry(err)
+	case q.RetriesBusy && kind == fault.Busy && !blockedByTxn(err) && !store.IsStall(err):
 		q.retry(err)
 	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Idempotent), kind == fault.UnknownOutcome &&
 		q.Idempotent:

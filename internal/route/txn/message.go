@@ -61,6 +61,9 @@ func (t *Transactions) send(
 		o := t.newProposal(b.Anchor(), messageTimeout+time.Duration(b.Size())*time.Second/minPrewriteRate,
 			command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
 		o.Span, o.MaxLockRetries = b.Span(), 1
+		// Another part of this transaction may fill the leader's memory for writes. If this part
+		// failed for that, every attempt of the transaction would fail alike.
+		o.RetriesBusy = true
 		o.begin(ctx, func(res command.Result, err error) {
 			if err != nil {
 				done(twophase.Response{NeverPrepared: !o.mayTakeEffect(err)}, err)

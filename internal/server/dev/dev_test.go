@@ -1,16 +1,21 @@
 package dev
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -106,5 +111,54 @@ func TestFullStoresRejectWrites(t *testing.T) {
 	}
 	if wantError(t, err, "128 MiB"); client.ReasonOf(err) != client.ReasonDiskFull {
 		t.Errorf("the reason is %q", client.ReasonOf(err))
+	}
+}
+
+// Each part fills the node's memory for writes, so the second must wait for the first.
+func TestLargeCommitOverTwoRangesSucceeds(t *testing.T) {
+	_, c, ctx := start(t, Options{})
+	if _, err := c.Cluster.Split(ctx, &almanacv1.SplitRequest{Key: []byte("m")}); err != nil {
+		t.Fatal(err)
+	}
+	commit := &almanacv1.CommitRequest{}
+	for i := range 100 {
+		put := &almanacv1.PutRequest{Key: fmt.Appendf(nil, "%c%d", "az"[i%2], i), Value: make([]byte, 100_000)}
+		commit.Items = append(commit.Items, &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Put{Put: put}})
+	}
+	// Unlike the client's Update, a single call cannot succeed by a lucky retry.
+	for range 3 {
+		if _, err := almanacv1.NewTransactionsClient(c.Conn()).Commit(ctx, commit); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// The TypeScript and Python clients send such batches, which 0.3.0 accepted with the same memory.
+func TestSmallNodeAcceptsLargeHTTPBatches(t *testing.T) {
+	n, c, ctx := start(t, Options{})
+	if _, err := c.Events.CreateTopic(ctx, "log", client.TopicOptions{}); err != nil {
+		t.Fatal(err)
+	}
+	for _, test := range []struct{ events, payloadBytes, headers, status int }{
+		{10_000, 800, 1, http.StatusOK},
+		{10_000, 50, 40, http.StatusOK},
+		{1_000_000, 0, 0, http.StatusTooManyRequests}, // It would take 200 MB to decode.
+	} {
+		event := &almanacv1.NewEvent{Payload: make([]byte, test.payloadBytes)}
+		for i := range test.headers {
+			event.Headers = append(event.Headers, &almanacv1.Header{Name: fmt.Sprint("h", i), Value: []byte("v")})
+		}
+		batch := &almanacv1.PublishRequest{Topic: "log", Events: slices.Repeat([]*almanacv1.NewEvent{event}, test.events)}
+		body, _ := proto.Marshal(batch)
+		url := "http://" + n.HTTPAddress() + almanacv1.Events_Publish_FullMethodName
+		response, err := http.Post(url, "application/proto", bytes.NewReader(body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, _ := io.ReadAll(response.Body)
+		response.Body.Close()
+		if response.StatusCode != test.status {
+			t.Errorf("%+v: got status %d: %.300s", test, response.StatusCode, text)
+		}
 	}
 }
