@@ -17,6 +17,10 @@ const (
 	maxTimerDuration = 100 * 365 * 24 * time.Hour
 	// maxRenewalAge is the age up to which a renewal that a replica applies counts as current.
 	maxRenewalAge = time.Second
+	// expiryMargin is how long a lease outlasts its time to live, so that a holder that is cut off
+	// learns of its loss before a rival gets its lock. etcd's client counts from the arrival of the
+	// last response, which may take 250 ms, and checks the time only once a second.
+	expiryMargin = 1250 * time.Millisecond
 )
 
 // leaseTimers tracks when the range's key leases expire. Every replica does so, so that an election
@@ -66,7 +70,9 @@ type leaseTimer struct {
 	ending  bool
 }
 
-func (t *leaseTimer) expires() clock.Mono { return t.started.Add(min(t.ttl, maxTimerDuration)) }
+func (t *leaseTimer) expires() clock.Mono {
+	return t.started.Add(min(t.ttl, maxTimerDuration) + expiryMargin)
+}
 
 // timerHeap orders timers by their expiry.
 type timerHeap []*leaseTimer

@@ -95,7 +95,11 @@ func (g *leaseRig) endWithin(d time.Duration, when string) {
 	}
 }
 
-const instant = 10 * time.Millisecond
+const (
+	instant = 10 * time.Millisecond
+	// margin is how long the manual says that a lease outlasts its TTL.
+	margin = 1250 * time.Millisecond
+)
 
 func TestKeyLeasesExpireAfterTheirTTL(t *testing.T) {
 	pool := admission.NewPool(1 << 30)
@@ -106,7 +110,7 @@ func TestKeyLeasesExpireAfterTheirTTL(t *testing.T) {
 	}
 	g.keepFor(7*time.Second, "before the renewal")
 	g.submit(g.batch(lease.Op{Kind: lease.Renew}))
-	g.keepFor(10*time.Second-instant, "after the renewal")
+	g.keepFor(10*time.Second+margin-instant, "after the renewal")
 	g.endWithin(200*time.Millisecond, "after the TTL")
 	if pool.Used() != 0 {
 		t.Errorf("%d bytes of timers are left", pool.Used())
@@ -130,7 +134,7 @@ func TestKeyLeasesExpireOnTimeInAnIdleChain(t *testing.T) {
 			g.sameTime(pause == sleep)
 			g.respond()
 		}
-		if late := g.now.Sub(g.lastChange) - ttl; late < -instant || late > 200*time.Millisecond {
+		if late := g.now.Sub(g.lastChange) - ttl - margin; late < -instant || late > 200*time.Millisecond {
 			t.Errorf("a lease of %v expired %v late", ttl, late)
 		}
 		if ttl > 2*sleep && !slept {
@@ -188,7 +192,7 @@ func TestKeyLeasesIgnoreClockJumpAndElection(t *testing.T) {
 	g.timestamp()
 	g.keepFor(10*time.Second, "after the jump")
 	g.serve()
-	g.keepFor(40*time.Second-instant, "after the election")
+	g.keepFor(40*time.Second+margin-instant, "after the election")
 	g.endWithin(200*time.Millisecond, "after the TTL")
 }
 
@@ -221,7 +225,7 @@ func TestKeyLeasesKeepTheirDeadlineAcrossRestart(t *testing.T) {
 	g.keepFor(10*time.Second, "while the oracle's time is unknown")
 	g.timestamp()
 	g.serve()
-	g.keepFor(30*time.Second-instant, "after the restart")
+	g.keepFor(30*time.Second+margin-instant, "after the restart")
 	g.endWithin(300*time.Millisecond, "after the TTL")
 }
 
@@ -260,30 +264,30 @@ func TestKeyLeasesGetTheirFullTTLAfterRestore(t *testing.T) {
 		g.m.push(base.EntryCommand, g.m.st.Term, encodeInternal(h, &l))
 		g.commit()
 	}
-	g.keepFor(40*time.Second-instant, "after the restore")
+	g.keepFor(40*time.Second+margin-instant, "after the restore")
 	g.endWithin(time.Second, "after the full TTL")
 }
 
 // The leader decides to expire a lease while a renewal is in the log, but not applied yet.
 func TestRenewalBeforeExpiryInTheLogWins(t *testing.T) {
 	g := newLeaseRig(t, 1, 10*time.Second)
-	g.keepFor(10*time.Second-instant, "before the TTL")
+	g.keepFor(10*time.Second+margin-instant, "before the expiry")
 	p, o := proposal(g.batch(lease.Op{Kind: lease.Renew}))
 	g.turn(p)
 	g.grant(g.timestamp())
 	last := g.m.st.LastIndex
-	g.tick(2 * instant)
+	g.tick(pollInterval)
 	g.respond()
 	if g.m.st.LastIndex != last+1 || o.result.Leases[0].TTL != 10 {
 		t.Fatalf("%d commands followed the renewal, whose result is %+v", g.m.st.LastIndex-last, o.result.Leases)
 	}
-	g.keepFor(10*time.Second-instant, "after the renewal")
+	g.keepFor(10*time.Second+margin-instant, "after the renewal")
 }
 
 func TestLeaderPassesEndingLeasesToItsNode(t *testing.T) {
 	g := newLeaseRig(t, 1, 2*time.Second)
 	g.submit(g.batch(lease.Op{Kind: lease.Attach, Keys: [][]byte{key("far")}}))
-	g.keepFor(2500*time.Millisecond, "while the lease has keys")
+	g.keepFor(2500*time.Millisecond+margin, "while the lease has keys")
 	first := len(g.env.released)
 	g.m.follow(0, g.m.st.LastIndex)
 	g.serve()
