@@ -16,9 +16,8 @@ func NewForecast(
 	r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, level uint32, b *Batch,
 ) (*Forecast, error) {
 	env := NewEnv(readOnly{r}, clock, policy, level, false)
-	// The forecast may count events that the command does not add. It spares the leader a search.
+	// The forecast may count a replacement that the quota of an old feature level then rejects.
 	env.rules.creditReplaced = true
-	env.rules.workflows = false
 	f := &Forecast{newPublisher(env, 0)}
 	if err := f.a.open(b.Partition); err != nil {
 		return nil, err

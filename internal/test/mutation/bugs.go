@@ -696,8 +696,8 @@ const (
 	CommittedAckLocked
 	// E10: at an old level, the forecast of a replacement needs quota for both events.
 	ForecastOmitsCredit
-	// E10: the forecast of a publish searches for the expired IDs of workflows.
-	ForecastSearchesJobs
+	// E10: the forecast of a publish takes the ID of a running workflow for free.
+	ForecastIgnoresWorkflows
 
 	// E14: a later write of a step replaces its value.
 	StepOverwritten

@@ -74,7 +74,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{LockHidesRejection, "statemachine/command", "TestEventLogsReplayAlike"},
 		{CommittedAckLocked, "statemachine/command", "TestEventLogsReplayAlike"},
 		{ForecastOmitsCredit, "statemachine/timeline", "TestForecastCreditsReplacedEventsAtEveryLevel"},
-		{ForecastSearchesJobs, "statemachine/timeline", "TestForecastDoesNotSearchForExpiredIDsOfWorkflows"},
+		{ForecastIgnoresWorkflows, "statemachine/timeline", "TestForecastDoesNotCountTheDuplicateOfARunningWorkflow"},
 		{PermitsWithoutRollCall, "cluster/dispatch", "TestLimitsHoldUnderFaults"},
 		{SilentHolderHasNoJobs, "cluster/dispatch", "TestLimitsHoldUnderFaults"},
 		{NewCoordinatorIgnoresMark, "cluster/dispatch", "TestLimitsHoldUnderFaults"},
