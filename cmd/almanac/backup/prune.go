@@ -11,6 +11,11 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
+const (
+	versionedProblem = "the bucket has versioning, so the deleted chunks still take up space as noncurrent versions"
+	versionedRemedy  = "unless the bucket has a lifecycle rule that expires noncurrent versions, add one"
+)
+
 func newPruneCommand(a *cli.App) *cobra.Command {
 	var keep retention
 	var yes bool
@@ -76,8 +81,13 @@ it is a week old. The command never deletes files that Almanac did not write.`,
 				a.Note(cli.ByteCount(pruned.Deferred) + " of chunks belong to no finished backup. A backup in " +
 					"progress may need them, so they are deleted only when they are a week old")
 			}
+			effect := "freed"
+			if pruned.Versioned {
+				effect = "deleted"
+				a.Note(versionedProblem + "; " + versionedRemedy)
+			}
 			r := (&cli.Record{}).Num("backups", int64(len(pruned.Backups))).Num("bytes", int64(pruned.Bytes)).
-				As("freed", cli.ByteCount(pruned.Bytes))
+				As(effect, cli.ByteCount(pruned.Bytes))
 			r.Num("deferred_bytes", int64(pruned.Deferred)).As("deferred", cli.ByteCount(pruned.Deferred))
 			return a.List([]*cli.Record{r})
 		},

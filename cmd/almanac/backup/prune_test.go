@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -86,5 +87,38 @@ func TestReadersReportThatTheirBackupWasPruned(t *testing.T) {
 			out.wantCount(t, test.remedy, 1)
 			out.wantCount(t, "--resume", 0)
 		})
+	}
+}
+
+func TestPruneSaysThatAVersionedBucketKeepsTheSpace(t *testing.T) {
+	for _, versioned := range []int{0, 1} {
+		store, location, _ := twoBackups(t)
+		store.Intercept(func(w http.ResponseWriter, r *http.Request) {
+			if r.Method == http.MethodDelete && versioned == 1 {
+				w.Header().Set("X-Amz-Delete-Marker", "true")
+				w.WriteHeader(http.StatusNoContent)
+			}
+		})
+		var c idleCluster
+		result := c.run(t, 0, "backup", "prune", location, "--keep=0s")
+		result.wantCount(t, "expires noncurrent versions", versioned)
+		result.wantCount(t, "FREED", 1-versioned)
+	}
+}
+
+// Google Cloud Storage responds so if another prune has come first.
+func TestPruneContinuesIfAnObjectIsAlreadyGone(t *testing.T) {
+	store, location, _ := twoBackups(t)
+	var deletes atomic.Int32
+	store.Intercept(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodDelete {
+			deletes.Add(1)
+			fakes3.Reject(w, http.StatusNotFound, "NoSuchKey")
+		}
+	})
+	var c idleCluster
+	c.run(t, 0, "backup", "prune", location, "--keep=0s", "-o=json").wantCount(t, `"backups":1`, 1)
+	if deletes.Load() == 0 {
+		t.Error("the prune has deleted nothing")
 	}
 }

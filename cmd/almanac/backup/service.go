@@ -170,6 +170,9 @@ func (s *service) thin(ctx context.Context, policy archive.Retention) error {
 	}
 	s.log.Info("backups pruned", "deleted", len(pruned.Backups), "freed_bytes", pruned.Bytes,
 		"deferred_bytes", pruned.Deferred)
+	if pruned.Versioned && pruned.Bytes > 0 {
+		s.log.Info(versionedProblem, "remedy", versionedRemedy)
+	}
 	return nil
 }
 

@@ -115,6 +115,8 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 	return all, ctx.Err()
 }
 
+func (d *dir) keepsRemoved() bool { return false }
+
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
 	if folder := path.Dir(name); chunkFolder.MatchString(folder) {

@@ -23,6 +23,8 @@ type files interface {
 	list(ctx context.Context, folder string) ([]file, error)
 	// remove removes a file. It is not an error if the file does not exist.
 	remove(ctx context.Context, name string) error
+	// keepsRemoved reports whether remove has found that removed files still take up space.
+	keepsRemoved() bool
 	// sub returns the backend of a subfolder, whose name must end with a slash.
 	sub(folder string) files
 }

@@ -20,6 +20,8 @@ type Pruned struct {
 	Spared  []Spared
 	// Deferred is the size of the unreferenced chunks that may belong to a backup in progress.
 	Deferred uint64
+	// Versioned is set if the bucket keeps the deleted chunks as noncurrent versions.
+	Versioned bool
 }
 
 // Spared names an expired backup that Prune kept because no later backup supersedes it.
@@ -80,6 +82,7 @@ func (a *Archive) prune(ctx context.Context, now time.Time, rule expiryRule) (do
 	cleanup, cancel := cleanupContext(ctx)
 	defer cancel()
 	sweepErr := p.sweep(cleanup, released, &done)
+	done.Versioned = a.files.keepsRemoved()
 	return done, cmp.Or(err, sweepErr)
 }
 

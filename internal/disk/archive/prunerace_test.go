@@ -55,6 +55,8 @@ func (m *memoryFiles) remove(_ context.Context, name string) error {
 	return nil
 }
 
+func (m *memoryFiles) keepsRemoved() bool { return false }
+
 func (m *memoryFiles) sub(string) files { panic("the location is not encrypted") }
 
 // hookedFiles calls a hook before each operation. If the hook fails, so does the operation.

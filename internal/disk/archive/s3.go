@@ -37,6 +37,7 @@ type connection struct {
 	transport   *http.Transport
 	client      atomic.Pointer[minio.Client] // replaced if the store reports another region
 	reached     atomic.Bool
+	versioned   atomic.Bool // a delete has only hidden its object
 }
 
 // openBucket opens the location s3://BUCKET/PREFIX. The endpoint and the credentials come from
@@ -89,7 +90,8 @@ func openBucket(location string) (*bucket, error) {
 func (b *bucket) useRegion(region string) error {
 	client, err := minio.New(b.server.Host, &minio.Options{
 		Creds: b.credentials, Secure: b.server.Scheme == "https", Region: region,
-		Transport: stallDetector{b.transport}, MaxRetries: 1, // bucket.retry handles retries.
+		Transport:  versionDetector{stallDetector{b.transport}, &b.versioned},
+		MaxRetries: 1, // bucket.retry handles retries.
 	})
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "%s is not a valid S3 endpoint", b.server)
@@ -168,10 +170,16 @@ func (b *bucket) list(ctx context.Context, folder string) (all []file, err error
 }
 
 func (b *bucket) remove(ctx context.Context, name string) error {
-	return b.retry(ctx, func(client *minio.Client) error {
+	err := b.retry(ctx, func(client *minio.Client) error {
 		return client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
 	})
+	if errors.Is(err, fs.ErrNotExist) { // Unlike Amazon S3, some stores report a missing object.
+		return nil
+	}
+	return err
 }
+
+func (b *bucket) keepsRemoved() bool { return b.versioned.Load() }
 
 const (
 	// retryTimeout is how long a request is retried after its first failure.
