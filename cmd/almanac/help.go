@@ -4,6 +4,8 @@ import (
 	"fmt"
 
 	"github.com/spf13/cobra"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
 const rootHelp = `Almanac is a distributed key-value store with a built-in event scheduler.
@@ -77,8 +79,11 @@ Durations: use a form such as 100ms, 90m, 1d12h, 2w or PT15M. A day is 24 hours.
 // addHelp adds the help topics to root, and replaces root's own help page.
 func addHelp(root *cobra.Command) {
 	for _, topic := range helpTopics {
-		// Cobra treats a command without a Run function as a help topic.
-		root.AddCommand(&cobra.Command{Use: topic.name, Short: topic.summary, Long: topic.text})
+		root.AddCommand(cli.NewHelpTopic(topic.name, topic.summary, topic.text))
+	}
+	root.InitDefaultHelpCmd()
+	if help, _, err := root.Find([]string{"help"}); err == nil {
+		help.Args = cli.CheckHelpArgs
 	}
 	standardHelp := root.HelpFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {

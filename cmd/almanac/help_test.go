@@ -36,7 +36,7 @@ func TestHelpListsEveryCommandInAGroup(t *testing.T) {
 	root.InitDefaultCompletionCmd()
 	for _, cmd := range root.Commands() {
 		want := "Commands "
-		if cmd.IsAdditionalHelpTopicCommand() {
+		if cli.IsHelpTopic(cmd) {
 			want = "Topics "
 		}
 		if section := helpSection(help, cmd.Name()); !strings.HasPrefix(section, want) {
@@ -61,9 +61,35 @@ func TestHelpTopicsDescribeFormatsAndLimits(t *testing.T) {
 		"sizes":      "512MiB",
 		"times":      "PT15M",
 	} {
-		// For an unknown topic, cobra prints the list of commands.
 		if help := s.ok("help", topic); !strings.Contains(help, want) || strings.Contains(help, "Usage:") {
 			t.Errorf("the topic %s is not a text about %q:\n%s", topic, want, help)
 		}
+	}
+}
+
+func TestHelpRejectsWhatItDoesNotKnow(t *testing.T) {
+	s := newShell(t)
+	for line, want := range map[string]string{
+		"jobs cancel shop":              "did you mean almanac event cancel?",
+		"jobs cancel shop --id order-1": "did you mean almanac event cancel?",
+		"-o text jobs list":             "almanac event list",
+		"jobs --nonsense":               "unknown flag --nonsense",
+		"limits set 5":                  "almanac help limits",
+		"help jobs retry":               "did you mean almanac event retry?",
+		"help durations":                "did you mean almanac help times?",
+		"help exitcodes":                "did you mean almanac help exit-codes?",
+		"help put":                      "almanac help kv put",
+		"help event rewind":             `"almanac help event" lists`,
+		"help zzzzzz":                   `"almanac help" lists`,
+	} {
+		if r := s.run(strings.Fields(line)...); r.code != cli.ExitUsage || r.out != "" || !strings.Contains(r.err, want) {
+			t.Errorf("almanac %s: got %+v, want a usage error with %q", line, r, want)
+		}
+	}
+	for _, line := range []string{"jobs", "jobs --help", "help jobs"} {
+		s.want(s.ok(strings.Fields(line)...), jobsHelp+"\n")
+	}
+	for _, line := range []string{"help kv get", "help kv get users/ada", "help help", "help completion bash"} {
+		s.ok(strings.Fields(line)...)
 	}
 }

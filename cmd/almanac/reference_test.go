@@ -50,7 +50,7 @@ func commandLineReference(root *cobra.Command) string {
 	for _, group := range root.Groups() {
 		fmt.Fprintf(&b, "\n%s\n\n| command | purpose |\n|---|---|\n", group.Title)
 		for _, cmd := range root.Commands() {
-			if cmd.GroupID == group.ID {
+			if cmd.GroupID == group.ID && cmd.Name() != "help" {
 				fmt.Fprintf(&b, "| [`%s`](#almanac-%[1]s) | %s |\n", cmd.Name(), cmd.Short)
 			}
 		}
