@@ -3,13 +3,15 @@ package bootstrap
 import (
 	"context"
 	"fmt"
+	"net"
+	"net/http/httptrace"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
 const (
@@ -143,20 +145,24 @@ func (s *Succession) probe(addr string) (reply *describeReply, frozen bool) {
 	if addr == "" { // Another node has taken the address.
 		return nil, false
 	}
-	// The first connection has no TLS, whose handshake would make a frozen process look absent.
-	connecting, cancel := context.WithTimeout(s.ctx, connectTimeout)
+	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	conn, err := transport.Dial(connecting, addr)
-	if err != nil {
-		return nil, false
+	timeout := time.AfterFunc(connectTimeout, cancel)
+	defer timeout.Stop()
+	// The trace sees the TCP connection. A frozen process accepts that, but no TLS handshake.
+	var connected atomic.Bool
+	trace := &httptrace.ClientTrace{ConnectDone: func(_, _ string, err error) {
+		if err == nil {
+			connected.Store(true)
+			timeout.Reset(answerTimeout)
+		}
+	}}
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		return s.opts.Dial(httptrace.WithClientTrace(ctx, trace), addr)
 	}
-	conn.Close()
-
-	began := time.Now()
-	answering, cancel := context.WithTimeout(s.ctx, answerTimeout)
-	defer cancel()
-	reply, err = call[describeReply](answering, s.opts.Dial, addr, "Describe", struct{}{})
-	return reply, err != nil && time.Since(began) >= answerTimeout
+	reply, err := call[describeReply](ctx, dial, addr, "Describe", struct{}{})
+	timedOut := err != nil && ctx.Err() != nil
+	return reply, timedOut && connected.Load()
 }
 
 // isRival reports whether the described process runs as the newcomer's node, and is the previous
