@@ -15,7 +15,7 @@ def contents(values):
     return [(type(v), v.args, vars(v)) if isinstance(v, BaseException) else v for v in values]
 
 
-@pytest.mark.parametrize(("release", "count"), [("0.2.0", 20), ("0.3.0", 24)])
+@pytest.mark.parametrize(("release", "count"), [("0.2.0", 20), ("0.3.0", 24), ("0.4.0", 24)])
 def test_pickles_of_a_release_load(release, count):
     loaded = pickle.loads((PICKLES / f"{release}.pickle").read_bytes())
     assert contents(loaded) == contents(all_samples()[:count])
