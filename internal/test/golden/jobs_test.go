@@ -30,11 +30,14 @@ type shopRelease struct {
 	version      string
 	commit       string
 	hasWorkflows bool
+	hasRewrites  bool // it has restarted one workflow, and rewound another
+	hasKeptRows  bool // its relay has kept the rows that it applied
 }
 
 var shopReleases = []shopRelease{
 	{version: "0.2.0", commit: "df54e383"},
 	{version: "0.3.0", commit: "ff9d1a3f", hasWorkflows: true},
+	{version: "0.4.0", commit: "60bc6db5", hasWorkflows: true, hasRewrites: true, hasKeptRows: true},
 }
 
 func (r shopRelease) node() *release { return &release{name: r.version + "-jobs"} }
@@ -138,25 +141,37 @@ func finishWorkflows(t *testing.T, r shopRelease) {
 	s.wantResult("receiving", "returned:old-new")
 }
 
-func TestRelayFinishesOutboxOfTheRelease(t *testing.T) {
+func TestWorkerFinishesRewrittenWorkflowsOfTheRelease(t *testing.T) { forEachShop(t, finishRewrites) }
+
+func finishRewrites(t *testing.T, r shopRelease) {
+	if !r.hasRewrites {
+		t.Skip("the release has neither restarts nor rewinds")
+	}
+	s := openShop(t, r)
+	s.startWorker()
+	s.wantResult("rewound", "cleaned:new inspected:old-new")
+	_, err := s.job("restarted").SendSignal(s.ctx(), "return", "returned")
+	s.must(err)
+	// A worker that overlooked the restart would restart again, and take a new deposit.
+	s.wantResult("restarted", "returned:old-new")
+}
+
+func needPostgres(t *testing.T) {
 	if !tier.Enabled("ALMANAC_OUTBOX") {
 		t.Skip("needs PostgreSQL: run .ci/run outbox")
 	}
+}
+
+func TestRelayFinishesOutboxOfTheRelease(t *testing.T) {
+	needPostgres(t)
 	forEachShop(t, finishOutbox)
 }
 
 // finishOutbox upgrades the relay first and the schema afterwards, as the manual says.
 func finishOutbox(t *testing.T, r shopRelease) {
-	s, dir := openShop(t, r), t.TempDir()
+	s := openShop(t, r)
 	s.startWorker()
-	unpack(t, r.outboxArchive(), dir)
-	dump, err := os.ReadFile(filepath.Join(dir, dumpFile))
-	s.must(err)
-	url := s.startPostgres()
-	s.execSQL(url, string(dump))
-	db, err := outbox.Open(s.ctx(), url)
-	s.must(err)
-	t.Cleanup(db.Close)
+	db, url := s.openOutbox(r)
 	s.background(outbox.NewRelay(db, s.c, outbox.Options{}).Run)
 
 	s.wantResult("in-outbox", "book:new-new")
@@ -167,6 +182,53 @@ func finishOutbox(t *testing.T, r shopRelease) {
 	s.execSQL(url, outbox.Schema)
 	s.execSQL(url, `SELECT almanac.signal('shop', 'awaits-signal', 'approval', '"approved"')`)
 	s.wantResult("awaits-signal", "approved:old-new")
+}
+
+func TestOutboxReplaysKeptRowsOfTheRelease(t *testing.T) {
+	needPostgres(t)
+	forEachShop(t, replayKeptRows)
+}
+
+// replayKeptRows gives the outbox to a cluster that has lost all of the shop's jobs.
+func replayKeptRows(t *testing.T, r shopRelease) {
+	if !r.hasKeptRows {
+		t.Skip("the release keeps no rows")
+	}
+	s := &scenario{t: t, c: open(t, r.version, 1).c}
+	s.startWorker()
+	pause := func(ctx context.Context, paused bool) error {
+		_, err := s.c.Groups.Alter(ctx, &almanacv1.GroupsAlterRequest{
+			Topic: "shop", Group: client.QueueGroup, Policy: &almanacv1.GroupPolicy{Paused: &paused},
+		})
+		return err
+	}
+	poll.Until(t, time.Minute, "the worker to create its queue", func(ctx context.Context) error {
+		return pause(ctx, true)
+	})
+	db, url := s.openOutbox(r)
+	replayed, err := outbox.Replay(s.ctx(), db, s.c, "")
+	s.must(err)
+	if len(replayed.Topics) != 1 || replayed.Topics[0].Rows != 2 {
+		t.Fatalf("the replay has returned %+v, want two rows of one topic", replayed.Topics)
+	}
+	s.execSQL(url, `SELECT almanac.signal('shop', 'awaits-signal', 'approval', '"approved"')`)
+	s.background(outbox.NewRelay(db, s.c, outbox.Options{}).Run)
+	s.must(pause(s.ctx(), false))
+	s.wantResult("awaits-signal", "approved:new-new")
+}
+
+// openOutbox loads the release's outbox into a new database.
+func (s *scenario) openOutbox(r shopRelease) (db *outbox.Database, url string) {
+	dir := s.t.TempDir()
+	unpack(s.t, r.outboxArchive(), dir)
+	dump, err := os.ReadFile(filepath.Join(dir, dumpFile))
+	s.must(err)
+	url = s.startPostgres()
+	s.execSQL(url, string(dump))
+	db, err = outbox.Open(s.ctx(), url)
+	s.must(err)
+	s.t.Cleanup(db.Close)
+	return db, url
 }
 
 // openShop starts a current node on the release's jobs.

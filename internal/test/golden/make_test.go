@@ -51,6 +51,8 @@ var releases = []release{
 	{name: "0.2.0-unfinalized", commit: "df54e383", from: "0.1.0"},
 	{name: "0.3.0", commit: "ff9d1a3f", scenario: (*scenario).format13, inspect: (*inspector).format13},
 	{name: "0.3.0-unfinalized", commit: "ff9d1a3f", from: "0.2.0"},
+	{name: "0.4.0", commit: "60bc6db5", scenario: (*scenario).format13, inspect: (*inspector).format13},
+	{name: "0.4.0-unfinalized", commit: "60bc6db5", from: "0.3.0"},
 }
 
 // origin returns the release that wrote the data and the expected results.
@@ -429,7 +431,8 @@ func (s *scenario) format12() {
 	s.must(err)
 }
 
-// format13 adds a schedule whose runs do not overlap. TestRecordJobs records the workflows.
+// format13 adds a schedule whose runs do not overlap. TestRecordJobs records the workflows,
+// and their restarts and rewinds, which format 14 adds.
 func (s *scenario) format13() {
 	s.format12()
 	_, err := s.c.Schedules.Put(s.ctx(), "scheduled", "rule",

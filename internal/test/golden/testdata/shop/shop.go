@@ -13,10 +13,10 @@ import (
 // Nap is how long jobs sleep. The recording takes less time, and every test begins later.
 const Nap = time.Minute
 
-// The long retention keeps the results from depending on the date of the test.
-const retention = 100 * 365 * 24 * time.Hour
+// Retention is long, which keeps the results from depending on the date of the test.
+const Retention = 100 * 365 * 24 * time.Hour
 
-var queue = client.NewQueue("shop", client.QueueOptions{Retention: retention, DeadRetention: retention})
+var queue = client.NewQueue("shop", client.QueueOptions{Retention: Retention, DeadRetention: Retention})
 
 // These are the application's tasks.
 var (

@@ -17,6 +17,9 @@ func (w worker) rent(flow *client.Flow, action string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	if action == "restart" {
+		return Rent.Restart(flow, "receive")
+	}
 	versions := deposited + "-" + w.version
 	outcome, err := w.act(flow, action)
 	if errors.Is(err, client.ErrCancelled) {
@@ -38,12 +41,23 @@ func (w worker) act(flow *client.Flow, action string) (string, error) {
 		signal, _, err := client.Receive[string](flow, 0, "return")
 		return signal.Value, err
 	case "fail":
-		return client.RunStep(flow, "inspect", func(context.Context) (string, error) {
-			if w.version == "old" {
-				return "", errors.New("the old version has a bug")
-			}
-			return "inspected", nil
-		}, client.StepAttempts(1))
+		return w.inspect(flow)
+	case "clean and fail":
+		cleaned, err := client.RunStep(flow, "clean", func(context.Context) (string, error) { return w.version, nil })
+		if err != nil {
+			return "", err
+		}
+		outcome, err := w.inspect(flow)
+		return "cleaned:" + cleaned + " " + outcome, err
 	}
 	return "", fmt.Errorf("unknown action %q", action)
+}
+
+func (w worker) inspect(flow *client.Flow) (string, error) {
+	return client.RunStep(flow, "inspect", func(context.Context) (string, error) {
+		if w.version == "old" {
+			return "", errors.New("the old version has a bug")
+		}
+		return "inspected", nil
+	}, client.StepAttempts(1))
 }

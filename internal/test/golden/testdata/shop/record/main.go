@@ -1,5 +1,5 @@
-// Command record leaves unfinished jobs in a cluster, and waiting rows in an outbox. It is built
-// in the source tree of a release. Its arguments are a node's address and the URL of a database.
+// Command record leaves unfinished jobs in a cluster, and waiting and kept rows in an outbox. It is
+// built in the source tree of a release. Its arguments are a node's address and a database's URL.
 package main
 
 import (
@@ -33,7 +33,7 @@ func main() {
 	unwanted := viaOutbox("unwanted", "costly")
 
 	running, stop := context.WithCancel(ctx)
-	relay := outbox.NewRelay(must(outbox.Open(ctx, os.Args[2])), c, outbox.Options{})
+	relay := outbox.NewRelay(must(outbox.Open(ctx, os.Args[2])), c, outbox.Options{KeepApplied: shop.Retention})
 	var services sync.WaitGroup
 	services.Go(func() { check(relay.Run(running)) })
 	services.Go(func() { check(shop.Serve(running, c, "old")) })
@@ -44,9 +44,17 @@ func main() {
 	receiving := rentUntil(ctx, c, "receiving", "receive", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
 	cancelling := rentUntil(ctx, c, "cancelling", "receive", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
 	rentUntil(ctx, c, "dead", "fail", almanacv1.JobStatus_JOB_STATUS_DEAD)
+	rentUntil(ctx, c, "restarted", "restart", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	rentUntil(ctx, c, "rewound", "clean and fail", almanacv1.JobStatus_JOB_STATUS_DEAD)
 	stop()
 	services.Wait()
 	must(cancelling.Cancel(ctx))
+	must(c.Jobs.Change(ctx, &almanacv1.JobsChangeRequest{
+		Topic: "shop", Group: client.QueueGroup, Action: almanacv1.JobAction_JOB_ACTION_RETRY,
+		Rewind: &almanacv1.JobRewind{
+			Event: &almanacv1.EventRef{MessageId: "rewound"}, FromStep: "clean", Discard: []string{"inspect"},
+		},
+	}, nil))
 
 	viaOutbox("in-outbox", "book")
 	check(unwanted.CancelIn(ctx, database))
