@@ -32,7 +32,7 @@ for (const [limit, handler] of Object.entries({
   "the length of a sleep": (job) => job.sleep("nap", "366d"),
   "the number of children": (job) => runAll(job, 1001, { payload: 1 }),
   "the keys of all children": (job) => runAll(job, 1000, { payload: 1, key: "k".repeat(200) }),
-  "the bytes of all children": (job) => runAll(job, 20, { payload: "x".repeat(500_000) }),
+  "the bytes of all children": (job) => runAll(job, 30, { payload: "x".repeat(500_000) }),
   "the name of runAll": (job) => runAll(job, 1, { payload: 1 }, "n".repeat(250)),
 })) {
   test(`exceeding the limit on ${limit} makes a dead letter at once`, async (t) => {
