@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -39,8 +38,7 @@ type interpreter struct {
 
 // featuresOf returns what all interpreters of a team have. Branches differ between languages.
 func featuresOf(team ...interpreter) program.Features {
-	current := !slices.ContainsFunc(team, func(in interpreter) bool { return strings.HasPrefix(in.name, releasedPrefix) })
-	features := program.Features{Restarts: current, TimeLimits: current, JoinedErrors: current}
+	features := program.Features{Restarts: true, TimeLimits: true, JoinedErrors: true}
 	if len(team) == 1 {
 		features.Branches = team[0].branches
 	}

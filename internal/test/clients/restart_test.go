@@ -133,9 +133,9 @@ func (c *comparison) compareErasedRun(
 	return want.Unread(), c.compareCalls(want, job, revivals, selected)
 }
 
-// A worker of the last release knows nothing of restarts. If it ran a restarted job, it would use
-// the job's first argument, and repeat the effects of the first run.
-func TestWorkflowsThatRestartedWaitForCurrentWorkers(t *testing.T) {
+// After a deploy is rolled back, a worker of the last release gets the jobs that a current worker
+// has restarted. If it used their first argument, it would repeat the effects of the first run.
+func TestWorkflowsThatRestartedContinueOnReleasedWorkers(t *testing.T) {
 	tier.NeedProcesses(t)
 	needDrivers(t)
 	released := releasedInterpreters()
@@ -151,8 +151,7 @@ func TestWorkflowsThatRestartedWaitForCurrentWorkers(t *testing.T) {
 			q.stop()
 			fresh.pause(false)
 			waiting.signal("go", "second")
-			checkOnlySnoozes(released[i%len(released)], waiting, fresh)
-			q.startWorker(in)
+			q.startWorker(released[i%len(released)])
 			waiting.want(succeeded, "close after go=second")
 			fresh.signal("go", "second")
 			fresh.want(succeeded, "open after close", "close after go=second")
@@ -191,28 +190,4 @@ func restartAndPause(q *queue) *fixture {
 	})
 	f.want(ready, "close after go=first")
 	return f
-}
-
-// checkOnlySnoozes gives jobs of one queue to a worker, which must snooze them and change nothing.
-// They are ready before and afterwards.
-func checkOnlySnoozes(in interpreter, jobs ...*fixture) {
-	var entries []int
-	for _, f := range jobs {
-		f.want(ready)
-		entries = append(entries, len(f.record(f.job.Path).Steps))
-	}
-	q := jobs[0]
-	q.startWorker(in)
-	for i, f := range jobs {
-		f.want(snoozed)
-		if record := f.record(f.job.Path); len(record.Steps) != entries[i] || record.Failures > 0 {
-			f.errorf("%s has changed the job: %s", in.name, f.describe(f.job, record))
-		}
-	}
-	q.stop()
-	// A released interpreter prints this for the statement with which each first argument begins.
-	if lines := q.lines("unexpected"); len(lines) > 0 {
-		q.errorf("%s has run the function: %q", in.name, lines)
-	}
-	q.advance(time.Hour)
 }

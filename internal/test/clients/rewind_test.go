@@ -41,7 +41,7 @@ func TestWorkflowsFinishAfterRewinds(t *testing.T) {
 }
 
 func rewindRandomPrograms(q *queue, in interpreter, seeds int) {
-	features := program.Features{Branches: in.branches, JoinedErrors: featuresOf(in).JoinedErrors}
+	features := program.Features{Branches: in.branches, JoinedErrors: true}
 	jobs := generateJobs(features, seeds)
 	compared := newComparison(q)
 	for i := range jobs {

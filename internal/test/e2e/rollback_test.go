@@ -47,7 +47,7 @@ type upgrading struct {
 	etcd         *clientv3.Client
 	lease        clientv3.LeaseID
 	leased       int                     // the number of keys that carry the lease
-	hasWorkflows bool                    // the cluster has at least feature level 7
+	hasWorkflows bool                    // the cluster has at least feature level 8
 	waiting      []client.Handle[string] // the jobs that the last call of passJobsOn has left
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
@@ -185,12 +185,13 @@ func (u *upgrading) works(when string) {
 }
 
 // passJobsOn finishes the task and the workflow that its last call has left waiting, and leaves two
-// others. Each job is therefore started and finished by different versions of the nodes.
+// others. Each job is therefore started and finished by different versions of the nodes. The
+// workflow waits in its second run.
 func (u *upgrading) passJobsOn(when string) {
 	t := u.t
 	queue := client.NewQueue("workflows", client.QueueOptions{})
 	task := client.NewTask[struct{}, string](queue, "task", client.TaskOptions{})
-	workflow := client.NewWorkflow[struct{}, string](queue, "workflow", client.TaskOptions{})
+	workflow := client.NewWorkflow[string, string](queue, "workflow", client.TaskOptions{})
 	start := func(context.Context) (string, error) { return when, nil }
 	stop := u.serve(task.Handler(func(ctx context.Context, _ struct{}) (string, error) {
 		started, err := client.Step(ctx, "start", start)
@@ -199,12 +200,15 @@ func (u *upgrading) passJobsOn(when string) {
 		}
 		_, _, err = client.WaitFor[bool](ctx, "finish", 0)
 		return "task " + started, err
-	}), workflow.Handler(func(flow *client.Flow, _ struct{}) (string, error) {
-		started, err := client.RunStep(flow, "start", start)
-		if err != nil {
-			return "", err
+	}), workflow.Handler(func(flow *client.Flow, started string) (string, error) {
+		if started == "" {
+			started, err := client.RunStep(flow, "start", start)
+			if err != nil {
+				return "", err
+			}
+			return workflow.Restart(flow, started)
 		}
-		_, _, err = client.Receive[bool](flow, 0, "finish")
+		_, _, err := client.Receive[bool](flow, 0, "finish")
 		return "workflow " + started, err
 	}))
 	defer stop()
@@ -229,7 +233,7 @@ func (u *upgrading) passJobsOn(when string) {
 		u.waiting = append(u.waiting, job)
 	}
 	leaveWaiting(task.Using(client.EnqueueOptions{ID: "task " + when}).Enqueue(ctx, u.Client, struct{}{}))
-	leaveWaiting(workflow.Using(client.EnqueueOptions{ID: "workflow " + when}).Enqueue(ctx, u.Client, struct{}{}))
+	leaveWaiting(workflow.Using(client.EnqueueOptions{ID: "workflow " + when}).Enqueue(ctx, u.Client, ""))
 }
 
 // awaitResults waits through each node for two jobs that end only later.
@@ -325,10 +329,10 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	u.hasWorkflows = true
 	u.startLoad()
 	features := featuresByLevel(t)
-	for _, command := range slices.Concat(features[5], features[6], features[7]) {
+	for _, command := range slices.Concat(features[5], features[6], features[7], features[8]) {
 		u.mustRun(command...)
 	}
-	u.upgradeAndRollBack(features[8])
+	u.upgradeAndRollBack(features[9])
 }
 
 // The cluster runs the last release, but is still at the feature level of a much earlier one.
@@ -341,7 +345,7 @@ func TestUpgradeOfAClusterThatWasNeverFinalized(t *testing.T) {
 	features := featuresByLevel(t)
 	u.startLoad()
 	u.switchTo(u.old, u.Nodes...)
-	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7], features[8]))
+	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7], features[8], features[9]))
 }
 
 // upgradeAndRollBack follows docs/operating/upgrades.md in both directions, under load. The gated
@@ -416,7 +420,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 	u.t.Helper()
 	before := filesIn(u.t, n.Dir)
 	_, args := n.Command()
-	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 14")
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 15")
 	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
 		u.t.Errorf("the last release has changed the files in %s", n.Dir)
 	}

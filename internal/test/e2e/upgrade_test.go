@@ -19,7 +19,7 @@ import (
 const (
 	// release is the commit of the last release, from which every cluster can be upgraded.
 	// .ci/run reads this line.
-	release = "ff9d1a3f"
+	release = "60bc6db5"
 	// level4 is the commit of the last release with feature level 4.
 	level4 = "d69513a0"
 	// level3 is the commit of the last release with feature level 3.
