@@ -11,12 +11,16 @@ import (
 	"github.com/almanacdb/almanac/almanactest"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 const day = 24 * time.Hour
 
-func TestMain(m *testing.M) { leaktest.Main(m) }
+func TestMain(m *testing.M) {
+	tier.MostlyWaiting()
+	leaktest.Main(m)
+}
 
 func must[T any](v T, err error) func(testing.TB) T {
 	return func(t testing.TB) T {

@@ -14,6 +14,14 @@ from almanac.testing import DevNode
 names = (f"name-{n}" for n in itertools.count())
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape the lone surrogates that tests log, because pytest-xdist can only transfer UTF-8."""
+    report = yield
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
+    return report
+
+
 @pytest.fixture(scope="session")
 def node():
     """One node for the tests that neither advance its time nor change its settings."""
