@@ -22,7 +22,7 @@ import (
 // codecs maps each supported media type to its message encoding.
 var codecs = map[string]struct {
 	marshal   func(proto.Message) ([]byte, error)
-	admit     func(*admission.Call, []byte, proto.Message) error
+	admit     func(*admission.Call, []byte, proto.Message, func() bool) error
 	unmarshal func([]byte, proto.Message) error
 }{
 	"application/json":  {marshalLine, admitJSON, unmarshalJSON},
@@ -36,7 +36,12 @@ func marshalLine(m proto.Message) ([]byte, error) {
 	return append(b, '\n'), err
 }
 
-func admitJSON(c *admission.Call, b []byte, _ proto.Message) error { return c.AdmitJSON(b) }
+func admitJSON(c *admission.Call, b []byte, _ proto.Message, trusted func() bool) error {
+	return c.AdmitJSON(b, trusted)
+}
+
+// trusted reports whether the request may take more memory than one without credentials.
+func (x *exchange) trusted() bool { return x.opts.Admitted != nil && x.opts.Admitted(x.r.Context()) }
 
 // unmarshalJSON decodes a message, and ignores a byte-order mark before it.
 func unmarshalJSON(b []byte, m proto.Message) error {
@@ -90,7 +95,7 @@ func (x *exchange) connect() error {
 		if err != nil {
 			return err
 		}
-		if err := codec.admit(x.memory, body, to); err != nil {
+		if err := codec.admit(x.memory, body, to, x.trusted); err != nil {
 			return err
 		}
 		if err := codec.unmarshal(body, to); err != nil {

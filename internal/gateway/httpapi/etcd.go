@@ -216,7 +216,7 @@ func (x *exchange) receiveEtcd(to proto.Message) error {
 	if err != nil || len(body) == 0 {
 		return err
 	}
-	if err := x.memory.AdmitJSON(body); err != nil {
+	if err := x.memory.AdmitJSON(body, nil); err != nil {
 		return err
 	}
 	return unmarshalEtcd(body, to)

@@ -51,6 +51,9 @@ type Options struct {
 	// Authenticates reports whether access control is enabled. A nil function means that access
 	// control is disabled.
 	Authenticates func() bool
+	// Admitted reports whether a caller has valid credentials, or needs none. Only such a caller
+	// may send a batch with very many headers. A nil function admits none.
+	Admitted func(context.Context) bool
 	// Streams is the maximum number of concurrent streaming responses. Each stream occupies a
 	// connection until it ends, so the limit keeps some connections free for other requests.
 	// Watches may use three quarters of it.

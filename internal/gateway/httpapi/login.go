@@ -32,7 +32,7 @@ func (x *exchange) login() error {
 		if err != nil {
 			return err
 		}
-		if err := x.memory.AdmitJSON(body); err != nil {
+		if err := x.memory.AdmitJSON(body, nil); err != nil {
 			return err
 		}
 		credentials := &almanacv1.LoginRequest{}

@@ -46,8 +46,8 @@ func (c *Call) Admit(request []byte, m proto.Message) error {
 }
 
 // AdmitBody is like Admit for an HTTP body. The call has reserved the body while it arrived, and
-// the command takes its place.
-func (c *Call) AdmitBody(body []byte, m proto.Message) error {
+// the command takes its place. The callback `trusted` may be nil; see holdNested.
+func (c *Call) AdmitBody(body []byte, m proto.Message, trusted func() bool) error {
 	if err := c.Hold(len(body)); err != nil {
 		return err
 	}
@@ -55,45 +55,63 @@ func (c *Call) AdmitBody(body []byte, m proto.Message) error {
 		return nil
 	}
 	n := countMessages(body, m.ProtoReflect().Descriptor(), 0)
-	if err := c.Hold(decodedMessageBytes * (n.all - n.headers)); err != nil {
-		return err
-	}
-	return c.holdHeaders(decodedHeaderBytes * n.headers)
+	return c.holdNested(nestedCost{
+		all: n.all * decodedMessageBytes, withoutHeaders: (n.all - n.headers) * decodedMessageBytes, headers: n.headers,
+	}, trusted)
 }
 
 // AdmitJSON is like AdmitBody for a body in JSON. It overestimates a body whose strings contain
 // punctuation, which base64 does not.
-func (c *Call) AdmitJSON(body []byte) error {
-	binaryBytes := base64.RawStdEncoding.DecodedLen(len(body))
+func (c *Call) AdmitJSON(body []byte, trusted func() bool) error {
+	if err := c.Hold(base64.RawStdEncoding.DecodedLen(len(body))); err != nil {
+		return err
+	}
 	if len(body) <= uncountedRequestBytes {
-		return c.Hold(binaryBytes)
+		return nil
 	}
 	objects := bytes.Count(body, []byte("{"))
 	elements := bytes.Count(body, []byte(","))
-	return c.Hold(binaryBytes + objects*decodedMessageBytes + elements*jsonElementBytes)
+	headers := min(objects, bytes.Count(body, []byte(`"name"`)))
+	otherElements := max(0, elements-2*headers) // A comma follows the name and the whole header.
+	return c.holdNested(nestedCost{
+		all:            objects*decodedMessageBytes + elements*jsonElementBytes,
+		withoutHeaders: (objects-headers)*decodedMessageBytes + otherElements*jsonElementBytes,
+		headers:        headers,
+	}, trusted)
 }
 
-// holdHeaders reserves memory for the headers of events. A valid batch can need more for them than
-// one call may hold, so they come from the limiter's pool Headers, if there is one.
-func (c *Call) holdHeaders(n int) error {
-	if c.in == nil || c.in.Headers == nil {
-		return c.Hold(n)
+// nestedCost estimates the memory for the nested messages of an HTTP body.
+type nestedCost struct {
+	all, withoutHeaders int // in bytes
+	headers             int // the number of headers of events
+}
+
+// holdNested reserves the memory for the nested messages of an HTTP body. A valid batch can have
+// more headers than one call may hold. If its caller is trusted, they take the limiter's pool
+// Headers instead. That serves one call at a time, because applying the batch copies them again.
+func (c *Call) holdNested(cost nestedCost, trusted func() bool) error {
+	if c.in == nil || c.in.Headers == nil || c.leavesRoomForResponse(cost.all) || trusted == nil || !trusted() {
+		return c.Hold(cost.all)
 	}
-	p := c.in.Headers
-	if int64(n) > p.Limit() {
-		return fault.New(fault.TooLarge,
-			"the headers of the request's events need more than %d MiB, which is the most that this node's --memory "+
-				"allows", p.Limit()>>20).
+	if err := c.Hold(cost.withoutHeaders); err != nil || cost.headers == 0 {
+		return err
+	}
+	limit := c.in.Headers.Limit()
+	if int64(cost.headers)*decodedHeaderBytes > limit {
+		return fault.New(fault.TooLarge, "the request has %d headers, but this node's --memory allows only %d",
+			cost.headers, limit/decodedHeaderBytes).
 			WithRemedy("write in smaller batches, or give the node more memory")
 	}
-	// Building and applying the command copies the headers twice more. A single batch does that in
-	// stages, but concurrent ones need all copies at once.
-	n = min(3*n, int(p.Limit()))
-	if n > 0 && !p.Take(n) {
+	if !c.in.Headers.Take(int(limit)) {
 		return c.in.exhausted()
 	}
-	c.headers.Add(int64(n))
+	c.holdsHeaders.Store(true)
 	return nil
+}
+
+// leavesRoomForResponse reports whether the call can hold n more bytes, and an eighth of its limit.
+func (c *Call) leavesRoomForResponse(n int) bool {
+	return c.held.Load()+int64(n) <= maxCallBytes(c.in.Bytes)/8*7
 }
 
 // streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a

@@ -2,10 +2,12 @@ package admission
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -59,28 +61,40 @@ func TestAdmitCountsTheElementsOfLists(t *testing.T) {
 	}
 }
 
-func TestHTTPBodiesShareThePoolOfHeaders(t *testing.T) {
-	limiter := &MemoryLimiter{Bytes: NewPool(4 << 20), Headers: NewPool(10 << 20)}
-	admit := func(headers int) (*Call, error) {
-		event := &almanacv1.NewEvent{Headers: make([]*almanacv1.Header, headers)}
-		request := &almanacv1.PublishRequest{Events: []*almanacv1.NewEvent{event}}
-		body, _ := proto.Marshal(request)
-		call := limiter.Begin()
-		return call, call.AdmitBody(body, request)
-	}
-	first, err := admit(60_000)
-	if err != nil {
-		t.Fatal(err)
-	}
-	second, err := admit(60_000)
-	second.Leave()
-	if fault.KindOf(err) != fault.Busy {
-		t.Errorf("a second body gets %v", err)
-	}
-	first.Leave()
-	large, err := admit(100_000)
-	large.Leave()
-	if used := limiter.Headers.Used() + limiter.Bytes.Used(); fault.KindOf(err) != fault.TooLarge || used != 0 {
-		t.Errorf("a larger body gets %v, and %d bytes stay reserved", err, used)
+func TestOneTrustedBatchAtATimeMayExceedItsLimitWithHeaders(t *testing.T) {
+	for name, admit := range map[string]func(*Call, proto.Message, func() bool) error{
+		"binary": func(c *Call, m proto.Message, trusted func() bool) error {
+			body, _ := proto.Marshal(m)
+			return c.AdmitBody(body, m, trusted)
+		},
+		"JSON": func(c *Call, m proto.Message, trusted func() bool) error {
+			body, _ := protojson.Marshal(m)
+			return c.AdmitJSON(body, trusted)
+		},
+	} {
+		limiter := &MemoryLimiter{Bytes: NewPool(12 << 20), Headers: NewPool(10 << 20)}
+		var calls []*Call
+		want := func(kind fault.Kind, trusted bool, events, headersEach int) {
+			t.Helper()
+			event := &almanacv1.NewEvent{Headers: slices.Repeat([]*almanacv1.Header{{Name: "h"}}, headersEach)}
+			request := &almanacv1.PublishRequest{Events: slices.Repeat([]*almanacv1.NewEvent{event}, events)}
+			call := limiter.Begin()
+			calls = append(calls, call)
+			if err := admit(call, request, func() bool { return trusted }); fault.KindOf(err) != kind {
+				t.Errorf("%s, %d events with %d headers: got %v, want %v", name, events, headersEach, err, kind)
+			}
+		}
+		want(fault.TooLarge, false, 1, 60_000)
+		want(fault.TooLarge, true, 1, 100_000)
+		want(fault.TooLarge, true, 60_000, 0)
+		want(0, true, 1, 60_000)
+		want(fault.Busy, true, 1, 60_000)
+		want(0, false, 1, 15_000) // An ordinary batch does not wait for the large one.
+		for _, call := range calls {
+			call.Leave()
+		}
+		if used := limiter.Headers.Used() + limiter.Bytes.Used(); used != 0 {
+			t.Errorf("%s: %d bytes stay reserved", name, used)
+		}
 	}
 }

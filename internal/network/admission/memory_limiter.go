@@ -20,8 +20,8 @@ type MemoryLimiter struct {
 	Bytes *Pool
 	// Streams is the memory budget for open streams. nil means no limit.
 	Streams *Pool
-	// Headers is the memory budget for the headers of events in HTTP bodies. If it is nil, they
-	// count against Bytes.
+	// Headers is the memory budget for an HTTP batch whose headers do not fit into its call's part
+	// of Bytes. If it is nil, such a batch is rejected.
 	Headers *Pool
 	// OnReject is an optional callback. It runs whenever a call is rejected because the pool Bytes
 	// or Headers is exhausted.
@@ -76,9 +76,9 @@ func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call tracks the memory that one call has reserved. It is safe for concurrent use until Leave.
 type Call struct {
-	in      *MemoryLimiter
-	held    atomic.Int64
-	headers atomic.Int64 // its part of MemoryLimiter.Headers
+	in           *MemoryLimiter
+	held         atomic.Int64
+	holdsHeaders atomic.Bool // it has taken MemoryLimiter.Headers
 }
 
 // Enter admits a new call, before the server has received the call's request message. It returns a
@@ -146,8 +146,8 @@ func (c *Call) Received(m any) error { return c.Hold(messageBytes(m)) }
 // Leave ends the call and releases its memory.
 func (c *Call) Leave() {
 	c.releaseDownTo(0)
-	if c.headers.Load() > 0 {
-		c.in.Headers.Put(int(c.headers.Swap(0)))
+	if c.holdsHeaders.Load() && c.holdsHeaders.Swap(false) {
+		c.in.Headers.Put(int(c.in.Headers.Limit()))
 	}
 }
 

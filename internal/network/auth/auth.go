@@ -323,6 +323,13 @@ func (g *Authorizer) checkGrants(ctx context.Context, needs []rbac.Grant) error 
 	return c.May(needs...)
 }
 
+// Admitted reports whether the caller passes the rule Authenticated. It needs no request, so a
+// server can ask before it decodes one.
+func (g *Authorizer) Admitted(ctx context.Context) bool {
+	c, err := g.Caller(ctx)
+	return err == nil && (c == nil || c.Admitted() == nil)
+}
+
 // May reports whether the caller has the given permission. Handlers use it to omit items that the
 // caller is not allowed to see from a response.
 func (g *Authorizer) May(ctx context.Context, need rbac.Grant) bool {

@@ -414,3 +414,22 @@ func TestSessionCookieIsSecureOverTLS(t *testing.T) {
 		t.Errorf("status %d, cookies %v", response.StatusCode, cookies)
 	}
 }
+
+func TestOnlyCallersWithCredentialsMaySendVeryManyHeaders(t *testing.T) {
+	t.Parallel()
+	s := startWithPasswords(t)
+	s.must(s.ops.Events.CreateTopic(s.ctx, "log", client.TopicOptions{}))
+	token := tokenFor(s.ctx, t, s.ops, "publisher", "ops")
+	event := `{"headers":[{"name":"h"}` + strings.Repeat(`,{"name":"h"}`, 99) + `]}`
+	batch := `{"topic":"log","events":[` + event + strings.Repeat(","+event, 999) + `]}`
+	// Only a node that had decoded the batch would answer with 401.
+	for credentials, want := range map[string]int{
+		"": http.StatusTooManyRequests, "Bearer wrong": http.StatusTooManyRequests, "Bearer " + token: http.StatusOK,
+	} {
+		code, _ := s.request(http.MethodPost, almanacv1.Events_Publish_FullMethodName, batch,
+			"Content-Type", "application/json", "Authorization", credentials)
+		if code != want {
+			t.Errorf("with the credentials %.12q, the status is %d, want %d", credentials, code, want)
+		}
+	}
+}

@@ -45,8 +45,9 @@ import (
 // The remainder, about a tenth, is not accounted for. It covers temporary copies, the state
 // store's memory for scans, and uncollected garbage.
 //
-// The decoded headers of HTTP batches can take up to M/3 more while those requests last, because
-// released clients send such batches. The memory that garbage usually takes covers that.
+// One HTTP batch at a time can take up to M/3 more for its decoded headers, because released
+// clients send such batches. The garbage collector runs more often meanwhile, which keeps a node of
+// 256 MiB within its budget unless its other shares are full.
 //
 // Go's soft memory limit is only 7/8 M, because Go overshoots it during bursts of requests. In a
 // cgo build, the limit is further reduced by the shares that are allocated outside the Go heap. The
@@ -147,6 +148,7 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions},
 		{"changes", m.changes}, {"watches", m.watches}, {"streams", m.streams},
 		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.entryCache}, {"handout", m.dispatch},
+		{"headers", m.headers},
 	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})
 	}

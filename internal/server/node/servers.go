@@ -99,6 +99,7 @@ func newServers(m *member) *servers {
 	s.web = n.newHTTPAPI(httpapi.Options{
 		Node: n.self.Identity().Node, MemoryLimiter: limiter, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
+		Admitted: m.authorizer.Admitted,
 	})
 	s.gateway.Register(s.web)
 	if d := o.Development; d != nil {

@@ -17,7 +17,6 @@ var limits = map[string][]string{
 	"request size": {
 		"bytes internal/server/node.maxBatchBytes",
 		"internal/network/admission.decodedMessageBytes",
-		"internal/network/admission.decodedHeaderBytes",
 		"bytes internal/network/admission.minStreamDecodeBytes",
 	},
 	"transaction": {
