@@ -81,7 +81,8 @@ func TestKeysEndWithTheirLeaseUnlessItIsKeptAlive(t *testing.T) {
 		}
 		renewed := time.Now()
 		got := events.recv()
-		if lived := time.Since(renewed); len(got.Events) != 2 || lived < 3*time.Second || lived > 3200*time.Millisecond {
+		const lifetime = 3*time.Second + 1250*time.Millisecond // the TTL and its margin
+		if lived := time.Since(renewed); len(got.Events) != 2 || lived < lifetime || lived > lifetime+200*time.Millisecond {
 			t.Errorf("got %v, %v after the last renewal", got.Events, lived)
 		}
 	})

@@ -134,7 +134,7 @@ func TestUnreachableRangeDelaysOnlyItsOwnLeases(t *testing.T) {
 		r.must(nil, r.put(1000, "z"))
 		resume := r.Delay(func(c *wire.Call) bool { return c.Range == r.Ranges[1].Range })
 		defer resume()
-		time.Sleep(8 * time.Second)
+		time.Sleep(8*time.Second + 1250*time.Millisecond) // A lease outlasts its TTL by that margin.
 		if _, err := r.Leases[0].Inspect(t.Context(), ks, 1000, "", false); !lease.IsNotFound(err) {
 			t.Errorf("2 s after its expiry, the lease with a reachable key is still there: %v", err)
 		}
