@@ -78,6 +78,7 @@ func TestHelpRejectsWhatItDoesNotKnow(t *testing.T) {
 		"help jobs retry":               "did you mean almanac event retry?",
 		"help durations":                "did you mean almanac help times?",
 		"help exitcodes":                "did you mean almanac help exit-codes?",
+		"help events":                   "did you mean almanac help event or",
 		"help put":                      "almanac help kv put",
 		"help event rewind":             `"almanac help event" lists`,
 		"help zzzzzz":                   `"almanac help" lists`,

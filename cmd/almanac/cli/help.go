@@ -56,10 +56,7 @@ func CheckHelpArgs(help *cobra.Command, args []string) error {
 	case !cmd.HasSubCommands():
 		return nil // The rest are arguments of the command.
 	}
-	near := topicsLike(cmd, rest[0])
-	if len(near) == 0 {
-		near = commandsLike(cmd, rest[0])
-	}
+	near := append(commandsLike(cmd, rest[0]), topicsLike(cmd, rest[0])...)
 	for i, path := range near {
 		near[i] = helpFor(path)
 	}
@@ -70,7 +67,7 @@ func CheckHelpArgs(help *cobra.Command, args []string) error {
 	return Usage(fmt.Errorf("there is no command or help topic %q", strings.Join(args, " ")), hint)
 }
 
-// topicsLike returns the topics below cmd whose names or summaries resemble a word.
+// topicsLike returns the topics below cmd whose names resemble a word, or whose summaries have it.
 func topicsLike(cmd *cobra.Command, word string) (near []string) {
 	for _, c := range cmd.Commands() {
 		if IsHelpTopic(c) && (similar(word, c.Name()) || strings.Contains(c.Short, " "+word)) {
