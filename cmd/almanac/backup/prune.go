@@ -40,7 +40,10 @@ backups.
 
 The command frees the chunks that only the deleted backups used, and needs no free space to do
 so. Any other unused chunk may belong to a backup in progress, so its deletion is deferred until
-it is a week old. The command never deletes files that Almanac did not write.`,
+it is a week old. The command never deletes files that Almanac did not write.
+
+A bucket with versioning keeps deleted chunks until a lifecycle rule expires its noncurrent
+versions.`,
 		Example: "almanac backup prune /mnt/backups --keep 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
