@@ -64,7 +64,8 @@ func NewSuccession(o SuccessionOptions) *Succession {
 func (s *Succession) Close() { s.cancel() }
 
 // Meet decides about a peer that has presented its descriptor in a handshake. An Invalid error is
-// final: the peer's data directory is stale or a copy. After any other error, the peer must wait.
+// final: the peer's data directory is stale or a copy. After a Busy error, the peer must wait. It is
+// not Unavailable, because a node of 0.4.0 refuses its directory if that error lasts for 10 s.
 func (s *Succession) Meet(n base.NodeDescriptor) error {
 	if err := s.opts.Directory.check(n); err != nil {
 		return err
@@ -80,9 +81,12 @@ func (s *Succession) Meet(n base.NodeDescriptor) error {
 		}
 		return s.opts.Directory.check(n) // Another newcomer may have come first.
 	case <-time.After(meetTimeout):
-		return fault.New(fault.Unavailable,
-			"waiting to learn whether the previous process of node %d, at %s, has ended; if it is frozen, "+
-				"resume or kill it", n.Node, previous.Peer)
+		// A handshake carries no remedy, so the text has it.
+		return fault.New(fault.Busy,
+			"waiting to learn whether the previous process of node %d, at %s, has ended; if the new process runs "+
+				"on a copy of the data directory, stop the new one, because it would replace the original and "+
+				"lacks its latest writes; only if the disk itself was moved, stop what still listens at that address",
+			n.Node, previous.Peer)
 	}
 }
 
@@ -136,7 +140,7 @@ func (s *Succession) inquire(n base.NodeDescriptor) error {
 		case <-time.After(probeInterval):
 		}
 	}
-	return fault.New(fault.Unavailable, "the peer is stopping")
+	return fault.New(fault.Busy, "the peer is stopping")
 }
 
 // probe returns the description of the process at a peer address, or nil. If the address accepts

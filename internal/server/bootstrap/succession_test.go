@@ -73,7 +73,7 @@ func (o *observer) verdict(t *testing.T, n base.NodeDescriptor) (err error) {
 	t.Helper()
 	poll.True(t, "a verdict", func() bool {
 		err = o.Meet(n)
-		return fault.KindOf(err) != fault.Unavailable
+		return fault.KindOf(err) != fault.Busy
 	})
 	return err
 }
@@ -151,7 +151,7 @@ func TestSuccessionWaitsWhileThePreviousProcessIsInDoubt(t *testing.T) {
 			o := newObserver(t)
 			endDoubt, want := test(t, o)
 			err := o.Meet(newcomer(nextRun))
-			if fault.KindOf(err) != fault.Unavailable || o.Admits(newcomer(nextRun)) || o.hasAdmitted() {
+			if fault.KindOf(err) != fault.Busy || o.Admits(newcomer(nextRun)) || o.hasAdmitted() {
 				t.Fatalf("the newcomer does not wait: %v", err)
 			}
 			endDoubt()

@@ -145,6 +145,8 @@ func TestOnlyOneCopyOfADataDirectoryRuns(t *testing.T) {
 		}
 		return nil
 	})
+	// The copy advertises the original's address, so only its peers can recognize it.
+	second.AdvertisePeer = options[2].Peer
 	f := failed(t, start(t, second))
 	if !strings.Contains(f.Text, "copies of one data directory") {
 		t.Errorf("%q", f.Text)
