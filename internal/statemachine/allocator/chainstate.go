@@ -179,6 +179,9 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 		}
 		waits = fmt.Sprintf("it has %d of %d replicas, and no node can host another; start a new node with --join",
 			n, c.Wanted)
+		if p.roomiest(p.Catalogue.Range(id)) != nil {
+			waits += ", or free the disk space that `almanac cluster status` asks for"
+		}
 		if len(c.Orphans) > 0 {
 			waits += fmt.Sprintf(", or discard the orphaned replica on node %d: almanac cluster chain discard %d %d",
 				c.Orphans[0].Node, id, c.Orphans[0].Node)

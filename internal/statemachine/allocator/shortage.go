@@ -31,7 +31,7 @@ func (p *Pass) Shortage() Shortage {
 			continue // Space would not help.
 		}
 		missing := p.missingRoom(h, d.Range)
-		h.incoming += p.size(d.Range)
+		h.incoming += p.size(d.Range) - logBytes // Only a few replicas catch up on their logs at once.
 		if missing > 0 {
 			s.Ranges = append(s.Ranges, d.Range)
 			s.Leaving = append(s.Leaving, leaving...)

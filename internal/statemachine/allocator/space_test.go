@@ -200,3 +200,14 @@ func TestLearnerLeavesADiskThatRefusesItsSnapshot(t *testing.T) {
 		t.Errorf("the learner stays on node %d", learner.Node)
 	}
 }
+
+func TestManyEmptyRangesCauseNoShortage(t *testing.T) {
+	s := withDisks(t, 4, 120)
+	for _, n := range s.Nodes {
+		n.Capacity = Capacity{DiskTotal: 200 << 20, DiskFree: 200 << 20}
+	}
+	s.record(catalogue.DrainKey(4), catalogue.DrainTable.Encode(&catalogue.Drain{Node: 4}))
+	if got := s.Pass(s.now).Shortage(); len(got.Ranges) > 0 {
+		t.Errorf("empty disks have the shortage %+v", got)
+	}
+}
