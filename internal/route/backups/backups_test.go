@@ -200,13 +200,15 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	put := func(i int, value string) {
 		t.Helper()
 		txn := &mvcc.Txn{
-			Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(fmt.Sprintf("k%03d", i)), Value: []byte(value)}},
+			Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: point(fmt.Sprintf("k%04d", i)), Value: []byte(value)}},
 		}
 		if _, _, err := c.Routers[0].Txn(t.Context(), base.RequestAttempt{}, txn); err != nil {
 			t.Fatal(err)
 		}
 	}
-	for i := range 300 {
+	// The boundaries of chunks depend on the keys' timestamps, so a small sample would vary widely.
+	const keys, changed = 2000, 40
+	for i := range keys {
 		put(i, "old")
 	}
 	b := c.Backups()
@@ -249,12 +251,12 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 	if second, sent := again(); sent > 0 || !bytes.Equal(first, second) {
 		t.Errorf("%d bytes were sent again", sent)
 	}
-	for i := range 6 { // far apart, because what was read from a changed key on is new anyhow
+	for i := range changed { // far apart, because what was read from a changed key on is new anyhow
 		put(50*i, "new")
 	}
 	third, sent := again()
 	if sent == 0 || sent > len(third)/2 {
-		t.Errorf("6 keys of 300 have changed, and %d bytes of %d were sent", sent, len(third))
+		t.Errorf("%d keys of %d have changed, and %d bytes of %d were sent", changed, keys, sent, len(third))
 	}
 	clear(known)
 	if whole, _ := again(); !bytes.Equal(third, whole) {
