@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/almanactest"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const day = 24 * time.Hour
