@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -66,7 +67,9 @@ func recordEtcdWatch(ctx context.Context, c *clientv3.Client, w *lincheck.Watch)
 				PrevRevision: e.PrevKv.GetModRevision(), PrevValue: string(e.PrevKv.GetValue()),
 			})
 		}
-		if w.Responses = append(w.Responses, got); got.Changes[len(got.Changes)-1].Key == "w/~" {
+		w.Responses = append(w.Responses, got)
+		// A write whose caller has given up can still follow the last one, in the same response.
+		if slices.ContainsFunc(got.Changes, func(c lincheck.KeyChange) bool { return c.Key == "w/~" }) {
 			return nil
 		}
 	}
