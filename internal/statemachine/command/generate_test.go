@@ -451,6 +451,14 @@ func flatten(v any) any {
 			return []any{rest, b.Items[0].Partition, timeline.AppendItem(nil, &b.Items[0])}
 		}
 		return *b
+	case *timeline.WriteRecords:
+		var parts []any
+		for _, w := range b.Writes {
+			rewrite := fmt.Sprintf("%+v", w.Rewrite) // As a field, it would print as an address.
+			w.Rewrite = nil
+			parts = append(parts, w, rewrite)
+		}
+		return parts
 	case *timeline.Publish:
 		return *b
 	case *timeline.Settle:
