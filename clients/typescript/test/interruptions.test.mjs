@@ -107,7 +107,8 @@ describe("an interrupted workflow", { concurrency: true }, () => {
   test("dies of an uncaught timeout without repeating the step", async (t) => {
     const { start, log } = fixture(t, node.client);
     const hang = ({ signal }) => aborted(signal).then(() => raise(log.push("hang")));
-    const handle = await start((flow) => flow.step("hang", () => hang(flow), { attempts: 1 }), { timeout: "1s" });
+    // The limit also covers the request before the step, which must not use it up on a busy machine.
+    const handle = await start((flow) => flow.step("hang", () => hang(flow), { attempts: 1 }), { timeout: "5s" });
     await awaitStatus(handle, "dead");
     assert.deepEqual(log, ["hang"]);
   });
