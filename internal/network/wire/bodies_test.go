@@ -83,6 +83,8 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"PartsRequest":      bodies[PartsRequest](),
 		"Parts":             bodies[Parts](),
 		"SnapshotKeepalive": bodies[SnapshotKeepalive](),
+		"Queued":            bodies[Queued](),
+		"SpanCount":         bodies[SpanCount](),
 		"PushStatusRequest": bodies[PushStatusRequest](),
 		"PushStatus":        bodies[PushStatus](),
 		"ChangesRequest":    bodies[ChangesRequest](),

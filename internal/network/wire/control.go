@@ -46,11 +46,13 @@ func (*PlacementRequest) control()  {}
 func (*Problems) control()          {}
 func (*PushStatus) control()        {}
 func (*PushStatusRequest) control() {}
+func (*Queued) control()            {}
 func (*RangesEnded) control()       {}
 func (*ReplicaCreate) control()     {}
 func (*ReplicaRemove) control()     {}
 func (*SnapshotKeepalive) control() {}
 func (*SnapshotRequest) control()   {}
+func (*SpanCount) control()         {}
 func (*Stats) control()             {}
 func (*Verification) control()      {}
 func (*Verify) control()            {}

@@ -124,6 +124,9 @@ const (
 
 	MethodAwaitJobs Method = 58 // body: EventRead with Records, sent to the leader; reply: empty
 	MethodWatchJobs Method = 59 // body: WatchJobs, sent to the leader; reply: EndedJobs
+
+	MethodQueued Method = 60 // body: Queued, sent to the caller; no reply
+	MethodCount  Method = 61 // body: SpanCount; reply: SpanCount
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

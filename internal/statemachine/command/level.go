@@ -196,6 +196,13 @@ const SpreadLevel = 8
 // ExtendedWindowLevel is the feature level from which slow commits extend the oracle's window (T3).
 const ExtendedWindowLevel = 8
 
+// ControlLevel is the feature level that introduced the connections for signs of life and for
+// forwarded writes, and wire.MethodQueued.
+const ControlLevel = 9
+
+// SharedCountLevel is the feature level that introduced wire.MethodCount.
+const SharedCountLevel = 9
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
