@@ -22,7 +22,7 @@ type traffic struct {
 func (s *Server) TransportListener() transport.Listener {
 	var counts []traffic // indexed by message class
 	m := s.metrics
-	for c := transport.ClassReplication; c <= transport.ClassBulk; c++ {
+	for c := range transport.Classes {
 		name := c.String()
 		counts = append(counts, traffic{
 			sent:          m.counters[transportMessages].WithLabelValues(name, "sent"),

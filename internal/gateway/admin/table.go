@@ -355,7 +355,7 @@ var (
 		"Client streams that have ended.")
 
 	transportMessages = counted("almanac_transport_messages_total", counter, "messages", []string{"class", "direction"},
-		"Messages between nodes, by class (replication, calls, bulk) and direction (sent, received).")
+		"Messages between nodes, by class (replication, calls, bulk, control, writes) and direction (sent, received).")
 	transportBytes = counted("almanac_transport_bytes_total", counter, "bytes", []string{"class", "direction"},
 		"Bytes of messages between nodes, by class and direction.")
 	transportDropped = counted("almanac_transport_dropped_messages_total", counter, "messages", []string{"class"},

@@ -37,7 +37,8 @@ const (
 	recoveryRounds = 3
 	checksPerRound = 5
 
-	classes = uint8(transport.ClassBulk) + 1
+	// Probes omit the later classes, because they also run below the feature level of those.
+	probedClasses = uint8(transport.ClassBulk) + 1
 )
 
 // silence is the state of a path on which a request has had no response.
@@ -51,8 +52,8 @@ type silence struct {
 // recovery is the state of the direct link during a detour.
 type recovery struct {
 	checks int
-	echoed [classes]bool // in this round; each class has a connection of its own
-	passed int           // consecutive rounds in which all classes have echoed
+	echoed [probedClasses]bool // in this round; each class has a connection of its own
+	passed int                 // consecutive rounds in which all classes have echoed
 }
 
 // Seek checks the path to a peer although this node has nothing to send.
@@ -132,7 +133,7 @@ func (r *Relay) search(p *peer, current path, nodes []base.NodeID) {
 		return
 	}
 	// The probes take the classes in turn, so that they do not all wait behind one large message.
-	r.probe(p, current, transport.Class((checks-probeAfter)%int(classes)))
+	r.probe(p, current, transport.Class((checks-probeAfter)%int(probedClasses)))
 	if checks < searchAfter {
 		return
 	}
@@ -155,7 +156,7 @@ func (r *Relay) directLinkRecovered(p *peer) bool {
 		return false
 	}
 	c.passed++
-	for class := range classes {
+	for class := range probedClasses {
 		if !c.echoed[class] {
 			c.passed = 0
 		}
@@ -172,7 +173,7 @@ func (p *peer) echoed(e *wire.Envelope) {
 	if e.Via == p.path.Load().via {
 		return
 	}
-	if e.Via == 0 {
+	if e.Via == 0 && e.Class < probedClasses {
 		p.recovery.echoed[e.Class] = true
 	}
 	if s := &p.silence; s.checks >= searchAfter && s.switchIn == 0 {

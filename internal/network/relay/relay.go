@@ -152,7 +152,7 @@ func (r *Relay) route(from base.NodeID, msgs []wire.Message) {
 	switch e := msgs[0].Envelope; {
 	case e == nil:
 		r.accept(&wire.Envelope{From: from}, msgs)
-	case e.From == self, e.From == e.Via, e.Class >= classes:
+	case e.From == self, e.From == e.Via, transport.Class(e.Class) >= transport.Classes:
 	case e.Via == self && e.From == from:
 		r.opts.Links.Send(e.To, transport.Class(e.Class), msgs...)
 	case e.To == self && e.Via == from, e.To == self && e.Via == 0 && e.From == from:

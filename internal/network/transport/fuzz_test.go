@@ -37,7 +37,7 @@ func FuzzReadHandshake(f *testing.F) {
 			t.Errorf("%+v is encoded as %+v: %v", h, again, err)
 		}
 		if err := h.check(base.ClusterID{1}); err == nil &&
-			(h.node.Node == 0 || h.class >= classes || h.version != protocolVersion) {
+			(h.node.Node == 0 || h.class >= Classes || h.version != protocolVersion) {
 			t.Errorf("%+v is admitted", h)
 		}
 	})

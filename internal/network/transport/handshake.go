@@ -98,7 +98,7 @@ func (h *handshake) check(ours base.ClusterID) error {
 		return fault.New(fault.Invalid, "node %d uses peer protocol version %d, but this node uses version %d",
 			h.node.Node, h.version, protocolVersion).
 			WithRemedy("run the same release on all nodes")
-	case h.node.Node == 0 || h.class >= classes:
+	case h.node.Node == 0 || h.class >= Classes:
 		return fault.New(fault.Corrupt, "a peer's handshake has an invalid node ID (%d) or message class (%d)",
 			h.node.Node, h.class)
 	}

@@ -146,7 +146,7 @@ func (t *Links) OtherProcessActive(peer *base.NodeDescriptor) bool {
 	since := time.Now().Add(-activeWindow).UnixMilli()
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	for class := range classes {
+	for class := range Classes {
 		in := t.inbound[linkKey{peer.Node, class}]
 		if in != nil && in.process != peer.Incarnation && in.lastReceivedMS.Load() >= since {
 			return true

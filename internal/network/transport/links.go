@@ -18,7 +18,7 @@ type Links struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // counts the goroutines that may call the handler or the listener
 
-	budgets [classes]budget
+	budgets [Classes]budget
 
 	mu      sync.RWMutex
 	closed  bool
@@ -57,7 +57,7 @@ func NewLinks(opts Options) (*Links, error) {
 
 // Send implements Transport.
 func (t *Links) Send(to base.NodeID, class Class, msgs ...wire.Message) bool {
-	if class >= classes || to == t.opts.Self.Node {
+	if class >= Classes || to == t.opts.Self.Node {
 		return false
 	}
 	size := 0
@@ -115,7 +115,7 @@ func (t *Links) removeLink(l *link) {
 func (t *Links) Kick(node base.NodeID) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	for class := range classes {
+	for class := range Classes {
 		if l := t.links[linkKey{node, class}]; l != nil {
 			l.queue.open() // accept new messages, such as replies, while the link reconnects
 			l.wake()

@@ -211,7 +211,7 @@ func TestHandshake(t *testing.T) {
 		{func(h *handshake) { h.cluster[15]++ }, fault.WrongCluster},
 		{func(h *handshake) { h.version++ }, fault.Invalid},
 		{func(h *handshake) { h.node.Node = 0 }, fault.Corrupt},
-		{func(h *handshake) { h.class = classes }, fault.Corrupt},
+		{func(h *handshake) { h.class = Classes }, fault.Corrupt},
 	} {
 		x := h
 		c.change(&x)

@@ -92,7 +92,7 @@ type Listener struct {
 
 // Queues holds one send queue limit for each message class. The limits apply to each peer.
 // Besides the first batch in each, all queues of a class hold at most three times its bytes.
-type Queues [classes]Bounds
+type Queues [Classes]Bounds
 
 // EachQueue returns queue limits that allow the same number of bytes for every message class.
 func EachQueue(bytes int) Queues {
@@ -107,6 +107,8 @@ var defaultBounds = Queues{
 	ClassReplication: {Bytes: 64 << 20, Count: 1 << 16},
 	ClassCalls:       {Bytes: 32 << 20, Count: 1 << 16},
 	ClassBulk:        {Bytes: 32 << 20, Count: 1 << 10},
+	ClassControl:     {Bytes: 32 << 20, Count: 1 << 16},
+	ClassWrites:      {Bytes: 32 << 20, Count: 1 << 16},
 }
 
 // Dial connects directly to another node. It ignores environment variables such as HTTPS_PROXY,

@@ -18,7 +18,10 @@ const (
 	ClassReplication Class = iota // replication messages
 	ClassCalls                    // calls, their replies, and event delivery sessions
 	ClassBulk                     // snapshot files and long replies
-	classes
+	// The next two classes exist from feature level 9.
+	ClassControl // signs of life, which must not wait behind data
+	ClassWrites  // clients' writes on their way to a leader, which pile up under overload
+	Classes      // the number of classes
 )
 
 // String returns the class's name, for logs and metrics.
@@ -30,6 +33,10 @@ func (c Class) String() string {
 		return "calls"
 	case ClassBulk:
 		return "bulk"
+	case ClassControl:
+		return "control"
+	case ClassWrites:
+		return "writes"
 	}
 	return "unknown"
 }

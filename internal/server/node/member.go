@@ -372,7 +372,8 @@ func (m *member) transportListener() transport.Listener {
 	count := l.Disconnected
 	l.Disconnected = func(to base.NodeID, class transport.Class, err error) {
 		count(to, class, err)
-		if class == transport.ClassCalls && m.relay.Via(to) == 0 {
+		carriesCalls := class == transport.ClassCalls || class == transport.ClassWrites
+		if carriesCalls && m.relay.Via(to) == 0 {
 			m.peers.Lost(to)
 		}
 	}

@@ -32,7 +32,7 @@ import (
 //	                       and the timers of key leases                    are rejected
 //	streams        M/32    open client streams, 32 KiB each                busy error
 //	snapshots      M/16    snapshots being sent, 6 MiB each                retried later
-//	queues         M/64    messages to one peer, for each of the three     dropped and resent
+//	queues         M/64    messages to one peer, for each of the five      dropped and resent
 //	                       message classes
 //	unsaved        M/32    log entries of all ranges that the log store    busy error; replication
 //	                       has not saved yet                               waits

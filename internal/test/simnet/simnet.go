@@ -130,7 +130,7 @@ func (n *Network) Heal() {
 // are lost.
 func (e *Endpoint) Send(to base.NodeID, class transport.Class, msgs ...wire.Message) bool {
 	n := e.net
-	if n.nodes[e.node] != e || to == e.node || class > transport.ClassBulk {
+	if n.nodes[e.node] != e || to == e.node || class >= transport.Classes {
 		return false
 	}
 	for i := range msgs {

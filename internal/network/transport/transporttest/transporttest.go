@@ -134,7 +134,7 @@ func testInvalidSends(t *testing.T, n Net) {
 	if a.Send(1, transport.ClassCalls, call(1, "")) {
 		t.Error("a node sent to itself")
 	}
-	if a.Send(2, transport.ClassBulk+1, call(1, "")) {
+	if a.Send(2, transport.Classes, call(1, "")) {
 		t.Error("a node sent in an unknown class")
 	}
 }
