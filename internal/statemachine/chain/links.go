@@ -120,6 +120,9 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 		}
 		return
 	}
+	if l.probe {
+		m.probeAhead(l, out)
+	}
 	end := p.verified
 	content := body{kind: kindAppend, saved: m.durable(), commit: m.commit, rounds: p.down, reply: l.probe}
 	for l.next < end && len(l.flights) < m.opts.MaxInflightMessages && l.inFlight < m.opts.MaxInflightBytes {
@@ -135,6 +138,19 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 		l.noteSent(&content)
 		out.Early = append(out.Early, m.emptyAppend(l, &content))
 	}
+}
+
+// probeAhead sends a second probe, which overtakes the entries in flight. The neighbour's reply
+// shows that it is only waiting for them, so the placement service does not remove it (O2). The
+// probe refers to an entry that the neighbour has, and therefore looks like no gap.
+func (m *Machine) probeAhead(l *link, out *replication.Ready) {
+	if l.syncs() || l.acked < m.log.before() || !m.opts.MayOvertake(l.to.Node, m.now) {
+		return
+	}
+	msg := m.message(l.to, &body{kind: kindAppend, reply: true})
+	msg.Message.Prev = m.log.mark(l.acked)
+	msg.Urgent = true
+	out.Early = append(out.Early, msg)
 }
 
 // emptyAppend returns an append message without entries. The message's Prev field identifies the

@@ -129,6 +129,7 @@ func (m *Machine) replyUpstream(out *replication.Ready) {
 	p.lastAck, p.reply = content, false
 	msg := m.message(p.predecessor, &body{kind: kindAck, commit: m.commit, rounds: p.up})
 	msg.Message.Prev.Index = p.verified
+	msg.Urgent = true
 	out.Early = append(out.Early, msg)
 }
 

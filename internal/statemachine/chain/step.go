@@ -113,6 +113,9 @@ func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 // replica that writes pass through, handleAck adopts the sender's commit index.
 func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
+	if msg.Prev.Index > l.acked {
+		m.opts.NoteAck(l.to.Node, m.now)
+	}
 	l.arrived(msg.Prev.Index)
 	l.commit = max(l.commit, msg.commit)
 	l.waitingSince, l.ticks = 0, 0

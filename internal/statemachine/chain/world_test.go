@@ -127,6 +127,8 @@ type violation string
 
 // world is a chain under a random schedule, with placement.
 type world struct {
+	onlyUrgent bool // all other messages are lost
+
 	rng   *rand.Rand
 	now   clock.Mono
 	peers []*peer
@@ -221,6 +223,7 @@ func (w *world) start(p *peer) {
 		Start: replication.Start{
 			Range: testRange, Replica: p.id, Config: w.configAt(p.applied), HardState: hard, Applied: p.applied,
 			Log: &p.log, Tick: testTick, ElectionTicks: 10, Started: w.now,
+			Flow: fixedFlow(func() bool { return !w.tamed && w.rng.IntN(2) == 0 }),
 			Lease: func() (sent, until clock.Mono) {
 				if sent = w.leases[p.id]; sent != 0 {
 					until = sent.Add(allocator.LeaseLength * 9 / 10)
@@ -345,7 +348,7 @@ func (w *world) send(from *peer, list []replication.Outgoing) {
 		if out.Node != node(out.Message.To) {
 			w.fail("a message to replica %d goes to node %d", out.Message.To, out.Node)
 		}
-		if !w.apart[[2]base.ReplicaID{from.id, out.Message.To}] {
+		if !w.apart[[2]base.ReplicaID{from.id, out.Message.To}] && (out.Urgent || !w.onlyUrgent) {
 			w.post(message{Message: out.Message})
 		}
 	}

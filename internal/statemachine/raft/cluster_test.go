@@ -125,7 +125,8 @@ type cluster struct {
 	// slowSnapshots has snapshots never arrive, nor their senders hear of it.
 	slowSnapshots bool
 	cut           map[[2]base.ReplicaID]bool
-	latency       func() time.Duration // negative: lost
+	latency       func() time.Duration             // negative: lost
+	backlog       map[base.ReplicaID]time.Duration // by sender; delays the messages that are not urgent
 	committed     map[uint64]base.Entry
 	proposed      map[base.LogMark]string
 	highest       uint64
@@ -374,6 +375,9 @@ func (c *cluster) send(out []replication.Outgoing) {
 		c.sent++
 		lost := c.cut[[2]base.ReplicaID{msg.From, msg.To}]
 		d := c.latency()
+		if !out[i].Urgent && d >= 0 {
+			d += c.backlog[msg.From]
+		}
 		if lost = lost || d < 0; !lost {
 			c.flights = append(c.flights, flight{c.now + d, msg})
 		}

@@ -206,7 +206,8 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 		// the snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
-	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{
+	node := m.storage.members.nodeOf(to)
+	return replication.Outgoing{Node: node, Urgent: m.urgent(own.kind, node), Message: replication.Message{
 		Range: m.opts.Range, From: m.opts.Replica, To: to,
 		Protocol: base.ProtocolRaft, Epoch: m.storage.members.Epoch,
 		Prev:     base.LogMark{Index: in.GetIndex(), Term: in.GetLogTerm()},
@@ -214,6 +215,18 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 		Snapshot: snapshot,
 		Body:     m.bodies.Keep(own.append(m.bodies.Room(maxBody))),
 	}}
+}
+
+// urgent reports whether a message may overtake the entries that wait for the same node.
+func (m *Machine) urgent(kind pb.MessageType, to base.NodeID) bool {
+	switch kind {
+	case pb.MsgApp, pb.MsgSnap:
+		return false
+	case pb.MsgAppResp, pb.MsgHeartbeatResp, pb.MsgVoteResp, pb.MsgPreVoteResp:
+		return true
+	}
+	// A replica whose entries do not get through must neither stay the leader nor become it.
+	return m.opts.MayOvertake(to, m.now)
 }
 
 // Saved notifies the Machine that the oldest in-flight save is durable.

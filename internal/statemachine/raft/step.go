@@ -97,6 +97,9 @@ func (m *Machine) afterStep(msg *received) {
 		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
 			m.rounds.setDeclined(msg.From, msg.declines)
+			if msg.kind == pb.MsgAppResp && !msg.reject {
+				m.opts.NoteAck(msg.Node, m.now)
+			}
 			if m.sleep.asleep && m.status.Pending { // a silent follower is back, and lacks entries
 				m.wake()
 			}

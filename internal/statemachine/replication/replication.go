@@ -48,6 +48,8 @@ type Message struct {
 type Outgoing struct {
 	Node    base.NodeID // the receiver's node according to the current configuration; 0 if unknown
 	Message Message
+	// Urgent is set if the message may overtake those that carry entries (O2).
+	Urgent bool
 }
 
 // Ready is the work that the replication protocol has accumulated since the previous Ready. The

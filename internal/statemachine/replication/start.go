@@ -38,6 +38,8 @@ type Start struct {
 	DiskSlow func(now clock.Mono) bool
 	// FsyncTime estimates how long the node's next fsync will take. It may be nil.
 	FsyncTime func(now clock.Mono) time.Duration
+	// Flow is shared by the replicas whose entries share connections. It may be nil.
+	Flow Flow
 
 	// Restarted is false only for a newly created replica. A restarted replica might have forgotten
 	// a vote lease that it granted earlier. A vote lease is a promise not to help elect another
@@ -46,6 +48,28 @@ type Start struct {
 	// Started is the start time of the process. Any vote lease that the replica forgot in a restart
 	// was granted before this time.
 	Started clock.Mono
+}
+
+// Flow tracks whether the connections that carry entries to other nodes are moving. One range
+// cannot tell by itself, because its entries may wait for seconds behind those of other ranges.
+type Flow interface {
+	// NoteAck records that a node has acknowledged entries.
+	NoteAck(from base.NodeID, now clock.Mono)
+	// Moving reports whether a node has recently acknowledged entries of any range.
+	Moving(to base.NodeID, now clock.Mono) bool
+}
+
+// NoteAck calls Flow.NoteAck, if there is a Flow.
+func (s *Start) NoteAck(from base.NodeID, now clock.Mono) {
+	if s.Flow != nil {
+		s.Flow.NoteAck(from, now)
+	}
+}
+
+// MayOvertake reports whether a request for a sign of life may overtake the entries for a node. If
+// those have stopped moving, it must share their fate, so that the failure is detected (O2).
+func (s *Start) MayOvertake(to base.NodeID, now clock.Mono) bool {
+	return s.Flow != nil && s.Flow.Moving(to, now)
 }
 
 // Limit is the upper bound on terms, epochs and indexes read from the network or disk, so that
