@@ -463,10 +463,22 @@ func (r *Replica) send(now clock.Mono, t *scheduler.Iteration, rd *replication.R
 			r.sendSnapshot(now, out)
 			continue
 		}
-		t.SendEarly(out.Node, &out.Message)
+		r.setUrgency(out)
+		t.SendEarly(out)
 	}
 	for i := range rd.Late {
-		t.SendLate(rd.Late[i].Node, &rd.Late[i].Message)
+		r.setUrgency(&rd.Late[i])
+		t.SendLate(&rd.Late[i])
+	}
+}
+
+// setUrgency decides whether a message takes the control connection (O2).
+func (r *Replica) setUrgency(out *replication.Outgoing) {
+	switch {
+	case r.opts.Features.Level() < command.ControlLevel:
+		out.Urgent = false
+	case r.id == base.SystemRange: // It has few entries, and the oracle stops if they wait (T3).
+		out.Urgent = true
 	}
 }
 

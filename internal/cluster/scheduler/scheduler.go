@@ -83,25 +83,35 @@ func (t *Iteration) MustSync() { t.save.sync = true }
 func (t *Iteration) NotifySaved(r Replica) { t.save.notify = append(t.save.notify, r) }
 
 // SendEarly queues a message that the worker can send without waiting for the log writes in t.
-func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
+func (t *Iteration) SendEarly(out *replication.Outgoing) { t.early.add(out) }
 
 // SendLate queues a message that the worker must not send until the log writes in t have completed.
-func (t *Iteration) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
+func (t *Iteration) SendLate(out *replication.Outgoing) { t.save.late.add(out) }
 
-// outbox groups messages by destination node. Nodes are listed in the order of their first message.
+// outbox groups messages by link. Links are listed in the order of their first message.
 type outbox struct {
-	nodes []base.NodeID
+	links []link
 	msgs  [][]wire.Message
 }
 
-func (o *outbox) add(to base.NodeID, m *replication.Message) {
-	i := slices.Index(o.nodes, to)
+// link is one of the connections to a node.
+type link struct {
+	node  base.NodeID
+	class transport.Class
+}
+
+func (o *outbox) add(out *replication.Outgoing) {
+	to := link{out.Node, transport.ClassReplication}
+	if out.Urgent {
+		to.class = transport.ClassControl
+	}
+	i := slices.Index(o.links, to)
 	if i < 0 {
-		i = len(o.nodes)
-		o.nodes = append(o.nodes, to)
+		i = len(o.links)
+		o.links = append(o.links, to)
 		o.msgs = append(o.msgs, nil)
 	}
-	o.msgs[i] = append(o.msgs[i], wire.Message{Replication: m})
+	o.msgs[i] = append(o.msgs[i], wire.Message{Replication: &out.Message})
 }
 
 func (o *outbox) size() (n int) {
@@ -112,10 +122,10 @@ func (o *outbox) size() (n int) {
 }
 
 func (o *outbox) flush(tr transport.Transport) {
-	for i, n := range o.nodes {
-		tr.Send(n, transport.ClassReplication, o.msgs[i]...)
+	for i, to := range o.links {
+		tr.Send(to.node, to.class, o.msgs[i]...)
 	}
-	o.nodes, o.msgs = o.nodes[:0], o.msgs[:0]
+	o.links, o.msgs = o.links[:0], o.msgs[:0]
 }
 
 // Options are the settings of a worker.
@@ -292,7 +302,7 @@ func (w *Worker) submit() {
 	t := &w.iteration
 	s := t.save
 	t.save = save{}
-	if t.Batch.Empty() && len(s.notify) == 0 && len(s.late.nodes) == 0 {
+	if t.Batch.Empty() && len(s.notify) == 0 && len(s.late.links) == 0 {
 		t.Batch.Close()
 		return
 	}

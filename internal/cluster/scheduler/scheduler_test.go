@@ -159,8 +159,8 @@ func (f *fake) saves(index uint64) {
 		t.Batch.Append(l, []base.Entry{{Index: index, Term: 1, Type: base.EntryNoop}})
 		t.MustSync()
 		t.NotifySaved(f)
-		t.SendEarly(9, &replication.Message{Range: f.id, Epoch: index})
-		t.SendLate(8, &replication.Message{Range: f.id, Epoch: index})
+		t.SendEarly(&replication.Outgoing{Node: 9, Message: replication.Message{Range: f.id, Epoch: index}})
+		t.SendLate(&replication.Outgoing{Node: 8, Message: replication.Message{Range: f.id, Epoch: index}})
 	}
 }
 
@@ -256,7 +256,9 @@ func TestLateMessageWaitsForEarlierSaves(t *testing.T) {
 	f.quiet = true
 	f.saves(1)
 	b.w.Iterate()
-	f.collect = func(t *Iteration) { t.SendLate(7, &replication.Message{Range: 1, Epoch: 5}) }
+	f.collect = func(t *Iteration) {
+		t.SendLate(&replication.Outgoing{Node: 7, Message: replication.Message{Range: 1, Epoch: 5}})
+	}
 	b.post(1, "a")
 	b.w.Iterate()
 	b.wants("send to 9: 1/1", "1 deliver a")
@@ -283,7 +285,7 @@ func TestLateMessagesAreBounded(t *testing.T) {
 	answer := func(n int) {
 		f.collect = func(t *Iteration) {
 			for range n {
-				t.SendLate(7, &replication.Message{Range: 1})
+				t.SendLate(&replication.Outgoing{Node: 7, Message: replication.Message{Range: 1}})
 			}
 		}
 		b.post(1, "a")
@@ -339,7 +341,7 @@ func TestLateMessageIsSentImmediatelyWhenIdle(t *testing.T) {
 	f.quiet = true
 	b.settle()
 	f.collect = func(t *Iteration) {
-		t.SendLate(7, &replication.Message{Range: 1, Epoch: 5})
+		t.SendLate(&replication.Outgoing{Node: 7, Message: replication.Message{Range: 1, Epoch: 5}})
 		t.NotifySaved(f)
 	}
 	b.post(1, "a")

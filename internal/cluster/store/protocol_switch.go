@@ -41,6 +41,7 @@ func (l *protocolSwitcher) machine(
 		Steady:        o.Steady,
 		DiskSlow:      l.speed.slow,
 		FsyncTime:     l.speed.fsyncTime,
+		Flow:          l.flowOf(d.Range),
 		Tick:          o.Tick,
 		ElectionTicks: o.ElectionTicks,
 		Restarted:     restarted,

@@ -209,6 +209,7 @@ type Store struct {
 	switcher     protocolSwitcher
 	flusher      flusher
 	speed        diskSpeed
+	flow         flow
 }
 
 // Open recovers every replica that the node holds. The replicas do not run until Start is called.
@@ -238,6 +239,7 @@ func Open(o Options) (*Store, error) {
 	s.disk.spare.Store(math.MaxUint64) // until the first measurement
 	s.switcher.Store, s.flusher.opts = s, &s.opts
 	s.speed.store = s
+	s.flow.features = &s.features
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes, Fetched: o.Observe.TimestampsFetched,
