@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -18,7 +19,8 @@ type calls struct {
 	last    atomic.Uint64 // the last call ID that was assigned
 	mu      sync.Mutex
 	pending map[uint64]*call // by call ID
-	closed  bool             // the node is shutting down, so new calls are rejected
+	arrived map[base.NodeID]arrivals
+	closed  bool // the node is shutting down, so new calls are rejected
 }
 
 // call is an outgoing call that is waiting for its response.
@@ -26,7 +28,10 @@ type call struct {
 	id     uint64
 	to     base.NodeID
 	method wire.Method
+	class  transport.Class
+	sent   clock.Mono
 	until  clock.Mono // deadline; extended whenever a part of the response arrives
+	queued Queued     // may be nil
 	parts  parts
 	done   Done
 }
@@ -44,14 +49,14 @@ const callGrace = 200 * time.Millisecond
 
 // begin assigns an ID to a call and registers it as pending. It returns false if the node is
 // shutting down.
-func (b *calls) begin(m *wire.Call, to base.NodeID, until clock.Mono, done Done) bool {
+func (b *calls) begin(c *call) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.closed {
 		return false
 	}
-	m.ID = b.last.Add(1)
-	b.pending[m.ID] = &call{id: m.ID, to: to, method: m.Method, until: until, done: done}
+	c.id = b.last.Add(1)
+	b.pending[c.id] = c
 	return true
 }
 
@@ -74,6 +79,17 @@ func (b *calls) take(to base.NodeID, id uint64) *call {
 	return c
 }
 
+// takeAnswered is like take, for a call whose reply has arrived.
+func (b *calls) takeAnswered(from base.NodeID, id uint64) *call {
+	c := b.take(from, id)
+	if c != nil && c.class == transport.ClassWrites {
+		b.mu.Lock()
+		b.noteArrival(c)
+		b.mu.Unlock()
+	}
+	return c
+}
+
 // takeAll removes and returns the pending calls that match the predicate, oldest first. It runs
 // rarely, so scanning all calls is cheaper than keeping them sorted by deadline.
 func (b *calls) takeAll(over func(*call) bool) (list []*call) {
@@ -90,7 +106,7 @@ func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 }
 
 func (b *calls) reply(from base.NodeID, m *wire.Reply) {
-	c := b.take(from, m.ID)
+	c := b.takeAnswered(from, m.ID)
 	if c == nil {
 		return // the call has already ended
 	}

@@ -56,10 +56,12 @@ type Peers struct {
 	wake chan struct{}
 }
 
-// New returns a Peers with no handlers registered.
+// New returns a Peers without the handlers of other packages.
 func New(o Options) *Peers {
 	p := &Peers{opts: o, stop: make(chan struct{}), wake: make(chan struct{}, 1)}
 	p.calls.pending = make(map[uint64]*call)
+	p.calls.arrived = make(map[base.NodeID]arrivals)
+	p.Handle(wire.MethodQueued, p.handleQueued)
 	// Start the call IDs at a value derived from the wall clock, so that they exceed all IDs used
 	// before a restart. A delayed response to an old call then cannot match a new call. The start
 	// value grows by about a million per millisecond, and no process uses up IDs that fast.
@@ -107,6 +109,7 @@ func (p *Peers) notePending() {
 // rejected earlier.
 func (p *Peers) Expire() {
 	now := p.opts.Clock.Mono()
+	p.calls.prolongInTransit(now)
 	p.calls.expire(now)
 	p.responses.resend(p.opts.Transport, now)
 }
@@ -133,16 +136,18 @@ func (p *Peers) Call(to base.NodeID, m wire.Method, r base.RangeID, body []byte,
 func (p *Peers) CallTraced(
 	t *wire.Trace, to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done,
 ) {
-	p.call(transport.ClassCalls, to, &wire.Call{Method: m, Range: r, Body: body, Trace: t}, timeout, done)
+	p.call(transport.ClassCalls, to, &wire.Call{Method: m, Range: r, Body: body, Trace: t}, timeout, nil, done)
 }
 
 // CallBulk is like Call, but sends the request as bulk traffic, so that a body of megabytes does
 // not delay other messages.
 func (p *Peers) CallBulk(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
-	p.call(transport.ClassBulk, to, &wire.Call{Method: m, Range: r, Body: body}, timeout, done)
+	p.call(transport.ClassBulk, to, &wire.Call{Method: m, Range: r, Body: body}, timeout, nil, done)
 }
 
-func (p *Peers) call(class transport.Class, to base.NodeID, c *wire.Call, timeout time.Duration, done Done) {
+func (p *Peers) call(
+	class transport.Class, to base.NodeID, c *wire.Call, timeout time.Duration, queued Queued, done Done,
+) {
 	c.TimeoutMS = uint32(max(1, timeout.Milliseconds()))
 	if to == p.opts.Node {
 		p.handle(to, c, done)
@@ -153,10 +158,16 @@ func (p *Peers) call(class transport.Class, to base.NodeID, c *wire.Call, timeou
 		done(nil, TooLarge(n))
 		return
 	}
-	if !p.calls.begin(c, to, p.opts.Clock.Coarse().Add(timeout+callGrace), done) {
+	now := p.opts.Clock.Coarse()
+	pending := &call{
+		to: to, method: c.Method, class: class, queued: queued, done: done,
+		sent: now, until: now.Add(timeout + callGrace),
+	}
+	if !p.calls.begin(pending) {
 		done(nil, fault.New(fault.Stopped, "node %d is shutting down", p.opts.Node))
 		return
 	}
+	c.ID = pending.id
 	p.notePending()
 	if !p.opts.Transport.Send(to, class, msg) && p.calls.take(to, c.ID) != nil {
 		done(nil, notSent(to))
