@@ -230,6 +230,7 @@ func (l *leaderState) needsTicks() bool {
 // and starts recovery of abandoned transactions.
 func (l *leaderState) tick(now clock.Mono) {
 	l.origins.tick(now)
+	l.prolongWrites(now)
 	l.leaveJointConfig(now)
 	l.recoverStaleTxns(now)
 	l.reservations.Expire(now)
@@ -289,6 +290,7 @@ func (l *leaderState) work(now clock.Mono) bool {
 // applied updates the leader's in-memory state. It runs after a batch of log entries has been
 // applied and made visible to readers.
 func (l *leaderState) applied(now clock.Mono) {
+	l.noteProgress(now)
 	l.inFlight.prune(l.r.state.Applied.Index, now, l.r.opts.Observe.CommandCommitted)
 	// With no further entry to carry the commit index, the protocol would delay it by some
 	// milliseconds, and with it the watches on other replicas.

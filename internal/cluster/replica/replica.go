@@ -163,6 +163,8 @@ type Options struct {
 	Oracle           *oracle.Oracle // nil except on the system range
 	Dispatch         dispatch.Options
 	Features         *Features // shared by all replicas of the node
+	// Progress is shared by all replicas of the node. If it is nil, no deadline is prolonged.
+	Progress *Progress
 	// RequestLog is shared by the replicas of one worker, and speeds up request deduplication. If
 	// it is nil, every request searches the store for an earlier attempt.
 	RequestLog *mvcc.RequestLog

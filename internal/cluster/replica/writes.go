@@ -21,6 +21,9 @@ type Proposal struct {
 	// Done receives an error and the command has no effect. If the deadline passes after the
 	// append, the outcome is unknown.
 	Until clock.Mono
+	// Queued, if set, is called about twice a second while the command waits in the log of a leader
+	// that makes progress (O1). It returns a new deadline, and must not block.
+	Queued func(now clock.Mono) clock.Mono
 	// NoSpace, if set, is the error with which a leader rejects the command. A follower still
 	// redirects it.
 	NoSpace error
@@ -258,6 +261,8 @@ func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
 type appendedWrite struct {
 	*Proposal
 	mark base.LogMark
+	// since is when prolongWrites first saw the write; 0 until then.
+	since clock.Mono
 }
 
 // appendedWrites holds the writes that are in the log but whose outcome is not known yet, sorted by
@@ -275,7 +280,7 @@ func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	for i > 0 && a.list[i-1].mark.Index > mark.Index {
 		i--
 	}
-	a.list = slices.Insert(a.list, i, appendedWrite{p, mark})
+	a.list = slices.Insert(a.list, i, appendedWrite{Proposal: p, mark: mark})
 }
 
 // upTo reports whether any waiting write has a log index of at most `index`.

@@ -88,7 +88,11 @@ func (h handlers) propose(from base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
-	h.store.Propose(from, c.Range, c.Body, h.peers.Deadline(c), func(res command.Result, err error) {
+	var queued rpc.Queued
+	if h.store.Level() >= command.ControlLevel {
+		queued = h.peers.ReportQueued(from, c)
+	}
+	h.store.ProposePatiently(from, c.Range, c.Body, h.peers.Deadline(c), queued, func(res command.Result, err error) {
 		done(command.EncodeResult(nil, &res), err)
 	})
 }

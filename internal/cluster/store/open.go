@@ -46,6 +46,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		Steady:           s.opts.Steady,
 		Dispatch:         s.opts.Dispatch,
 		Features:         &s.features,
+		Progress:         &s.progress,
 		RequestLog:       &s.requestLogs[workerIndex(d.Range, len(s.requestLogs))],
 		Logger:           s.opts.Logger,
 		Observe:          s.opts.Observe,

@@ -20,6 +20,15 @@ import (
 func (s *Store) Propose(
 	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
 ) {
+	s.ProposePatiently(from, r, env, deadline, nil, done)
+}
+
+// ProposePatiently is like Propose, but the callback `queued` can prolong the deadline; see
+// replica.Proposal.Queued.
+func (s *Store) ProposePatiently(
+	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, queued rpc.Queued,
+	done func(command.Result, error),
+) {
 	if len(env) > maxCommand {
 		done(command.Result{}, rpc.TooLarge(len(env)))
 		return
@@ -59,7 +68,9 @@ func (s *Store) Propose(
 		}
 		done(res, err)
 	}
-	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, NoSpace: noSpace, Done: onResult})
+	s.Submit(r, &replica.Proposal{
+		Envelope: env, From: from, Until: deadline, Queued: queued, NoSpace: noSpace, Done: onResult,
+	})
 }
 
 // checkSpace returns an error if a command would add data to a nearly full disk, or to a keyspace

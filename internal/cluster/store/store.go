@@ -210,6 +210,7 @@ type Store struct {
 	flusher      flusher
 	speed        diskSpeed
 	flow         flow
+	progress     replica.Progress
 }
 
 // Open recovers every replica that the node holds. The replicas do not run until Start is called.
