@@ -37,7 +37,8 @@ type ErrorDetail struct {
 	// The routes of the affected ranges, as far as the responding node knows them. Set only for
 	// errors about where keys are stored, such as "cross_range".
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
-	// How long to wait before a retry, in milliseconds. It is 0 unless the reason is "rate_limited".
+	// How long to wait before a retry, in milliseconds. It is set for "rate_limited", and for the
+	// "unknown_outcome" of a write that is still queued in an overloaded range.
 	RetryAfterMs int64 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// The event operation that was rejected. Set only if the reason is "item_refused".
 	Refused       *RefusedItem `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/route/router"
@@ -157,8 +158,14 @@ func proposeShared[P sharer](g *Gateway, parts []P, h command.Header, body any) 
 			newest = q
 		}
 	}
+	queued := func(now clock.Mono) (until clock.Mono) {
+		for _, p := range parts {
+			until = max(until, p.request().Queued(now))
+		}
+		return until
+	}
 	over := make(chan struct{})
-	g.router.OrderShared(newest, traced, left, h, body, func(r command.Result, e error) {
+	g.router.OrderShared(newest, traced, left, queued, h, body, func(r command.Result, e error) {
 		res, err = r, router.Verdict(r, e)
 		close(over)
 	})

@@ -7,8 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
@@ -70,7 +72,8 @@ func (p *proposal) Done(err error) {
 }
 
 // Order makes one attempt of the request q, by proposing a command to the range's leader. It calls
-// the callback `done` once, before the timeout expires. The callback must not block.
+// the callback `done` once, before the timeout expires, unless the leader reports that the command
+// is queued. The callback must not block.
 //
 // The command carries the range's span epoch, as known to the route cache. That epoch is the
 // version of the range's boundaries. The range rejects the command if its boundaries have changed
@@ -78,13 +81,15 @@ func (p *proposal) Done(err error) {
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
-	r.OrderShared(q, nil, timeout, h, body, done)
+	r.OrderShared(q, nil, timeout, q.Queued, h, body, done)
 }
 
 // OrderShared is like Order, for a command that carries several requests and uses the route of q.
-// The list `traced` has those whose attempts have spans. The first is the parent of the call.
+// The list `traced` has those whose attempts have spans. The first is the parent of the call. The
+// callback `queued` must call Request.Queued for all the requests.
 func (r *Router) OrderShared(
-	q *Request, traced []*Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
+	q *Request, traced []*Request, timeout time.Duration, queued rpc.Queued, h command.Header, body any,
+	done func(command.Result, error),
 ) {
 	rt := q.Route()
 	h.SpanEpoch = rt.Desc.SpanEpoch
@@ -95,14 +100,21 @@ func (r *Router) OrderShared(
 	}
 	to := q.Leader()
 	if to == r.store.Node() {
-		r.store.Propose(r.store.Node(), rt.Desc.Range, env, r.store.Clock().Coarse().Add(timeout), done)
+		r.store.ProposePatiently(to, rt.Desc.Range, env, r.store.Clock().Coarse().Add(timeout), queued, done)
 		return
 	}
 	parent := q.traceCall(to)
 	for _, other := range slices.Backward(traced) {
 		parent = cmp.Or(other.traceCall(to), parent)
 	}
-	r.peers.CallTraced(parent, to, wire.MethodPropose, rt.Desc.Range, env, timeout, func(body []byte, err error) {
+	// Acks, extensions and timestamp requests must not wait behind the writes of clients (O2).
+	class := transport.ClassCalls
+	fromClient := h.Kind.Gated() || h.Kind == command.KindPrewrite
+	if fromClient && r.store.Level() >= command.ControlLevel {
+		class = transport.ClassWrites
+	}
+	call := &wire.Call{Method: wire.MethodPropose, Range: rt.Desc.Range, Body: env, Trace: parent}
+	r.peers.CallPatiently(class, to, call, timeout, queued, func(body []byte, err error) {
 		var res *command.Result
 		if err == nil {
 			res, err = command.DecodeResult(body)

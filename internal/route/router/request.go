@@ -10,6 +10,7 @@ import (
 
 	"go.opentelemetry.io/otel/trace"
 
+	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -55,9 +56,11 @@ type Request struct {
 	router   *Router
 	ctx      context.Context
 	deadline clock.Mono
-	steps    chan func() // passes work to the goroutine that is blocked in Do; nil for an asynchronous request
-	over     bool        // set when the request has ended, so that Do returns
-	err      error       // the error that Do returns after the request has ended
+	limit    clock.Mono   // the time up to which a queued write is prolonged
+	queuedAt atomic.Int64 // a clock.Mono: when the leader last reported the write as queued, or 0
+	steps    chan func()  // passes work to the goroutine that is blocked in Do; nil for an asynchronous request
+	over     bool         // set when the request has ended, so that Do returns
+	err      error        // the error that Do returns after the request has ended
 
 	route        *Route      // nil until the range has been found
 	target       base.NodeID // the node that the last attempt was sent to
@@ -196,7 +199,9 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 		return false
 	}
 	q.router, q.ctx = r, ctx
-	q.deadline = r.store.Clock().Coarse().Add(r.timeout(min(r.opts.Timeout, withCallerMargin(timeout))))
+	now, timeout := r.store.Clock().Coarse(), withCallerMargin(timeout)
+	q.deadline = now.Add(r.timeout(min(r.opts.Timeout, timeout)))
+	q.limit = now.Add(min(replica.MaxQueuedTime, timeout))
 	if !ok || r.Stopping() {
 		q.Watch()
 	}
@@ -226,14 +231,25 @@ func (r *Router) do(ctx context.Context, q *Request) error {
 
 func (r *Router) await(ctx context.Context, timeout time.Duration, q *Request) error {
 	q.router, q.ctx, q.steps = r, ctx, make(chan func(), 1)
-	q.deadline = r.store.Clock().Coarse().Add(timeout)
+	now := r.store.Clock().Coarse()
+	q.deadline = now.Add(timeout)
+	if q.Writes {
+		q.limit = limitOf(ctx, now)
+	}
 	q.startAttempt()
 	for !q.over {
 		select {
 		case step := <-q.steps:
 			step()
-		case <-ctx.Done():
-			q.abandon()
+		case <-q.ctx.Done():
+			left := q.prolongedBy()
+			if left <= 0 || q.ctx.Err() == context.Canceled || callerOf(ctx).Err() != nil {
+				q.abandon()
+				continue
+			}
+			var cancel context.CancelFunc
+			q.ctx, cancel = context.WithTimeout(callerOf(ctx), left)
+			defer cancel() // runs at most a few times, because q.limit ends the prolonging
 		}
 	}
 	return q.err
@@ -264,7 +280,9 @@ func (q *Request) abandon() {
 // slot, and sends the next attempt.
 func (q *Request) startAttempt() {
 	r := q.router
-	if r.store.Clock().Mono() >= q.deadline {
+	// Cleanup is not gated, or has a context of its own, so it always runs (O1).
+	callerGone := q.Gated && q.ctx.Err() != nil
+	if callerGone || r.store.Clock().Mono() >= q.deadline {
 		q.finish(q.timeoutError())
 		return
 	}
@@ -404,6 +422,7 @@ func (v finalError) Unwrap() error { return v.error }
 func (q *Request) handleError(err error) {
 	q.state.Store(running)
 	q.endSpan(err)
+	q.deadline = max(q.deadline, q.prolongedDeadline())
 	if final, ok := err.(finalError); ok {
 		q.ambiguous = nil
 		q.finish(final.error)
@@ -414,7 +433,7 @@ func (q *Request) handleError(err error) {
 		q.ambiguous = err
 	}
 	lost := kind == fault.Unavailable || kind == fault.UnknownOutcome
-	if err != nil && lost {
+	if err != nil && lost && !q.stillQueued() {
 		if now := q.router.store.Clock().Mono(); now.Sub(q.sentAt) >= q.router.opts.Attempt/2 {
 			q.unresponsive, q.avoidUntil = q.target, now.Add(q.router.opts.Attempt)
 		}
@@ -423,6 +442,8 @@ func (q *Request) handleError(err error) {
 	switch {
 	case err == nil:
 		q.finish(nil)
+	case kind == fault.UnknownOutcome && q.queuedToTheEnd():
+		q.finish(err)
 	case blockedByTxn(err) && q.lockRetries+1 != q.MaxLockRetries:
 		q.retryAfterLock(err)
 	case q.mayBypassStall(err):
@@ -518,7 +539,10 @@ func (q *Request) Watch() {
 }
 
 func (q *Request) expire() {
-	switch {
+	switch left := q.prolongedBy(); {
+	case left > 0:
+		t := q.router.opts.AfterFunc(left, q.expire)
+		q.expiry.Store(&t)
 	case q.state.CompareAndSwap(waiting, expired):
 		q.end(q.timeoutError())
 	case q.state.CompareAndSwap(sent, expired):
@@ -543,6 +567,9 @@ func (q *Request) end(err error) {
 		err = fault.Wrap(fault.UnknownOutcome, err, "%s", errEarlierAttempt.Text)
 	} else if err != nil && q.ambiguous != nil {
 		err = q.ambiguous
+	}
+	if fault.KindOf(err) == fault.UnknownOutcome && q.queuedToTheEnd() {
+		err = q.overloadError()
 	}
 	if q.steps != nil {
 		q.over, q.err = true, err

@@ -128,9 +128,11 @@ func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error
 }
 
 // WithTimeout returns a context that expires after the router's timeout. If ctx would expire
-// sooner, the returned context expires slightly before ctx.
+// sooner, the returned context expires slightly before ctx. A write that Do executes with the
+// returned context can outlast the router's timeout while it is queued.
 func (r *Router) WithTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
-	return within(ctx, r.timeout(r.opts.Timeout))
+	limited, cancel := within(ctx, r.timeout(r.opts.Timeout))
+	return &timeoutContext{Context: limited, caller: callerOf(ctx)}, cancel
 }
 
 // within returns a context that expires after the given timeout. If ctx would expire sooner, the

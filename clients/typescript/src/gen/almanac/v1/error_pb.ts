@@ -57,7 +57,8 @@ export type ErrorDetail = Message<"almanac.v1.ErrorDetail"> & {
   routes: Route[];
 
   /**
-   * How long to wait before a retry, in milliseconds. It is 0 unless the reason is "rate_limited".
+   * How long to wait before a retry, in milliseconds. It is set for "rate_limited", and for the
+   * "unknown_outcome" of a write that is still queued in an overloaded range.
    *
    * @generated from field: int64 retry_after_ms = 6;
    */
