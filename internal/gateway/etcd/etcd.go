@@ -55,6 +55,8 @@ type Options struct {
 	Leases  Leases
 	// MemoryLimiter accounts for the responses to the observers of elections. nil means no limit.
 	MemoryLimiter *admission.MemoryLimiter
+	// Counts spares the pages of a list that go to several nodes a count on each. It may be nil.
+	Counts Counts
 }
 
 // Server serves the etcd API. It is safe for concurrent use.
@@ -72,6 +74,7 @@ type Server struct {
 	access        Access
 	memoryLimiter *admission.MemoryLimiter
 	remainders    *remainders
+	counts        Counts
 	stopping      context.Context
 	stop          context.CancelFunc
 
@@ -101,7 +104,7 @@ func New(k Keys, n Node, o Options) *Server {
 		watches: o.Watches, leases: o.Leases, stopping: stopping, stop: stop, remainders: &remainders{},
 		authorizer: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
 		keys: k, node: n, keyspace: o.Keyspace, keyspaceName: "default", timeout: o.Timeout,
-		prefixLen: len(keys.User(o.Keyspace, nil)), memoryLimiter: o.MemoryLimiter,
+		prefixLen: len(keys.User(o.Keyspace, nil)), memoryLimiter: o.MemoryLimiter, counts: o.Counts,
 	}
 }
 

@@ -17,6 +17,12 @@ import (
 // Clients list keys in pages: reads in key order with a limit, all at one revision. Each response
 // has the number of all remaining keys, so counting them for each page would take quadratic time.
 
+// Counts passes the numbers of remaining keys from node to node; see router.Router.ShareCount.
+type Counts interface {
+	ShareCount(span base.Span, at base.Timestamp, count int64)
+	SharedCount(ctx context.Context, span base.Span, at base.Timestamp) (count int64, ok bool)
+}
+
 // minShortenedBytes is the size below which a page is not shortened because the node is busy.
 const minShortenedBytes = 256 << 10
 
@@ -69,9 +75,15 @@ func (s *Server) countRest(
 	if o.MinMod|o.MaxMod|o.MinCreate|o.MaxCreate == 0 { // the page has every key up to its last
 		rest.start, returned = base.PointSpan(page.KVs[len(page.KVs)-1].Key).End, int64(len(page.KVs))
 	}
-	// A client with several endpoints sends the preceding pages to other nodes, so this node counts
-	// the keys since its own last page.
+	// A client with several endpoints sends the preceding pages to other nodes. If their count is
+	// not available, this node counts the keys since its own last page.
 	known, ok := s.remainders.take(at, span.End)
+	continues := ok && bytes.Equal(known.start, span.Start)
+	if !continues && o.At != 0 && s.counts != nil {
+		if shared, found := s.counts.SharedCount(ctx, span, at); found {
+			known, ok = remainder{start: span.Start, count: shared}, true
+		}
+	}
 	var err error
 	switch {
 	case !ok || bytes.Compare(known.start, span.Start) > 0:
@@ -83,11 +95,15 @@ func (s *Server) countRest(
 		skipped, err = count(known.start, span.Start)
 		rest.count = known.count - skipped - returned
 	}
-	if err == nil {
-		s.remainders.add(rest)
-		page.Count = returned + rest.count
+	if err != nil {
+		return err
 	}
-	return err
+	s.remainders.add(rest)
+	if s.counts != nil {
+		s.counts.ShareCount(base.Span{Start: rest.start, End: rest.end}, at, rest.count)
+	}
+	page.Count = returned + rest.count
+	return nil
 }
 
 // remainder is the number of keys in a span at a revision, which never changes.

@@ -124,6 +124,29 @@ func TestPagesAreShortenedWhileOtherCallsHoldMemory(t *testing.T) {
 	}
 }
 
+func TestListIsCountedOnceIfNodesShareCounts(t *testing.T) {
+	const keys, nodes = 200, 20
+	for level, shares := range map[uint32]bool{command.SharedCountLevel: true, command.SharedCountLevel - 1: false} {
+		cluster := routertest.NewAt(t, level, "k100")
+		for _, d := range cluster.Ranges { // All reads go through the first router.
+			cluster.Routers[1].Remember(d)
+		}
+		p := &pager{T: t, keys: &countingKeys{Keys: cluster.Txns[0].Keys()}}
+		for i := range nodes {
+			o := Options{Counts: cluster.Routers[i%2]}
+			p.nodes = append(p.nodes, &kvServer{Server: New(p.keys, &fakeNode{}, o)})
+		}
+		for i := range keys {
+			p.put(fmt.Sprintf("k%03d", i), 1)
+		}
+		p.list(10, 0, 1<<20, keys)
+		// The pages and the count each visit all keys. A page may outrun the count that it needs.
+		if once := p.keys.visited < 4*keys; once != shares {
+			t.Errorf("at level %d, the nodes visited %d keys", level, p.keys.visited)
+		}
+	}
+}
+
 func TestListIsCountedOncePerNode(t *testing.T) {
 	const keys = 200
 	for _, nodes := range []int{1, 3} {

@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
+	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
 // Options configure a Router.
@@ -79,6 +80,7 @@ type Router struct {
 	limiter     *admission.RangeLimiter
 	readIndexes coalesce.Queue[readIndexKey, *readTask]
 	latencies   latencyTracker
+	counts      countCache
 }
 
 // New returns a router.
@@ -106,6 +108,7 @@ func New(o Options) *Router {
 	r.keyspaceNames.router, r.shutdown.clock = r, o.Store.Clock()
 	r.invalidate(0)
 	o.Store.RoutePermits(r.sendPermits)
+	o.Peers.Handle(wire.MethodCount, r.counts.serve)
 	return r
 }
 

@@ -109,7 +109,7 @@ func newServers(m *member) *servers {
 	}
 	s.etcd = etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
 		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
-		Watches: m.watches, Leases: m.leases, MemoryLimiter: limiter,
+		Watches: m.watches, Leases: m.leases, MemoryLimiter: limiter, Counts: m.router,
 	})
 	forEtcd := admitting(s.etcd.Methods(), etcd.StatusOf)
 	forEtcd.StreamStatus = etcd.StreamStatusOf
