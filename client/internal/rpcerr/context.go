@@ -41,14 +41,15 @@ func Interrupted(err error, last *Error) *Error {
 // about to expire, it makes the error match context.DeadlineExceeded.
 //
 // A server abandons a write slightly before the deadline, so that its response still arrives in
-// time. The server's margin is a tenth of the caller's timeout, up to 100 ms.
+// time. The server's margin is a tenth of the caller's timeout, up to 100 ms. It gives up on a
+// queued write sooner, and then says how long a retry would have to wait.
 func AttributeToDeadline(e *Error, started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
 	}
 	const transit = 10 * time.Millisecond
 	early := min(deadline.Sub(started)/10, 100*time.Millisecond) + transit
-	if time.Until(deadline) <= early {
+	if time.Until(deadline) <= max(early, e.RetryAfter) {
 		e.ended = context.DeadlineExceeded
 	}
 }

@@ -35,6 +35,9 @@ func IsNotSent(e *Error) bool { return e.outcome == notSent }
 // IsUnknown reports whether the request may have taken effect.
 func IsUnknown(e *Error) bool { return e.outcome == unknown }
 
+// IsQueued reports whether a write was still queued in an overloaded range when its time ran out.
+func IsQueued(e *Error) bool { return e.Reason == ReasonUnknownOutcome && e.RetryAfter > 0 }
+
 const remedyUnknownOutcome = "the write may or may not have taken effect: read the data before you retry"
 
 // AsWrite returns the error that a failed attempt has if the call is a write. A lost connection

@@ -1,0 +1,230 @@
+// Package window limits the calls that a client has in flight, by the delay that they see (O3). A
+// call that waits here costs the cluster nothing, starts none of its timeouts, and is never sent if
+// its caller gives up. The package knows neither servers nor requests.
+//
+// docs/internals/writing-a-client.md describes the algorithm, which the clients in other languages
+// implement too.
+package window
+
+import (
+	"container/list"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
+)
+
+// A window is measured in bytes of requests. Each call also counts as callBytes, which stands for
+// its CPU time and its response.
+const (
+	callBytes    = 1 << 10
+	minLimit     = 8 << 10
+	initialLimit = 1 << 20
+	maxLimit     = 32 << 20
+)
+
+const (
+	// queueDelay is how much longer than twice the base delay the calls may take on average.
+	queueDelay = 400 * time.Millisecond
+	// maxTarget is about the longest delay of a cluster that works and is not overloaded.
+	maxTarget = 5 * time.Second
+	// stallInterval is how often a window doubles while none of its calls completes.
+	stallInterval = time.Second
+	// reservedDelays is how many target delays a call must have left when it is sent. A call at the
+	// last moment would be wasted work with an unknown outcome.
+	reservedDelays = 4
+)
+
+// Window admits calls in the order of their arrival. It is safe for concurrent use.
+type Window struct {
+	mu       sync.Mutex
+	limit    int
+	inFlight int
+	waiting  list.List // of *waiter
+
+	// base is the delay without a queue: the lowest since a call last saw none.
+	base time.Duration
+	// congestion is nil unless the last call exceeded the target. Of the calls in a row that did
+	// so, it is the one that showed the highest rate.
+	congestion  *sample
+	completedAt time.Time   // of the last call
+	stallTimer  *time.Timer // nil unless it is running
+}
+
+// sample is the delay of a call, with the bytes that were in flight when it entered.
+type sample struct {
+	ahead int
+	delay time.Duration
+}
+
+func (s sample) rate() float64 { return float64(s.ahead) / s.delay.Seconds() }
+
+// New returns an empty window.
+func New() *Window { return &Window{limit: initialLimit} }
+
+// Place is a call's share of a window. The zero value belongs to a call that needs none.
+type Place struct {
+	window   *Window
+	bytes    int
+	deadline time.Time // zero if the call has none
+	entered  time.Time
+	ahead    int // the bytes that were in flight when it entered
+}
+
+type waiter struct {
+	place    Place
+	admitted chan struct{}
+}
+
+// Enter waits until a request of the given size may be sent. If it succeeds, the caller must call
+// Place.Leave. Otherwise the error says that the call was not sent.
+func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Place, *rpcerr.Error) {
+	p := Place{window: w, bytes: callBytes + bytes, deadline: deadline}
+	w.mu.Lock()
+	if w.inFlight < w.limit { // Calls wait only while the window is full, so this overtakes none.
+		w.admit(&p)
+		w.mu.Unlock()
+		return p, nil
+	}
+	next := &waiter{place: p, admitted: make(chan struct{})}
+	element := w.waiting.PushBack(next)
+	if w.stallTimer == nil {
+		w.stallTimer = time.AfterFunc(stallInterval, w.checkStall)
+	}
+	reserve := reservedDelays * w.target()
+	w.mu.Unlock()
+
+	e := next.wait(ctx, reserve)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !next.place.entered.IsZero() {
+		return next.place, nil
+	}
+	w.waiting.Remove(element)
+	return Place{}, e
+}
+
+// wait returns nil once the call is admitted, or the error with which it gives up.
+func (n *waiter) wait(ctx context.Context, reserve time.Duration) *rpcerr.Error {
+	began := time.Now()
+	var late <-chan time.Time
+	if !n.place.deadline.IsZero() {
+		left := n.place.deadline.Sub(began)
+		late = time.After(left - min(left/2, reserve))
+	}
+	cause := context.DeadlineExceeded
+	select {
+	case <-n.admitted:
+		return nil
+	case <-late:
+	case <-ctx.Done():
+		cause = ctx.Err()
+	}
+	e := rpcerr.FromContext(cause)
+	if e.Reason == rpcerr.ReasonDeadline {
+		e.Message = fmt.Sprintf("the call was not sent, because it waited %s behind this client's other calls",
+			time.Since(began).Round(time.Millisecond))
+		e.Remedy = "the cluster is overloaded or unavailable: check `almanac cluster status`, " +
+			"make fewer calls at once, or allow them more time"
+	}
+	return rpcerr.MarkNotSent(e)
+}
+
+// Leave frees the place of a call that has ended with e, which may be nil.
+func (p *Place) Leave(e *rpcerr.Error) {
+	w := p.window
+	if w == nil {
+		return
+	}
+	now := time.Now()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if measuresQueue(e) {
+		w.learn(p, now)
+	}
+	w.inFlight -= p.bytes
+	w.admitWaiting()
+}
+
+// measuresQueue reports whether the cluster has executed a call, or has said that it is queued. The
+// window learns from no other, because an unavailable range is no reason to delay other calls.
+func measuresQueue(e *rpcerr.Error) bool {
+	return e == nil || retry.Conclusive(e) || rpcerr.IsQueued(e)
+}
+
+// learn moves the limit towards the size at which the average delay equals the target. Without a
+// queue, the limit doubles with each round trip.
+func (w *Window) learn(p *Place, now time.Time) {
+	s := sample{p.ahead, now.Sub(p.entered)}
+	others := max(p.ahead, w.inFlight-p.bytes) // Later calls may have shared a batch with this one.
+	// If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
+	before := w.congestion
+	slow := before != nil && others <= max(before.ahead/2, minLimit) && s.delay > before.delay/4*3
+	if slow || others < minLimit || s.delay < w.base {
+		w.base = s.delay
+	}
+	w.completedAt = now
+	target := w.target()
+	if !p.deadline.IsZero() { // The queues of other clients can look like a base delay.
+		target = min(target, max(queueDelay, p.deadline.Sub(p.entered)/2))
+	}
+	change := int(float64(p.bytes) * (1 - float64(s.delay)/float64(target)))
+
+	if s.delay > target {
+		if before == nil || s.rate() > before.rate() {
+			w.congestion = new(s)
+		}
+		// The unused part of the limit has never been tested.
+		w.limit = max(min(w.limit, w.inFlight)+change, minLimit)
+		return
+	}
+	w.congestion = nil
+	if slow {
+		w.limit = max(w.limit, before.ahead)
+	}
+	if w.waiting.Len() > 0 || w.limit < initialLimit {
+		w.limit = min(w.limit+change, maxLimit)
+	}
+}
+
+func (w *Window) target() time.Duration { return min(2*w.base+queueDelay, maxTarget) }
+
+// checkStall runs while calls wait. If none completes, those in flight may be waiting for a lock or
+// a failed node, which must not block the others. After a sign of overload, one call tests that.
+func (w *Window) checkStall() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.waiting.Len() == 0 {
+		w.stallTimer = nil
+		return
+	}
+	switch {
+	case time.Since(w.completedAt) < stallInterval:
+	case w.congestion != nil:
+		w.admitNext()
+	default:
+		w.limit = min(2*w.limit, maxLimit)
+		w.admitWaiting()
+	}
+	w.stallTimer.Reset(stallInterval)
+}
+
+func (w *Window) admitWaiting() {
+	for w.inFlight < w.limit && w.waiting.Len() > 0 {
+		w.admitNext()
+	}
+}
+
+func (w *Window) admitNext() {
+	next := w.waiting.Remove(w.waiting.Front()).(*waiter)
+	w.admit(&next.place)
+	close(next.admitted)
+}
+
+func (w *Window) admit(p *Place) {
+	p.entered, p.ahead = time.Now(), w.inFlight
+	w.inFlight += p.bytes
+}
