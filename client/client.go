@@ -70,7 +70,13 @@
 // node. With chain replication, it balances reads over all nodes of the chain.
 //
 // Reads are hedged: if a node does not respond within 250 ms, the client also sends the read to a
-// second node and uses the first response. It temporarily avoids nodes that are unresponsive.
+// second node and uses the first response. It hedges at most 2 % of the reads to a node that is
+// merely slow, and avoids an unresponsive node until that responds again.
+//
+// # Overload
+//
+// The client limits its calls in flight by the delay that they see. Further calls wait in order. If
+// too little of its time remains, such a call fails with [ReasonDeadline], and has not been sent.
 package client
 
 import (

@@ -15,6 +15,7 @@ type KV struct {
 	c        *Client
 	keyspace string
 	patience transport.Patience
+	urgent   bool // see transport.Call.Urgent
 }
 
 // KeyValue is one version of a key.
@@ -196,7 +197,7 @@ func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {
 	a := transport.Call{
-		Pool: kv.c.pool, ID: id, Patience: kv.patience,
+		Pool: kv.c.pool, ID: id, Patience: kv.patience, Urgent: kv.urgent || call.GetTurn() != nil,
 		Target: transport.KeyTarget(kv.keyspace, key, transport.Source(to)),
 	}
 	if id != nil && call.GetTurn() == nil { // a reservation has a request ID, but writes nothing

@@ -131,7 +131,11 @@ func (kv *KV) revision(ctx context.Context) (uint64, error) {
 
 // kv returns the KV through which the transaction calls the cluster.
 func (t *transaction) kv(keyspace string) *KV {
-	return &KV{c: t.c, keyspace: keyspace, patience: transport.Transactional}
+	// The calls that wait for the reserved keys may fill the client's window.
+	urgent := len(t.reserved) > 0 || slices.ContainsFunc(t.eventOps, func(op txEventOp) bool {
+		return op.item.GetAck() != nil
+	})
+	return &KV{c: t.c, keyspace: keyspace, patience: transport.Transactional, urgent: urgent}
 }
 
 // WithKeyspace returns a Tx that belongs to the same transaction but operates on another keyspace.

@@ -29,6 +29,7 @@ const maxCallBytes = 16<<20 + 64<<10
 type Env struct {
 	Conn      grpc.ClientConnInterface
 	Redials   *atomic.Uint64 // after each increase, the Mux continues on a new stream
+	Responses *atomic.Uint64 // the Mux counts the frames that it receives
 	Proxied   *atomic.Bool   // the Mux sets it if it detects a proxy
 	NextFrame *atomic.Int64  // the Mux stores the number of calls in the frame that it will send next
 
@@ -79,10 +80,9 @@ func openMuxStream(ctx context.Context, env *Env) (*muxStream, error) {
 
 // Flight is the state of one in-flight call. Idle flight values are reused through Mux.flights.
 type Flight struct {
-	id              uint64
-	frame           uint64
-	receivedAtStart uint64        // value of Mux.received when the call began
-	done            chan struct{} // signalled when reply or err is set
+	id    uint64
+	frame uint64
+	done  chan struct{} // signalled when reply or err is set
 	// fires at the call's deadline, or when the caller wants to check on the call; created lazily
 	timer *time.Timer
 	reply *almanacv1.StreamReply
@@ -206,13 +206,6 @@ func (m *Mux) Cancel(f *Flight) (*almanacv1.StreamReply, *rpcerr.Error) {
 	return m.Outcome(f)
 }
 
-// Unresponsive reports whether the stream has received no replies at all since the call f began.
-func (m *Mux) Unresponsive(f *Flight) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.received == f.receivedAtStart
-}
-
 // abandon stops waiting for the call f, and returns the given error. If the call has completed in
 // the meantime, it returns nil instead.
 func (m *Mux) abandon(f *Flight, cause error) error {
@@ -272,7 +265,7 @@ func (m *Mux) enqueue(f *Flight, call *almanacv1.StreamCall) *rpcerr.Error {
 	into.bytes = encoded
 	into.calls++
 	m.env.NextFrame.Store(int64(into.calls))
-	f.id, f.frame, f.receivedAtStart = call.Id, m.frames, m.received
+	f.id, f.frame = call.Id, m.frames
 	m.inFlight[f.id] = f
 	select {
 	case m.wake <- struct{}{}:
@@ -377,6 +370,7 @@ func (m *Mux) receive(stream *muxStream) {
 		if ms := response.GetOracleMs(); ms != 0 {
 			m.env.ObserveTime(ms)
 		}
+		m.env.Responses.Add(1)
 		completed = completed[:0]
 		m.mu.Lock()
 		m.received++

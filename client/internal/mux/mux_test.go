@@ -26,7 +26,7 @@ func open(t *testing.T, s *clienttest.Server) *Mux {
 	}
 	t.Cleanup(func() { _ = conn.Close() })
 	m, e := Open(Env{
-		Conn: conn, Redials: new(atomic.Uint64), Proxied: new(atomic.Bool), NextFrame: new(atomic.Int64),
+		Conn: conn, Redials: new(atomic.Uint64), Responses: new(atomic.Uint64), Proxied: new(atomic.Bool), NextFrame: new(atomic.Int64),
 		ObserveTime: func(int64) {},
 	})
 	if e != nil {

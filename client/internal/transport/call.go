@@ -9,6 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/window"
 )
 
 // Patience says how much a call would lose by giving up.
@@ -56,6 +57,9 @@ type Call struct {
 	Patience Patience
 	ID       *almanacv1.RequestId // nil if the call has no request ID
 	Target   Target
+	// Urgent is set if the call must not wait in a window, because it acks a job or other calls
+	// wait for it.
+	Urgent bool
 
 	began       time.Time     // when the call, or its last attempt, began
 	until       time.Time     // no attempt starts after this time
@@ -64,6 +68,19 @@ type Call struct {
 	ambiguous   *rpcerr.Error // the error of an earlier attempt of a write whose outcome is unknown, or nil
 	next        *Server       // overrides the target for the next attempt; may be nil
 	unreachable unreachable
+	silence     silence // of the last attempt
+}
+
+// enter waits for a place in the window of reads or of writes, which the call keeps during its
+// retries.
+func (c *Call) enter(ctx context.Context, deadline time.Time, bytes int) (window.Place, *rpcerr.Error) {
+	switch {
+	case c.Urgent:
+		return window.Place{}, nil
+	case c.Class.Writes():
+		return c.Pool.writes.Enter(ctx, deadline, bytes)
+	}
+	return c.Pool.reads.Enter(ctx, deadline, bytes)
 }
 
 // WithTimeout adds the client's default timeout to ctx if ctx has no deadline.
@@ -120,8 +137,8 @@ func (c *Call) backOff(ctx context.Context, from *Server, e *rpcerr.Error) *rpce
 	if deadline, ok := ctx.Deadline(); ok {
 		rpcerr.AttributeToDeadline(e, c.began, deadline)
 	}
-	if errors.Is(e.Unwrap(), context.DeadlineExceeded) { // the node may be hung, so make later calls avoid it
-		c.Pool.failOver(from)
+	if errors.Is(e.Unwrap(), context.DeadlineExceeded) && !c.silence.showsLife(from) {
+		c.Pool.failOver(from) // The node may be hung.
 	}
 	// A write with an unknown outcome must wait for a rate limit, to learn that outcome.
 	limited := e.Reason == rpcerr.ReasonRateLimited && (c.Patience > Ordinary || c.ambiguous != nil)

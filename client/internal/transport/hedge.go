@@ -13,19 +13,15 @@ import (
 	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
-// These constants determine how long a call waits for its reply before the client reacts.
 const (
-	hedgeDelay        = 250 * time.Millisecond // after this delay, a read is also sent to a second server
-	writeStallTimeout = time.Second            // after this delay, a write checks whether its server still responds
-	// writeStallIntervals limits how long a write waits for an unresponsive server, as a multiple
-	// of writeStallTimeout. The client then retries the write on another server. The wait doubles
-	// with each attempt, so that a slow cluster does not receive many duplicate writes.
-	writeStallIntervals = 2
+	// hedgeTimeout limits how long a hedged read waits for the second server. After this timeout,
+	// the client may hedge the read to yet another server.
+	hedgeTimeout = time.Second
+	// Each read earns one credit, and a hedge costs hedgeCost unless its server is silent. A server
+	// that is slow but responds is probably overloaded, and hedges would add to the load.
+	hedgeCost      = 50
+	maxHedgeCredit = 4 * hedgeCost
 )
-
-// hedgeTimeout limits how long a hedged read waits for the second server. After this timeout, the
-// client may hedge the read to yet another server.
-const hedgeTimeout = time.Second
 
 // streamAttempt makes one attempt of a call, on the shared stream to server s. The server may stop
 // responding, for example because its machine is frozen. Later calls then avoid s, and the current
@@ -39,9 +35,8 @@ const hedgeTimeout = time.Second
 func (c *Call) streamAttempt(
 	ctx context.Context, s *Server, m *mux.Mux, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *rpcerr.Error) {
-	p, checkInterval := c.Pool, hedgeDelay
+	p := c.Pool
 	if c.ID != nil {
-		checkInterval = writeStallTimeout
 		if e := p.requests.assign(ctx, deadline, m, c.ID); e != nil {
 			return nil, e
 		}
@@ -60,57 +55,73 @@ func (c *Call) streamAttempt(
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())
 	}
+	c.silence = s.watchSilence()
 	f, e := s.begin(ctx, m, left, call)
 	if e != nil {
 		return nil, e
 	}
-	reply, e, inFlight := m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
-	for checks := 1; inFlight; checks++ {
-		unresponsive := m.Unresponsive(f)
-		if c.ID != nil && unresponsive {
-			p.failOver(s)
-		}
-		switch {
-		case unresponsive && c.server() != s && !c.last() && c.waitedEnough(s, checks):
-			if reply, e := m.Cancel(f); reply != nil || e != nil {
-				return reply, e
-			}
-			return nil, s.errNoResponse()
-		case c.ID == nil:
-			if reply, e, done := p.hedge(ctx, s, m, f, deadline, call, checks); done {
-				return reply, e
-			}
-		}
-		reply, e, inFlight = m.Wait(ctx, f, wire.Remaining(deadline), checkInterval)
-	}
-	return reply, e
-}
-
-func (s *Server) errNoResponse() *rpcerr.Error {
-	return rpcerr.MarkUnknown(&rpcerr.Error{Reason: rpcerr.ReasonUnavailable, Message: "no response from " + s.address})
-}
-
-// waitedEnough reports whether to abandon an attempt on an unresponsive server.
-func (c *Call) waitedEnough(s *Server, checks int) bool {
 	if c.ID == nil {
-		return s.avoided()
+		return c.awaitRead(ctx, s, m, f, deadline, call)
 	}
-	const first = writeStallIntervals * writeStallTimeout
-	return time.Duration(checks)*writeStallTimeout >= retry.Backoff(first, 1024*first, c.n)
+	for {
+		reply, e, inFlight := m.Wait(ctx, f, wire.Remaining(deadline), writeCheckInterval)
+		if !inFlight {
+			return reply, e
+		}
+		if c.checkWrite(s) {
+			return abandon(s, m, f)
+		}
+	}
+}
+
+func (c *Call) awaitRead(
+	ctx context.Context, s *Server, m *mux.Mux, f *mux.Flight, deadline time.Time, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, *rpcerr.Error) {
+	if c.Pool.hedgeCredit.Load() < maxHedgeCredit {
+		c.Pool.hedgeCredit.Add(1)
+	}
+	for round := 1; ; round++ {
+		reply, e, inFlight := m.Wait(ctx, f, wire.Remaining(deadline), readCheckInterval)
+		if !inFlight {
+			return reply, e
+		}
+		silent := c.checkSilence(readCheckInterval)
+		if silent && s.avoided() && c.server() != s && !c.last() {
+			return abandon(s, m, f)
+		}
+		if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, round); done {
+			return reply, e
+		}
+	}
+}
+
+// abandon ends an attempt on a silent server, unless its response has arrived in the meantime.
+func abandon(s *Server, m *mux.Mux, f *mux.Flight) (*almanacv1.StreamReply, *rpcerr.Error) {
+	if reply, e := m.Cancel(f); reply != nil || e != nil {
+		return reply, e
+	}
+	return nil, s.errNoResponse()
 }
 
 // hedge sends the read to a second server and returns whichever response arrives first. A client
-// hedges only one read at a time, which limits the extra load on a slow cluster. The boolean result
-// is false if no usable response has arrived yet; the first request is then still in flight.
-func (p *Pool) hedge(
+// hedges only one read at a time, and within a budget. The boolean result is false if no usable
+// response has arrived yet; the first request is then still in flight.
+func (c *Call) hedge(
 	ctx context.Context, s *Server, m *mux.Mux, f *mux.Flight, deadline time.Time,
 	call *almanacv1.StreamCall, round int,
 ) (*almanacv1.StreamReply, *rpcerr.Error, bool) {
+	p, silent := c.Pool, c.silence.length > 0
+	if !silent && p.hedgeCredit.Load() < hedgeCost {
+		return nil, nil, false
+	}
 	others := p.Candidates(s)[1:]
 	if len(others) == 0 || !p.hedging.CompareAndSwap(false, true) {
 		return nil, nil, false
 	}
 	defer p.hedging.Store(false)
+	if !silent {
+		p.hedgeCredit.Add(-hedgeCost)
+	}
 	other := others[round%len(others)]
 	ctx, cancel := context.WithTimeout(ctx, hedgeTimeout)
 	defer cancel()
@@ -132,34 +143,15 @@ func (p *Pool) hedge(
 		if a.err != nil && (retry.Idempotent.MayRetry(a.err) || ctx.Err() != nil) {
 			return nil, nil, false
 		}
-		unresponsive := m.Unresponsive(f)
+		unresponsive := silent && !c.silence.broken()
 		// Cancel the call to the first server, and discard any response that it has sent in the
 		// meantime.
 		_, _ = m.Cancel(f)
 		if unresponsive {
 			s.avoid()
+			p.probe(s)
 			p.used.CompareAndSwap(s, other)
 		}
 		return a.reply, a.err, true
 	}
-}
-
-// unaryReadAttempt makes one attempt of a unary read. If another server is available, the first
-// three attempts time out after 250 ms, 1 s and 4 s. These short timeouts keep a frozen server from
-// blocking the read.
-func (c *Call) unaryReadAttempt(
-	ctx context.Context, s *Server, method string, request, response proto.Message,
-) *rpcerr.Error {
-	timeout := retry.Backoff(hedgeDelay, 16*hedgeDelay, 2*c.n)
-	if deadline, ok := ctx.Deadline(); c.n > 2 || c.last() ||
-		len(c.Pool.Candidates(s)) == 1 || ok && time.Until(deadline) < timeout {
-		return s.Unary(ctx, method, request, response)
-	}
-	short, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	e := s.Unary(short, method, request, response)
-	if e != nil && e.Reason == rpcerr.ReasonDeadline {
-		return s.errNoResponse()
-	}
-	return e
 }

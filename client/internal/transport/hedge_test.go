@@ -100,17 +100,22 @@ func TestWritesFailOverFromFrozenEndpoint(t *testing.T) {
 func TestWriteWaitsLongerOnEachSlowAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network := clienttest.Network{"a:1": clienttest.Start(), "b:1": clienttest.Start()}
+		var puts atomic.Int32
 		for _, s := range network {
 			defer s.Stop()
-			s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-				<-time.After(writeStallIntervals*writeStallTimeout + writeStallTimeout/4)
+			s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+				if call.GetPut() == nil { // a probe
+					<-s.Stopped()
+					return nil
+				}
+				puts.Add(1)
+				<-time.After(2*resendAfter - writeCheckInterval/2)
 				return nil
 			}
 		}
 		put(t, open(t, network, "a:1", "b:1"), "k")
-		_, first := network["a:1"].Received()
-		if _, second := network["b:1"].Received(); first+second != 2 {
-			t.Errorf("the servers got %d and %d calls", first, second)
+		if n := puts.Load(); n != 2 {
+			t.Errorf("the servers got %d puts", n)
 		}
 	})
 }
@@ -130,7 +135,7 @@ func TestHedgingIsLimitedToOneRead(t *testing.T) {
 			return nil
 		}
 		close(freeze)
-		ctx, cancel := context.WithTimeout(t.Context(), 4*hedgeDelay)
+		ctx, cancel := context.WithTimeout(t.Context(), 4*readCheckInterval)
 		defer cancel()
 		var wg sync.WaitGroup
 		for range reads {

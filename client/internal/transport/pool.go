@@ -1,6 +1,6 @@
 // Package transport gets a call to a node of the cluster. It owns the connections with their TLS
-// and logins, the routing table, request IDs, hedging, failover and the loops that retry calls. It
-// knows requests only as protobuf messages.
+// and logins, the routing table, request IDs, hedging, failover and the loops that admit and retry
+// calls. It knows requests only as protobuf messages.
 //
 // A [Pool] has a [Server] for each address, and a [Call] holds the state of one call's attempts.
 package transport
@@ -18,6 +18,7 @@ import (
 
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/window"
 )
 
 // DefaultEndpoint is the default client address of a node.
@@ -49,15 +50,17 @@ type Options struct {
 type Pool struct {
 	Options Options // with the defaults filled in
 
-	explicit    retryLimits
-	requests    *requestIDs
-	routes      routes
-	partitioner partitioner
-	ctx         context.Context // cancelled when the pool is closed
-	end         context.CancelFunc
-	following   sync.Once
-	used        atomic.Pointer[Server]
-	hedging     atomic.Bool // set while a hedged read is in flight
+	explicit      retryLimits
+	requests      *requestIDs
+	routes        routes
+	partitioner   partitioner
+	ctx           context.Context // cancelled when the pool is closed
+	end           context.CancelFunc
+	following     sync.Once
+	used          atomic.Pointer[Server]
+	hedging       atomic.Bool  // set while a hedged read is in flight
+	hedgeCredit   atomic.Int64 // see hedgeCost
+	reads, writes *window.Window
 
 	mu        sync.Mutex
 	endpoints []*Server          // the servers in Options.Endpoints
@@ -90,6 +93,8 @@ func Open(opts Options) (*Pool, error) {
 	}
 	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
 	p := &Pool{Options: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*Server)}
+	p.reads, p.writes = window.New(), window.New()
+	p.hedgeCredit.Store(maxHedgeCredit)
 	p.ctx, p.end = context.WithCancel(context.Background())
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)
@@ -200,10 +205,11 @@ func (p *Pool) hinted(e *rpcerr.Error) *Server {
 // server.
 func (p *Pool) current() *Server { return p.used.Load() }
 
-// failOver makes later calls avoid the server s. If s is still the default server, the next server
-// in round-robin order becomes the default.
+// failOver makes later calls avoid the server s until it responds to a probe. If s is still the
+// default server, the next server in round-robin order becomes the default.
 func (p *Pool) failOver(s *Server) {
 	s.avoid()
+	p.probe(s)
 	p.Reconnect(s)
 	p.used.CompareAndSwap(s, p.After(s))
 }

@@ -26,10 +26,14 @@ func (p *Pool) Publish(
 		size += EventBytes(e)
 	}
 	p.FollowSoon()
-	c := Call{
-		Pool: p, Class: retry.Deduplicated, ID: request.RequestId, began: time.Now(),
-		Target: Target{in: place{topic: request.Topic}, key: p.routePublish(request, size)},
+	c := Call{Pool: p, Class: retry.Deduplicated, ID: request.RequestId}
+	deadline, _ := ctx.Deadline()
+	admitted, e := c.enter(ctx, deadline, size)
+	if e != nil {
+		return e
 	}
+	c.began = time.Now()
+	c.Target = Target{in: place{topic: request.Topic}, key: p.routePublish(request, size)}
 	for {
 		s, failure := c.Connect(ctx)
 		var response *almanacv1.PublishResponse
@@ -38,9 +42,11 @@ func (p *Pool) Publish(
 		}
 		failure = record(response, failure)
 		if failure == nil {
+			admitted.Leave(nil)
 			return nil
 		}
 		if e := c.HandleFailure(ctx, s, failure); e != nil {
+			admitted.Leave(e)
 			return e
 		}
 	}

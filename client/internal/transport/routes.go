@@ -20,7 +20,7 @@ const (
 	// followDelay is how long the client waits after its first call before it starts to watch the
 	// routing table. Short-lived programs therefore never fetch the table.
 	followDelay = 200 * time.Millisecond
-	// avoidFor is how long calls avoid a node that was unresponsive or failed a call.
+	// avoidFor is how long calls at most avoid a node that was unresponsive or failed a call.
 	avoidFor = 30 * time.Second
 	// maxPlaces is the number of keyspaces and topics above which the client follows all routes.
 	maxPlaces = 16

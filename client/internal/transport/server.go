@@ -37,6 +37,9 @@ type Server struct {
 
 	load       readLoad
 	latest     atomic.Pointer[countingConn]
+	responses  atomic.Uint64 // the number of frames that the shared streams have received
+	cutOff     atomic.Bool   // the last probe has failed
+	probing    atomic.Bool   // see Pool.probe
 	worked     atomic.Bool   // a connection has been ready
 	Proxied    atomic.Bool   // a response has come through an HTTP proxy
 	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/mux"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
@@ -12,11 +14,38 @@ import (
 
 // RoundTrip makes a call on the shared stream, with retries.
 func (c *Call) RoundTrip(ctx context.Context, call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
-	p := c.Pool
 	deadline, bounded := ctx.Deadline()
-	if !bounded && p.Options.Timeout > 0 {
-		deadline = time.Now().Add(p.Options.Timeout)
+	if !bounded && c.Pool.Options.Timeout > 0 {
+		deadline = time.Now().Add(c.Pool.Options.Timeout)
 	}
+	place, e := c.enter(ctx, deadline, requestBytes(call))
+	if e != nil {
+		return nil, e
+	}
+	reply, e := c.roundTrip(ctx, deadline, call)
+	place.Leave(e)
+	if e != nil {
+		return nil, e
+	}
+	return reply, nil
+}
+
+// requestBytes estimates the size of a call. It avoids proto.Size for the most frequent ones.
+func requestBytes(call *almanacv1.StreamCall) int {
+	switch r := call.GetRequest().(type) {
+	case *almanacv1.StreamCall_Get:
+		return len(r.Get.GetKey())
+	case *almanacv1.StreamCall_Put:
+		return len(r.Put.GetKey()) + len(r.Put.GetValue())
+	}
+	return proto.Size(call)
+}
+
+func (c *Call) roundTrip(
+	ctx context.Context, deadline time.Time, call *almanacv1.StreamCall,
+) (*almanacv1.StreamReply, *rpcerr.Error) {
+	p := c.Pool
+	_, bounded := ctx.Deadline()
 	for {
 		s := c.server()
 		var reply *almanacv1.StreamReply
@@ -87,7 +116,7 @@ func (s *Server) openStream(ctx context.Context) (*mux.Mux, *rpcerr.Error) {
 	}
 	m, err := mux.Open(mux.Env{
 		Conn: s.Conn, Redials: &s.reconnector.count, Proxied: &s.Proxied, NextFrame: &s.load.frame,
-		ObserveTime: s.requests.observeTime, LoginRejected: s.loginRejected,
+		Responses: &s.responses, ObserveTime: s.requests.observeTime, LoginRejected: s.loginRejected,
 	})
 	if err == nil {
 		s.mux.Store(m)

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -37,6 +38,32 @@ func (c *Call) Unary(ctx context.Context, method string, request, response proto
 	}
 	ctx, cancel := c.Pool.WithTimeout(ctx)
 	defer cancel()
+	// The other calls administer the cluster, which must work under overload too, or wait on
+	// purpose.
+	c.Urgent = c.ID == nil && !slices.Contains(dataReads, method)
+	deadline, _ := ctx.Deadline()
+	place, e := c.enter(ctx, deadline, proto.Size(request))
+	if e != nil {
+		return e
+	}
+	e = c.unary(ctx, method, request, response)
+	place.Leave(e)
+	if e != nil {
+		return e
+	}
+	return nil
+}
+
+// dataReads lists the unary reads that applications make in large numbers.
+var dataReads = []string{
+	almanacv1.KV_History_FullMethodName,
+	almanacv1.Events_Get_FullMethodName,
+	almanacv1.Records_Describe_FullMethodName,
+	almanacv1.DeadLetters_Get_FullMethodName,
+	almanacv1.Schedules_Get_FullMethodName,
+}
+
+func (c *Call) unary(ctx context.Context, method string, request, response proto.Message) *rpcerr.Error {
 	c.began = time.Now()
 	for {
 		s, e := c.Connect(ctx)
@@ -71,7 +98,49 @@ func (c *Call) unaryWriteAttempt(
 	if err := c.Pool.requests.assign(ctx, deadline, m, c.ID); err != nil {
 		return err
 	}
-	return s.Unary(ctx, method, request, response)
+	return c.watchUnary(ctx, s, writeCheckInterval, func() bool { return c.checkWrite(s) }, method, request, response)
+}
+
+// unaryReadAttempt makes one attempt of a unary read. If another server is available, the first
+// three attempts end after a silence of 250 ms, 1 s and 4 s, so that a frozen server does not block
+// the read.
+func (c *Call) unaryReadAttempt(
+	ctx context.Context, s *Server, method string, request, response proto.Message,
+) *rpcerr.Error {
+	if c.n > 2 || c.last() || len(c.Pool.Candidates(s)) == 1 {
+		return s.Unary(ctx, method, request, response)
+	}
+	limit := retry.Backoff(readCheckInterval, 16*readCheckInterval, 2*c.n)
+	check := func() bool { return c.checkSilence(readCheckInterval) && c.silence.length >= limit }
+	return c.watchUnary(ctx, s, readCheckInterval, check, method, request, response)
+}
+
+// watchUnary makes one attempt of a unary call. It calls `check` at the given interval, and
+// abandons the attempt once that returns true.
+func (c *Call) watchUnary(
+	ctx context.Context, s *Server, interval time.Duration, check func() bool,
+	method string, request, response proto.Message,
+) *rpcerr.Error {
+	attempt, cancel := context.WithCancel(ctx)
+	defer cancel()
+	c.silence = s.watchSilence()
+	done := make(chan *rpcerr.Error, 1)
+	go func() { done <- s.Unary(attempt, method, request, response) }()
+	for {
+		select {
+		case e := <-done:
+			return e
+		case <-time.After(interval):
+		}
+		if !check() {
+			continue
+		}
+		cancel()
+		if e := <-done; e == nil || e.Reason != rpcerr.ReasonCancelled {
+			return e
+		}
+		return s.errNoResponse()
+	}
 }
 
 // Unary makes one attempt of a unary call. If it fails, the error records whether the request may
