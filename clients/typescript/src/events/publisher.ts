@@ -8,6 +8,7 @@ import { fitsBatch, splitRejected } from "../transport/batch.js";
 import { attemptShare, type CallOptions } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
 import { afterUnknownOutcome, Failure, mayRetry } from "../transport/retry.js";
+import type { Place } from "../transport/window.js";
 import { formatHandle, type Published } from "./events.js";
 
 /** A caller waits this much longer than its batch, whose error would be more precise. */
@@ -19,7 +20,8 @@ interface Waiter {
   readonly event: NewEvent;
   /** Events with the same lane keep their order. An empty lane imposes no order. */
   readonly lane: string;
-  readonly deadline: number;
+  readonly timeout: number;
+  readonly place: Place;
   state: "queued" | "sent" | "done";
   finish(result: Published | AlmanacError): void;
   onGiveUp?: () => void;
@@ -27,12 +29,16 @@ interface Waiter {
 
 /**
  * Combines concurrent publishes into batches. The events that arrive while a request is in flight
- * form the next batch.
+ * form the next batch. The window limits how many are in flight.
  */
 export class Publisher {
   readonly #connection: Connection;
   readonly #topics = new Map<string, { queue: Waiter[]; drained: Promise<void> }>();
   #closed = false;
+  /** The number of publishes without a result, including those that wait in the window. */
+  #unfinished = 0;
+  #idle: Promise<void> | undefined;
+  #onIdle = (): void => {};
 
   constructor(connection: Connection) {
     this.#connection = connection;
@@ -43,32 +49,63 @@ export class Publisher {
       const ms = millis(timeout ?? this.#connection.timeout);
       if (signal?.aborted) throw cancelled(signal);
       if (this.#closed) throw closedError();
-      const finish = (result: Published | AlmanacError): void => {
-        waiter.state = "done";
-        stopTimer(timer);
-        removeListener();
+      event.traceparent = activeTraceparent();
+      const settle = (result: Published | AlmanacError): void => {
         if (result instanceof AlmanacError) reject(result);
         else resolve(result);
+        this.#unfinished--;
+        if (this.#unfinished === 0) this.#onIdle();
       };
-      const giveUp = (error: AlmanacError): void => {
-        finish(waiter.state === "sent" ? afterUnknownOutcome(error) : error);
-        waiter.onGiveUp?.();
-      };
-      const lane = event.orderingKey.length > 0 ? Buffer.from(event.orderingKey).toString("latin1") : event.messageId;
-      const waiter: Waiter = { event, lane, deadline: now() + ms, state: "queued", finish };
-      const timer = startTimer(ms + timeoutMargin, () =>
-        giveUp(new AlmanacError("deadline_exceeded", `the publish to ${topic} did not finish within ${ms} ms`)),
-      );
-      const removeListener = onAbort(signal, () => giveUp(cancelled(signal)));
-      event.traceparent = activeTraceparent();
-      this.#queueOf(topic).push(waiter);
+      this.#unfinished++;
+      // Each event takes its own place, so that a batch contains only those that still have time.
+      const window = this.#connection.windows.writes;
+      const bytes = event.payload.length + event.headers.reduce((sum, { value }) => sum + value.length, 0);
+      const deadline = now() + ms;
+      const enqueue = (place: Place): void => this.#enqueue(topic, event, ms, signal, place, settle);
+      const place = window.tryEnter(bytes, deadline);
+      if (place) enqueue(place);
+      else window.wait(bytes, deadline, signal, enqueue, settle);
     });
   }
 
   /** Waits for the started publishes. It rejects later ones, which could prolong that forever. */
   async close(): Promise<void> {
     this.#closed = true;
+    this.#idle ??= new Promise((resolve) => {
+      this.#onIdle = resolve;
+    });
+    if (this.#unfinished > 0) await this.#idle;
     await Promise.all([...this.#topics.values()].map(({ drained }) => drained));
+  }
+
+  #enqueue(
+    topic: string,
+    event: NewEvent,
+    timeout: number,
+    signal: AbortSignal | undefined,
+    place: Place,
+    settle: Waiter["finish"],
+  ): void {
+    const finish = (result: Published | AlmanacError): void => {
+      if (waiter.state === "done") return;
+      waiter.state = "done";
+      stopTimer(timer);
+      removeListener();
+      this.#connection.windows.writes.leave(place, result instanceof AlmanacError ? { error: result } : undefined);
+      settle(result);
+    };
+    const giveUp = (error: AlmanacError): void => {
+      finish(waiter.state === "sent" ? afterUnknownOutcome(error) : error);
+      waiter.onGiveUp?.();
+    };
+    const lane = event.orderingKey.length > 0 ? Buffer.from(event.orderingKey).toString("latin1") : event.messageId;
+    const waiter: Waiter = { event, lane, timeout, place, state: "queued", finish };
+    const timer = startTimer(place.deadline - place.entered + timeoutMargin, () =>
+      giveUp(new AlmanacError("deadline_exceeded", `the publish to ${topic} did not finish within ${timeout} ms`)),
+    );
+    let removeListener = (): void => {};
+    removeListener = onAbort(signal, () => giveUp(cancelled(signal)));
+    this.#queueOf(topic).push(waiter);
   }
 
   #queueOf(topic: string): Waiter[] {
@@ -84,12 +121,13 @@ export class Publisher {
     let wake = (): void => {};
     do {
       await nextTurn(); // lets the callers of the last batch publish again
-      const batch = takeBatch(queue, inFlight);
+      const { batch, full } = takeBatch(queue, inFlight, this.#connection.windows.writes.batchBytes);
       inFlight.add(batch);
       void this.#send(topic, batch).then(() => {
         inFlight.delete(batch);
         if (batch.length > 0 || inFlight.size === 0) wake();
       });
+      if (full) continue; // Waiting would not make the next batch larger.
       const timer = startTimer(maxDelay, () => wake());
       await new Promise<void>((resolve) => {
         wake = resolve;
@@ -134,14 +172,17 @@ export class Publisher {
       for (const [waiter, error] of errors) waiter.finish(uncertain ? afterUnknownOutcome(error) : error);
     };
     // The request lasts as long as its most patient caller, but leaves a node that hangs in time
-    // for the least patient one, and for those who publish next.
-    const timeouts = batch.map(({ deadline }) => deadline - now());
+    // for the least patient one, and for those who publish next. The wait in the window does not
+    // shorten the attempts, or they would time out in a queue.
+    const at = now();
+    const timeouts = batch.map(({ timeout, place }) => place.entered + timeout - at);
     const timeout = Math.max(...timeouts, 0);
+    const waited = timeout - Math.max(...batch.map(({ place }) => place.deadline - at), 0);
     const firstAttemptTimeout = attemptShare(Math.min(...timeouts, this.#connection.timeout));
     const request = { topic, events: batch.map(({ event }) => event) };
     // A request for several callers belongs to the trace of none of them.
     const traceparent = batch.length === 1 ? batch[0]?.event.traceparent : "";
-    const policy = { kind: "write", timeout, firstAttemptTimeout, signal: abandoned } as const;
+    const policy = { kind: "write", timeout, waited, firstAttemptTimeout, signal: abandoned } as const;
     try {
       await withTraceparent(traceparent, () => this.#connection.call(Events.method.publish, request, policy, record));
     } catch (thrown) {
@@ -157,7 +198,7 @@ export class Publisher {
 }
 
 /** Removes the next batch from a queue. It skips lanes with an undecided event in flight. */
-function takeBatch(queue: Waiter[], inFlight: Set<Waiter[]>): Waiter[] {
+function takeBatch(queue: Waiter[], inFlight: Set<Waiter[]>, maxBytes: number): { batch: Waiter[]; full: boolean } {
   const busy = new Set<string>();
   for (const sent of inFlight) {
     for (const { state, lane } of sent) if (state !== "done") busy.add(lane);
@@ -170,12 +211,13 @@ function takeBatch(queue: Waiter[], inFlight: Set<Waiter[]>): Waiter[] {
     if (waiter.state === "done") continue;
     const skip: boolean = full || (waiter.lane !== "" && busy.has(waiter.lane));
     if (!skip && queue.length > 1) bytes += maxEncodedSize(waiter.event);
-    full ||= !skip && !fitsBatch(batch.length + 1, bytes);
+    const fits = fitsBatch(batch.length + 1, bytes) && (batch.length === 0 || bytes <= maxBytes);
+    full ||= !skip && !fits;
     if (skip || full) queue[kept++] = waiter;
     else batch.push(waiter);
   }
   queue.length = kept;
-  return batch;
+  return { batch, full };
 }
 
 /** Avoids encoding each event twice. The constants cover tags, numbers and the trace context. */

@@ -99,7 +99,7 @@ export class TransactionRun implements Transaction {
   readonly onFailedCommit = new Set<(error: unknown) => void>();
   readonly #connection: Connection;
   readonly #keyspace: string;
-  readonly #policy: Policy;
+  #policy: Policy;
   /** Only reads with a result are recorded, because a rejected one would fail the commit. */
   readonly #reads = new Map<string | Read, Read>();
   /** The span that each scan requested, if `#reads` holds only a part of it. */
@@ -213,6 +213,7 @@ export class TransactionRun implements Transaction {
 
   ack(topic: string, group: string, deliveryId: string): void {
     this.#add({ item: { case: "ack", value: { topic, group, deliveryIds: [deliveryId] } } });
+    this.#policy = { ...this.#policy, urgent: true };
   }
 
   /**
@@ -224,6 +225,8 @@ export class TransactionRun implements Transaction {
     const widened = wide ? previous.#wholeSpans : [];
     const spans = [...new Map<string | Read, Read>([...previous.#reads, ...widened, ...writes]).values()];
     this.#reservation = { requestId: this.#connection.session.ids.next(), first, spans };
+    // The calls that wait for the reserved keys may fill the client's window.
+    this.#policy = { ...this.#policy, urgent: true };
     const turn = this.#connection.call(Transactions.method.turn, this.#reservation, this.#policy);
     await this.#takeSnapshot(turn.then(({ snapshot }) => snapshot)).catch(() => {});
   }

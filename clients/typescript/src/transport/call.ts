@@ -7,6 +7,7 @@ import { afterUnknownOutcome, backoff, Failure, isOutage, mayRetry, ruleFor } fr
 import type { Rotation } from "./rotation.js";
 import { noResponse, type Session } from "./session.js";
 import { SilenceTimer } from "./silence.js";
+import type { Window } from "./window.js";
 
 export type CallOptions = Optional<{
   /** Aborts the call. If a write has already been sent, it fails with an UnknownOutcomeError. */
@@ -34,6 +35,10 @@ export interface Policy extends Pick<CallOptions, "timeout"> {
   readonly awaitsResponse?: boolean;
   /** After an outage, the call fails over and throws, because its caller will send another request. */
   readonly callerRetries?: boolean;
+  /** The call must not wait in a window, because it acks a job or other calls wait for it. */
+  readonly urgent?: boolean;
+  /** Is set if the callers of a batch have their places already. It is the used part of `timeout`. */
+  readonly waited?: number;
 }
 
 /** Takes only the options of a call, so that no other one is mistaken for a part of the policy. */
@@ -70,6 +75,7 @@ export class Call {
   readonly #policy: Policy;
   readonly #nodes: Rotation;
   readonly #repeatable: boolean;
+  readonly #window: Window | undefined;
   readonly #timeout: number;
   readonly #began = now();
   /** The endpoints whose TLS handshake has failed. */
@@ -82,14 +88,19 @@ export class Call {
   #startTimer = (): void => {};
   #removeListeners: (() => void)[] = [];
 
-  constructor(connection: ConnectionState, policy: Policy, repeatable: boolean) {
+  constructor(connection: ConnectionState, policy: Policy, repeatable: boolean, window?: Window) {
+    this.#window = window;
     this.#connection = connection;
     this.#policy = policy;
     this.#nodes = policy.nodes ?? connection.nodes;
     this.#repeatable = repeatable;
     this.#patient = policy.patient ?? false;
     this.#timeout = millis(policy.timeout ?? connection.timeout);
-    this.#deadline = this.#began + this.#timeout + (policy.wait ?? 0);
+    this.#deadline = this.#began + this.#timeout + (policy.wait ?? 0) - (policy.waited ?? 0);
+  }
+
+  get deadline(): number {
+    return this.#deadline;
   }
 
   /** Starts an attempt. */
@@ -100,7 +111,7 @@ export class Call {
     const interruption = stopping?.aborted ? cancelled(stopping) : this.#interruption();
     if (interruption) throw this.#final(interruption);
     const usual = this.#repeatable ? attemptShare(this.#timeout) + wait : this.#timeout;
-    const share = Math.min(usual, firstAttemptTimeout * (1 + this.#retries / 2));
+    const share = this.#afterStall(Math.min(usual, firstAttemptTimeout * (1 + this.#retries / 2)));
     const limit = (): number => Math.min(share, this.#deadline - now(), 3_600_000);
     const abort = new Abort();
     const interrupt = (): void => abort.abort(this.#interruption());
@@ -156,6 +167,12 @@ export class Call {
       throw this.#final(error);
     }
     await sleep(delay, this.#policy.signal, this.#policy.stopping, this.#connection.closed);
+  }
+
+  /** A node that hangs must not cost a call a whole attempt on top of its time in the window. */
+  #afterStall(share: number): number {
+    if (!this.#window || !this.#repeatable || this.#retries > 0) return share;
+    return Math.max(share - this.#window.stalledFor, Math.min(share, minAttemptTimeout));
   }
 
   #shouldRetry(attempt: Attempt, failure: Failure): boolean {

@@ -10,12 +10,14 @@ import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
 import { AlmanacError, closedError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import type { RequestId } from "../gen/almanac/v1/request_pb.js";
+import { estimateSize, Windows } from "./admission.js";
 import { Call, type ConnectionState, type Policy } from "./call.js";
 import { isPrivate, parseEndpoint } from "./http.js";
 import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { Rotation } from "./rotation.js";
 import { type Credentials, Session } from "./session.js";
+import type { Place } from "./window.js";
 
 /** From this feature level on, every node accepts batches. */
 const batchLevel = 6;
@@ -26,6 +28,7 @@ export class Connection implements ConnectionState {
   readonly timeout: number;
   readonly endpoints: readonly string[];
   readonly nodes: Rotation;
+  readonly windows = new Windows();
   readonly #multiplexer: Multiplexer;
   readonly #closed = new AbortController();
 
@@ -68,7 +71,34 @@ export class Connection implements ConnectionState {
     const message = create(method.input, init) as MessageShape<I> & { requestId?: RequestId | undefined };
     const request = message === init ? { ...message } : message; // The caller's own message must not change.
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
-    const call = new Call(this, policy, needsId || policy.kind !== "write");
+    const window = policy.urgent ? undefined : this.windows.of(method);
+    const call = new Call(this, policy, needsId || policy.kind !== "write", window);
+    let place: Place | undefined;
+    if (window && policy.waited === undefined) {
+      const bytes = estimateSize(init);
+      place =
+        window.tryEnter(bytes, call.deadline) ??
+        (await new Promise<Place>((admit, fail) => window.wait(bytes, call.deadline, policy.signal, admit, fail)));
+    }
+    let failure: { error: unknown } | undefined;
+    try {
+      return await this.#retry(call, method, request, needsId, check);
+    } catch (error) {
+      failure = { error };
+      throw error;
+    } finally {
+      if (place) window?.leave(place, failure);
+    }
+  }
+
+  /** Makes the attempts of a unary call. */
+  async #retry<I extends DescMessage, O extends DescMessage>(
+    call: Call,
+    method: DescMethodUnary<I, O>,
+    request: MessageShape<I> & { requestId?: RequestId | undefined },
+    needsId: boolean,
+    check?: (response: MessageShape<O>, uncertain: boolean) => void,
+  ): Promise<MessageShape<O>> {
     for (;;) {
       const attempt = call.begin(false);
       const earlierId = request.requestId;

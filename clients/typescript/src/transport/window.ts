@@ -1,0 +1,200 @@
+import { type Abort, onAbort } from "../core/abort.js";
+import { now, startTimer, stopTimer } from "../core/clock.js";
+import { AlmanacError, cancelled } from "../core/errors.js";
+import { ruleFor } from "./retry.js";
+
+// A window is measured in bytes of requests. Each call also counts as callBytes, which stands for
+// its CPU time and its response.
+const callBytes = 1 << 10;
+const minLimit = 8 << 10;
+const initialLimit = 1 << 20;
+const maxLimit = 32 << 20;
+
+/** How much longer than twice the base delay the calls may take on average. */
+const queueDelay = 400;
+/** About the longest delay of a cluster that works and is not overloaded. */
+const maxTarget = 5000;
+/** How often a window doubles while none of its calls completes. */
+const stallInterval = 1000;
+/** How many target delays a call must have left when it is sent, or it would be wasted work. */
+const reservedDelays = 4;
+
+/** A call's share of a window. */
+export interface Place {
+  readonly bytes: number;
+  readonly deadline: number;
+  readonly entered: number;
+  /** The bytes that were in flight when it entered. */
+  readonly ahead: number;
+}
+
+interface Waiter {
+  /** It is undefined once the call has given up. */
+  admit: (() => void) | undefined;
+  next?: Waiter | undefined;
+}
+
+/**
+ * Limits the calls in flight by the delay that they see, and admits the others in order. A call
+ * that waits here costs the cluster nothing. The manual's page "Writing a client" has the rules.
+ */
+export class Window {
+  #limit = initialLimit;
+  #inFlight = 0;
+  #first: Waiter | undefined;
+  #last: Waiter | undefined;
+  /** The delay without a queue: the lowest since a call last saw none. */
+  #base = 0;
+  /**
+   * It is unset unless the last call exceeded the target. Of the calls in a row that did so, it is
+   * the one that showed the highest rate.
+   */
+  #congestion: { ahead: number; delay: number } | undefined;
+  /** Since when calls have waited although none has completed. */
+  #stalledSince: number | undefined;
+  #stallTimer: NodeJS.Timeout | undefined;
+
+  /** The time for which waiting calls have seen no progress. */
+  get stalledFor(): number {
+    return this.#stalledSince === undefined ? 0 : now() - this.#stalledSince;
+  }
+
+  /** A batch that took the whole window would leave each link idle while it crosses the others. */
+  get batchBytes(): number {
+    return this.#limit / 4;
+  }
+
+  /** Returns a place if one is free. Calls wait only while none is, so this overtakes no call. */
+  tryEnter(bytes: number, deadline: number): Place | undefined {
+    return this.#inFlight < this.#limit ? this.#take(bytes, deadline) : undefined;
+  }
+
+  /** Waits for a place. Unlike a promise, the callback runs before a later call can enter. */
+  wait(
+    bytes: number,
+    deadline: number,
+    signal: Abort | AbortSignal | undefined,
+    admitted: (place: Place) => void,
+    failed: (error: AlmanacError) => void,
+  ): void {
+    const began = now();
+    const end = (): void => {
+      waiter.admit = undefined;
+      stopTimer(timer);
+      removeListener();
+    };
+    const giveUp = (error: AlmanacError): void => {
+      end();
+      failed(error);
+    };
+    const waiter: Waiter = {
+      admit: () => {
+        end();
+        admitted(this.#take(bytes, deadline));
+      },
+    };
+    const left = deadline - began;
+    const reserve = Math.min(left / 2, reservedDelays * this.#target());
+    const timer = startTimer(left - reserve, () => giveUp(notSent(now() - began)));
+    let removeListener = (): void => {};
+    removeListener = onAbort(signal, () => giveUp(cancelled(signal)));
+
+    if (this.#last) this.#last.next = waiter;
+    else this.#first = waiter;
+    this.#last = waiter;
+    this.#stalledSince ??= began;
+    this.#stallTimer ??= startTimer(stallInterval, () => this.#checkStall()).unref();
+  }
+
+  /** Frees the place of a call that has ended. */
+  leave(place: Place, failure?: { error: unknown }): void {
+    if (!failure || measuresQueue(failure.error)) this.#learn(place);
+    this.#inFlight -= place.bytes;
+    this.#admitWaiting();
+    if (this.#inFlight === 0) this.#stalledSince = undefined;
+  }
+
+  /** Moves the limit towards the size at which the average delay equals the target. */
+  #learn({ bytes, deadline, entered, ahead }: Place): void {
+    const at = now();
+    const delay = at - entered;
+    const others = Math.max(ahead, this.#inFlight - bytes); // Later calls may have shared a batch with this one.
+    // If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
+    const before = this.#congestion;
+    const slow = before && others <= Math.max(before.ahead / 2, minLimit) && delay > before.delay * 0.75;
+    if (slow || others < minLimit || delay < this.#base) this.#base = delay;
+    this.#stalledSince = this.#first ? at : undefined;
+    // The queues of other clients can look like a base delay.
+    const target = Math.min(this.#target(), Math.max(queueDelay, (deadline - entered) / 2));
+    const change = bytes * (1 - delay / target);
+
+    if (delay > target) {
+      if (!before || ahead / delay > before.ahead / before.delay) this.#congestion = { ahead, delay };
+      // The unused part of the limit has never been tested.
+      this.#limit = Math.max(Math.min(this.#limit, this.#inFlight) + change, minLimit);
+      return;
+    }
+    this.#congestion = undefined;
+    if (slow) this.#limit = Math.max(this.#limit, before.ahead);
+    if (this.#first || this.#limit < initialLimit) this.#limit = Math.min(this.#limit + change, maxLimit);
+  }
+
+  #target(): number {
+    return Math.min(2 * this.#base + queueDelay, maxTarget);
+  }
+
+  /**
+   * If no call completes, those in flight may be waiting for a lock or a failed node, which must
+   * not block the others. After a sign of overload, one call tests that.
+   */
+  #checkStall(): void {
+    this.#stallTimer = undefined;
+    if (!this.#first) return;
+    const stalled = this.stalledFor >= stallInterval * 0.9; // A timer may fire a little early.
+    if (stalled && this.#congestion) {
+      this.#admitNext();
+    } else if (stalled) {
+      this.#limit = Math.min(2 * this.#limit, maxLimit);
+      this.#admitWaiting();
+    }
+    this.#stallTimer ??= startTimer(stallInterval, () => this.#checkStall()).unref();
+  }
+
+  #admitWaiting(): void {
+    while (this.#first && this.#inFlight < this.#limit) this.#admitNext();
+  }
+
+  /** Admits the first call that has not given up, if there is one. */
+  #admitNext(): void {
+    let admit: Waiter["admit"];
+    while (this.#first && !admit) {
+      admit = this.#first.admit;
+      this.#first = this.#first.next;
+    }
+    if (!this.#first) this.#last = undefined;
+    admit?.();
+  }
+
+  #take(bytes: number, deadline: number): Place {
+    const place = { bytes: callBytes + bytes, deadline, entered: now(), ahead: this.#inFlight };
+    this.#inFlight += place.bytes;
+    return place;
+  }
+}
+
+/**
+ * Reports whether the cluster has executed a failed call, or has said that it is queued. A window
+ * learns from no other failure, because an unavailable range is no reason to delay other calls.
+ */
+function measuresQueue(error: unknown): boolean {
+  if (!(error instanceof AlmanacError)) return false;
+  return ruleFor(error).conclusive ?? (error.reason === "unknown_outcome" && Boolean(error.retryAfter));
+}
+
+function notSent(waited: number): AlmanacError {
+  const message = `the call was not sent, because it waited ${Math.round(waited)} ms behind this client's other calls`;
+  const remedy =
+    "the cluster is overloaded or unavailable: check `almanac cluster status`, " +
+    "make fewer calls at once, or allow them more time";
+  return new AlmanacError("deadline_exceeded", message, { remedy });
+}

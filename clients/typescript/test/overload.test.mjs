@@ -1,0 +1,113 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Almanac } from "@almanacdb/client";
+import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
+
+const { Window } = await import(new URL("transport/window.js", import.meta.resolve("@almanacdb/client")));
+const node = sharedNode();
+/** Fills a window, even after that has doubled three times. */
+const large = new Uint8Array(900_000);
+const fill = (client, options) =>
+  Promise.allSettled(Array.from({ length: 12 }, (_, n) => client.put(`large/${n}`, large, options)));
+
+/** Runs a closed loop through a window, and returns the most calls in flight in its second half. */
+async function mostInFlight(callers, duration, serve) {
+  const window = new Window();
+  const began = performance.now();
+  let inFlight = 0;
+  let most = 0;
+  const caller = async () => {
+    while (performance.now() - began < duration) {
+      const deadline = performance.now() + 60_000;
+      const place =
+        window.tryEnter(10_000, deadline) ??
+        (await new Promise((admit, fail) => window.wait(10_000, deadline, undefined, admit, fail)));
+      inFlight++;
+      if (performance.now() - began > duration / 2) most = Math.max(most, inFlight);
+      if (performance.now() - began < duration) await serve(performance.now() - began);
+      inFlight--;
+      window.leave(place);
+    }
+  };
+  await Promise.all(Array.from({ length: callers }, caller));
+  return most;
+}
+
+test("the window limits the calls to an overloaded cluster, but not to a slow one", async () => {
+  let freeAt = 0;
+  const overloaded = (elapsed) => {
+    freeAt = Math.max(freeAt, elapsed) + 20;
+    return sleep(freeAt - elapsed);
+  };
+  const suddenlySlow = (elapsed) => sleep(elapsed < 300 ? 20 : 1000);
+  const [queued, distant, slow] = await Promise.all([
+    mostInFlight(300, 8000, overloaded),
+    mostInFlight(300, 8000, () => sleep(600)),
+    mostInFlight(300, 8000, suddenlySlow),
+  ]);
+  assert.ok(queued < 150, `${queued} calls were in flight`);
+  assert.deepEqual([distant, slow], [300, 300]);
+});
+
+test("behind a full window, writes fail as not sent, while reads and a worker's calls pass", async (t) => {
+  const release = deferred();
+  const methods = [];
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    methods.push(method);
+    if (method === "Put") await release.promise;
+    return forward();
+  });
+  await client.createTopic("jobs");
+  await client.publishMany("jobs", [{ payload: "a" }, { payload: "b" }]);
+  methods.length = 0;
+  const filling = fill(client);
+  const notSent = { reason: "deadline_exceeded", message: /was not sent/, remedy: /fewer calls/ };
+  await Promise.all([
+    assert.rejects(client.publish("jobs", "late", { timeout: 500 }), notSent),
+    assert.rejects(client.cancel("jobs", { id: "x" }, { timeout: 500 }), notSent),
+  ]);
+  assert.equal(await client.get("missing"), undefined);
+  const worker = client.work("jobs", "g", () => {});
+  await until(() => methods.includes("UpdateDeliveries"));
+  assert.ok(!methods.includes("Publish") && !methods.includes("Cancel"));
+  release.resolve();
+  await Promise.all([filling, worker.stop()]);
+});
+
+test("a frozen node costs the calls in the window no more than those in flight", async (t) => {
+  let frozen;
+  const timeouts = [];
+  const endpoints = [];
+  for (const index of [0, 1]) {
+    const intercept = ({ method, headers, forward }) => {
+      if (method === "Put") frozen ??= index;
+      if (index !== frozen) return forward();
+      timeouts.push(Number(headers["connect-timeout-ms"]));
+      return new Promise(() => {});
+    };
+    endpoints.push(await proxy(t, node, intercept));
+  }
+  const client = new Almanac({ endpoints, timeout: 15_000 });
+  t.after(() => client.close());
+  const results = await fill(client);
+  assert.deepEqual(
+    results.filter(({ status }) => status === "rejected"),
+    [],
+  );
+  // The later calls have waited in the window for a second or more.
+  assert.ok(Math.min(...timeouts) < Math.max(...timeouts) - 700, `${timeouts}`);
+});
+
+test("publishes keep their order through the window, and closing waits for them", async () => {
+  const client = new Almanac({ endpoints: [node.endpoint] });
+  await client.createTopic("ordered", { partitions: 1 });
+  const numbers = Array.from({ length: 5000 }, (_, n) => n);
+  const publishes = numbers.map((n) => client.publish("ordered", `${n}`, { key: "k" }));
+  await client.close();
+  const sequences = (await Promise.all(publishes)).map(({ handle }) => Number(handle.split("-").at(-1)));
+  assert.deepEqual(
+    sequences,
+    sequences.toSorted((a, b) => a - b),
+  );
+});
