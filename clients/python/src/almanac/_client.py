@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import re
+import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
@@ -662,8 +663,19 @@ class AsyncAlmanac:
     async def _publish(self, topic: str, new: NewEvent) -> Published:
         event, state = encode_event(new, self._keyspace), self._state
         if topic not in state.publishers:
-            state.publishers[topic] = Batcher(partial(publisher.publish, state.session, topic), state.session.timeout)
-        return await state.publishers[topic].submit(event)
+            send = partial(publisher.publish, state.session, topic)
+            state.publishers[topic] = Batcher(send, state.session.timeout, state.session.writes.batch_bytes)
+        # Each event takes its own place, so that a batch contains only those that still have time.
+        deadline = time.monotonic() + state.session.timeout
+        window, size = state.session.writes, event.ByteSize()
+        place = window.try_enter(size, deadline) or await window.wait(size, deadline)
+        try:
+            published = await state.publishers[topic].submit(event, deadline, size)
+        except BaseException as error:
+            window.leave(place, error)
+            raise
+        window.leave(place)
+        return published
 
     async def _result(self, topic: str, group: str, event: api.EventRef) -> Any:
         state = self._state

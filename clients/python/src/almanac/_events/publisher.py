@@ -46,16 +46,19 @@ class _Outcomes:
 
 
 async def publish(
-    session: Session, topic: str, events: Sequence[api.NewEvent], timeout: float | None = None
+    session: Session, topic: str, events: Sequence[api.NewEvent], time_left: float | None = None
 ) -> list[Published | AlmanacError]:
-    """Return a result for each event, or raise if the request failed as a whole."""
+    """Return a result for each event, or raise if the request failed as a whole.
+
+    `time_left` is set for a batch of single publishes, which have their places in the window.
+    """
     request, outcomes = api.PublishRequest(topic=topic, events=events), _Outcomes(len(events))
     try:
         await session.call(
             api.Events.Publish,
             request,
             Effect.IDEMPOTENT_WRITE,
-            timeout=timeout,
+            waited=None if time_left is None else session.timeout - time_left,
             on_response=outcomes.on_response,
             on_failure=outcomes.on_failure,
         )

@@ -62,6 +62,8 @@ class AsyncTransaction:
         self._request_id = api.RequestId()
         self._outdated: AlmanacError | None = None
         self._last_error: AlmanacError | None = None  # of a read or of the commit
+        # The calls that wait for the reserved keys may fill the client's window.
+        self._reserved = False
         self._ended = False
 
     async def get(self, key: Key, *, keyspace: str | None = None) -> Entry | None:
@@ -73,12 +75,12 @@ class AsyncTransaction:
             async with self._beginning:
                 if not self._snapshot:  # The first read also chooses the snapshot.
                     txn = api.TxnRequest(keyspace=keyspace, then=[api.Op(range=api.RangeRequest(key=key))])
-                    first = await self._session.call(api.KV.Txn, txn, patient=True)
+                    first = await self._session.call(api.KV.Txn, txn, patient=True, urgent=self._reserved)
                     self._snapshot = first.revision
                     self._read_keys.add(name)
                     return next(map(keys.entry, first.results[0].range.kvs), None)
             request = api.GetRequest(keyspace=keyspace, key=key, revision=self._snapshot, same_keyspace=True)
-            response = await self._session.call(api.KV.Get, request, patient=True)
+            response = await self._session.call(api.KV.Get, request, patient=True, urgent=self._reserved)
         self._read_keys.add(name)
         return keys.entry(response.kv) if response.HasField("kv") else None
 
@@ -233,10 +235,11 @@ class AsyncTransaction:
         request = api.CommitRequest(
             request_id=self._request_id, snapshot=self._snapshot if reads else 0, reads=reads, items=items
         )
+        urgent = self._reserved or job is not None
         try:
             with self._reading():
                 response = await self._session.call(
-                    api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True
+                    api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True, urgent=urgent
                 )
         except AlmanacError as error:
             for notify in self._on_failed_commit:
@@ -261,6 +264,7 @@ class AsyncTransaction:
         with suppress(AlmanacError):
             turn = await self._session.call(api.Transactions.Turn, request, Effect.IDEMPOTENT_WRITE)
             self._snapshot = turn.snapshot
+            self._reserved = True
         self._request_id.client_id, self._request_id.number = request.request_id.client_id, request.request_id.number
         try:
             yield

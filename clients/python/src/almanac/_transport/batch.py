@@ -30,6 +30,7 @@ class _Call(Generic[Item, Result]):
     future: asyncio.Future[Result]
     context: Context
     deadline: float
+    size: int
 
 
 class Batcher(Generic[Item, Result]):
@@ -40,17 +41,22 @@ class Batcher(Generic[Item, Result]):
     """
 
     def __init__(
-        self, send: Callable[[Sequence[Item], float], Awaitable[Sequence[Result | AlmanacError]]], timeout: float
+        self,
+        send: Callable[[Sequence[Item], float], Awaitable[Sequence[Result | AlmanacError]]],
+        timeout: float,
+        max_bytes: Callable[[], float] = lambda: MAX_BYTES,
     ) -> None:
         self._send = send
         self._timeout = timeout
+        self._max_bytes = max_bytes
         self._queue: deque[_Call[Item, Result]] = deque()
         self._draining = False
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def submit(self, item: Item) -> asyncio.Future[Result]:
+    def submit(self, item: Item, deadline: float | None = None, size: int | None = None) -> asyncio.Future[Result]:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._queue.append(_Call(item, future, copy_context(), time.monotonic() + self._timeout))
+        deadline = deadline or time.monotonic() + self._timeout
+        self._queue.append(_Call(item, future, copy_context(), deadline, size or item.ByteSize()))
         if not self._draining:
             self._draining = True
             self._spawn(self._drain())
@@ -73,11 +79,11 @@ class Batcher(Generic[Item, Result]):
 
     def _take(self) -> list[_Call[Item, Result]]:
         batch: list[_Call[Item, Result]] = []
-        size = 0
+        size, max_bytes = 0, min(self._max_bytes(), MAX_BYTES)
         while self._queue and len(batch) < MAX_ITEMS:
-            size += self._queue[0].item.ByteSize()
+            size += self._queue[0].size
             # A request ends at its first deadline, which must not cost a later caller much time.
-            if batch and (size > MAX_BYTES or self._queue[0].deadline - batch[0].deadline > self._timeout / 10):
+            if batch and (size > max_bytes or self._queue[0].deadline - batch[0].deadline > self._timeout / 10):
                 break
             if not (call := self._queue.popleft()).future.cancelled():
                 batch.append(call)

@@ -25,7 +25,7 @@ _FIELDS = {
     api.Transactions.Commit.path: "commit",
 }
 _MAX_CALL_BYTES = 64 * 1024  # A larger call would delay the others.
-_CALL_OVERHEAD = 80  # It covers the tags, the numbers and the trace context.
+_CALL_OVERHEAD = 104  # It covers the tags, the numbers, the request ID and the trace context.
 # A request has one limit for its node's silence, so its calls' timeouts differ by less than this.
 _TIMEOUT_STEP = 0.25
 # A proxy may reject a batch's size or path, and yet accept each call.
@@ -78,9 +78,9 @@ class Multiplexer:
         self._next = _Batch()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def send(self, path: str, request: Message, timeout: float) -> Any:
+    async def send(self, path: str, request: Message, size: int, timeout: float) -> Any:
         """Return the response, or None if the caller must send the attempt in its own request."""
-        if path not in _FIELDS or (size := request.ByteSize()) > _MAX_CALL_BYTES:
+        if path not in _FIELDS or size > _MAX_CALL_BYTES:
             return None
         loop = asyncio.get_running_loop()
         if not self._next.accepts(size, timeout):

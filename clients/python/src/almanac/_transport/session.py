@@ -23,6 +23,7 @@ from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, re
 from almanac._transport.multiplexer import Multiplexer
 from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
 from almanac._transport.rotation import Rotation
+from almanac._transport.window import Window
 
 # Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
 _FEATURE_LEVEL = 5
@@ -46,6 +47,22 @@ _UNLIMITED = {
     api.Records.Write.path,
     api.Records.Await.path,
 }
+# Calls that wait on purpose, that a worker needs to keep its jobs, or that administer the cluster
+# take no place in a window.
+_READS = (api.KV.Get, api.Transactions.Begin, api.Events.Get, api.Records.Describe, api.Schedules.Get)
+_WRITES = (
+    api.KV.Put,
+    api.KV.Delete,
+    api.KV.Txn,
+    api.Transactions.Commit,
+    api.Events.Publish,
+    api.Events.Cancel,
+    api.Events.Reschedule,
+    api.Records.Signal,
+    api.Schedules.Put,
+    api.Schedules.SetPaused,
+    api.Schedules.Delete,
+)
 _MIN_ATTEMPT_TIMEOUT = 1.0
 # A node rejects a Connect-Timeout-Ms of more than ten digits.
 _MAX_ATTEMPT_TIMEOUT = 3600.0
@@ -109,6 +126,9 @@ class Session:
         self._connections = Connections(settings.tls)
         self.nodes = Rotation(settings.endpoints)
         self._slots = asyncio.Semaphore(_SLOTS)
+        self.writes = Window()
+        self._windows = dict.fromkeys((method.path for method in _READS), Window())
+        self._windows |= dict.fromkeys((method.path for method in _WRITES), self.writes)
         self._ids = RequestIds()
         self._preparing = asyncio.Lock()
         self._multiplexer = Multiplexer(self._send_batch)
@@ -128,6 +148,8 @@ class Session:
         first_attempt_timeout: float | None = None,
         wait: float = 0,
         patient: bool = False,
+        urgent: bool = False,
+        waited: float | None = None,
         nodes: Rotation | None = None,
         on_response: Callable[[Response], AlmanacError | None] = lambda _: None,
         on_failure: Callable[[AlmanacError], None] = lambda _: None,
@@ -137,34 +159,47 @@ class Session:
         `wait` is how long the node may hold a long poll. `first_attempt_timeout` grows with each
         retry, in case the cluster is merely slow. The callbacks see the result of each attempt. If
         `on_response` returns an error, the attempt counts as failed. `nodes` replaces the
-        session's rotation.
+        session's rotation. An `urgent` call takes no place in a window. Nor does a batch whose
+        callers have their places already; `waited` is then the used part of the timeout.
         """
         timeout = timeout or self.timeout
-        retry = Retry(effect, timeout + wait, patient=patient)
+        retry = Retry(effect, timeout + wait - (waited or 0), patient=patient)
+        window = None if urgent else self._windows.get(method.path)
+        place, size = None, request.ByteSize()
+        if window and waited is None:
+            place = window.try_enter(size, retry.deadline) or await window.wait(size, retry.deadline)
+        # A node that hangs must not cost a whole attempt on top of the time in the window.
+        stalled_for = window.stalled_for if window else 0
         request_id = None if effect is Effect.READ else getattr(request, "request_id", None)
-        while True:
-            share = (
-                first_attempt_timeout * (1 + retry.failures / 2) if first_attempt_timeout else _share(timeout, effect)
-            )
-            needs_id = request_id is not None and not request_id.number
-            try:
-                await self._prepare(retry, share, needs_time=needs_id)
-                if request_id is not None:
-                    self._ids.assign(request_id)
-                    request_id.again |= retry.ambiguous is not None
-                response = await self._attempt_shared(method, request, min(retry.remaining, share + wait))
-                if response is None:
-                    async with nullcontext() if method.path in _UNLIMITED else self._slot():
-                        response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
-            except AlmanacError as error:
-                if request_id is not None and needs_id and isinstance(error, NotSentError):
-                    request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
-                on_failure(error)
-                await self._recover(retry, error)
-            else:
-                if (failure := on_response(response)) is None:
-                    return response
-                await self._recover(retry, failure)
+        failure: BaseException | None = None
+        try:
+            while True:
+                share = _share(timeout, effect, first_attempt_timeout, retry.failures, stalled_for)
+                needs_id = request_id is not None and not request_id.number
+                try:
+                    await self._prepare(retry, share, needs_time=needs_id)
+                    if request_id is not None:
+                        self._ids.assign(request_id)
+                        request_id.again |= retry.ambiguous is not None
+                    response = await self._attempt_shared(method, request, size, min(retry.remaining, share + wait))
+                    if response is None:
+                        async with nullcontext() if method.path in _UNLIMITED else self._slot():
+                            response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
+                except AlmanacError as error:
+                    if request_id is not None and needs_id and isinstance(error, NotSentError):
+                        request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
+                    on_failure(error)
+                    await self._recover(retry, error)
+                else:
+                    if (rejection := on_response(response)) is None:
+                        return response
+                    await self._recover(retry, rejection)
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            if window and place:
+                window.leave(place, failure)
 
     async def stream(
         self,
@@ -308,7 +343,7 @@ class Session:
         self._token, self._renew_at = login.token, began + 0.8 * login.lasts_ms / 1000
 
     async def _attempt_shared(
-        self, method: Method[Request, Response], request: Request, timeout: float
+        self, method: Method[Request, Response], request: Request, size: int, timeout: float
     ) -> Response | None:
         """Make an attempt with concurrent ones. Return None if it needs its own request."""
         if self._level < _BATCH_LEVEL or timeout <= 0:
@@ -316,7 +351,7 @@ class Session:
         node, token = self.nodes.current, self._token
         try:
             response: Response | None = await self._multiplexer.send(
-                method.path, request, min(timeout, _MAX_ATTEMPT_TIMEOUT)
+                method.path, request, size, min(timeout, _MAX_ATTEMPT_TIMEOUT)
             )
         except AlmanacError as error:
             self._learn(error, self.nodes, node, token)
@@ -400,9 +435,15 @@ def _silence(timeout: float) -> float:
     return timeout + min(timeout / 5, _RESPONSE_DELAY)
 
 
-def _share(timeout: float, effect: Effect) -> float:
+def _share(
+    timeout: float, effect: Effect, first: float | None = None, failures: int = 0, stalled_for: float = 0
+) -> float:
     """Return an attempt's timeout. If its node hangs, a repeatable call has time to try others."""
-    return timeout if effect is Effect.WRITE else min(timeout, max(timeout / 3, _MIN_ATTEMPT_TIMEOUT))
+    if first:
+        return first * (1 + failures / 2)
+    if effect is Effect.WRITE:
+        return timeout
+    return min(timeout, max(timeout / 3 - (0 if failures else stalled_for), _MIN_ATTEMPT_TIMEOUT))
 
 
 def _parse_line(line: bytes, kind: type[Response]) -> Response:

@@ -1,0 +1,188 @@
+"""Limits the calls in flight by their delay, as in docs/internals/writing-a-client.md."""
+
+import asyncio
+import time
+from collections import deque
+from typing import NamedTuple
+
+from almanac._core.errors import AlmanacError, NotSentError
+from almanac._transport.retry import CONCLUSIVE
+
+# A window is measured in bytes of requests. Each call also counts as _CALL_BYTES, which stands for
+# its CPU time and its response.
+_CALL_BYTES = 1 << 10
+_MIN_LIMIT, _INITIAL_LIMIT, _MAX_LIMIT = 8 << 10, 1 << 20, 32 << 20
+# On average, the calls may take this much longer than twice the base delay.
+_QUEUE_DELAY = 0.4
+# This is about the longest delay of a cluster that works and is not overloaded.
+_MAX_TARGET = 5.0
+# A window doubles at this interval while none of its calls completes.
+_STALL_INTERVAL = 1.0
+# A call must have this many target delays left when it is sent, or it would be wasted work.
+_RESERVED_DELAYS = 4
+_REMEDY = (
+    "the cluster is overloaded or unavailable: check `almanac cluster status`, "
+    "make fewer calls at once, or allow them more time"
+)
+
+
+# A call's share of a window has its size, its deadline, when it entered, and the bytes that were in
+# flight then. It is a plain tuple, because any class would add 2 % to the CPU time of a call.
+Place = tuple[int, float, float, int]
+
+
+class _Sample(NamedTuple):
+    ahead: int
+    delay: float
+
+
+class Window:
+    """Admits calls in order. A call that waits here costs the cluster nothing."""
+
+    def __init__(self) -> None:
+        self._limit = float(_INITIAL_LIMIT)
+        self._in_flight = 0
+        self._waiting: deque[tuple[int, float, asyncio.Future[Place | None]]] = deque()
+        # The delay without a queue is the lowest since a call last saw none.
+        self._base = 0.0
+        # This is None unless the last call exceeded the target. Of the calls in a row that did so,
+        # it is the one that showed the highest rate.
+        self._congestion: _Sample | None = None
+        self._stalled_since: float | None = None
+        self._at_rest = True  # No call waits, and the limit has recovered.
+        self._stall_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def stalled_for(self) -> float:
+        """The time for which waiting calls have seen no progress."""
+        return 0 if self._stalled_since is None else time.monotonic() - self._stalled_since
+
+    def batch_bytes(self) -> float:
+        """Limit a batch. With the whole window, it would leave all links but one idle."""
+        return self._limit / 4
+
+    def try_enter(self, request_bytes: int, deadline: float) -> Place | None:
+        """Return a place if one is free. No call is overtaken, as calls wait only while none is."""
+        ahead = self._in_flight
+        if ahead >= self._limit:
+            return None
+        size = _CALL_BYTES + request_bytes
+        self._in_flight = ahead + size
+        return size, deadline, time.monotonic(), ahead
+
+    async def wait(self, request_bytes: int, deadline: float) -> Place:
+        """Wait for a place, after `try_enter` has found none."""
+        loop, began = asyncio.get_running_loop(), time.monotonic()
+        admitted: asyncio.Future[Place | None] = loop.create_future()
+        self._waiting.append((_CALL_BYTES + request_bytes, deadline, admitted))
+        self._at_rest = False
+        if self._stalled_since is None:
+            self._stalled_since = began
+        if self._stall_timer is None:
+            self._stall_timer = loop.call_later(_STALL_INTERVAL, self._check_stall)
+        left = deadline - began
+        timer = loop.call_later(left - min(left / 2, _RESERVED_DELAYS * self._target()), _give_up, admitted)
+        try:
+            place = await admitted
+        except asyncio.CancelledError as error:
+            if not admitted.cancelled() and (unused := admitted.result()):
+                self.leave(unused, error)
+            raise
+        finally:
+            timer.cancel()
+        if place is None:
+            waited = time.monotonic() - began
+            message = f"the call was not sent, because it waited {waited:.1f} s behind this client's other calls"
+            raise NotSentError("deadline_exceeded", message, _REMEDY)
+        return place
+
+    def leave(self, place: Place, error: BaseException | None = None) -> None:
+        """Free the place of a call that has ended."""
+        size, deadline, entered, ahead = place
+        delay = time.monotonic() - entered
+        if error is None and delay < _QUEUE_DELAY and self._at_rest:  # A shortcut for nearly all calls.
+            if delay < self._base or (ahead < _MIN_LIMIT and self._in_flight - size < _MIN_LIMIT):
+                self._base = delay
+            self._in_flight -= size
+            return
+        if error is None or _measures_queue(error):
+            self._learn(size, ahead, delay, deadline - entered)
+        self._in_flight -= size
+        self._admit_waiting()
+        if not self._in_flight:
+            self._stalled_since = None
+        self._at_rest = self._stalled_since is None and not self._congestion and self._limit >= _INITIAL_LIMIT
+
+    def _target(self) -> float:
+        return min(2 * self._base + _QUEUE_DELAY, _MAX_TARGET)
+
+    def _learn(self, size: int, ahead: int, delay: float, time_left: float) -> None:
+        """Move the limit towards the size at which the average delay equals the target."""
+        # Later calls may have shared a batch with this one.
+        others = max(ahead, self._in_flight - size)
+        # If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
+        before = self._congestion
+        slow = before and others <= max(before.ahead / 2, _MIN_LIMIT) and delay > 0.75 * before.delay
+        if slow or others < _MIN_LIMIT or delay < self._base:
+            self._base = delay
+        self._stalled_since = time.monotonic() if self._waiting else None
+        # The queues of other clients can look like a base delay.
+        target = min(self._target(), max(_QUEUE_DELAY, time_left / 2))
+        change = size * (1 - delay / target)
+
+        if delay > target:
+            if not before or ahead / delay > before.ahead / before.delay:
+                self._congestion = _Sample(ahead, delay)
+            # The unused part of the limit has never been tested.
+            self._limit = max(min(self._limit, self._in_flight) + change, _MIN_LIMIT)
+            return
+        self._congestion = None
+        if before and slow:
+            self._limit = max(self._limit, before.ahead)
+        if self._waiting or self._limit < _INITIAL_LIMIT:
+            self._limit = min(self._limit + change, _MAX_LIMIT)
+
+    def _check_stall(self) -> None:
+        """Keep calls that wait for a lock or a failed node from blocking the others.
+
+        After a sign of overload, only one call tests whether that is the cause of a stall.
+        """
+        self._stall_timer = None
+        if not self._waiting:
+            return
+        stalled = self.stalled_for >= 0.9 * _STALL_INTERVAL  # A timer may fire a little early.
+        if stalled and self._congestion:
+            self._admit_next()
+        elif stalled:
+            self._limit = min(2 * self._limit, _MAX_LIMIT)
+            self._admit_waiting()
+        self._stall_timer = asyncio.get_running_loop().call_later(_STALL_INTERVAL, self._check_stall)
+
+    def _admit_waiting(self) -> None:
+        while self._waiting and self._in_flight < self._limit:
+            self._admit_next()
+
+    def _admit_next(self) -> None:
+        """Admit the first call that has not given up, if there is one."""
+        while self._waiting:
+            size, deadline, admitted = self._waiting.popleft()
+            if not admitted.done():
+                admitted.set_result((size, deadline, time.monotonic(), self._in_flight))
+                self._in_flight += size
+                return
+
+
+def _measures_queue(error: BaseException) -> bool:
+    """Report whether the cluster has executed a failed call, or has said that it is queued.
+
+    A window learns from no other failure, because an unavailable range is no reason to delay other
+    calls.
+    """
+    if not isinstance(error, AlmanacError):
+        return False
+    return error.reason in CONCLUSIVE or (error.reason == "unknown_outcome" and error.retry_after is not None)
+
+
+def _give_up(admitted: asyncio.Future[Place | None]) -> None:
+    if not admitted.done():
+        admitted.set_result(None)

@@ -1,0 +1,124 @@
+import asyncio
+import threading
+import time
+from functools import partial
+
+import pytest
+
+from almanac import AlmanacError, AsyncAlmanac
+from almanac._transport.window import Window
+
+
+def fill(almanac, name, puts):
+    return asyncio.gather(*(almanac.put(f"{name}/{n}", bytes(900_000)) for n in range(puts)))
+
+
+async def run(window, size, deadline, call):
+    place = window.try_enter(size, deadline) or await window.wait(size, deadline)
+    try:
+        await call()
+    finally:
+        window.leave(place)
+
+
+async def most_in_flight(callers, duration, serve):
+    """Run a closed loop through a window. Return the most calls in flight in its second half."""
+    window, began = Window(), time.monotonic()
+    in_flight = most = 0
+
+    async def call():
+        nonlocal in_flight, most
+        in_flight += 1
+        elapsed = time.monotonic() - began
+        if elapsed > duration / 2:
+            most = max(most, in_flight)
+        if elapsed < duration:
+            await asyncio.sleep(serve(elapsed))
+        in_flight -= 1
+
+    async def caller():
+        while time.monotonic() - began < duration:
+            await run(window, 10_000, time.monotonic() + 60, call)
+
+    await asyncio.gather(*(caller() for _ in range(callers)))
+    return most
+
+
+def test_window_limits_the_calls_to_an_overloaded_cluster_but_not_to_a_slow_one():
+    free_at = 0
+
+    def overloaded(elapsed):
+        nonlocal free_at
+        free_at = max(free_at, elapsed) + 0.02
+        return free_at - elapsed
+
+    async def main():
+        clusters = overloaded, lambda _: 0.6, lambda elapsed: 0.02 if elapsed < 0.3 else 1
+        return await asyncio.gather(*(most_in_flight(300, 8, serve) for serve in clusters))
+
+    queued, distant, suddenly_slow = asyncio.run(main())
+    assert queued < 150
+    assert distant == suddenly_slow == 300
+
+
+def test_window_reports_that_a_call_was_not_sent_and_forgets_cancelled_ones():
+    async def main():
+        window, release = Window(), asyncio.Event()
+        holder = asyncio.create_task(run(window, 2**30, time.monotonic() + 60, release.wait))
+        cancelled = asyncio.create_task(run(window, 2**30, time.monotonic() + 60, asyncio.Event().wait))
+        await asyncio.sleep(0)
+        with pytest.raises(AlmanacError, match=r"deadline_exceeded: the call was not sent.*fewer calls"):
+            await run(window, 1, time.monotonic() + 0.2, pytest.fail)
+        release.set()
+        await holder  # This admits the other call, which is cancelled before or after it resumes.
+        cancelled.cancel()
+        await run(window, 1, time.monotonic() + 10, release.wait)
+
+    asyncio.run(main())
+
+
+def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, until):
+    release = threading.Event()
+    proxy.faults["Put"] = lambda _, forward: release.wait(60) and forward()
+    almanac.publish(topic, "job")
+
+    async def handle(_):
+        pass
+
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint, timeout=120) as client:
+            filling = fill(client, topic, 40)  # The window cannot grow that far.
+            waiting = asyncio.create_task(client.publish(topic, "waits"))
+            worker = asyncio.create_task(client.work(topic, "g", handle))
+            assert await client.get("missing") is None
+            await asyncio.to_thread(until, lambda: proxy.bodies("UpdateDeliveries"))
+            assert not proxy.bodies("Publish")
+            release.set()
+            await asyncio.gather(filling, waiting)
+            worker.cancel()
+
+    asyncio.run(main())
+
+
+def test_frozen_node_costs_the_calls_in_the_window_no_more_than_those_in_flight(proxy, second_proxy, name):
+    thaw, frozen = threading.Event(), []
+
+    def put(at, _, forward):
+        frozen.append(at)
+        if frozen[0] is not at:
+            return forward()
+        thaw.wait(60)
+        return None
+
+    for each in proxy, second_proxy:
+        each.faults["Put"] = partial(put, each)
+
+    async def main():
+        async with AsyncAlmanac([proxy.endpoint, second_proxy.endpoint], timeout=15) as almanac:
+            await fill(almanac, name, 12)
+
+    asyncio.run(main())
+    thaw.set()
+    timeouts = [int(headers["Connect-Timeout-Ms"]) for method, headers, _ in frozen[0].requests if method == "Put"]
+    assert max(timeouts) == 5000
+    assert min(timeouts) < 4200  # Such a call has waited in the window for a second or more.
