@@ -26,26 +26,33 @@ const (
 
 var variantColors = map[string]string{
 	"Almanac": "#0065a8", "chain": "#0065a8", "Raft leader": "#57606a", "Raft replicas": "#007a5a", "etcd": "#b84e00",
+	"30 clients": "#007a5a", "etcd's API": "#57606a",
 }
 
-// chart draws the best median of every point as an SVG image. The image has its own background,
-// because it cannot know whether the page around it is light or dark.
+// chart draws the best median of every point.
 func (r *growthResults) chart() string {
 	panels := []panel{
-		r.panel(putsWork, "nodes"), r.panel(jobsWork, "nodes"), r.panel(readsWork, "replicas"),
+		r.growthPanel(putsWork, "nodes"), r.growthPanel(jobsWork, "nodes"), r.growthPanel(readsWork, "replicas"),
 	}
+	return drawChart(panels, "Throughput by the number of nodes, with capped links",
+		capsSentence()+" Dashed lines show linear growth.")
+}
+
+// drawChart returns an SVG image. The image has its own background, because it cannot know whether
+// the page around it is light or dark.
+func drawChart(panels []panel, title, caption string) string {
 	width := panelWidth * len(panels)
 	var c canvas
 	c.printf(`<svg xmlns="http://www.w3.org/2000/svg" width="%[1]d" height="%[2]d" viewBox="0 0 %[1]d %[2]d" `+
 		`font-family="sans-serif" font-size="12">`, width, chartHeight)
-	c.printf(`<title>Throughput by the number of nodes, with capped links</title>`)
+	c.printf(`<title>%s</title>`, title)
 	c.printf(`<rect width="100%%" height="100%%" rx="6" fill="#fff"/>`)
 	for i, p := range panels {
 		c.printf(`<g transform="translate(%d)">`, i*panelWidth)
 		p.draw(&c)
 		c.printf(`</g>`)
 	}
-	c.text(float64(width)/2, chartHeight-12, "middle", inkColor, capsSentence()+" Dashed lines show linear growth.")
+	c.text(float64(width)/2, chartHeight-12, "middle", inkColor, caption)
 	c.printf(`</svg>`)
 	return c.String()
 }
@@ -54,8 +61,9 @@ func (r *growthResults) chart() string {
 type panel struct {
 	work, sizeName string
 	lines          [][]point
-	linear         [2]mark // linear growth from the first point of the first line
-	step, maxRate  float64 // of the vertical axis
+	sizes          []int    // of the horizontal axis, at equal distances
+	linear         *[2]mark // linear growth from the first point of the first line; may be nil
+	step, maxRate  float64  // of the vertical axis
 }
 
 // mark is a position in a panel.
@@ -64,29 +72,39 @@ type mark struct {
 	rate float64
 }
 
-func (r *growthResults) panel(work, sizeName string) panel {
+// panel collects the lines of one kind of work. The caller must set the sizes, and call scale.
+func (r *growthResults) panel(all []*series, work, sizeName string) panel {
 	p := panel{work: work, sizeName: sizeName}
-	highest := 0.0
-	for _, s := range allSeries {
-		points := r.of(s)
-		if s.work != work || len(points) == 0 {
-			continue
-		}
-		p.lines = append(p.lines, points)
-		for _, at := range points {
-			highest = max(highest, at.rate())
+	for _, s := range all {
+		if points := r.of(s); s.work == work && len(points) > 0 {
+			p.lines = append(p.lines, points)
 		}
 	}
+	return p
+}
+
+func (r *growthResults) growthPanel(work, sizeName string) panel {
+	p := r.panel(allSeries, work, sizeName)
 	if len(p.lines) == 0 {
 		return p
 	}
 	first, last := p.lines[0][0], lastPoint(p.lines[0])
+	for size := first.size; size <= last.size; size++ {
+		p.sizes = append(p.sizes, size)
+	}
 	linearRate := first.rate() * float64(last.size) / float64(first.size)
-	p.linear = [2]mark{{first.size, first.rate()}, {last.size, linearRate}}
-	highest = max(highest, linearRate)
+	p.linear = &[2]mark{{first.size, first.rate()}, {last.size, linearRate}}
+	p.scale(linearRate)
+	return p
+}
+
+// scale makes the vertical axis include all points, and the given rate.
+func (p *panel) scale(highest float64) {
+	for _, at := range slices.Concat(p.lines...) {
+		highest = max(highest, at.rate())
+	}
 	p.step = axisStep(highest)
 	p.maxRate = math.Ceil(highest/p.step) * p.step
-	return p
 }
 
 func lastPoint(line []point) point { return line[len(line)-1] }
@@ -103,8 +121,7 @@ func axisStep(highest float64) float64 {
 }
 
 func (p panel) x(size int) float64 {
-	smallest, largest := p.linear[0].size, p.linear[1].size
-	return plotLeft + plotWidth*float64(size-smallest)/float64(largest-smallest)
+	return plotLeft + plotWidth*float64(slices.Index(p.sizes, size))/float64(len(p.sizes)-1)
 }
 
 func (p panel) y(rate float64) float64 { return plotBottom - (plotBottom-plotTop)*rate/p.maxRate }
@@ -115,7 +132,9 @@ func (p panel) draw(c *canvas) {
 	}
 	c.printf(`<text x="14" y="26" font-weight="bold" fill="%s">%s per second</text>`, inkColor, p.work)
 	p.drawAxes(c)
-	p.drawSegment(c, p.linear[0], p.linear[1], inkColor, `stroke-dasharray="3 4"`)
+	if p.linear != nil {
+		p.drawSegment(c, p.linear[0], p.linear[1], inkColor, `stroke-dasharray="3 4"`)
+	}
 	for _, line := range slices.Backward(p.lines) { // the first line ends up on top
 		p.drawLine(c, line)
 	}
@@ -127,7 +146,7 @@ func (p panel) drawAxes(c *canvas) {
 		c.printf(`<path d="M%d %.1fh%d" stroke="%s"/>`, plotLeft, p.y(rate), plotWidth, gridColor)
 		c.text(plotLeft-8, p.y(rate)+4, "end", inkColor, thousands(rate))
 	}
-	for size := p.linear[0].size; size <= p.linear[1].size; size++ {
+	for _, size := range p.sizes {
 		c.text(p.x(size), plotBottom+17, "middle", inkColor, fmt.Sprint(size))
 	}
 	c.text(plotLeft+plotWidth/2, plotBottom+34, "middle", inkColor, p.sizeName)
@@ -159,7 +178,7 @@ func (p panel) drawLabels(c *canvas) {
 	y := 0.0
 	for _, end := range ends {
 		name := end.series.variant
-		if end.size < p.linear[1].size { // other lines continue to the right
+		if end.size < slices.Max(p.sizes) { // other lines continue to the right
 			c.text(p.x(end.size), p.y(end.rate())-8, "end", variantColors[name], name)
 			continue
 		}

@@ -11,13 +11,34 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
-// growthCommand runs as two processes. The parent builds the programs, which may need the machine's
-// network. The child measures in a network namespace of its own.
 const growthCommand = "growth"
+
+// cappedCommand is a benchmark with capped links. It runs as two processes. The parent builds the
+// programs, which may need the machine's network. The child measures in a network namespace of its
+// own.
+type cappedCommand struct {
+	workloads        []string
+	repeat           int
+	warmup, duration time.Duration
+	run              func(*growth, context.Context) error
+	table, chart     func(*growthResults) string
+}
+
+var cappedCommands = map[string]cappedCommand{
+	growthCommand: {
+		workloads: growthWorkloads, repeat: 3, warmup: growthWarmup, duration: growthDuration,
+		run: (*growth).run, table: (*growthResults).markdown, chart: (*growthResults).chart,
+	},
+	saturationCommand: {
+		workloads: saturationWorkloads, repeat: 1, warmup: saturationWarmup, duration: saturationDuration,
+		run: (*growth).saturate, table: (*growthResults).saturationTable, chart: (*growthResults).saturationChart,
+	},
+}
 
 // The parent passes these environment variables to the child.
 const (
@@ -34,17 +55,18 @@ type growthSettings struct {
 	chart string
 }
 
+// parseGrowth parses the name of one of cappedCommands, and its flags.
 func parseGrowth(args []string, w io.Writer) (*growthSettings, error) {
-	s := &growthSettings{}
-	all := strings.Join(growthWorkloads, ",")
-	flags := flag.NewFlagSet("bench "+growthCommand, flag.ContinueOnError)
+	s, command := &growthSettings{}, cappedCommands[args[0]]
+	all := strings.Join(command.workloads, ",")
+	flags := flag.NewFlagSet("bench "+args[0], flag.ContinueOnError)
 	flags.SetOutput(w)
 	only := flags.String("only", all, "comma-separated workloads to run")
 	flags.StringVar(&s.chart, "chart", "", "draw the results into this SVG file")
-	flags.IntVar(&s.repeat, "repeat", 3, "number of runs with each number of clients; the tables show medians")
-	flags.DurationVar(&s.duration, "duration", growthDuration, "how long each load is measured")
-	flags.DurationVar(&s.warmup, "warmup", growthWarmup, "how long each load runs before it is measured")
-	if err := flags.Parse(args); err != nil {
+	flags.IntVar(&s.repeat, "repeat", command.repeat, "number of runs with each number of clients; the tables show medians")
+	flags.DurationVar(&s.duration, "duration", command.duration, "how long each load is measured")
+	flags.DurationVar(&s.warmup, "warmup", command.warmup, "how long each load runs before it is measured")
+	if err := flags.Parse(args[1:]); err != nil {
 		return nil, err
 	}
 	if flags.NArg() > 0 {
@@ -55,7 +77,7 @@ func parseGrowth(args []string, w io.Writer) (*growthSettings, error) {
 	}
 	s.only = strings.Split(*only, ",")
 	for _, name := range s.only {
-		if !slices.Contains(growthWorkloads, name) {
+		if !slices.Contains(command.workloads, name) {
 			return nil, fmt.Errorf("unknown workload %q; valid workloads are %s", name, all)
 		}
 	}
@@ -75,7 +97,7 @@ func runGrowth(ctx context.Context, args []string, out, errOut io.Writer) error 
 		return b.growthParent(ctx, args, out)
 	}
 	b.programs = programs{almanac: os.Getenv(growthAlmanacVar), etcd: os.Getenv(growthEtcdVar)}
-	return b.growthChild(ctx, s.chart, out)
+	return b.growthChild(ctx, cappedCommands[args[0]], s.chart, out)
 }
 
 func (b *bench) growthParent(ctx context.Context, args []string, out io.Writer) error {
@@ -99,7 +121,7 @@ func (b *bench) growthParent(ctx context.Context, args []string, out io.Writer) 
 	}
 	fmt.Fprint(out, growthHeading(o, b.settings))
 
-	child := exec.CommandContext(ctx, "/proc/self/exe", append([]string{growthCommand}, args...)...)
+	child := exec.CommandContext(ctx, "/proc/self/exe", args...)
 	child.Env = append(os.Environ(),
 		growthDirVar+"="+dir, growthAlmanacVar+"="+built.almanac, growthEtcdVar+"="+built.etcd,
 		"NO_PROXY=*") // no proxy is reachable from the namespace
@@ -115,16 +137,16 @@ func (b *bench) growthParent(ctx context.Context, args []string, out io.Writer) 
 	return nil
 }
 
-func (b *bench) growthChild(ctx context.Context, chart string, out io.Writer) error {
+func (b *bench) growthChild(ctx context.Context, command cappedCommand, chart string, out io.Writer) error {
 	network, err := localcluster.NewNetwork(grownNodes)
 	if err != nil {
 		return err
 	}
 	g := &growth{bench: b, network: network}
-	err = g.run(ctx)
-	fmt.Fprint(out, g.results.markdown()) // a late failure must not lose the earlier results
+	err = command.run(g, ctx)
+	fmt.Fprint(out, command.table(&g.results)) // a late failure must not lose the earlier results
 	if err != nil || chart == "" {
 		return err
 	}
-	return os.WriteFile(chart, []byte(g.results.chart()), 0o644)
+	return os.WriteFile(chart, []byte(command.chart(&g.results)), 0o644)
 }

@@ -19,7 +19,6 @@ func growthHeading(o origin, s settings) string {
 	fmt.Fprintf(&b, "%d cores (%s), %s, %s.\n", o.Cores, o.CPU, o.Kernel, o.Go)
 	fmt.Fprintln(&b, capsSentence())
 	fmt.Fprintf(&b, "Median of %d; each load measured for %s after %s of warm-up.\n", s.repeat, s.duration, s.warmup)
-	fmt.Fprintln(&b, "Jobs double these times. Overload runs once, and doubles them too.")
 	return b.String()
 }
 
@@ -41,15 +40,20 @@ func (r *growthResults) markdown() string {
 		writes = append(writes, w.row())
 	}
 	var b strings.Builder
+	fmt.Fprintln(&b, "Jobs double these times. Overload runs once, and doubles them too.")
 	writeTable(&b, rates, "work", "nodes or replicas", "best median", "factor", "target", "met", "under overload")
 	writeTable(&b, details, "work", "nodes or replicas", "clients: median", "busiest link", "sent per operation",
 		"cores", "leaders", "replicas")
 	writeTable(&b, writes, "protocol of one range", "replicas", "puts", "busiest node sends per put",
 		"busiest node receives per put", "all nodes send per put")
-	for _, warning := range r.warnings {
-		fmt.Fprintf(&b, "\n%s\n", warning)
-	}
+	r.writeWarnings(&b)
 	return b.String()
+}
+
+func (r *growthResults) writeWarnings(b *strings.Builder) {
+	for _, warning := range r.warnings {
+		fmt.Fprintf(b, "\n%s\n", warning)
+	}
 }
 
 // rateRow compares a point with the smallest size of its series.

@@ -32,12 +32,12 @@ func exampleGrowth() *growthResults {
 }
 
 func TestParseGrowth(t *testing.T) {
-	s, err := parseGrowth(nil, io.Discard)
+	s, err := parseGrowth([]string{growthCommand}, io.Discard)
 	if err != nil || !slices.Equal(s.only, growthWorkloads) || s.chart != "" {
 		t.Errorf("the defaults are %+v, %v", s, err)
 	}
 	for _, bad := range []string{"-only put", "-repeat 0", "-duration 0s", "-warmup 0s", "puts"} {
-		if _, err := parseGrowth(strings.Fields(bad), io.Discard); err == nil {
+		if _, err := parseGrowth(strings.Fields("growth "+bad), io.Discard); err == nil {
 			t.Errorf("%s is no error", bad)
 		}
 	}
@@ -121,5 +121,20 @@ func TestGrowthChartPlacesPoints(t *testing.T) {
 	}
 	if !strings.Contains(image.Caption, "capped") {
 		t.Errorf("the caption %q does not mention the caps", image.Caption)
+	}
+}
+
+func TestSaturationSpacesFactorsEvenly(t *testing.T) {
+	var r growthResults
+	for _, factor := range callerFactors {
+		r.points = append(r.points, point{series: oneClientPuts, size: factor, levels: []level{levelWithRates(8, 100)}})
+	}
+	for _, x := range []string{"50.0", "103.3", "156.7", "210.0"} {
+		if chart := r.saturationChart(); !strings.Contains(chart, `<circle cx="`+x+`" cy="48.0"`) {
+			t.Errorf("no point is at %s in:\n%s", x, chart)
+		}
+	}
+	if table := r.saturationTable(); strings.Count(table, "100/s") != len(callerFactors) {
+		t.Errorf("got the table:\n%s", table)
 	}
 }

@@ -2,11 +2,12 @@
 // time, and prints a comparison table. This command defines the comparisons and their targets.
 // Package internal/harness/workload generates the load.
 //
-//	cd bench && go run .                          # all but growth; takes hours
+//	cd bench && go run .                          # all without capped links; takes hours
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
 //	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
 //	cd bench && go run . growth                   # 3 to 7 nodes with capped links; needs root
+//	cd bench && go run . saturation               # ever more callers on capped links; needs root
 //
 // Each system runs as three processes on the loopback address, with its data on the same disk.
 // It acknowledges a write after a quorum has fsynced it.
@@ -70,8 +71,8 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(w)
 	flags.Usage = func() {
-		fmt.Fprintf(w, "Usage: bench [flags], or bench %s [flags] for a growing cluster with capped links\n",
-			growthCommand)
+		fmt.Fprintf(w, "Usage: bench [flags], or bench %s|%s [flags] for a cluster with capped links\n",
+			growthCommand, saturationCommand)
 		flags.PrintDefaults()
 	}
 	only := flags.String("only", "", "comma-separated workloads to run: "+strings.Join(p.workloads(), ", "))
@@ -120,8 +121,8 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 }
 
 func run(ctx context.Context, args []string, out, errOut io.Writer) error {
-	if len(args) > 0 && args[0] == growthCommand {
-		return runGrowth(ctx, args[1:], out, errOut)
+	if len(args) > 0 && cappedCommands[args[0]].run != nil {
+		return runGrowth(ctx, args, out, errOut)
 	}
 	p := newPlan()
 	s, err := parse(args, p, errOut)
