@@ -124,6 +124,13 @@ func (c *chaos) save(dir, name string, history any) {
 	}
 }
 
+func (c *chaos) must(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
 func (c *chaos) pause(d time.Duration) { proctest.Pause(c.t.Context(), d) }
 
 // others returns the numbers of all other nodes.

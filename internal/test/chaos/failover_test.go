@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -47,7 +48,10 @@ type lastingFault struct {
 	name    string
 	inject  func(*cell)
 	metric  string // a pattern that the victim's metrics must match
-	problem string // `cluster status` must report this text; empty if the guarantee does not cover the fault
+	problem string // `cluster status` must report this text, if there is one
+	// uncovered is set if the availability guarantee does not cover the fault.
+	uncovered bool
+	prepare   func(*cell) // runs before the roles are assigned; may be nil
 }
 
 var lastingFaults = []lastingFault{
@@ -65,14 +69,8 @@ var lastingFaults = []lastingFault{
 	{name: "stalled", problem: "stalled or very slow", metric: `almanac_node_disk_delay_seconds \d\d`,
 		inject: func(c *cell) { c.delaySyncs(time.Hour) }},
 	{name: "slow", problem: "stalled or very slow", inject: func(c *cell) { c.delaySyncs(2 * time.Second) }},
-	{name: "loss", inject: func(c *cell) { c.drop(30, c.healthy...) }},
-}
-
-func (c *cell) must(err error) {
-	c.t.Helper()
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	{name: "entries", prepare: (*cell).trackEntries, inject: (*cell).stallEntries},
+	{name: "loss", uncovered: true, inject: func(c *cell) { c.drop(30, c.healthy...) }},
 }
 
 // drop loses a percentage of the packets between the victim and some peers.
@@ -96,6 +94,36 @@ func (c *cell) block(field string) {
 	rules := fmt.Sprintf("table ip firewall { chain out { type filter hook output priority 0; tcp %s { %s } drop; }\n}\n",
 		field, strings.Join(ports, ", "))
 	c.must(run(rules, c.net.within(c.victim, "nft", "-f", "-")...))
+}
+
+// trackEntries collects the source ports of the victim's connections for entries. It recognizes
+// them by the class in their handshakes, so it restarts the node.
+func (c *cell) trackEntries() {
+	const classOffset = len(transport.Preface) + 1 + 16 // the version and the cluster ID come first
+	rules := fmt.Sprintf(`table ip entries {
+		set ports { type inet_service; flags dynamic; }
+		chain out {
+			type filter hook output priority 0;
+			meta l4proto tcp @ih,0,32 0x%x @ih,%d,8 %d add @ports { tcp sport }
+		}
+	}
+	`, transport.Preface, 8*classOffset, transport.ClassReplication)
+	c.must(run(rules, c.net.within(c.victim, "nft", "-f", "-")...))
+	victim := c.Nodes[c.victim-1]
+	c.Terminate(victim)
+	c.Restart(victim)
+	c.Healthy(len(c.Nodes))
+}
+
+// stallEntries drops the packets of only those connections, including future ones (O2).
+func (c *cell) stallEntries() {
+	c.must(run("add rule ip entries out tcp sport @ports counter drop\n", c.net.within(c.victim, "nft", "-f", "-")...))
+	c.t.Cleanup(func() {
+		rules, err := output("", c.net.within(c.victim, "nft", "list", "table", "ip", "entries")...)
+		if err != nil || strings.Contains(string(rules), "counter packets 0 ") {
+			c.t.Errorf("no packet was dropped: %s %v", rules, err)
+		}
+	})
 }
 
 // delaySyncs delays each fsync of the victim.
@@ -134,6 +162,9 @@ func TestFailover(t *testing.T) {
 }
 
 func (c *cell) run(f lastingFault) {
+	if f.prepare != nil {
+		f.prepare(c)
+	}
 	var endpoints []string
 	for _, i := range c.healthy {
 		endpoints = append(endpoints, c.Nodes[i-1].Address)
@@ -179,7 +210,7 @@ func (c *cell) run(f lastingFault) {
 	for i, w := range workloads {
 		pause, err := w.outcome(began)
 		report = append(report, fmt.Sprintf("%s %.1f s", w.name, pause.Seconds()))
-		if err != nil && i < guaranteed && f.problem != "" {
+		if err != nil && i < guaranteed && !f.uncovered {
 			c.t.Errorf("%s: %v", w.name, err)
 		}
 	}

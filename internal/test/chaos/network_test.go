@@ -103,6 +103,26 @@ func output(in string, args ...string) ([]byte, error) {
 	return out, nil
 }
 
+// limit caps both directions of every node's link. A link queues 30 ms of packets. The nodes use
+// CUBIC, because BBR starves one follower of such a link, which then needs long to catch up.
+func (n *network) limit(bitsPerSecond int) error {
+	bucket := fmt.Sprintf("root tbf rate %dbit burst 64k latency 30ms", bitsPerSecond)
+	for i := 1; i <= len(n.namespaces); i++ {
+		inside := func(line string) []string { return n.within(i, strings.Fields(line)...) }
+		for _, command := range [][]string{
+			strings.Fields(fmt.Sprintf("tc qdisc add dev node%d %s", i, bucket)),
+			inside("tc qdisc add dev eth0 " + bucket),
+			inside("ip link set eth0 gso_max_segs 1"), // The link would drop up to 64 KiB as one packet.
+			inside("ip route replace " + host(0) + "/24 dev eth0 congctl cubic"),
+		} {
+			if err := run("", command...); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
 // link is the connection from one node to another, in one direction.
 type link struct{ from, to int }
 

@@ -21,8 +21,8 @@ func Enabled(variable string) bool {
 }
 
 // testVariable matches the variables that configure tests, and not the product.
-var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE|MUTATION|OUTBOX|PEERS|` +
-	`PICTURES|POWER|PROMETHEUS|RABBITMQ|SLOW|TEST|WEED)[_=]`)
+var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE|LOAD|MUTATION|OUTBOX|` +
+	`PEERS|PICTURES|POWER|PROMETHEUS|RABBITMQ|SLOW|TEST|WEED)[_=]`)
 
 // ClearEnvironment removes the settings of the almanac command and of OpenTelemetry from the
 // environment. They would make tests fail, or connect a test's node to the developer's own cluster
