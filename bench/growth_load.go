@@ -5,15 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
-
-// overloadFactor multiplies the highest number of clients of a series.
-const overloadFactor = 3
 
 // requests is the type of Load.Request.
 type requests = func(client int) workload.Request
@@ -48,8 +44,7 @@ func (g *growth) sweepKeys(ctx context.Context, c *cluster, p point, in policy, 
 	return g.sweep(ctx, c, p, keys.Request)
 }
 
-// sweep measures a point with each number of clients and under overload, and records it.
-// Overload comes last, because it can cause elections.
+// sweep measures a point with each number of clients, and records it.
 func (g *growth) sweep(ctx context.Context, c *cluster, p point, r requests) (err error) {
 	g.logf("  %s, size %d", p.series, p.size)
 	clients := p.clientCounts()
@@ -64,13 +59,6 @@ func (g *growth) sweep(ctx context.Context, c *cluster, p point, r requests) (er
 	if p.rate() == 0 {
 		return fmt.Errorf("%s, size %d: no operation completed", p.series, p.size)
 	}
-	overload := twiceAsLong(l)
-	overload.Clients = overloadFactor * slices.Max(clients)
-	found, err := g.runCapped(ctx, c, overload)
-	if err != nil {
-		return err
-	}
-	p.overload = level{clients: overload.Clients, runs: []figures{found}}
 	g.results.points = append(g.results.points, p)
 	return nil
 }

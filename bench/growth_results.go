@@ -23,7 +23,6 @@ type point struct {
 	size      int
 	placement placement // before the first load; zero unless the work is sharded
 	levels    []level
-	overload  level
 }
 
 // clientCounts returns the numbers of clients to try.

@@ -40,8 +40,8 @@ func (r *growthResults) markdown() string {
 		writes = append(writes, w.row())
 	}
 	var b strings.Builder
-	fmt.Fprintln(&b, "Jobs double these times. Overload runs once, and doubles them too.")
-	writeTable(&b, rates, "work", "nodes or replicas", "best median", "factor", "target", "met", "under overload")
+	fmt.Fprintln(&b, "Jobs double these times.")
+	writeTable(&b, rates, "work", "nodes or replicas", "best median", "factor", "target", "met")
 	writeTable(&b, details, "work", "nodes or replicas", "clients: median", "busiest link", "sent per operation",
 		"cores", "leaders", "replicas")
 	writeTable(&b, writes, "protocol of one range", "replicas", "puts", "busiest node sends per put",
@@ -70,7 +70,6 @@ func (p point) rateRow(smallest point) []string {
 	return []string{
 		p.series.String(), strconv.Itoa(p.size), newValue(p.best().sample("rate")).write(perSecond),
 		fmt.Sprintf("%.2f×", factor), goal, met,
-		fmt.Sprintf("%s with %d clients", perSecond.write(p.overload.median("rate")), p.overload.clients),
 	}
 }
 

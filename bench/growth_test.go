@@ -24,7 +24,7 @@ func levelWithRates(clients int, rates ...float64) level {
 
 func exampleGrowth() *growthResults {
 	at := func(s *series, size int, rate float64) point {
-		return point{series: s, size: size, levels: []level{levelWithRates(8, rate)}, overload: levelWithRates(24, 50)}
+		return point{series: s, size: size, levels: []level{levelWithRates(8, rate)}}
 	}
 	return &growthResults{points: []point{
 		at(almanacPuts, 3, 100), at(almanacJobs, 3, 80), at(almanacJobs, 6, 144), at(almanacPuts, 7, 200),
@@ -93,7 +93,7 @@ func TestCappedFiguresFindBusiestNodeInEachDirection(t *testing.T) {
 func TestGrowthTableChecksFactorsAgainstTargets(t *testing.T) {
 	text := exampleGrowth().markdown()
 	for _, want := range []string{
-		"| puts, Almanac | 7 | 200/s | 2.00× | ≥ 2.10× | **no** | 50/s with 24 clients |",
+		"| puts, Almanac | 7 | 200/s | 2.00× | ≥ 2.10× | **no** |",
 		"| jobs of one queue, Almanac | 6 | 144/s | 1.80× | ≥ 1.70× | yes |",
 	} {
 		if !strings.Contains(text, want) {
