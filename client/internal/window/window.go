@@ -31,7 +31,7 @@ const (
 	queueDelay = 400 * time.Millisecond
 	// maxTarget is about the longest delay of a cluster that works and is not overloaded.
 	maxTarget = 5 * time.Second
-	// stallInterval is how often a window doubles while none of its calls completes.
+	// stallInterval is how often a full window doubles while its calls see no queue.
 	stallInterval = time.Second
 	// reservedDelays is how many target delays a call must have left when it is sent. A call at the
 	// last moment would be wasted work with an unknown outcome.
@@ -49,9 +49,13 @@ type Window struct {
 	base time.Duration
 	// congestion is nil unless the last call exceeded the target. Of the calls in a row that did
 	// so, it is the one that showed the highest rate.
-	congestion  *sample
-	completedAt time.Time   // of the last call
-	stallTimer  *time.Timer // nil unless it is running
+	congestion *sample
+	// Before congestedUntil, the queue that the last call saw can explain a stall.
+	congestedUntil time.Time
+	// excess is positive if the calls since the last stall check have taken more than half of the
+	// target on average.
+	excess     int
+	stallTimer *time.Timer // nil unless it is running
 }
 
 // sample is the delay of a call, with the bytes that were in flight when it entered.
@@ -92,6 +96,7 @@ func (w *Window) Enter(ctx context.Context, deadline time.Time, bytes int) (Plac
 	next := &waiter{place: p, admitted: make(chan struct{})}
 	element := w.waiting.PushBack(next)
 	if w.stallTimer == nil {
+		w.excess = 0
 		w.stallTimer = time.AfterFunc(stallInterval, w.checkStall)
 	}
 	reserve := reservedDelays * w.target()
@@ -166,14 +171,15 @@ func (w *Window) learn(p *Place, now time.Time) {
 	if slow || others < minLimit || s.delay < w.base {
 		w.base = s.delay
 	}
-	w.completedAt = now
 	target := w.target()
 	if !p.deadline.IsZero() { // The queues of other clients can look like a base delay.
 		target = min(target, max(queueDelay, p.deadline.Sub(p.entered)/2))
 	}
 	change := int(float64(p.bytes) * (1 - float64(s.delay)/float64(target)))
+	w.excess += p.bytes/2 - change
 
 	if s.delay > target {
+		w.congestedUntil = now.Add(s.delay)
 		if before == nil || s.rate() > before.rate() {
 			w.congestion = new(s)
 		}
@@ -192,8 +198,9 @@ func (w *Window) learn(p *Place, now time.Time) {
 
 func (w *Window) target() time.Duration { return min(2*w.base+queueDelay, maxTarget) }
 
-// checkStall runs while calls wait. If none completes, those in flight may be waiting for a lock or
-// a failed node, which must not block the others. After a sign of overload, one call tests that.
+// checkStall runs while calls wait. If those that complete see no queue, the others in flight may
+// be waiting for a lock or a failed node, which must not block the rest. Soon after a sign of
+// overload, only one call tests that.
 func (w *Window) checkStall() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -202,13 +209,14 @@ func (w *Window) checkStall() {
 		return
 	}
 	switch {
-	case time.Since(w.completedAt) < stallInterval:
-	case w.congestion != nil:
+	case w.excess > 0:
+	case w.congestion != nil && time.Now().Before(w.congestedUntil):
 		w.admitNext()
 	default:
 		w.limit = min(2*w.limit, maxLimit)
 		w.admitWaiting()
 	}
+	w.excess = 0
 	w.stallTimer.Reset(stallInterval)
 }
 

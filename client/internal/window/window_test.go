@@ -175,6 +175,34 @@ func TestWindowLetsCallsPassAnUnavailableRange(t *testing.T) {
 	}
 }
 
+// The calls that time out make room for a few others, so the window never stalls completely.
+func TestWindowLetsCallsPassAStreamOfUnavailableOnes(t *testing.T) {
+	runLoad(t, func(l *load) {
+		c := &cluster{service: time.Millisecond}
+		l.running.Go(func() {
+			for n, tick := 0, time.Tick(10*time.Millisecond); l.Context().Err() == nil; n++ {
+				<-tick
+				l.running.Go(func() { l.call(30*time.Second, unavailable) })
+				if n%10 == 0 {
+					l.running.Go(func() { l.call(5*time.Second, c.serve) })
+				}
+			}
+		})
+		for range 20 {
+			l.call(30*time.Second, func(context.Context) *rpcerr.Error { // It lowers the limit.
+				<-time.After(time.Second)
+				return nil
+			})
+			if e := l.call(5*time.Second, c.serve); e != nil {
+				l.Fatal(e)
+			}
+		}
+		if rate := l.rate(20 * time.Second); rate < 9.9 {
+			l.Errorf("%.1f of 10 calls per second have succeeded", rate)
+		}
+	})
+}
+
 func TestWindowShrinksIfTheClusterReportsAQueue(t *testing.T) {
 	runLoad(t, func(l *load) {
 		var sent atomic.Int64
