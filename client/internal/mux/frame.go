@@ -5,16 +5,18 @@ import (
 
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
-
-	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // A frame is a batch of calls in one stream message. A frame is full when it reaches either of
-// these limits.
+// these limits. A node executes no call before its whole frame has arrived, so large frames would
+// leave the links between nodes idle while they cross a slow one.
 const (
 	frameCalls = 512
-	frameBytes = wire.ProxyBodyBytes
+	frameBytes = 16 << 10
 )
+
+// maxPooledBytes is the size of the largest buffer that is kept for reuse.
+const maxPooledBytes = 1 << 20
 
 // frame is an encoded StreamRequest.
 type frame struct {
@@ -57,7 +59,7 @@ func (framePool) Get(n int) *[]byte {
 
 // Put implements mem.BufferPool.
 func (p framePool) Put(*[]byte) {
-	if cap(p.f.bytes) > frameBytes {
+	if cap(p.f.bytes) > maxPooledBytes {
 		return // the buffer is too large to keep in the pool
 	}
 	p.f.bytes, p.f.calls = p.f.bytes[:0], 0
