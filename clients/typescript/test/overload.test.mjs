@@ -5,6 +5,7 @@ import { Almanac } from "@almanacdb/client";
 import { clientThrough, deferred, proxy, sharedNode, until } from "./support.mjs";
 
 const { Window } = await import(new URL("transport/window.js", import.meta.resolve("@almanacdb/client")));
+const { now } = await import(new URL("core/clock.js", import.meta.resolve("@almanacdb/client")));
 const node = sharedNode();
 /** Fills a window, even after that has doubled three times. */
 const large = new Uint8Array(900_000);
@@ -48,6 +49,31 @@ test("the window limits the calls to an overloaded cluster, but not to a slow on
   ]);
   assert.ok(queued < 150, `${queued} calls were in flight`);
   assert.deepEqual([distant, slow], [300, 300]);
+});
+
+test("the window grows while its calls wait for an unavailable range, although others complete", async () => {
+  const window = new Window();
+  const enter = (bytes) => {
+    const deadline = performance.now() + 10_000;
+    return (
+      window.tryEnter(bytes, deadline) ??
+      new Promise((admit, fail) => window.wait(bytes, deadline, undefined, admit, fail))
+    );
+  };
+  const healthy = Array.from({ length: 60 }, () => enter(0));
+  const unavailable = Promise.all(Array.from({ length: 3 }, () => enter(1 << 20)));
+  const completing = setInterval(() => healthy.length > 0 && window.leave({ ...healthy.pop(), entered: now() }), 200);
+  await unavailable.finally(() => clearInterval(completing));
+});
+
+test("a signal that many waiting publishes share aborts them all", async (t) => {
+  const client = new Almanac({ endpoints: [node.endpoint] });
+  t.after(() => client.close());
+  const controller = new AbortController();
+  const publishes = Array.from({ length: 20_000 }, () => client.publish("none", "x", { signal: controller.signal }));
+  controller.abort();
+  const reasons = (await Promise.allSettled(publishes)).map(({ reason }) => reason.reason);
+  assert.deepEqual(new Set(reasons), new Set(["cancelled"]));
 });
 
 test("behind a full window, writes fail as not sent, while reads and a worker's calls pass", async (t) => {

@@ -14,7 +14,7 @@ const maxLimit = 32 << 20;
 const queueDelay = 400;
 /** About the longest delay of a cluster that works and is not overloaded. */
 const maxTarget = 5000;
-/** How often a window doubles while none of its calls completes. */
+/** How often a full window doubles while its calls see no queue. */
 const stallInterval = 1000;
 /** How many target delays a call must have left when it is sent, or it would be wasted work. */
 const reservedDelays = 4;
@@ -50,9 +50,14 @@ export class Window {
    * the one that showed the highest rate.
    */
   #congestion: { ahead: number; delay: number } | undefined;
+  /** Before this time, the queue that the last call saw can explain a stall. */
+  #congestedUntil = 0;
   /** Since when calls have waited although none has completed. */
   #stalledSince: number | undefined;
+  /** It is positive if the calls since the last stall check took more than half of the target on average. */
+  #excess = 0;
   #stallTimer: NodeJS.Timeout | undefined;
+  #admitting = false;
 
   /** The time for which waiting calls have seen no progress. */
   get stalledFor(): number {
@@ -103,7 +108,7 @@ export class Window {
     else this.#first = waiter;
     this.#last = waiter;
     this.#stalledSince ??= began;
-    this.#stallTimer ??= startTimer(stallInterval, () => this.#checkStall()).unref();
+    this.#scheduleStallCheck();
   }
 
   /** Frees the place of a call that has ended. */
@@ -127,8 +132,10 @@ export class Window {
     // The queues of other clients can look like a base delay.
     const target = Math.min(this.#target(), Math.max(queueDelay, (deadline - entered) / 2));
     const change = bytes * (1 - delay / target);
+    this.#excess += bytes / 2 - change;
 
     if (delay > target) {
+      this.#congestedUntil = at + delay;
       if (!before || ahead / delay > before.ahead / before.delay) this.#congestion = { ahead, delay };
       // The unused part of the limit has never been tested.
       this.#limit = Math.max(Math.min(this.#limit, this.#inFlight) + change, minLimit);
@@ -143,25 +150,36 @@ export class Window {
     return Math.min(2 * this.#base + queueDelay, maxTarget);
   }
 
+  #scheduleStallCheck(): void {
+    if (this.#stallTimer) return;
+    this.#excess = 0;
+    this.#stallTimer = startTimer(stallInterval, () => this.#checkStall()).unref();
+  }
+
   /**
-   * If no call completes, those in flight may be waiting for a lock or a failed node, which must
-   * not block the others. After a sign of overload, one call tests that.
+   * If the calls that complete see no queue, the others in flight may be waiting for a lock or a
+   * failed node, which must not block the rest. Soon after a sign of overload, only one call
+   * tests that.
    */
   #checkStall(): void {
     this.#stallTimer = undefined;
     if (!this.#first) return;
-    const stalled = this.stalledFor >= stallInterval * 0.9; // A timer may fire a little early.
-    if (stalled && this.#congestion) {
+    const stalled = this.#excess <= 0;
+    if (stalled && this.#congestion && now() < this.#congestedUntil) {
       this.#admitNext();
     } else if (stalled) {
       this.#limit = Math.min(2 * this.#limit, maxLimit);
       this.#admitWaiting();
     }
-    this.#stallTimer ??= startTimer(stallInterval, () => this.#checkStall()).unref();
+    this.#scheduleStallCheck();
   }
 
   #admitWaiting(): void {
+    // An aborted call leaves as soon as it is admitted, which must not recurse through the queue.
+    if (this.#admitting) return;
+    this.#admitting = true;
     while (this.#first && this.#inFlight < this.#limit) this.#admitNext();
+    this.#admitting = false;
   }
 
   /** Admits the first call that has not given up, if there is one. */
