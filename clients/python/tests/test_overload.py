@@ -77,6 +77,39 @@ def test_window_reports_that_a_call_was_not_sent_and_forgets_cancelled_ones():
     asyncio.run(main())
 
 
+def test_window_grows_while_its_calls_wait_for_an_unavailable_range_although_others_complete():
+    async def main():
+        window, deadline = Window(), time.monotonic() + 10
+        healthy = [window.try_enter(0, deadline) for _ in range(60)]
+        window.try_enter(1 << 20, deadline)
+        unavailable = asyncio.gather(*(window.wait(1 << 20, deadline) for _ in range(2)))
+        while not unavailable.done():
+            size, _, _, ahead = healthy.pop()
+            window.leave((size, deadline, time.monotonic(), ahead))
+            await asyncio.sleep(0.2)
+        await unavailable
+
+    asyncio.run(main())
+
+
+def test_new_call_does_not_overtake_one_that_has_just_been_admitted():
+    async def main():
+        window, deadline, order = Window(), time.monotonic() + 10, []
+
+        async def start(name):
+            order.append(name)
+
+        full = window.try_enter(2**30, deadline)
+        first = asyncio.create_task(run(window, 1, deadline, partial(start, "first")))
+        await asyncio.sleep(0)
+        window.leave(full)
+        await run(window, 1, deadline, partial(start, "second"))
+        await first
+        assert order == ["first", "second"]
+
+    asyncio.run(main())
+
+
 def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, until):
     release = threading.Event()
     proxy.faults["Put"] = lambda _, forward: release.wait(60) and forward()

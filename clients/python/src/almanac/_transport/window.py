@@ -16,7 +16,7 @@ _MIN_LIMIT, _INITIAL_LIMIT, _MAX_LIMIT = 8 << 10, 1 << 20, 32 << 20
 _QUEUE_DELAY = 0.4
 # This is about the longest delay of a cluster that works and is not overloaded.
 _MAX_TARGET = 5.0
-# A window doubles at this interval while none of its calls completes.
+# A full window doubles at this interval while its calls see no queue.
 _STALL_INTERVAL = 1.0
 # A call must have this many target delays left when it is sent, or it would be wasted work.
 _RESERVED_DELAYS = 4
@@ -43,12 +43,18 @@ class Window:
         self._limit = float(_INITIAL_LIMIT)
         self._in_flight = 0
         self._waiting: deque[tuple[int, float, asyncio.Future[Place | None]]] = deque()
+        self._resuming = 0  # These calls have been admitted, and will run on the next loop turn.
         # The delay without a queue is the lowest since a call last saw none.
         self._base = 0.0
         # This is None unless the last call exceeded the target. Of the calls in a row that did so,
         # it is the one that showed the highest rate.
         self._congestion: _Sample | None = None
+        # Before this time, the queue that the last call saw can explain a stall.
+        self._congested_until = 0.0
         self._stalled_since: float | None = None
+        # This is positive if the calls since the last stall check have taken more than half of the
+        # target on average.
+        self._excess = 0.0
         self._at_rest = True  # No call waits, and the limit has recovered.
         self._stall_timer: asyncio.TimerHandle | None = None
 
@@ -62,9 +68,9 @@ class Window:
         return self._limit / 4
 
     def try_enter(self, request_bytes: int, deadline: float) -> Place | None:
-        """Return a place if one is free. No call is overtaken, as calls wait only while none is."""
+        """Return a place if one is free, unless the call would overtake an earlier one."""
         ahead = self._in_flight
-        if ahead >= self._limit:
+        if ahead >= self._limit or self._resuming:
             return None
         size = _CALL_BYTES + request_bytes
         self._in_flight = ahead + size
@@ -79,7 +85,7 @@ class Window:
         if self._stalled_since is None:
             self._stalled_since = began
         if self._stall_timer is None:
-            self._stall_timer = loop.call_later(_STALL_INTERVAL, self._check_stall)
+            self._schedule_stall_check()
         left = deadline - began
         timer = loop.call_later(left - min(left / 2, _RESERVED_DELAYS * self._target()), _give_up, admitted)
         try:
@@ -90,6 +96,9 @@ class Window:
             raise
         finally:
             timer.cancel()
+            if admitted.done() and not admitted.cancelled() and admitted.result():
+                self._resuming -= 1
+                self._admit_waiting()
         if place is None:
             waited = time.monotonic() - began
             message = f"the call was not sent, because it waited {waited:.1f} s behind this client's other calls"
@@ -129,8 +138,10 @@ class Window:
         # The queues of other clients can look like a base delay.
         target = min(self._target(), max(_QUEUE_DELAY, time_left / 2))
         change = size * (1 - delay / target)
+        self._excess += size / 2 - change
 
         if delay > target:
+            self._congested_until = time.monotonic() + delay
             if not before or ahead / delay > before.ahead / before.delay:
                 self._congestion = _Sample(ahead, delay)
             # The unused part of the limit has never been tested.
@@ -142,21 +153,25 @@ class Window:
         if self._waiting or self._limit < _INITIAL_LIMIT:
             self._limit = min(self._limit + change, _MAX_LIMIT)
 
+    def _schedule_stall_check(self) -> None:
+        self._excess = 0
+        self._stall_timer = asyncio.get_running_loop().call_later(_STALL_INTERVAL, self._check_stall)
+
     def _check_stall(self) -> None:
         """Keep calls that wait for a lock or a failed node from blocking the others.
 
-        After a sign of overload, only one call tests whether that is the cause of a stall.
+        Soon after a sign of overload, only one call tests whether that is the cause of a stall.
         """
         self._stall_timer = None
         if not self._waiting:
             return
-        stalled = self.stalled_for >= 0.9 * _STALL_INTERVAL  # A timer may fire a little early.
-        if stalled and self._congestion:
+        stalled = self._excess <= 0
+        if stalled and self._congestion and time.monotonic() < self._congested_until:
             self._admit_next()
         elif stalled:
             self._limit = min(2 * self._limit, _MAX_LIMIT)
             self._admit_waiting()
-        self._stall_timer = asyncio.get_running_loop().call_later(_STALL_INTERVAL, self._check_stall)
+        self._schedule_stall_check()
 
     def _admit_waiting(self) -> None:
         while self._waiting and self._in_flight < self._limit:
@@ -169,6 +184,7 @@ class Window:
             if not admitted.done():
                 admitted.set_result((size, deadline, time.monotonic(), self._in_flight))
                 self._in_flight += size
+                self._resuming += 1
                 return
 
 
