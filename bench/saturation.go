@@ -58,8 +58,9 @@ var (
 	almanacKeyLoads = []keyLoad{
 		{"puts", oneClientPuts, ownAPI, asShared, sharded, workload.Put, 1},
 		{"puts", manyClientsPuts, ownAPI, asShared, sharded, workload.Put, separateClients},
-		{"puts", etcdAPIPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1},
 		{"reads", oneClientReads, ownAPI, asShared, oneChain, workload.Get, 1},
+		// This load comes last, because it can leave a follower that must catch up.
+		{"puts", etcdAPIPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1},
 	}
 	etcdKeyLoads = []keyLoad{
 		{"etcd", etcdOwnReads, etcdAPI, everywhere, policy{keys: 1}, workload.Get, 1},
@@ -88,15 +89,21 @@ func (g *growth) saturateAlmanac(ctx context.Context) error {
 	if _, err := g.awaitPlacement(ctx, c, sharded.String(), ""); err != nil {
 		return err
 	}
-	if err := g.saturateKeys(ctx, &c.cluster, almanacKeyLoads); err != nil || !g.selected("jobs") {
-		return err
+	if g.selected("jobs") {
+		if err := g.saturateJobs(ctx, &c.cluster); err != nil {
+			return err
+		}
 	}
+	return g.saturateKeys(ctx, &c.cluster, almanacKeyLoads)
+}
+
+func (g *growth) saturateJobs(ctx context.Context, c *cluster) error {
 	queue, err := openAckedQueue(ctx, c.endpoints)
 	if err != nil {
 		return err
 	}
 	defer queue.close()
-	return g.multiplyCallers(ctx, &c.cluster, oneClientJobs, queue.request)
+	return g.multiplyCallers(ctx, c, oneClientJobs, queue.request)
 }
 
 func (g *growth) saturateKeys(ctx context.Context, c *cluster, loads []keyLoad) error {
