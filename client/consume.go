@@ -136,7 +136,7 @@ func (k *consumer) step(ctx context.Context) error {
 		}
 	}()
 	var own, readErr error
-	_, err = k.c.update(attempt, func(tx *Tx) error {
+	_, err = k.c.updateForJob(attempt, func(tx *Tx) error {
 		if k.s.mayHaveLost(events) {
 			giveUp()
 			return attempt.Err()

@@ -191,7 +191,7 @@ func (j *job) commitStep(ctx context.Context, name string, f func(*Tx) ([]byte, 
 		return false, err
 	}
 	var own, readErr error
-	_, err = j.sub.c.update(ctx, func(tx *Tx) error {
+	_, err = j.sub.c.updateForJob(ctx, func(tx *Tx) error {
 		item.Value, own = f(tx)
 		readErr = tx.readErr
 		if own != nil {

@@ -39,6 +39,7 @@ type transaction struct {
 	invalid      *Error // why the transaction cannot commit; nil if it can
 	readErr      error  // the error of the last failed read; see readFailed
 	ended        bool
+	ofJob        bool // a worker runs the transaction for a job that it holds
 
 	request  *almanacv1.RequestId      // the request ID with which this attempt commits
 	first    *almanacv1.RequestId      // the request ID of the transaction's first attempt; nil during that attempt
@@ -63,16 +64,21 @@ type txKey struct{ keyspace, key string }
 func (c *Client) Update(ctx context.Context, f func(*Tx) error) (revision uint64, err error) {
 	ctx, cancel := c.pool.WithTimeout(ctx)
 	defer cancel()
-	return c.update(ctx, f)
+	return c.update(ctx, false, f)
 }
 
-// update is like Update, but does not apply Options.Timeout to the transaction as a whole. The
-// timeout still applies to each call within the transaction.
-func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) {
+// updateForJob is like Update, but does not apply Options.Timeout to the transaction as a whole.
+// The timeout still applies to each call, none of which waits in the client's window.
+func (c *Client) updateForJob(ctx context.Context, f func(*Tx) error) (uint64, error) {
+	return c.update(ctx, true, f)
+}
+
+func (c *Client) update(ctx context.Context, ofJob bool, f func(*Tx) error) (uint64, error) {
 	var last *transaction
 	for n := 0; ; n++ {
 		t := &transaction{
 			c: c, known: map[txKey]bool{}, writes: map[txKey]*almanacv1.TxnItem{}, request: &almanacv1.RequestId{},
+			ofJob: ofJob,
 		}
 		if last != nil {
 			t.first = cmp.Or(last.first, last.request)
@@ -132,7 +138,7 @@ func (kv *KV) revision(ctx context.Context) (uint64, error) {
 // kv returns the KV through which the transaction calls the cluster.
 func (t *transaction) kv(keyspace string) *KV {
 	// The calls that wait for the reserved keys may fill the client's window.
-	urgent := len(t.reserved) > 0 || slices.ContainsFunc(t.eventOps, func(op txEventOp) bool {
+	urgent := t.ofJob || len(t.reserved) > 0 || slices.ContainsFunc(t.eventOps, func(op txEventOp) bool {
 		return op.item.GetAck() != nil
 	})
 	return &KV{c: t.c, keyspace: keyspace, patience: transport.Transactional, urgent: urgent}
