@@ -207,17 +207,25 @@ function takeBatch(queue: Waiter[], inFlight: Set<Waiter[]>, maxBytes: number): 
   let kept = 0;
   let bytes = 0;
   let full = false;
+  let capped = false;
+  // A key has one batch in flight, so stopping its events at maxBytes would only add round trips.
+  const keys = new Set<string>();
   for (const waiter of queue) {
     if (waiter.state === "done") continue;
-    const skip: boolean = full || (waiter.lane !== "" && busy.has(waiter.lane));
+    const blocked = waiter.lane !== "" && busy.has(waiter.lane);
+    const skip: boolean = full || blocked || (capped && !keys.has(waiter.lane));
     if (!skip && queue.length > 1) bytes += maxEncodedSize(waiter.event);
-    const fits = fitsBatch(batch.length + 1, bytes) && (batch.length === 0 || bytes <= maxBytes);
-    full ||= !skip && !fits;
-    if (skip || full) queue[kept++] = waiter;
-    else batch.push(waiter);
+    full ||= !skip && !fitsBatch(batch.length + 1, bytes);
+    if (skip || full) {
+      queue[kept++] = waiter;
+      continue;
+    }
+    batch.push(waiter);
+    if (waiter.event.orderingKey.length > 0) keys.add(waiter.lane);
+    capped = bytes >= maxBytes;
   }
   queue.length = kept;
-  return { batch, full };
+  return { batch, full: full || (capped && kept > 0) };
 }
 
 /** Avoids encoding each event twice. The constants cover tags, numbers and the trace context. */
