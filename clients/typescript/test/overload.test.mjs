@@ -9,8 +9,8 @@ const { now } = await import(new URL("core/clock.js", import.meta.resolve("@alma
 const node = sharedNode();
 /** Fills a window, even after that has doubled three times. */
 const large = new Uint8Array(900_000);
-const fill = (client, options) =>
-  Promise.allSettled(Array.from({ length: 12 }, (_, n) => client.put(`large/${n}`, large, options)));
+const fill = (client, options, puts = 12) =>
+  Promise.allSettled(Array.from({ length: puts }, (_, n) => client.put(`large/${n}`, large, options)));
 
 /** Runs a closed loop through a window, and returns the most calls in flight in its second half. */
 async function mostInFlight(callers, duration, serve) {
@@ -87,15 +87,21 @@ test("behind a full window, writes fail as not sent, while reads and a worker's 
   await client.createTopic("jobs");
   await client.publishMany("jobs", [{ payload: "a" }, { payload: "b" }]);
   methods.length = 0;
-  const filling = fill(client);
+  const filling = fill(client, { timeout: 120_000 }, 40); // The window cannot grow that far.
   const notSent = { reason: "deadline_exceeded", message: /was not sent/, remedy: /fewer calls/ };
   await Promise.all([
     assert.rejects(client.publish("jobs", "late", { timeout: 500 }), notSent),
     assert.rejects(client.cancel("jobs", { id: "x" }, { timeout: 500 }), notSent),
   ]);
   assert.equal(await client.get("missing"), undefined);
-  const worker = client.work("jobs", "g", () => {});
-  await until(() => methods.includes("UpdateDeliveries"));
+  assert.equal(await client.transaction((tx) => tx.get("missing"), { timeout: 500 }), undefined);
+  let stepped = false;
+  const worker = client.work("jobs", "g", async (job) => {
+    if (stepped) return; // Only a job without steps is acked by UpdateDeliveries.
+    await job.transaction("step", (tx) => tx.put("stepped", "1"));
+    stepped = true;
+  });
+  await until(() => stepped && methods.includes("UpdateDeliveries"));
   assert.ok(!methods.includes("Publish") && !methods.includes("Cancel"));
   release.resolve();
   await Promise.all([filling, worker.stop()]);
@@ -136,4 +142,16 @@ test("publishes keep their order through the window, and closing waits for them"
     sequences,
     sequences.toSorted((a, b) => a - b),
   );
+});
+
+test("the window does not split the events of one key into more batches", async (t) => {
+  let batches = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    if (method === "Publish") batches++;
+    return forward();
+  });
+  await client.createTopic("one-key", { partitions: 1 });
+  const payload = new Uint8Array(10_000);
+  await Promise.all(Array.from({ length: 40 }, () => client.publish("one-key", payload, { key: "k" })));
+  assert.equal(batches, 1);
 });

@@ -31,7 +31,7 @@ async function commitOnce(job: HeldJob, connection: Connection, step: AtomicStep
     return value;
   };
   try {
-    return await transact(connection, step.keyspace, body, { signal: job.abort.signal });
+    return await transact(connection, step.keyspace, body, { signal: job.abort.signal, urgent: true });
   } catch (error) {
     job.abort.signal.throwIfAborted();
     const refused = error instanceof AlmanacError ? error.refused : undefined;

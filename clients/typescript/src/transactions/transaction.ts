@@ -56,6 +56,9 @@ type Read = { keyspace: string; key: Uint8Array; end?: Uint8Array; toEnd?: boole
 /** A buffered put, or a delete if there is no value. */
 type Write = { keyspace: string; key: Uint8Array; value: Uint8Array | undefined };
 
+/** A worker's transaction is urgent, because its job must not wait behind the client's other calls. */
+type RunOptions = CallOptions & Pick<Policy, "urgent">;
+
 /** After this many conflicts, a transaction reserves its keys, so that it cannot starve. */
 const conflictsBeforeReserving = 2;
 
@@ -64,7 +67,7 @@ export async function transact<T>(
   connection: Connection,
   keyspace: string,
   body: (tx: TransactionRun) => T | Promise<T>,
-  options: CallOptions,
+  options: RunOptions,
 ): Promise<T> {
   const timeout = millis(options.timeout ?? connection.timeout);
   let previous: TransactionRun | undefined;
@@ -111,10 +114,10 @@ export class TransactionRun implements Transaction {
   #reservation: { requestId: RequestId; first: RequestId; spans: Read[] } | undefined;
   #ended = false;
 
-  constructor(connection: Connection, keyspace: string, { signal, timeout }: CallOptions) {
+  constructor(connection: Connection, keyspace: string, { signal, timeout, urgent = false }: RunOptions) {
     this.#connection = connection;
     this.#keyspace = keyspace;
-    this.#policy = { kind: "read", patient: true, signal, timeout };
+    this.#policy = { kind: "read", patient: true, signal, timeout, urgent };
   }
 
   async get(name: Key, options?: InKeyspace): Promise<Entry | undefined> {
@@ -213,7 +216,6 @@ export class TransactionRun implements Transaction {
 
   ack(topic: string, group: string, deliveryId: string): void {
     this.#add({ item: { case: "ack", value: { topic, group, deliveryIds: [deliveryId] } } });
-    this.#policy = { ...this.#policy, urgent: true };
   }
 
   /**

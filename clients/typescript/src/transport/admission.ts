@@ -7,33 +7,36 @@ import { Transactions } from "../gen/almanac/v1/transactions_pb.js";
 import { Window } from "./window.js";
 
 /**
- * The windows of a client. Calls that wait on purpose, that a worker needs to keep its jobs, or that
- * administer the cluster have none.
+ * Calls that wait on purpose, that a worker needs to keep its jobs, or that administer the cluster
+ * take no place in a window.
  */
+const windowed = new Set<DescMethod>([
+  KV.method.get,
+  KV.method.put,
+  KV.method.delete,
+  KV.method.txn,
+  Transactions.method.begin,
+  Transactions.method.commit,
+  Events.method.get,
+  Events.method.publish,
+  Events.method.cancel,
+  Events.method.reschedule,
+  Records.method.describe,
+  Records.method.signal,
+  Schedules.method.get,
+  Schedules.method.put,
+  Schedules.method.setPaused,
+  Schedules.method.delete,
+]);
+
+/** The windows of a client. */
 export class Windows {
   readonly reads = new Window();
   readonly writes = new Window();
-  readonly #byMethod = new Map<DescMethod, Window>([
-    [KV.method.get, this.reads],
-    [Transactions.method.begin, this.reads],
-    [Events.method.get, this.reads],
-    [Records.method.describe, this.reads],
-    [Schedules.method.get, this.reads],
-    [KV.method.put, this.writes],
-    [KV.method.delete, this.writes],
-    [KV.method.txn, this.writes],
-    [Transactions.method.commit, this.writes],
-    [Events.method.publish, this.writes],
-    [Events.method.cancel, this.writes],
-    [Events.method.reschedule, this.writes],
-    [Records.method.signal, this.writes],
-    [Schedules.method.put, this.writes],
-    [Schedules.method.setPaused, this.writes],
-    [Schedules.method.delete, this.writes],
-  ]);
 
-  of(method: DescMethod): Window | undefined {
-    return this.#byMethod.get(method);
+  of(method: DescMethod, onlyReads: boolean): Window | undefined {
+    if (!windowed.has(method)) return undefined;
+    return onlyReads ? this.reads : this.writes;
   }
 }
 

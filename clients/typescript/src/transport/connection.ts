@@ -71,7 +71,7 @@ export class Connection implements ConnectionState {
     const message = create(method.input, init) as MessageShape<I> & { requestId?: RequestId | undefined };
     const request = message === init ? { ...message } : message; // The caller's own message must not change.
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
-    const window = policy.urgent ? undefined : this.windows.of(method);
+    const window = policy.urgent ? undefined : this.windows.of(method, policy.kind === "read");
     const call = new Call(this, policy, needsId || policy.kind !== "write", window);
     let place: Place | undefined;
     if (window && policy.waited === undefined) {

@@ -100,7 +100,7 @@ export function ackInTransaction<T>(
       returned = true;
     };
     try {
-      await transact(connection, keyspace, body, {});
+      await transact(connection, keyspace, body, { urgent: true });
     } catch (error) {
       // The ack is the commit's first item. If it is refused, the job is already settled or lost,
       // unless the group is at a limit.
