@@ -113,10 +113,17 @@ def test_new_call_does_not_overtake_one_that_has_just_been_admitted():
 def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, until):
     release = threading.Event()
     proxy.faults["Put"] = lambda _, forward: release.wait(60) and forward()
-    almanac.publish(topic, "job")
+    almanac.publish(topic, "with a step")
+    almanac.publish(topic, "without")
+    stepped = threading.Event()
 
-    async def handle(_):
-        pass
+    async def read(tx):
+        await tx.get("missing")
+
+    async def handle(job):
+        if not stepped.is_set():  # Only a job without steps is acked by UpdateDeliveries.
+            await job.transaction("step", read)
+            stepped.set()
 
     async def main():
         async with AsyncAlmanac(proxy.endpoint, timeout=120) as client:
@@ -124,7 +131,8 @@ def test_reads_and_a_workers_calls_pass_a_full_window(almanac, proxy, topic, unt
             waiting = asyncio.create_task(client.publish(topic, "waits"))
             worker = asyncio.create_task(client.work(topic, "g", handle))
             assert await client.get("missing") is None
-            await asyncio.to_thread(until, lambda: proxy.bodies("UpdateDeliveries"))
+            await client.transaction(read)
+            await asyncio.to_thread(until, lambda: stepped.is_set() and proxy.bodies("UpdateDeliveries"))
             assert not proxy.bodies("Publish")
             release.set()
             await asyncio.gather(filling, waiting)

@@ -200,7 +200,7 @@ class AsyncJob(Job):
 
         async def commit() -> bytes:
             try:
-                return await transaction.run(self._session, self._keyspace, with_step)
+                return await transaction.run(self._session, self._keyspace, with_step, urgent=True)
             except Exception as error:
                 refused = error.refused if isinstance(error, AlmanacError) else None
                 if refused and refused.index == step_index:

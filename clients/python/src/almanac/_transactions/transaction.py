@@ -46,7 +46,7 @@ class PendingPublish:
 class AsyncTransaction:
     """Reads from one snapshot, sees its own writes, and buffers all changes until the commit."""
 
-    def __init__(self, session: Session, keyspace: str) -> None:
+    def __init__(self, session: Session, keyspace: str, *, urgent: bool = False) -> None:
         self._session = session
         self._keyspace = keyspace
         self._snapshot = 0
@@ -62,8 +62,7 @@ class AsyncTransaction:
         self._request_id = api.RequestId()
         self._outdated: AlmanacError | None = None
         self._last_error: AlmanacError | None = None  # of a read or of the commit
-        # The calls that wait for the reserved keys may fill the client's window.
-        self._reserved = False
+        self._urgent = urgent
         self._ended = False
 
     async def get(self, key: Key, *, keyspace: str | None = None) -> Entry | None:
@@ -75,12 +74,12 @@ class AsyncTransaction:
             async with self._beginning:
                 if not self._snapshot:  # The first read also chooses the snapshot.
                     txn = api.TxnRequest(keyspace=keyspace, then=[api.Op(range=api.RangeRequest(key=key))])
-                    first = await self._session.call(api.KV.Txn, txn, patient=True, urgent=self._reserved)
+                    first = await self._session.call(api.KV.Txn, txn, patient=True, urgent=self._urgent)
                     self._snapshot = first.revision
                     self._read_keys.add(name)
                     return next(map(keys.entry, first.results[0].range.kvs), None)
             request = api.GetRequest(keyspace=keyspace, key=key, revision=self._snapshot, same_keyspace=True)
-            response = await self._session.call(api.KV.Get, request, patient=True, urgent=self._reserved)
+            response = await self._session.call(api.KV.Get, request, patient=True, urgent=self._urgent)
         self._read_keys.add(name)
         return keys.entry(response.kv) if response.HasField("kv") else None
 
@@ -202,7 +201,8 @@ class AsyncTransaction:
         """Yield the stored keys, and a placeholder for each other key that has been written."""
         async with self._beginning:
             if not self._snapshot:
-                begun = await self._session.call(api.Transactions.Begin, api.BeginRequest(), patient=True)
+                begin = api.BeginRequest()
+                begun = await self._session.call(api.Transactions.Begin, begin, patient=True, urgent=self._urgent)
                 self._snapshot = begun.snapshot
         request.revision = self._snapshot
         written = (key for keyspace, key in self._writes if keyspace == request.keyspace and key >= request.start)
@@ -235,11 +235,10 @@ class AsyncTransaction:
         request = api.CommitRequest(
             request_id=self._request_id, snapshot=self._snapshot if reads else 0, reads=reads, items=items
         )
-        urgent = self._reserved or job is not None
         try:
             with self._reading():
                 response = await self._session.call(
-                    api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True, urgent=urgent
+                    api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True, urgent=self._urgent
                 )
         except AlmanacError as error:
             for notify in self._on_failed_commit:
@@ -264,7 +263,7 @@ class AsyncTransaction:
         with suppress(AlmanacError):
             turn = await self._session.call(api.Transactions.Turn, request, Effect.IDEMPOTENT_WRITE)
             self._snapshot = turn.snapshot
-            self._reserved = True
+            self._urgent = True  # The calls that wait for these keys may fill the client's window.
         self._request_id.client_id, self._request_id.number = request.request_id.client_id, request.request_id.number
         try:
             yield
@@ -275,14 +274,22 @@ class AsyncTransaction:
 
 
 async def run(
-    session: Session, keyspace: str, function: Callable[[AsyncTransaction], Awaitable[T]], job: Job | None = None
+    session: Session,
+    keyspace: str,
+    function: Callable[[AsyncTransaction], Awaitable[T]],
+    job: Job | None = None,
+    *,
+    urgent: bool = False,
 ) -> T:
-    """Call the function and commit, until an attempt has no conflict. The commit acks `job`."""
+    """Call the function and commit, until an attempt has no conflict. The commit acks `job`.
+
+    A worker's transaction is `urgent`, so that it does not wait behind the client's other calls.
+    """
     deadline, conflicts = time.monotonic() + session.timeout, 0
     first = api.RequestId()
     touched: list[api.RangeRequest] = []
     while True:
-        tx = AsyncTransaction(session, keyspace)
+        tx = AsyncTransaction(session, keyspace, urgent=urgent)
         try:
             async with tx._reserving(touched, first) if conflicts >= _CONFLICTS_BEFORE_RESERVING else nullcontext():
                 try:
@@ -316,7 +323,7 @@ async def run_job(
 
     job._choose_ack("transaction")
     try:
-        await run(session, keyspace, run_in_time, job)
+        await run(session, keyspace, run_in_time, job, urgent=True)
     except AlmanacError as error:
         if not is_outage(error):
             raise

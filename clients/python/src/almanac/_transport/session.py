@@ -49,20 +49,24 @@ _UNLIMITED = {
 }
 # Calls that wait on purpose, that a worker needs to keep its jobs, or that administer the cluster
 # take no place in a window.
-_READS = (api.KV.Get, api.Transactions.Begin, api.Events.Get, api.Records.Describe, api.Schedules.Get)
-_WRITES = (
-    api.KV.Put,
-    api.KV.Delete,
-    api.KV.Txn,
-    api.Transactions.Commit,
-    api.Events.Publish,
-    api.Events.Cancel,
-    api.Events.Reschedule,
-    api.Records.Signal,
-    api.Schedules.Put,
-    api.Schedules.SetPaused,
-    api.Schedules.Delete,
-)
+_WINDOWED = {
+    api.KV.Get.path,
+    api.KV.Put.path,
+    api.KV.Delete.path,
+    api.KV.Txn.path,
+    api.Transactions.Begin.path,
+    api.Transactions.Commit.path,
+    api.Events.Get.path,
+    api.Events.Publish.path,
+    api.Events.Cancel.path,
+    api.Events.Reschedule.path,
+    api.Records.Describe.path,
+    api.Records.Signal.path,
+    api.Schedules.Get.path,
+    api.Schedules.Put.path,
+    api.Schedules.SetPaused.path,
+    api.Schedules.Delete.path,
+}
 _MIN_ATTEMPT_TIMEOUT = 1.0
 # A node rejects a Connect-Timeout-Ms of more than ten digits.
 _MAX_ATTEMPT_TIMEOUT = 3600.0
@@ -126,9 +130,7 @@ class Session:
         self._connections = Connections(settings.tls)
         self.nodes = Rotation(settings.endpoints)
         self._slots = asyncio.Semaphore(_SLOTS)
-        self.writes = Window()
-        self._windows = dict.fromkeys((method.path for method in _READS), Window())
-        self._windows |= dict.fromkeys((method.path for method in _WRITES), self.writes)
+        self._reads, self.writes = Window(), Window()
         self._ids = RequestIds()
         self._preparing = asyncio.Lock()
         self._multiplexer = Multiplexer(self._send_batch)
@@ -164,7 +166,9 @@ class Session:
         """
         timeout = timeout or self.timeout
         retry = Retry(effect, timeout + wait - (waited or 0), patient=patient)
-        window = None if urgent else self._windows.get(method.path)
+        window = None
+        if not urgent and method.path in _WINDOWED:
+            window = self._reads if effect is Effect.READ else self.writes
         place, size = None, request.ByteSize()
         if window and waited is None:
             place = window.try_enter(size, retry.deadline) or await window.wait(size, retry.deadline)
