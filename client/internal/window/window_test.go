@@ -140,8 +140,11 @@ func TestWindowDoesNotThrottleSlowCluster(t *testing.T) {
 					l.closedLoop(callers, c.serve)
 					l.rate(100 * time.Millisecond)
 					c.latency.Store(int64(latency))
-					l.rate(6 * latency)
-					if rate, want := l.rate(10*latency), callers/latency.Seconds(); rate < 0.95*want {
+					// The order of simultaneous completions decides how many round trips the window
+					// needs, and the manual promises a dozen. The half keeps the calls, which end in
+					// waves, away from the edges of the measurement.
+					l.rate(12*latency + latency/2)
+					if rate, want := l.rate(10*latency), callers/latency.Seconds(); rate < 0.99*want {
 						l.Errorf("%.0f calls per second instead of %.0f", rate, want)
 					}
 				})
