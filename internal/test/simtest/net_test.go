@@ -164,10 +164,12 @@ func (w *World) detach(n *node) {
 // Send implements transport.Transport. The process may die before each message.
 func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message) bool {
 	e := p.calls
-	if class == transport.ClassReplication {
+	// Urgent replication messages, such as acknowledgements, take the control connection.
+	replicates := class == transport.ClassReplication || (class == transport.ClassControl && msgs[0].Replication != nil)
+	if replicates {
 		e = p.repl
 	}
-	if class != transport.ClassReplication || msgs[0].Replication == nil {
+	if !replicates || msgs[0].Replication == nil {
 		p.n.point("send call")
 		return e.Send(to, class, msgs...)
 	}
