@@ -48,11 +48,12 @@ test("concurrent publishes share requests, and keep their order", async (t) => {
     return forward();
   });
   await client.createTopic("order");
-  const want = Array.from({ length: 2500 }, (_, i) => `${i}`);
+  // These exceed one request, but not the initial window, whose later size depends on the delay.
+  const want = Array.from({ length: 1010 }, (_, i) => `${i}`);
   const published = Promise.all(want.map((payload) => client.publish("order", payload, { key: "k" })));
   await client.close();
   await published;
-  assert.equal(requests, 3);
+  assert.equal(requests, 2);
   assert.deepEqual(await payloads("order"), want);
 });
 
