@@ -3,6 +3,7 @@ package simtest
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"flag"
 	"fmt"
 	"maps"
@@ -125,6 +126,10 @@ func (s *script) play(t *testing.T, path string) (hash uint64) {
 					continue
 				}
 				answer, err := s.do(t, words)
+				// A script does not repeat a publish whose outcome the leader's death has hidden.
+				if s.diesAt > 0 && errors.Is(err, errNotPublished) {
+					err = nil
+				}
 				if err != nil {
 					t.Fatalf("%s: %s: %v", d.Pos, line, err)
 				}

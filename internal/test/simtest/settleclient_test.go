@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -14,6 +15,8 @@ import (
 )
 
 // These requests of scripts are about groups: settle, policy, delete, join, reset and letter.
+
+var errNotPublished = errors.New("the event was not published")
 
 // settles are the ways to settle a delivery, besides ack.
 var settles = map[string]timeline.FailureKind{
@@ -32,7 +35,7 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 	w, how, id, g := r.w, a.at(0), a.at(1), base.GroupID(a.number("group"))
 	i := slices.IndexFunc(w.load.events.known, func(e knownEvent) bool { return e.id == id })
 	if i < 0 {
-		return fmt.Errorf("event %s was not published", id)
+		return fmt.Errorf("%s: %w", id, errNotPublished)
 	}
 	e := w.load.events.known[i]
 	pos, moved := w.load.events.moved[id]
@@ -135,7 +138,7 @@ func (r *scriptRequest) reset(a args, at *attempt) {
 func (r *scriptRequest) letter(a args, at *attempt) error {
 	i := slices.IndexFunc(r.w.load.events.known, func(e knownEvent) bool { return e.id == a.at(1) })
 	if i < 0 {
-		return fmt.Errorf("event %s was not published", a.at(1))
+		return fmt.Errorf("%s: %w", a.at(1), errNotPublished)
 	}
 	e := r.w.load.events.known[i]
 	r.range_ = rangeOf(e.partition)
