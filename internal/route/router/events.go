@@ -63,7 +63,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 				})
 			return
 		}
-		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader may be hung
+		until := min(q.currentDeadline(), r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader may be hung
 		r.allow(q, nil, replica.ReadIndex{At: req.At, Newest: req.At == 0}, until, func(_ base.Timestamp, err error) {
 			q.step(func() {
 				if err != nil {

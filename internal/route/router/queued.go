@@ -60,6 +60,10 @@ func (q *Request) prolongedDeadline() clock.Mono {
 	return min(q.limit, at.Add(q.router.timeout(q.router.opts.Timeout)))
 }
 
+// currentDeadline returns the request's deadline with any prolongation. It is safe for concurrent
+// use.
+func (q *Request) currentDeadline() clock.Mono { return max(q.deadline, q.prolongedDeadline()) }
+
 // prolongedBy returns how long the leader's reports let the request continue from now on.
 func (q *Request) prolongedBy() time.Duration {
 	at := q.prolongedDeadline()

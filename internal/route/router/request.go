@@ -55,7 +55,7 @@ type Request struct {
 
 	router   *Router
 	ctx      context.Context
-	deadline clock.Mono
+	deadline clock.Mono   // never changes, because timers read it; see currentDeadline
 	limit    clock.Mono   // the time up to which a queued write is prolonged
 	queuedAt atomic.Int64 // a clock.Mono: when the leader last reported the write as queued, or 0
 	steps    chan func()  // passes work to the goroutine that is blocked in Do; nil for an asynchronous request
@@ -134,7 +134,7 @@ func (q *Request) Leader() base.NodeID {
 // TimeLeft returns the time available for the current attempt: the time until the deadline, minus a
 // margin for the response to arrive.
 func (q *Request) TimeLeft() time.Duration {
-	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
+	return withResponseMargin(q.currentDeadline().Sub(q.router.store.Clock().Coarse()))
 }
 
 // AttemptTimeout returns the timeout for the current attempt of a write. An idempotent write gets
@@ -282,7 +282,7 @@ func (q *Request) startAttempt() {
 	r := q.router
 	// Cleanup is not gated, or has a context of its own, so it always runs (O1).
 	callerGone := q.Gated && q.ctx.Err() != nil
-	if callerGone || r.store.Clock().Mono() >= q.deadline {
+	if callerGone || r.store.Clock().Mono() >= q.currentDeadline() {
 		q.finish(q.timeoutError())
 		return
 	}
@@ -422,7 +422,6 @@ func (v finalError) Unwrap() error { return v.error }
 func (q *Request) handleError(err error) {
 	q.state.Store(running)
 	q.endSpan(err)
-	q.deadline = max(q.deadline, q.prolongedDeadline())
 	if final, ok := err.(finalError); ok {
 		q.ambiguous = nil
 		q.finish(final.error)
@@ -496,12 +495,12 @@ func (q *Request) retryAfterLock(cause error) {
 func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	// The last attempts before the deadline time out because they have too little time, which says
 	// nothing about the range. They must not hide the lock that used up the time.
-	shortened := q.deadline.Sub(q.sentAt) < q.router.opts.Attempt
+	shortened := q.currentDeadline().Sub(q.sentAt) < q.router.opts.Attempt
 	if !shortened || fault.KindOf(cause) != fault.Deadline || !blockedByTxn(q.lastErr) {
 		q.lastErr = cause
 	}
 	d = min(d, maxPause)
-	d = min(d/2+q.router.opts.Random(d), q.deadline.Sub(q.router.store.Clock().Mono()))
+	d = min(d/2+q.router.opts.Random(d), q.currentDeadline().Sub(q.router.store.Clock().Mono()))
 	switch {
 	case q.steps != nil && atOnce:
 		q.steps <- q.startAttempt
@@ -532,7 +531,7 @@ func (q *Request) Watch() {
 	if q.steps != nil || q.expiry.Load() != nil {
 		return
 	}
-	t := q.router.opts.AfterFunc(q.deadline.Sub(q.router.store.Clock().Mono()), q.expire)
+	t := q.router.opts.AfterFunc(q.currentDeadline().Sub(q.router.store.Clock().Mono()), q.expire)
 	if !q.expiry.CompareAndSwap(nil, &t) {
 		t.Stop()
 	}

@@ -222,7 +222,7 @@ func (r *Router) loadRoutes(ctx context.Context, timeout time.Duration, key []by
 // request.
 func (q *Request) lookUp(key []byte) {
 	q.state.Store(waiting)
-	left := q.deadline.Sub(q.router.store.Clock().Mono())
+	left := q.currentDeadline().Sub(q.router.store.Clock().Mono())
 	q.router.loadRoutes(spans.Detach(q.ctx), left, key, func(err error) {
 		q.step(func() { q.lookedUp(err) })
 	})
