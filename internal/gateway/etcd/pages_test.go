@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
 
@@ -124,6 +125,21 @@ func TestPagesAreShortenedWhileOtherCallsHoldMemory(t *testing.T) {
 	}
 }
 
+// deliveredCounts waits until each count has arrived. Otherwise the next page, which needs no
+// round trip to a client here, could outrun it.
+type deliveredCounts struct {
+	Counts
+	t *testing.T
+}
+
+func (c deliveredCounts) ShareCount(span base.Span, at base.Timestamp, count int64) {
+	c.Counts.ShareCount(span, at, count)
+	poll.True(c.t, "the count has arrived", func() bool {
+		_, found := c.SharedCount(c.t.Context(), span, at)
+		return found
+	})
+}
+
 func TestListIsCountedOnceIfNodesShareCounts(t *testing.T) {
 	const keys, nodes = 200, 20
 	for level, shares := range map[uint32]bool{command.SharedCountLevel: true, command.SharedCountLevel - 1: false} {
@@ -134,13 +150,16 @@ func TestListIsCountedOnceIfNodesShareCounts(t *testing.T) {
 		p := &pager{T: t, keys: &countingKeys{Keys: cluster.Txns[0].Keys()}}
 		for i := range nodes {
 			o := Options{Counts: cluster.Routers[i%2]}
+			if shares {
+				o.Counts = deliveredCounts{o.Counts, t}
+			}
 			p.nodes = append(p.nodes, &kvServer{Server: New(p.keys, &fakeNode{}, o)})
 		}
 		for i := range keys {
 			p.put(fmt.Sprintf("k%03d", i), 1)
 		}
 		p.list(10, 0, 1<<20, keys)
-		// The pages and the count each visit all keys. A page may outrun the count that it needs.
+		// The pages and the count each visit all keys.
 		if once := p.keys.visited < 4*keys; once != shares {
 			t.Errorf("at level %d, the nodes visited %d keys", level, p.keys.visited)
 		}
