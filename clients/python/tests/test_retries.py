@@ -3,7 +3,9 @@ import json
 import pickle
 import socket
 import threading
+import time
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -194,6 +196,18 @@ def test_unreachable_node_is_a_definite_failure(closed_port):
     with Almanac(closed_port, timeout=0.2) as almanac, pytest.raises(AlmanacError, match=closed_port) as failure:
         almanac.put("key", "x")
     assert not isinstance(failure.value, UnknownOutcomeError)
+
+
+def test_backoff_that_overruns_the_deadline_keeps_the_cause(closed_port):
+    async def put():
+        async with AsyncAlmanac(closed_port, timeout=1) as almanac:
+            await almanac.put("key", "x")
+
+    async def late_sleep(_):
+        time.sleep(1)
+
+    with mock.patch("asyncio.sleep", late_sleep), pytest.raises(AlmanacError, match=closed_port):
+        asyncio.run(put())
 
 
 def test_client_rejects_an_old_cluster(proxy, proxied):

@@ -67,6 +67,7 @@ class Retry:
         self.deadline = time.monotonic() + timeout
         self.patient = patient
         self.failures = 0
+        self._last: AlmanacError | None = None
         self.logged_in_again = False
         self.ambiguous: AlmanacError | None = None
         """The error of an attempt that may have taken effect."""
@@ -77,6 +78,9 @@ class Retry:
 
     async def after(self, error: AlmanacError) -> None:
         """Wait until the next attempt may start, or raise the call's final error."""
+        if self._last and isinstance(error, NotSentError) and error.reason == "deadline_exceeded":
+            # The backoff has overrun the deadline, so the previous attempt knows the cause.
+            raise final_error(self._last, self.ambiguous)
         if isinstance(error, UnknownOutcomeError):
             if self.effect is Effect.READ:
                 error = AlmanacError("unavailable", error.message)
@@ -86,6 +90,7 @@ class Retry:
         if not self._allows(error) or delay >= self.remaining:
             raise final_error(error, self.ambiguous)
         self.failures += 1
+        self._last = error
         await asyncio.sleep(delay)
 
     def _allows(self, error: AlmanacError) -> bool:
