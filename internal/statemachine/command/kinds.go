@@ -108,7 +108,7 @@ var kinds = [...]kind{
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
-		changedAt: levels{timeline.WorkflowLevel, timeline.RewriteLevel},
+		changedAt: levels{timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
@@ -139,7 +139,8 @@ var kinds = [...]kind{
 		name: "sweep", raisesClock: true, internal: true,
 	}, encodeSweep, decodeSweep, applySweep),
 	KindCancel: withBody(kind{
-		name: "cancel", gated: true, changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel},
+		name: "cancel", gated: true,
+		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel},
 	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
@@ -150,7 +151,9 @@ var kinds = [...]kind{
 	// the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
-		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel},
+		level: TwophaseLevel, changedAt: levels{
+			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
+		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),

@@ -80,6 +80,14 @@ var replayScenarios = map[string]func(scenario){
 		send(signal)
 		send(timeline.RecordWrite{Action: timeline.ActionRewrite, Group: 1, Rewrite: rewind})
 	},
+	"second cancel of a dead workflow": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionStep)
+		s.cancelEvent(job)
+		s.fail(job, timeline.FailureGiveUp)
+		s.cancelEvent(job)
+	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
 		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{

@@ -23,7 +23,7 @@ type waitingWorld struct {
 	nowMS  int64
 	policy base.TopicPolicy
 
-	workflows bool   // the range has reached RewriteLevel
+	workflows bool   // the range has reached FailedCleanupLevel
 	senders   uint64 // the number of requests that have sent signals
 }
 
@@ -38,7 +38,7 @@ func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
 func (w *waitingWorld) env() Env {
 	level := uint32(WaitingLevel)
 	if w.workflows {
-		level = RewriteLevel
+		level = FailedCleanupLevel
 	}
 	return NewEnv(w.v, at(w.nowMS), &w.policy, level, true)
 }

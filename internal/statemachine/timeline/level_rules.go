@@ -25,6 +25,8 @@ const (
 	RewriteLevel = 8
 	// SentTimeLevel is the feature level that introduced RecordWrite.SentMS.
 	SentTimeLevel = 8
+	// FailedCleanupLevel is the feature level from which a repeated cancel spares a dead workflow.
+	FailedCleanupLevel = 9
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -47,6 +49,8 @@ type rules struct {
 	seedRuns  bool // each run of a schedule gets a HeaderSeed
 
 	rewrites bool // a resent signal may be one that a restart or a rewind has deleted
+
+	keepFailedCleanups bool // a cancel leaves a dead workflow unchanged if that is already cancelling
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -69,5 +73,7 @@ func rulesAt(level uint32) rules {
 		seedRuns:  level >= WorkflowLevel,
 
 		rewrites: level >= RewriteLevel,
+
+		keepFailedCleanups: level >= FailedCleanupLevel,
 	}
 }

@@ -32,8 +32,8 @@ func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 	return asked, nil
 }
 
-// startedRecord returns the record of a job that has a step and is neither finished nor dead, and
-// otherwise nil.
+// startedRecord returns the record of a job that has a step and can still clean up, and otherwise
+// nil. A dead job can if it is already cancelling: a retry then repeats its failed cleanup.
 func (s *settler) startedRecord(pos base.Position) (*jobRecord, error) {
 	r, err := s.records().get(pos)
 	if err != nil {
@@ -46,7 +46,8 @@ func (s *settler) startedRecord(pos base.Position) (*jobRecord, error) {
 	if err != nil {
 		return nil, err
 	}
-	if state.DeliveryState == Acked || state.DeliveryState == DeadLettered {
+	awaitsRetry := r.cancelling && s.rules.keepFailedCleanups
+	if state.DeliveryState == Acked || (state.DeliveryState == DeadLettered && !awaitsRetry) {
 		return nil, nil
 	}
 	return r, nil

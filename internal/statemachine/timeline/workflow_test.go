@@ -91,6 +91,7 @@ func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
 func (j *modelRecord) cancel(t *rapid.T, w *waitingWorld) {
 	want := ResultCancelling
 	switch started := j.workflow && j.ended == 0 && len(j.steps) > 0; {
+	case j.ended == StatusDead && j.cancelling: // Its failed cleanup must remain open to a retry.
 	case !started:
 		want, j.ended = ResultDelivered, StatusCancelled
 	case !j.cancelling:
@@ -192,4 +193,38 @@ func TestWorkflowIsCancelledOnceAllGroupsHaveCleanedUp(t *testing.T) {
 	if got := w.cancel(Ref{Position: p}, false); got != ResultAlreadyCancelled {
 		t.Errorf("another cancel has the result %d", got)
 	}
+}
+
+func TestRepeatedCancelSparesFailedCleanup(t *testing.T) {
+	failCleanup := func() (*waitingWorld, Ref) {
+		w := newWaitingWorld(t, newView(t), Policy{})
+		w.workflows = true
+		job := Ref{Position: w.startWorkflow()}
+		w.cancel(job, false)
+		w.answer(job.Position, FailureGiveUp)
+		return w, job
+	}
+	wantStatus := func(w *waitingWorld, job Ref, want JobStatus) {
+		t.Helper()
+		if got := w.job(job).Status; got != want {
+			t.Errorf("the job has the status %d, want %d", got, want)
+		}
+	}
+
+	w, job := failCleanup()
+	w.cancel(job, false)
+	wantStatus(w, job, StatusDead)
+	w.deadLetterOp(DeadLetterOp{Retry: &job.Position})
+	w.want(Done, job.Position, RecordWrite{Action: ActionCancel})
+	wantStatus(w, job, StatusCancelled)
+
+	w, job = failCleanup()
+	w.cancel(job, true)
+	wantStatus(w, job, StatusCancelled)
+
+	w, job = failCleanup()
+	earlier := NewEnv(w.v, at(w.nowMS), &w.policy, FailedCleanupLevel-1, true)
+	_, err := ApplyCancel(earlier, &Cancel{Partition: testPartition, Events: []Ref{job}})
+	w.check(err)
+	wantStatus(w, job, StatusCancelled)
 }
