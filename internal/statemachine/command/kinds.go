@@ -108,7 +108,9 @@ var kinds = [...]kind{
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
-		changedAt: levels{timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel},
+		changedAt: levels{
+			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
+		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),

@@ -88,6 +88,13 @@ var replayScenarios = map[string]func(scenario){
 		s.fail(job, timeline.FailureGiveUp)
 		s.cancelEvent(job)
 	},
+	"end of a long job": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionStep)
+		s.nowMS += 2 * 3600 * 1000
+		s.write(1, job, timeline.ActionFinish)
+	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
 		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{

@@ -39,33 +39,42 @@ const (
 )
 
 // Find returns the event that ref identifies; ok is false if there is none. clockMS is the range's
-// replicated current time.
+// replicated current time. It also finds the ended jobs that only their records still know.
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
-	pos, value, _, err := p.findJob(r, clockMS, ref)
-	if err != nil {
-		return Found{}, false, err
-	}
-	if value == nil {
-		return Found{}, false, nil
-	}
-	f.Listed = Listed{Partition: id.Partition, Size: len(value), State: stateAt(clockMS, pos)}
-	f.Event, err = decodeEvent(pos, value)
-	if err != nil {
-		return Found{}, false, err
-	}
 	groups, err := p.liveGroups(r)
 	if err != nil {
 		return Found{}, false, err
 	}
-	for i := range groups {
-		s, err := p.deliveryState(r, &groups[i], pos)
+	pos, event, err := p.resolveJob(r, clockMS, ref)
+	if err != nil {
+		return Found{}, false, err
+	}
+	if event == nil {
+		event, err = p.anyKeptEvent(r, groups, pos)
 		if err != nil {
 			return Found{}, false, err
 		}
-		f.Groups = append(f.Groups, s)
 	}
-	return f, true, nil
+	if event == nil {
+		return Found{}, false, nil
+	}
+	size := len(appendEvent(nil, event))
+	f.Listed = Listed{Event: *event, Partition: id.Partition, Size: size, State: stateAt(clockMS, pos)}
+	f.Groups, err = p.deliveryStates(r, groups, pos)
+	return f, err == nil, err
+}
+
+func (p *partition) deliveryStates(r storage.Reader, groups []Group, pos base.Position) ([]GroupState, error) {
+	var states []GroupState
+	for i := range groups {
+		s, err := p.deliveryState(r, &groups[i], pos)
+		if err != nil {
+			return nil, err
+		}
+		states = append(states, s)
+	}
+	return states, nil
 }
 
 // deliveryState returns the state of the event at pos in group g.

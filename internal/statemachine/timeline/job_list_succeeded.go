@@ -33,7 +33,7 @@ type SucceededQuery struct {
 // Succeeded is a job that has succeeded.
 type Succeeded struct {
 	End   JobEnd
-	Event Event // Once retention has deleted the event, only its positions and its ID remain.
+	Event Event // After its retention, only its positions and its ID remain, unless the job was long.
 }
 
 // SucceededPage is the response to a SucceededQuery. It can be empty although more follows.
@@ -102,15 +102,25 @@ func (page *SucceededPage) addIfSucceeded(r storage.Reader, p *partition, g *Gro
 	if state.DeliveryState != Acked { // A replay or a reset has restarted the job.
 		return size, nil
 	}
-	event, ok, err := ReadEvent(r, p.id, end.Position)
+	event, err := p.eventOfEnded(r, g.Group, record)
 	if err != nil {
 		return size, err
 	}
-	if !ok {
-		event = Event{Position: end.Position, Handle: record.handle, MessageID: record.messageID}
-	}
-	page.Jobs = append(page.Jobs, Succeeded{end, event})
+	page.Jobs = append(page.Jobs, Succeeded{end, *event})
 	return size + event.Weight(), nil
+}
+
+// eventOfEnded returns as much of an ended job's event as still exists.
+func (p *partition) eventOfEnded(r storage.Reader, g base.GroupID, record *jobRecord) (*Event, error) {
+	event, ok, err := ReadEvent(r, p.id, record.position)
+	if err != nil || ok {
+		return &event, err
+	}
+	kept, err := p.keptEvent(r, g, record)
+	if err != nil || kept != nil {
+		return kept, err
+	}
+	return &Event{Position: record.position, Handle: record.handle, MessageID: record.messageID}, nil
 }
 
 // scanEnds passes the ends of all owners' records that precede `before` to fn, the newest first,

@@ -51,6 +51,13 @@ func (s *settler) cancelRecord(pos base.Position) error {
 	if state.DeliveryState == Acked {
 		return nil
 	}
+	event, err := s.eventToKeep(r)
+	if err != nil {
+		return err
+	}
+	if err := s.keepEvent(r, event); err != nil {
+		return err
+	}
 	// A replayed job may still have the result of its earlier run.
 	r.hasResult = false
 	r.result = nil

@@ -1,6 +1,8 @@
 package timeline
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -313,5 +315,6 @@ func (x *recordReader) addEntries(j *JobView, record *jobRecord, handle base.Pos
 		j.Signals[i].Name = plainName(j.Signals[i].Name)
 	}
 	j.Steps, err = x.p.readEntries(x.r, x.Group, record)
+	j.Steps = slices.DeleteFunc(j.Steps, func(e Entry) bool { return e.Name == eventEntry })
 	return err
 }

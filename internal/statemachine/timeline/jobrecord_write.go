@@ -121,6 +121,7 @@ type pendingWrite struct {
 	*RecordWrite
 	outcome *Outcome
 	record  *jobRecord // nil if the job has ended
+	event   *Event     // for the record to keep; read before the ack, which may delete the last copy
 }
 
 func compareBatches(a, b pendingWrite) int {
@@ -446,6 +447,10 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 		case w.Action == ActionCancel && w.record != nil && !w.record.cancelling:
 			*w.outcome = NotCancelling
 		case w.Action.acks():
+			w.event, err = s.eventToKeep(w.record)
+			if err != nil {
+				return err
+			}
 			finishes = append(finishes, w)
 			b.Acks = append(b.Acks, pos)
 			b.Attempts = append(b.Attempts, w.Attempt)
@@ -474,6 +479,9 @@ func (s *groupWriter) answer(writes []pendingWrite) (err error) {
 			w.record.result = w.Value
 			w.record.end(w.endStatus(), s.clockMS)
 			if err := s.records().put(w.record); err != nil {
+				return err
+			}
+			if err := s.keepEvent(w.record, w.event); err != nil {
 				return err
 			}
 			if err := s.purgeDeadLetters(w.Event.Position); err != nil {

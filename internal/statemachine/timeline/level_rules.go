@@ -27,6 +27,8 @@ const (
 	SentTimeLevel = 8
 	// FailedCleanupLevel is the feature level from which a repeated cancel spares a dead workflow.
 	FailedCleanupLevel = 9
+	// KeptEventLevel is the feature level from which the record of a long job keeps its event.
+	KeptEventLevel = 9
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -51,6 +53,7 @@ type rules struct {
 	rewrites bool // a resent signal may be one that a restart or a rewind has deleted
 
 	keepFailedCleanups bool // a cancel leaves a dead workflow unchanged if that is already cancelling
+	keepEvents         bool // the record of a long job gets a copy of its event when the job ends
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -75,5 +78,6 @@ func rulesAt(level uint32) rules {
 		rewrites: level >= RewriteLevel,
 
 		keepFailedCleanups: level >= FailedCleanupLevel,
+		keepEvents:         level >= KeptEventLevel,
 	}
 }

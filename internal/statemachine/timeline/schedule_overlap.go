@@ -33,17 +33,21 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 	if handle == (base.Position{}) {
 		return false, nil
 	}
-	run, exists, err := Find(a.v, a.p.id, a.clockMS, &Ref{Position: handle})
+	run, err := a.p.findEvent(a.v, a.clockMS, &Ref{Position: handle})
 	if err != nil {
 		return false, err
 	}
-	if !exists || run.Flags.Withdrawn() {
+	if run == nil || run.Flags.Withdrawn() {
 		return false, nil
 	}
-	if len(run.Groups) == 0 {
+	groups, err := a.p.liveGroups(a.v)
+	if err != nil {
+		return false, err
+	}
+	if len(groups) == 0 {
 		return true, nil // Otherwise the runs would pile up for the topic's first group.
 	}
-	return slices.ContainsFunc(run.Groups, func(g GroupState) bool {
-		return g.DeliveryState == Unsettled || g.DeliveryState == Retried
-	}), nil
+	states, err := a.p.deliveryStates(a.v, groups, run.Position)
+	isOpen := func(g GroupState) bool { return g.DeliveryState == Unsettled || g.DeliveryState == Retried }
+	return slices.ContainsFunc(states, isOpen), err
 }

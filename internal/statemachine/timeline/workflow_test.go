@@ -228,3 +228,42 @@ func TestRepeatedCancelSparesFailedCleanup(t *testing.T) {
 	w.check(err)
 	wantStatus(w, job, StatusCancelled)
 }
+
+func TestLongJobKeepsItsEvent(t *testing.T) {
+	ends := map[string]func(*waitingWorld, base.Position){
+		"finish": func(w *waitingWorld, p base.Position) { w.want(Done, p, RecordWrite{Action: ActionFinish}) },
+		"cleanup": func(w *waitingWorld, p base.Position) {
+			w.cancel(Ref{Position: p}, false)
+			w.want(Done, p, RecordWrite{Action: ActionCancel})
+		},
+		"force": func(w *waitingWorld, p base.Position) { w.cancel(Ref{Position: p}, true) },
+	}
+	for name, end := range ends {
+		// The event's retention of a day ends after the job in one case, and before it in the other.
+		for _, durationMS := range []int64{oneDayMS * 3 / 4, 3 * oneDayMS} {
+			w := newWaitingWorld(t, newView(t), Policy{})
+			w.workflows = true
+			p := w.startWorkflow()
+			w.want(Retrying, p, RecordWrite{Action: ActionSuspendWorkflow})
+			w.pass(durationMS)
+			end(w, p)
+			w.pass(oneDayMS / 2)
+
+			found, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "a"})
+			w.check(err)
+			if !ok || !IsWorkflow(found.Headers) || found.Flags.Withdrawn() == (name == "finish") {
+				t.Errorf("after a %s at %d ms, the event is %+v", name, durationMS, found)
+			}
+			if steps := w.job(Ref{Position: p}).Steps; len(steps) != 1 {
+				t.Errorf("after a %s, the steps are %+v", name, steps)
+			}
+			query := &SucceededQuery{Group: 1, Before: JobEnd{MS: w.nowMS}, Limit: 10}
+			page, err := ReadSucceeded(w.v, testPartition.Topic, testPartition.Partition, testPartition.Partition+1, query)
+			w.check(err)
+			if listed := len(page.Jobs) == 1 && IsWorkflow(page.Jobs[0].Event.Headers); listed != (name == "finish") {
+				t.Errorf("after a %s, the succeeded jobs are %+v", name, page.Jobs)
+			}
+			w.wantNoRecords()
+		}
+	}
+}
