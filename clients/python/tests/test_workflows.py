@@ -709,12 +709,16 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
         task.using(id=f"{prefix} id").enqueue()
         return client.current_job().step_key, task.enqueue().id
 
-    def seed_of(id):
-        return client.get_event(name, id=id, key="ada").headers.get("almanac-seed", b"").decode()
+    def ids_with(seed):
+        header = api.Header(name="almanac-seed", value=seed.encode())
+        request = api.EventsListRequest(topic=name, filter=api.EventFilter(states="EVENT_STATES_ALL", headers=[header]))
+        return [event.message_id for chunk in client.stream(api.Events.List, request) for event in chunk.events]
 
     order = start(lambda flow: [flow.step("a", enqueue, "a"), flow.transaction("b", partial(enqueue, "b"))])
     for prefix, (key, generated_id) in zip("ab", order.result(TIMEOUT), strict=True):
-        seeds = list(map(seed_of, [f"{prefix} id", f"{prefix} own", f"{prefix} replace", generated_id]))
-        assert seeds == [f"{key}/ada/{prefix} id", "own", "", ""]
-    queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c")).enqueue().result(TIMEOUT)
-    assert seed_of("c id") == ""
+        ids = [f"{prefix} id", f"{prefix} own", f"{prefix} replace", generated_id]
+        assert [ids_with(f"{key}/ada/{id}") for id in ids] == [[f"{prefix} id"], [], [], []]
+    assert ids_with("own") == ["a own", "b own"]
+    task = queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c"))
+    key, _ = task.enqueue().result(TIMEOUT)
+    assert ids_with(f"{key}/ada/c id") == []

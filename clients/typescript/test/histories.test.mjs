@@ -140,24 +140,40 @@ describe("a history", { concurrency: true }, () => {
   });
 });
 
+/** Returns the IDs of the jobs that have a seed. No response shows seeds, but a filter can match them. */
+async function idsWithSeed(queue, seed) {
+  const ids = [];
+  const filter = { state: "all", headers: { "almanac-seed": seed } };
+  for await (const { id } of node.client.listEvents(queue.name, filter)) ids.push(id);
+  return ids;
+}
+
 test("the children of tasks and workflows name their parent and have seeds, from level 7", async (t) => {
   const headersOf = async (client, kind) => {
     const { queue, serve } = fixture(t, client);
     const child = queue.task("child", (job) => job.id);
+    const keyOf = (parent) => parent.step("key", (stepKey) => stepKey.split("-")[0]);
     const parents = {
-      task: queue.task("parent", (job) => child.runAll(job, "all", [[], []])),
-      workflow: queue.workflow("parent", (flow) => flow.runAll("all", child, [[], []])),
+      task: queue.task("parent", async (job) => [await keyOf(job), await child.runAll(job, "all", [[], []])]),
+      workflow: queue.workflow("parent", async (flow) => [
+        await keyOf(flow),
+        await flow.runAll("all", child, [[], []]),
+      ]),
     };
     serve();
-    const [, second] = await (await parents[kind].using({ id: "a/b", key: "k" }).enqueue()).result();
+    const [jobKey, [, second]] = await (await parents[kind].using({ id: "a/b", key: "k" }).enqueue()).result();
     const event = await client.getEvent(queue.name, { id: second.value });
-    return `${event.header("almanac-parent")} ${event.header("almanac-seed")}`;
+    const call = kind === "task" ? "all" : "children all";
+    const callKey = `${jobKey}-${createHash("sha256").update(call).digest("hex").slice(0, 16)}`;
+    const hash = createHash("sha256").update('5:child0:11:{"args":[]}').digest("base64").slice(0, 8);
+    const [seeded] = await idsWithSeed(queue, `${callKey}/${hash}/1`);
+    return `${event.header("almanac-parent")} ${seeded === second.value}`;
   };
   for (const kind of ["task", "workflow"]) {
-    assert.match(await headersOf(node.client, kind), /^workflows-\d+\/a%2Fb\/k \S+-[\da-f]{16}\/.{8}\/1$/);
+    assert.match(await headersOf(node.client, kind), /^workflows-\d+\/a%2Fb\/k true$/);
   }
   const earlier = await clientAtLevel(t, node, 6);
-  assert.equal(await headersOf(earlier, "task"), "undefined undefined");
+  assert.equal(await headersOf(earlier, "task"), "undefined false");
   await earlier.close();
 });
 
@@ -182,13 +198,14 @@ test("a step seeds only the jobs that it enqueues under an explicit ID", async (
   const generated = await handle.result();
   await mail.using({ id: "outside" }).enqueue();
 
-  const seedOf = async (id, key) => (await node.client.getEvent(queue.name, { id, key })).header("almanac-seed");
   const [stepKey] = log;
   const transactionKey =
     stepKey.slice(0, -16) + createHash("sha256").update("transaction t").digest("hex").slice(0, 16);
-  assert.equal(await seedOf("keyed", "k"), `${stepKey}/k/keyed`);
-  assert.equal(await seedOf("in-tx"), `${transactionKey}//in-tx`);
-  assert.equal(await seedOf("own"), "mine");
+  assert.deepEqual(await idsWithSeed(queue, `${stepKey}/k/keyed`), ["keyed"]);
+  assert.deepEqual(await idsWithSeed(queue, `${transactionKey}//in-tx`), ["in-tx"]);
+  assert.deepEqual(await idsWithSeed(queue, "mine"), ["own"]);
   assert.ok(JSON.stringify(statements).includes(`${stepKey}//outbox`));
-  for (const id of [generated, "replacing", "crowded", "outside"]) assert.equal(await seedOf(id), undefined, id);
+  for (const id of [generated, "replacing", "crowded", "outside"]) {
+    assert.deepEqual(await idsWithSeed(queue, `${stepKey}//${id}`), [], id);
+  }
 });

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -15,31 +16,38 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// seeds returns the seeds of each event of a topic, by its payload.
-func (f *fixture) seeds(topic string) map[string][]string {
-	seeds := make(map[string][]string)
-	for _, e := range f.events(topic) {
-		payload := string(e.Payload)
-		seeds[payload] = nil
-		for _, h := range e.Headers {
-			if h.Name == history.HeaderSeed {
-				seeds[payload] = append(seeds[payload], string(h.Value))
-			}
-		}
+// seeded returns the payloads of the events that have a seed. No response shows seeds, but a filter
+// can match them.
+func (f *fixture) seeded(topic, seed string) (payloads []string) {
+	filter := client.EventFilter{All: true, Headers: []client.Header{{Name: history.HeaderSeed, Value: []byte(seed)}}}
+	for e, err := range f.client.Events.List(f.ctx, topic, filter, 0) {
+		check(f.t, err)
+		payloads = append(payloads, string(e.Payload))
 	}
-	return seeds
+	return payloads
+}
+
+func (f *fixture) wantSeeded(topic, seed string, want ...string) {
+	f.t.Helper()
+	if got := f.seeded(topic, seed); !slices.Equal(got, want) {
+		f.t.Errorf("the events with the seed %q are %q, want %q", seed, got, want)
+	}
+}
+
+func (f *fixture) rowIDs() []string {
+	return f.column("SELECT row_id::text FROM almanac.outbox ORDER BY seq")
 }
 
 func TestRelayKeepsASeedOrAddsTheUUIDOfTheRow(t *testing.T) {
 	f := newFixture(t)
 	f.exec(`SELECT almanac.publish('jobs', 'new'); SELECT almanac.publish('jobs', 'replacement', 'a', replace => true);
 		SELECT almanac.publish('jobs', 'own', headers => '{"almanac-seed": "step"}')`)
-	ids := f.column("SELECT row_id::text FROM almanac.outbox ORDER BY seq")
+	ids := f.rowIDs()
 	f.drain("jobs")
-	want := map[string][]string{"new": {ids[0]}, "replacement": {ids[1]}, "own": {"step"}}
-	if got := f.seeds("jobs"); fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("the seeds are %v, want %v", got, want)
-	}
+	f.wantSeeded("jobs", ids[0], "new")
+	f.wantSeeded("jobs", ids[1], "replacement")
+	f.wantSeeded("jobs", ids[2])
+	f.wantSeeded("jobs", "step", "own")
 }
 
 func TestRelayOmitsASeedThatExceedsALimit(t *testing.T) {
@@ -48,15 +56,15 @@ func TestRelayOmitsASeedThatExceedsALimit(t *testing.T) {
 	f.exec(`SELECT almanac.publish('small', payload) FROM unnest(ARRAY['12345678', '123456789', '1']) payload;
 		SELECT almanac.publish('jobs', 'full', headers => jsonb_object_agg(n, '')) FROM generate_series(1, 1024) n;
 		SELECT almanac.publish('jobs', 'next')`)
+	ids := f.rowIDs()
 	f.drain("small")
 	f.drain("jobs")
 	f.await("SELECT convert_from(payload, 'UTF8') FROM almanac.outbox_failures", "123456789")
-	if got := f.seeds("small"); len(got) != 2 {
-		t.Errorf("the small events are %v", got)
+	if small, jobs := f.events("small"), f.events("jobs"); len(small) != 2 || len(jobs) != 2 {
+		t.Errorf("the topics have %d and %d events", len(small), len(jobs))
 	}
-	if got := f.seeds("jobs"); len(got) != 2 || len(got["full"]) != 0 || len(got["next"]) != 1 {
-		t.Errorf("the seeds are %v", got)
-	}
+	f.wantSeeded("jobs", ids[3])
+	f.wantSeeded("jobs", ids[4], "next")
 }
 
 func TestSignalCountsFromItsCall(t *testing.T) {
@@ -122,10 +130,11 @@ func TestRelayAddsOnlyTheOriginThatAClusterSupports(t *testing.T) {
 			f.relay = f.newRelay(f.client)
 			f.createTopic("jobs", client.TopicOptions{})
 			f.exec(`SELECT almanac.publish('jobs', 'job', 'a', 'k'); SELECT almanac.signal('jobs', 'a', 'paid', '1', 'k')`)
+			seed := f.rowIDs()[0]
 			f.drain("jobs")
 			f.wantSignals("jobs", "a", map[string]string{"paid": "1"})
-			if got := f.seeds("jobs")["job"]; len(got) != wantSeeds {
-				t.Errorf("the seeds are %v", got)
+			if got := f.seeded("jobs", seed); len(got) != wantSeeds {
+				t.Errorf("the seeded events are %v", got)
 			}
 		})
 	}

@@ -166,12 +166,11 @@ func TestFunctionsPreserveEveryArgument(t *testing.T) {
 	f.createTopic(text, client.TopicOptions{})
 	f.exec("SELECT almanac.publish($1, repeat($1, 9), id => $1, key => $1, at => $2, headers => $3)",
 		text, due, map[string]string{text: text})
-	seed := client.Header{Name: "almanac-seed", Value: []byte(f.column("SELECT row_id::text FROM almanac.outbox")[0])}
 	f.drain(text)
 	f.wantPayloads(text, strings.Repeat(text, 9))
 	e := f.events(text)[0]
 	got := []any{e.MessageID, string(e.OrderingKey), e.Position.DueMS, e.Headers}
-	want := []any{text, text, due.UnixMilli(), []client.Header{{Name: text, Value: []byte(text)}, seed}}
+	want := []any{text, text, due.UnixMilli(), []client.Header{{Name: text, Value: []byte(text)}}}
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}

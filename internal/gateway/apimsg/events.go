@@ -35,21 +35,27 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 			from.Replayed
 		to.Unanswered = from.Unanswered
 		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
-		if n := len(from.Event.Headers); n > 0 {
-			to.Headers = make([]*almanacv1.Header, 0, n)
-			for j := range from.Event.Headers {
-				h := &from.Event.Headers[j]
-				if h.Name == timeline.HeaderSeed {
-					continue // A handler that forwards its headers would give another job its idempotency keys.
-				}
-				to.Headers = append(to.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
-			}
-		}
+		to.Headers = Headers(from.Event.Headers)
 		list[i] = to
 	}
 	return &almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
 		Deliveries: &almanacv1.Deliveries{Events: list},
 	}}
+}
+
+// Headers converts the headers of a stored event. It omits timeline.HeaderSeed, because a program
+// that copies the headers would give another event the same idempotency keys.
+func Headers(stored []timeline.Header) []*almanacv1.Header {
+	if len(stored) == 0 {
+		return nil
+	}
+	headers := make([]*almanacv1.Header, 0, len(stored))
+	for _, h := range stored {
+		if h.Name != timeline.HeaderSeed {
+			headers = append(headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
+		}
+	}
+	return headers
 }
 
 // MaxNackDelayMS is the longest redelivery delay that a nack may request: 365 days.

@@ -155,7 +155,9 @@ func eventOf(topic string, p base.Partition, e *timeline.Event) *cronosdb.Event 
 		to.Meta = make(map[string]string, len(headers))
 	}
 	for _, h := range headers {
-		to.Meta[validText(h.Name)] = validText(string(h.Value))
+		if h.Name != timeline.HeaderSeed { // as in apimsg.Headers
+			to.Meta[validText(h.Name)] = validText(string(h.Value))
+		}
 	}
 	return to
 }

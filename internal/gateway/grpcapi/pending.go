@@ -103,9 +103,7 @@ func storedEvent(e *timeline.Listed) *almanacv1.StoredEvent {
 	default:
 		to.State = almanacv1.EventState_EVENT_STATE_DUE
 	}
-	for _, h := range e.Headers {
-		to.Headers = append(to.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
-	}
+	to.Headers = apimsg.Headers(e.Headers)
 	return to
 }
 

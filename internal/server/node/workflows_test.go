@@ -190,7 +190,7 @@ func TestWorkflowsAreCancelledInBulkAndByForce(t *testing.T) {
 	cancel(true, "2 changed, 0 cancelling:")
 }
 
-func TestSeedDeterminesTheKeyAndIsNotDelivered(t *testing.T) {
+func TestSeedDeterminesTheKeyAndIsNeverShown(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
 	for _, id := range []string{"a", "b"} {
@@ -198,6 +198,10 @@ func TestSeedDeterminesTheKeyAndIsNotDelivered(t *testing.T) {
 			client.Header{Name: "almanac-parent", Value: []byte("parent")})
 		if h := p.next(id).Headers; len(h) != 2 || h[0].Name != "almanac-parent" {
 			t.Errorf("the delivery has the headers %v", h)
+		}
+		stored, _, err := p.Events.Get(p.ctx, "t", client.EventRef{MessageID: id, OrderingKey: []byte("k")})
+		if err != nil || len(stored.Headers) != 2 {
+			t.Errorf("the stored event has the headers %v: %v", stored.Headers, err)
 		}
 		// Outside services store this key, so it must never change.
 		if key := p.summary(id).Key; key != "733cbb9593bdea059b7e44e5" {
