@@ -108,6 +108,8 @@ type JobsChanged struct {
 	// Discarded lists the steps, transactions, timers and lists of children that a rewind has
 	// discarded, each once.
 	Discarded []string
+	// Timers lists the timers among those, which start again from zero.
+	Timers []*almanacv1.DiscardedTimer
 	// LeftCalls lists the calls because of which a rewind has left jobs alone, each once, by the
 	// reasons in Left.
 	LeftCalls map[string][]string
@@ -121,6 +123,17 @@ func mergeCalls(list, calls []string) []string {
 	for _, call := range calls {
 		if len(list) < maxListedCalls && !slices.Contains(list, call) {
 			list = append(list, call)
+		}
+	}
+	return list
+}
+
+// mergeTimers appends the timers whose calls the list lacks.
+func mergeTimers(list, timers []*almanacv1.DiscardedTimer) []*almanacv1.DiscardedTimer {
+	for _, timer := range timers {
+		sameCall := func(t *almanacv1.DiscardedTimer) bool { return t.Call == timer.Call }
+		if len(list) < maxListedCalls && !slices.ContainsFunc(list, sameCall) {
+			list = append(list, timer)
 		}
 	}
 	return list
@@ -151,6 +164,7 @@ func (j *Jobs) Change(
 		total.Changed += batch.Changed
 		total.Cancelling += batch.Cancelling
 		total.Discarded = mergeCalls(total.Discarded, batch.Discarded)
+		total.Timers = mergeTimers(total.Timers, batch.Timers)
 		for _, left := range batch.Left {
 			total.Left[left.Reason] += left.Count
 			if len(left.Calls) > 0 {

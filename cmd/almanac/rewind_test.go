@@ -1,8 +1,10 @@
 package main
 
 import (
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -59,4 +61,41 @@ func TestEventGetNumbersReceivesAndMarksUnreadSignals(t *testing.T) {
 	)...)
 	s.wantJob("text", `receive +"?go 7"? +signalled`, `signal +go +done`, `signal +stop +unread`)
 	s.wantJob("json", `"name":"go","state":"signalled".*"call":"receive go 7"`, `"name":"stop".*"unread":true`)
+}
+
+func TestRewindSaysWhichTimersStartAgainAndAsks(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "g")
+	for _, id := range []string{"j", "k"} {
+		s.ok("event", "publish", "t", "1", "--id", id, "--header", "task="+history.TaskPrefix+"trial")
+		s.attempt(append(historyWrites(`{"version":1,"began":[{"call":"sleep trial","at":1,"until":2592000001}]}`),
+			&almanacv1.RecordWrite{
+				Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{Steps: 1},
+			})...)
+	}
+	notice := regexp.MustCompile(`the timer "sleep trial" starts again: its 30d then end on (.*) or later`)
+	rewind := func(answer, selector string, code int, wantsQuestion bool) {
+		t.Helper()
+		r := s.input(answer, strings.Fields("event retry t --group g --from-step trial "+selector)...)
+		found := notice.FindStringSubmatch(r.err)
+		if r.code != code || found == nil || strings.Contains(r.err, "Continue?") != wantsQuestion {
+			t.Fatalf("%s: %+v", selector, r)
+		}
+		end, err := time.ParseInLocation("2006-01-02 15:04:05 MST", found[1], time.Local)
+		if err != nil || time.Until(end).Round(time.Hour) != 30*24*time.Hour {
+			t.Errorf("the timer ends on %s: %v", found[1], err)
+		}
+	}
+
+	s.terminal = true
+	rewind("n\n", "--id j", cli.ExitError, true)
+	rewind("n\n", "--state snoozed", cli.ExitError, true)
+	rewind("", "--id j --dry-run", 0, false)
+	s.wantJob("text", `trial +sleeping`)
+	rewind("y\n", "--id j", 0, true)
+	s.terminal = false
+	rewind("", "--state snoozed", 0, false)
+	s.wantOutput("event retry t --group g --from-step trial --state snoozed", `^0 retried; no job matches`)
 }

@@ -25,6 +25,7 @@ func TestRewrittenHistories(t *testing.T) {
 	w.restart(api)
 	w.rewindFailure(api)
 	w.rewindReceive(api)
+	w.rewindTimer(api)
 	w.refusedRewinds(api)
 	w.checkNoBrowserErrors()
 }
@@ -137,6 +138,14 @@ func (w *window) rewindFailure(api *client.Client) {
 	w.goTo(orderPath("order-10")) // A similar ID is another job.
 	w.shows("#status", "Dead")
 	w.attempt(api, "orders", client.QueueGroup, nil)
+}
+
+func (w *window) rewindTimer(api *client.Client) {
+	const began = `{"version":1,"began":[{"call":"sleep <i>trial","at":1000,"until":2592001000}]}`
+	w.giveUp(api, "orders", w.showHistory(api, "trial", began), "the workflow differs from its history")
+	w.retryFrom("trial", "sleep <i>trial")
+	w.shows("dialog", "The timer sleep <i>trial starts again. Its 30 days then end on")
+	w.picture("question-rewind-timer")
 }
 
 func (w *window) rewindReceive(api *client.Client) {

@@ -1179,7 +1179,9 @@ type JobsChangeResponse struct {
 	Cancelling uint64 `protobuf:"varint,5,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
 	// For a rewind: the discarded steps, transactions, timers and lists of children of the changed jobs,
 	// each once, and at most 1,000.
-	Discarded     []string `protobuf:"bytes,6,rep,name=discarded,proto3" json:"discarded,omitempty"`
+	Discarded []string `protobuf:"bytes,6,rep,name=discarded,proto3" json:"discarded,omitempty"`
+	// For a rewind: the timers among the discarded calls. They start again from zero.
+	Timers        []*DiscardedTimer `protobuf:"bytes,7,rep,name=timers,proto3" json:"timers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1256,6 +1258,78 @@ func (x *JobsChangeResponse) GetDiscarded() []string {
 	return nil
 }
 
+func (x *JobsChangeResponse) GetTimers() []*DiscardedTimer {
+	if x != nil {
+		return x.Timers
+	}
+	return nil
+}
+
+// DiscardedTimer is a sleep, or the timeout of a receive, that a rewind discards.
+type DiscardedTimer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The call, as in the history.
+	Call string `protobuf:"bytes,1,opt,name=call,proto3" json:"call,omitempty"`
+	// The length that the timer had. If several jobs have the call, it is that of the first.
+	DurationMs int64 `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	// When the timer ends if it starts again at once, in Unix milliseconds by the cluster's clock. A sleep
+	// until a fixed time keeps that time instead, but a history does not show which sleeps have one.
+	EndMs         int64 `protobuf:"varint,3,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscardedTimer) Reset() {
+	*x = DiscardedTimer{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscardedTimer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscardedTimer) ProtoMessage() {}
+
+func (x *DiscardedTimer) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscardedTimer.ProtoReflect.Descriptor instead.
+func (*DiscardedTimer) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DiscardedTimer) GetCall() string {
+	if x != nil {
+		return x.Call
+	}
+	return ""
+}
+
+func (x *DiscardedTimer) GetDurationMs() int64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
+}
+
+func (x *DiscardedTimer) GetEndMs() int64 {
+	if x != nil {
+		return x.EndMs
+	}
+	return 0
+}
+
 // JobsLeft counts the jobs that a change has left alone for one reason.
 type JobsLeft struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1280,7 +1354,7 @@ type JobsLeft struct {
 
 func (x *JobsLeft) Reset() {
 	*x = JobsLeft{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1366,7 @@ func (x *JobsLeft) String() string {
 func (*JobsLeft) ProtoMessage() {}
 
 func (x *JobsLeft) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[12]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1379,7 @@ func (x *JobsLeft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsLeft.ProtoReflect.Descriptor instead.
 func (*JobsLeft) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *JobsLeft) GetReason() string {
@@ -1429,7 +1503,7 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\adiscard\x18\x02 \x03(\tR\adiscard\x12\x1f\n" +
 	"\vdrop_signal\x18\x03 \x01(\bR\n" +
 	"dropSignal\x12*\n" +
-	"\x05event\x18\x04 \x01(\v2\x14.almanac.v1.EventRefR\x05event\"\xcd\x01\n" +
+	"\x05event\x18\x04 \x01(\v2\x14.almanac.v1.EventRefR\x05event\"\x81\x02\n" +
 	"\x12JobsChangeResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
 	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
@@ -1439,7 +1513,13 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"cancelling\x18\x05 \x01(\x04R\n" +
 	"cancelling\x12\x1c\n" +
-	"\tdiscarded\x18\x06 \x03(\tR\tdiscarded\"N\n" +
+	"\tdiscarded\x18\x06 \x03(\tR\tdiscarded\x122\n" +
+	"\x06timers\x18\a \x03(\v2\x1a.almanac.v1.DiscardedTimerR\x06timers\"\\\n" +
+	"\x0eDiscardedTimer\x12\x12\n" +
+	"\x04call\x18\x01 \x01(\tR\x04call\x12\x1f\n" +
+	"\vduration_ms\x18\x02 \x01(\x03R\n" +
+	"durationMs\x12\x15\n" +
+	"\x06end_ms\x18\x03 \x01(\x03R\x05endMs\"N\n" +
 	"\bJobsLeft\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x14\n" +
@@ -1478,7 +1558,7 @@ func file_almanac_v1_jobs_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_almanac_v1_jobs_proto_goTypes = []any{
 	(JobState)(0),              // 0: almanac.v1.JobState
 	(JobAction)(0),             // 1: almanac.v1.JobAction
@@ -1494,40 +1574,42 @@ var file_almanac_v1_jobs_proto_goTypes = []any{
 	(*JobsChangeRequest)(nil),  // 11: almanac.v1.JobsChangeRequest
 	(*JobRewind)(nil),          // 12: almanac.v1.JobRewind
 	(*JobsChangeResponse)(nil), // 13: almanac.v1.JobsChangeResponse
-	(*JobsLeft)(nil),           // 14: almanac.v1.JobsLeft
-	(*Header)(nil),             // 15: almanac.v1.Header
-	(*StoredEvent)(nil),        // 16: almanac.v1.StoredEvent
-	(*EventRef)(nil),           // 17: almanac.v1.EventRef
+	(*DiscardedTimer)(nil),     // 14: almanac.v1.DiscardedTimer
+	(*JobsLeft)(nil),           // 15: almanac.v1.JobsLeft
+	(*Header)(nil),             // 16: almanac.v1.Header
+	(*StoredEvent)(nil),        // 17: almanac.v1.StoredEvent
+	(*EventRef)(nil),           // 18: almanac.v1.EventRef
 }
 var file_almanac_v1_jobs_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.JobSelector.states:type_name -> almanac.v1.JobState
-	15, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
-	16, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
+	16, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
+	17, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
 	0,  // 3: almanac.v1.Job.state:type_name -> almanac.v1.JobState
 	0,  // 4: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
 	2,  // 5: almanac.v1.JobsListRequest.selector:type_name -> almanac.v1.JobSelector
 	3,  // 6: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
-	17, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
+	18, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
 	2,  // 8: almanac.v1.JobsCountRequest.selector:type_name -> almanac.v1.JobSelector
 	10, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
 	2,  // 10: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
 	1,  // 11: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
 	12, // 12: almanac.v1.JobsChangeRequest.rewind:type_name -> almanac.v1.JobRewind
-	17, // 13: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
-	14, // 14: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
-	4,  // 15: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
-	6,  // 16: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
-	8,  // 17: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
-	11, // 18: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
-	5,  // 19: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	7,  // 20: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	9,  // 21: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
-	13, // 22: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
-	19, // [19:23] is the sub-list for method output_type
-	15, // [15:19] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	18, // 13: almanac.v1.JobRewind.event:type_name -> almanac.v1.EventRef
+	15, // 14: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	14, // 15: almanac.v1.JobsChangeResponse.timers:type_name -> almanac.v1.DiscardedTimer
+	4,  // 16: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
+	6,  // 17: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
+	8,  // 18: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
+	11, // 19: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	5,  // 20: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 21: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 22: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	13, // 23: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	20, // [20:24] is the sub-list for method output_type
+	16, // [16:20] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_jobs_proto_init() }
@@ -1545,7 +1627,7 @@ func file_almanac_v1_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_jobs_proto_rawDesc), len(file_almanac_v1_jobs_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

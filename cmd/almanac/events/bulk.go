@@ -1,6 +1,7 @@
 package events
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -22,6 +23,7 @@ type bulkFlags struct {
 	selectorFlags
 	dryRun  bool
 	force   bool
+	yes     bool
 	rate    int
 	rewind  *almanacv1.JobRewind
 	confirm func(jobs uint64) error // if set, it must approve the count of a dry run
@@ -90,17 +92,8 @@ func (f *bulkFlags) change(
 		label += " for all groups of the topic"
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		if f.confirm != nil {
-			dryRun := proto.CloneOf(request)
-			dryRun.DryRun = true
-			preview, err := c.Jobs.Change(cmd.Context(), dryRun, nil)
-			if err != nil {
-				return err
-			}
-			if err := f.confirm(preview.Changed); err != nil {
-				return err
-			}
-			request.Token = preview.StartToken
+		if err := f.preview(cmd.Context(), a, c, request); err != nil {
+			return err
 		}
 		meter := cli.NewMeter(a)
 		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
@@ -108,11 +101,46 @@ func (f *bulkFlags) change(
 		if err != nil && (result.Changed+result.Cancelling == 0 || f.dryRun) {
 			return err
 		}
+		if f.dryRun {
+			noteTimers(a, result.Timers)
+		}
 		if err != nil {
-			err = cli.Partial(err, "")
+			err = cli.Partial(err, f.repeatRemedy())
 		}
 		return errors.Join(err, f.report(a, topic, &result, done, label))
 	})
+}
+
+// preview makes a dry run first if the user must know its result.
+func (f *bulkFlags) preview(ctx context.Context, a *cli.App, c *client.Client, r *almanacv1.JobsChangeRequest) error {
+	if f.dryRun || (f.confirm == nil && f.rewind == nil) {
+		return nil
+	}
+	preview, err := c.Jobs.Change(ctx, dryRunOf(r), nil)
+	if err != nil {
+		return err
+	}
+	if f.rewind != nil {
+		// The start token would leave out every job whose next attempt has failed meanwhile.
+		return f.confirmTimers(a, preview.Timers)
+	}
+	r.Token = preview.StartToken
+	return f.confirm(preview.Changed)
+}
+
+func dryRunOf(r *almanacv1.JobsChangeRequest) *almanacv1.JobsChangeRequest {
+	dryRun := proto.CloneOf(r)
+	dryRun.DryRun = true
+	dryRun.Rate = 0
+	return dryRun
+}
+
+// repeatRemedy returns the advice after a partial change, or "" for the usual one.
+func (f *bulkFlags) repeatRemedy() string {
+	if f.rewind == nil {
+		return ""
+	}
+	return "check with --dry-run before you repeat the command, because a rewound job can match again"
 }
 
 func (f *bulkFlags) label(done string) string {

@@ -185,7 +185,8 @@ twice. With exactly --state dead,backoff, the dead jobs go first, which keeps th
 To repair a workflow, add --from-step. If that call has failed, the command discards its failure and
 the calls that followed. Otherwise, it also discards the call itself. Nothing is undone, so --discard
 must name every other discarded step, transaction, timer and list of children. Without those names,
-the command lists them, and leaves the job alone. Ready jobs can be rewound too.`,
+the command lists them, and leaves the job alone. Ready jobs can be rewound too. A discarded timer
+starts again from zero. The command says when it will then end, and on a terminal asks first.`,
 		Example: `almanac event retry reminders --group mail --id order-17/call
 almanac event retry reminders --group mail --state dead,backoff --key customer-17
 almanac event retry reminders --group mail --older-than 1h --rate 100
@@ -242,6 +243,7 @@ almanac event retry orders --group workers --id 17 --from-step ship --discard al
 	bulk.addOthers(cmd.Flags())
 	bulk.addBulk(cmd.Flags())
 	rewind.add(cmd.Flags())
+	cli.YesFlag(cmd, &bulk.yes)
 	cmd.Flags().StringVar(&bulk.state, "state", "", "retry the jobs in these states, such as dead,backoff")
 	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of jobs to retry per second (default: no limit)")
 	trackRepeats(cmd.Flags())

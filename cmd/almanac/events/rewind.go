@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -66,20 +67,53 @@ func (f *bulkFlags) rewindOne(cmd *cobra.Command, a *cli.App, topic string, ref 
 		Topic: topic, Group: f.group, Action: almanacv1.JobAction_JOB_ACTION_RETRY, DryRun: f.dryRun, Rewind: f.rewind,
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		result, err := rewindWhenIdle(cmd.Context(), c, request)
+		result, err := rewindWhenIdle(cmd.Context(), c, dryRunOf(request))
 		if err != nil {
 			return err
 		}
-		for reason := range result.Left {
-			cause, remedy := explainLeft(reason, result.LeftCalls[reason])
-			message := fmt.Sprintf("cannot rewind the job to %q: %s", f.rewind.FromStep, cause)
-			return &client.Error{Reason: client.ReasonInvalid, Message: message, Remedy: remedy}
+		if err := f.confirmTimers(a, result.Timers); err != nil {
+			return err
+		}
+		if !f.dryRun {
+			result, err = rewindWhenIdle(cmd.Context(), c, request)
+			if err != nil {
+				return err
+			}
 		}
 		return f.report(a, topic, &result, "retried", f.label("retried"))
 	})
 }
 
-// rewindWhenIdle gives a running job some time to end its attempt.
+// maxNotedTimers keeps the question on the screen if a rewind discards a long loop.
+const maxNotedTimers = 10
+
+// confirmTimers says which timers a rewind starts again. On a terminal, it then asks.
+func (f *bulkFlags) confirmTimers(a *cli.App, timers []*almanacv1.DiscardedTimer) error {
+	if len(timers) == 0 {
+		return nil
+	}
+	noteTimers(a, timers)
+	return a.Confirm(f.yes || f.dryRun, false, "the rewind")
+}
+
+func noteTimers(a *cli.App, timers []*almanacv1.DiscardedTimer) {
+	for _, t := range timers[:min(len(timers), maxNotedTimers)] {
+		a.Note(timerText(t))
+	}
+	if more := len(timers) - maxNotedTimers; more > 0 {
+		a.Note(fmt.Sprintf("further timers start again too (%d)", more))
+	}
+}
+
+func timerText(t *almanacv1.DiscardedTimer) string {
+	const maxMS = math.MaxInt64 / int64(time.Millisecond)
+	length := cli.SpanText(time.Duration(min(t.DurationMs, maxMS)) * time.Millisecond)
+	end := time.UnixMilli(t.EndMs).Format("2006-01-02 15:04:05 MST")
+	return fmt.Sprintf("the timer %q starts again: its %s then end on %s or later, unless the code states a fixed time",
+		t.Call, length, end)
+}
+
+// rewindWhenIdle gives a running job some time to end its attempt. It fails if the job is left alone.
 func rewindWhenIdle(ctx context.Context, c *client.Client, r *almanacv1.JobsChangeRequest) (client.JobsChanged, error) {
 	deadline := time.Now().Add(runningJobTimeout)
 	for {
@@ -88,7 +122,7 @@ func rewindWhenIdle(ctx context.Context, c *client.Client, r *almanacv1.JobsChan
 			return result, err
 		}
 		if result.Left["running"] == 0 || time.Now().After(deadline) {
-			return result, nil
+			return result, leftError(r.Rewind.FromStep, &result)
 		}
 		select {
 		case <-ctx.Done():
@@ -98,8 +132,21 @@ func rewindWhenIdle(ctx context.Context, c *client.Client, r *almanacv1.JobsChan
 	}
 }
 
+// leftError explains why a rewind has left its only job alone, or returns nil if it has not.
+func leftError(fromStep string, result *client.JobsChanged) error {
+	for reason := range result.Left {
+		cause, remedy := explainLeft(reason, result.LeftCalls[reason])
+		message := fmt.Sprintf("cannot rewind the job to %q: %s", fromStep, cause)
+		return &client.Error{Reason: client.ReasonInvalid, Message: message, Remedy: remedy}
+	}
+	return nil
+}
+
 // rewindText returns the lines that follow the counts of a rewind.
 func rewindText(result *client.JobsChanged) (text string) {
+	if result.Changed == 0 && len(result.Left) == 0 {
+		return "; no job matches the selector"
+	}
 	if len(result.Discarded) > 0 {
 		text = "\ndiscarded calls: " + quoteCalls(result.Discarded)
 	}

@@ -19,6 +19,7 @@ type Plan struct {
 	Entries   [][]byte // the entries that follow them, of which the last has a [Rewound]
 	Signals   []uint32 // the indexes of the signals to delete
 	Discarded []string // the discarded calls that have effects
+	Timers    []Began  // the sleeps and timeouts among those
 }
 
 // Refusal explains why a history cannot be rewound as asked.
@@ -62,6 +63,7 @@ func (r *Rewind) Plan(stored [][]byte) (*Plan, *Refusal) {
 	if err != nil {
 		return nil, &Refusal{Reason: ReasonInvalid}
 	}
+	plan.Timers = c.timers
 	return plan, nil
 }
 
@@ -76,6 +78,7 @@ type cut struct {
 	at        int
 	discarded map[string]bool
 	effects   []string // the discarded calls that the operator must know of, in their order
+	timers    []Began
 }
 
 // shortNames returns the texts besides the call itself by which an operator can name it.
@@ -144,6 +147,9 @@ func (c *cut) place() {
 			c.discarded[b.Call] = true
 			if b.hasEffect() {
 				c.effects = append(c.effects, b.Call)
+			}
+			if b.Until > b.At {
+				c.timers = append(c.timers, b)
 			}
 		}
 	}

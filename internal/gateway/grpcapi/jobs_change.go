@@ -35,6 +35,10 @@ func (s *jobsServer) Change(
 		resp.Left = append(resp.Left,
 			&almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason], Calls: result.LeftCalls[reason]})
 	}
+	for _, t := range result.Timers {
+		resp.Timers = append(resp.Timers,
+			&almanacv1.DiscardedTimer{Call: t.Call, DurationMs: t.DurationMS, EndMs: t.EndMS})
+	}
 	return resp, s.status(err)
 }
 

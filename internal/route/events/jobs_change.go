@@ -49,6 +49,7 @@ type JobsChanged struct {
 
 	// Only a rewind has these fields.
 	Discarded []string            // the calls with effects that the changed jobs have lost
+	Timers    []DiscardedTimer    // the timers among those
 	LeftCalls map[string][]string // the calls because of which jobs were left alone, by reason
 }
 
@@ -110,9 +111,16 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 		err = sleep(ctx, end.Sub(g.store.Clock().Mono()))
 	}
 	if b.result.Changed+b.result.Cancelling > 0 && !c.DryRun {
-		err = fault.Partial(err, "some of the jobs were changed", "repeat the request")
+		err = fault.Partial(err, "some of the jobs were changed", c.repeatRemedy())
 	}
 	return b.result, err
+}
+
+func (c *JobChange) repeatRemedy() string {
+	if c.Rewind != nil {
+		return "check with a dry run before you repeat the request, because a rewound job can match again"
+	}
+	return "repeat the request"
 }
 
 // freesKeys reports whether a change may cancel both a job that holds an ordering key, and the

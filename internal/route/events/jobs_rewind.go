@@ -88,7 +88,27 @@ func (g *Gateway) rewindJob(ctx context.Context, c *JobChange, ref Ref, result *
 	}
 	result.Changed++
 	result.Discarded = mergeCalls(result.Discarded, plan.Discarded)
+	result.addTimers(plan.Timers, g.store.Timestamps().OracleTime())
 	return nil
+}
+
+// DiscardedTimer is a timer that starts again because of a rewind.
+type DiscardedTimer struct {
+	Call       string
+	DurationMS int64
+	EndMS      int64 // if it starts at once
+}
+
+// addTimers appends the timers that the result lacks, up to MaxListedCalls.
+func (r *JobsChanged) addTimers(timers []history.Began, nowMS int64) {
+	for _, b := range timers {
+		isListed := slices.ContainsFunc(r.Timers, func(t DiscardedTimer) bool { return t.Call == b.Call })
+		if isListed || len(r.Timers) == MaxListedCalls {
+			continue
+		}
+		durationMS := b.Until - b.At
+		r.Timers = append(r.Timers, DiscardedTimer{b.Call, durationMS, nowMS + durationMS})
+	}
 }
 
 // jobHistory is a job's record, with the IDs under which it was read.

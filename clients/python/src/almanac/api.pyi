@@ -1820,7 +1820,14 @@ class JobsChangeResponse(Message):
     start_token: b.bytes
     cancelling: b.int
     discarded: MutableSequence[b.str]
-    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ..., cancelling: b.int | None = ..., discarded: Iterable[b.str] | None = ...) -> None: ...
+    timers: MutableSequence[DiscardedTimer]
+    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ..., start_token: b.bytes | None = ..., cancelling: b.int | None = ..., discarded: Iterable[b.str] | None = ..., timers: Iterable[DiscardedTimer] | None = ...) -> None: ...
+
+class DiscardedTimer(Message):
+    call: b.str
+    duration_ms: b.int
+    end_ms: b.int
+    def __init__(self, *, call: b.str | None = ..., duration_ms: b.int | None = ..., end_ms: b.int | None = ...) -> None: ...
 
 class JobsLeft(Message):
     reason: b.str

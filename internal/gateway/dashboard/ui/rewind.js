@@ -4,7 +4,7 @@ import { call, Failure } from './api.js';
 import { confirmAction, explain } from './ask.js';
 import { readJob } from './record.js';
 import { countDead } from './steps.js';
-import { el, plural, printable } from './words.js';
+import { el, formatClock, formatDate, formatDuration, plural, printable, year } from './words.js';
 
 // rewindLevel is the feature level from which a cluster can rewind workflows.
 export const rewindLevel = 8;
@@ -49,8 +49,8 @@ function refusal({ reason, calls = [] }) {
 // change rewinds the job, or with dryRun only plans that. Its result has `left` if the node refuses.
 async function change({ topic, group, event }, rewind, dryRun) {
   const request = { topic, group, action: 'JOB_ACTION_RETRY', rewind: { ...rewind, event }, dryRun };
-  const { discarded = [], left = [] } = await call('Jobs/Change', request);
-  return { discarded, left: left[0] };
+  const { discarded = [], timers = [], left = [] } = await call('Jobs/Change', request);
+  return { discarded, timers, left: left[0] };
 }
 
 // preview needs a second dry run if the first only names the calls that require consent.
@@ -59,7 +59,7 @@ async function preview(job, fromStep) {
   const first = await dryRun([]);
   const result = first.left?.reason === 'needs_discard' ? await dryRun(first.left.calls) : first;
   if (result.left) throw refusal(result.left);
-  return result.discarded;
+  return result;
 }
 
 // checkUnchanged fails if the history is no longer the one on the page. The node notices only new calls
@@ -88,7 +88,22 @@ function describeDiscarded(discarded) {
   ];
 }
 
-function confirmRewind(job, row, discarded, refresh) {
+function describeTimer({ call: name, durationMs, endMs }) {
+  const end = `${formatDate(+endMs)} ${year(+endMs)}, ${formatClock(+endMs)} UTC`;
+  return el('p', {}, 'The timer ', el('bdi', { class: 'mono' }, printable(name)), ' ', el('strong', {}, 'starts again'),
+    `. Its ${formatDuration(+durationMs)} then end on ${end} or later, unless the code states a fixed time.`);
+}
+
+// maxShownTimers keeps the buttons in view if a rewind discards a long loop.
+const maxShownTimers = 3;
+
+function describeTimers(timers) {
+  const shown = timers.slice(0, maxShownTimers).map(describeTimer);
+  if (timers.length <= maxShownTimers) return shown;
+  return [...shown, el('p', {}, `Further timers start again too (${timers.length - maxShownTimers}).`)];
+}
+
+function confirmRewind(job, row, { discarded, timers }, refresh) {
   const sentences = [
     'The workflow goes back to this call, and runs now.',
     job.rows.some(other => other.state === 'received') && 'The signals of discarded receives become unread.',
@@ -97,7 +112,7 @@ function confirmRewind(job, row, discarded, refresh) {
   confirmAction({
     title: `Retry ${job.name} from ${printable(row.name)}?`, verb: 'Retry from here', danger: discarded.length > 0,
     text: sentences.filter(Boolean).join(' '),
-    details: describeDiscarded(discarded),
+    details: [...describeDiscarded(discarded), ...describeTimers(timers)],
     fields: row.state === 'received' ? { [signalField]: signalChoices } : {},
     work(values) {
       const dropSignal = values[signalField] === signalChoices[1];
