@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
@@ -87,5 +88,58 @@ func TestOutputWriteErrorsAreReported(t *testing.T) {
 	if code != cli.ExitError || !strings.Contains(errOut.String(),
 		"cannot write the result: no space left on device (output)") {
 		t.Errorf("exit %d: %s", code, errOut.String())
+	}
+}
+
+// wantDoubt runs a command without a terminal, which only warns, and then declines it on one.
+func (s *shell) wantDoubt(line, warning string) {
+	s.t.Helper()
+	for _, s.terminal = range []bool{false, true} {
+		r := s.input("n\n", strings.Fields(line)...)
+		declined := strings.Contains(r.err, "was not confirmed")
+		if !strings.Contains(r.err, warning) || declined != s.terminal {
+			s.t.Errorf("%s, with a terminal: %t: %+v", line, s.terminal, r)
+		}
+	}
+	s.terminal = false
+}
+
+func TestChangesDoubtATimeOfDayThatIsStillToCome(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t")
+	s.ok("group", "create", "t", "--group", "g")
+	zone := "UTC"
+	if time.Now().UTC().Hour() > 12 {
+		zone = "Etc/GMT+12" // Midnight is hours away there.
+	}
+	for _, command := range []string{"event cancel t --state dead", "event retry t --state dead", "dlq redrive t"} {
+		s.wantDoubt(command+" --group g --failed-before 23:59 --tz "+zone, "is still to come")
+	}
+	purge := func(before string) string {
+		return s.run("dlq", "purge", "t", "--group", "g", "--tz", zone, "--failed-before", before).err
+	}
+	if got := purge("23:59"); !strings.Contains(got, "is still to come") {
+		t.Errorf("the purge prints %q", got)
+	}
+	for _, before := range []string{"00:00", "yesterday 23:59", "today 23:59", "2100-01-01 23:59"} {
+		s.want(purge(before), "")
+	}
+}
+
+func TestRetentionsDoubtMinutesThatMayMeanMonths(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	const warning = "6m, m means minutes; write 186d for months"
+	s.wantDoubt("outbox relay --keep-applied 6m --poll-interval 0s", warning)
+	for _, line := range []string{
+		"topic create t --retention ", "topic alter t --dedup-window ", "group create t --group g --dead-retention ",
+		"group alter t --group g --dead-retention ", "dlq purge t --group g --older-than ",
+	} {
+		for value, doubted := range map[string]bool{"6m": true, "6min": false, "90m": false} {
+			if r := s.run(strings.Fields(line + value)...); strings.Contains(r.err, "m means minutes") != doubted {
+				t.Errorf("%s%s: %+v", line, value, r)
+			}
+		}
 	}
 }

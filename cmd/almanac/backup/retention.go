@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/timetext"
 )
@@ -21,10 +22,7 @@ type retention struct {
 // that pruning never keeps backups for a shorter time than the user intended.
 var calendarDays = map[string]float64{"mo": 31, "month": 31, "y": 366, "yr": 366, "year": 366}
 
-var (
-	numberWithUnit = regexp.MustCompile(`([0-9.]+) ?([a-zA-Z]+)`)
-	fewMinutes     = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]|36|48) ?m\s*$`)
-)
+var numberWithUnit = regexp.MustCompile(`([0-9.]+) ?([a-zA-Z]+)`)
 
 // Set implements pflag.Value.
 func (r *retention) Set(text string) error {
@@ -48,7 +46,7 @@ func (r *retention) Set(text string) error {
 		return fault.New(fault.Invalid, "%q is not a valid duration",
 			text).WithRemedy("use a duration such as 36h, 30d, 2w, 6mo or 1y")
 	}
-	*r = retention{duration, fewMinutes.MatchString(text)}
+	*r = retention{duration, cli.MayMeanMonths(text)}
 	return nil
 }
 

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"fmt"
+	"regexp"
 	"strconv"
 	"time"
 
@@ -34,19 +36,46 @@ func SpanText(d time.Duration) string {
 
 // span implements a command-line flag that holds a duration. The help text formats the flag's
 // default with SpanText.
-type span time.Duration
+type span struct {
+	value *time.Duration
+	typed string
+}
 
 // SpanVar adds a flag for a duration.
 func SpanVar(flags *pflag.FlagSet, d *time.Duration, name string, value time.Duration, usage string) {
 	*d = value
-	flags.Var((*span)(d), name, usage)
+	flags.Var(&span{value: d}, name, usage)
 }
 
 // Set implements pflag.Value.
-func (d *span) Set(s string) error { return (*userinput.Span)(d).Set(s) }
+func (d *span) Set(s string) error {
+	d.typed = s
+	return (*userinput.Span)(d.value).Set(s)
+}
 
 // String implements pflag.Value.
-func (d *span) String() string { return SpanText(time.Duration(*d)) }
+func (d *span) String() string { return SpanText(*d.value) }
 
 // Type implements pflag.Value.
 func (d *span) Type() string { return "duration" }
+
+var fewMinutes = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]|36|48) ?m\s*$`)
+
+// MayMeanMonths reports whether a duration, such as "6m", is a usual number of months.
+func MayMeanMonths(typed string) bool { return fewMinutes.MatchString(typed) }
+
+// NoteMinutes warns about each of the flags whose minutes may have been meant as months, and
+// reports whether there is one. It suits the flags of SpanVar that say how long data is kept.
+func (a *App) NoteMinutes(flags *pflag.FlagSet, names ...string) (found bool) {
+	for _, name := range names {
+		d := flags.Lookup(name).Value.(*span)
+		if !MayMeanMonths(d.typed) {
+			continue
+		}
+		n := int(d.value.Minutes())
+		a.Note(fmt.Sprintf("in --%s %dm, m means minutes; write %dd for months, or %dmin to avoid this warning",
+			name, n, 31*n, n))
+		found = true
+	}
+	return found
+}

@@ -77,6 +77,7 @@ almanac event cancel reminders --group mail --state pending,ready,backoff --head
 	f.ref.add(cmd.Flags())
 	f.addOthers(cmd.Flags())
 	f.addBulk(cmd.Flags())
+	cli.YesFlag(cmd, &f.yes)
 	cmd.Flags().StringVar(&f.group, "group", "",
 		"select jobs by their state in this consumer group. The cancel still affects all groups")
 	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)

@@ -169,6 +169,7 @@ the rest.`,
 	}
 	f.add(cmd)
 	bulk.addForLetters(cmd.Flags())
+	cli.YesFlag(cmd, &bulk.yes)
 	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of events to redrive per second (default: no limit)")
 	return cmd
 }
@@ -176,7 +177,6 @@ the rest.`,
 func newLettersPurgeCommand(a *cli.App) *cobra.Command {
 	var f letterFlags
 	var bulk bulkFlags
-	var yes bool
 	cmd := &cobra.Command{
 		Use:   "purge TOPIC --group GROUP",
 		Short: "Delete events from a consumer group's dead-letter queue",
@@ -188,8 +188,9 @@ command is interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			a.NoteMinutes(cmd.Flags(), "older-than")
 			doing := "purging dead letters of group " + cli.Printable([]byte(f.group))
-			if a.Interactive() && !yes && !bulk.dryRun && !anyGiven(cmd, "number") {
+			if a.Interactive() && !bulk.yes && !bulk.dryRun && !anyGiven(cmd, "number") {
 				bulk.confirm = func(jobs uint64) error {
 					return a.Confirm(jobs == 0, false, fmt.Sprintf("%s (%s)", doing, eventCount(jobs)))
 				}
@@ -201,7 +202,7 @@ command is interrupted, run it again to purge the rest.`,
 				}
 				// A node of an earlier release has no dry run, but it can purge.
 			}
-			if err := a.Confirm(yes, false, doing); err != nil {
+			if err := a.Confirm(bulk.yes, false, doing); err != nil {
 				return err
 			}
 			return f.change(cmd, a, args[0], "purged",
@@ -212,7 +213,7 @@ command is interrupted, run it again to purge the rest.`,
 	}
 	f.add(cmd)
 	bulk.addForLetters(cmd.Flags())
-	cli.YesFlag(cmd, &yes)
+	cli.YesFlag(cmd, &bulk.yes)
 	return cmd
 }
 

@@ -185,6 +185,7 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			if err != nil {
 				return err
 			}
+			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err
@@ -268,6 +269,7 @@ almanac group alter reminders --group mail --rate-events 100 --max-in-flight 20`
 			if err != nil {
 				return err
 			}
+			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err

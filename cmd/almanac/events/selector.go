@@ -222,3 +222,24 @@ func failureTime(text string, zone *time.Location) (*int64, error) {
 	t, err := cli.ParsePast(text, time.Now(), zone)
 	return new(t.UnixMilli()), err
 }
+
+// noteFutureFailures warns if --failed-before is a time of day that has not come yet, and reports
+// whether it is. A user who types 23:59 after midnight probably means the day before.
+func (f *selectorFlags) noteFutureFailures(a *cli.App) bool {
+	zone, err := cli.ZoneNamed(f.tz)
+	if err != nil || f.failedBefore == "" {
+		return false
+	}
+	now := time.Now()
+	today, err := cli.ParsePast(f.failedBefore, now, zone)
+	if err != nil || !today.After(now) {
+		return false
+	}
+	dayBefore, err := cli.ParsePast("yesterday "+f.failedBefore, now, zone)
+	if err != nil { // The user has stated a day.
+		return false
+	}
+	a.Note(fmt.Sprintf("--failed-before %s is still to come, so it also selects the jobs that have just failed; "+
+		"for the day before, write %s", today.Format(time.RFC3339), dayBefore.Format(time.RFC3339)))
+	return true
+}

@@ -50,6 +50,7 @@ ranges. Each range is replicated on several nodes.`,
 			if err := l.check(); err != nil {
 				return err
 			}
+			a.NoteMinutes(cmd.Flags(), "retention", "dedup-window")
 			o.MaxEventBytes, o.MaxHorizon, o.DedupWindow = uint64(l.event), l.horizon, cli.Given(cmd, "dedup-window",
 				&l.window)
 			o.Retention, o.RetentionBytes, o.RetentionHard = l.retention, uint64(l.retained), l.hard
@@ -208,6 +209,7 @@ almanac topic alter reminders --dedup-window 1d`,
 			if err := l.check(); err != nil {
 				return err
 			}
+			a.NoteMinutes(cmd.Flags(), "retention", "dedup-window")
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				t, err := c.Events.AlterTopic(cmd.Context(), request)
 				if err != nil {

@@ -22,6 +22,7 @@ const (
 type relayFlags struct {
 	source  database
 	http    string
+	yes     bool
 	options outbox.Options
 }
 
@@ -44,9 +45,17 @@ after a restore or a clone, or if authentication fails for 15 seconds. It retrie
 errors.`,
 		Example: "  almanac outbox relay --keyspace outbox --keep-applied 1d --database postgres://shop@localhost/shop",
 		Args:    noArgs,
-		RunE:    func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), a) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if a.NoteMinutes(cmd.Flags(), "keep-applied") {
+				if err := a.Confirm(f.yes, false, "deleting the older applied rows"); err != nil {
+					return err
+				}
+			}
+			return f.run(cmd.Context(), a)
+		},
 	}
 	f.source.flag(cmd)
+	cli.YesFlag(cmd, &f.yes)
 	cli.KeyspaceVar(cmd.Flags(), &f.options.Keyspace)
 	cli.SpanVar(cmd.Flags(), &f.options.PollInterval, "poll-interval", outbox.DefaultPollInterval,
 		"pause between two searches for new rows")
