@@ -46,7 +46,10 @@ func TestCancellingWorkflowSurvivesARestoreAndWakesWithTheClock(t *testing.T) {
 		t.Errorf("0.2.0 would accept the manifest %s", manifest)
 	}
 	node = almanactest.Start(t)
-	s.ok("restore", dir, "--topic", "t", "--no-throttle")
+	restored := s.run("restore", dir, "--topic", "t", "--no-throttle")
+	if restored.code != 0 || !strings.Contains(restored.err, "outbox, replay it before you resume") {
+		t.Errorf("the restore has the result %+v", restored)
+	}
 	s.ok("group", "resume", "t", "--group", "g")
 	node.Advance(month + time.Hour)
 	s.attempt()

@@ -174,7 +174,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 				return cli.Partial(err, w.failureRemedy(err))
 			}
 			if w.awaited {
-				a.Note(waitEnded + "; to start their work, run `almanac group resume --all`")
+				a.Note(waitEnded)
 			}
 		}
 		if err := a.List(results(m, targets)); err != nil {

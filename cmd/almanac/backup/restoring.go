@@ -276,13 +276,24 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).
 				Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
 				Str("resume", "almanac group resume "+of).Named("paused; to let them come").
-				Str("skip", "almanac group reset "+of+" --to latest --keep-waiting").Named("to skip them first"))
+				Str("skip", "almanac group reset "+of+" --to latest --keep-waiting").
+				Named("to drop them, even those that never ran"))
 		}
 	}
 	if len(list) == 0 {
 		return nil
 	}
+	w.app.Note(w.resumeAdvice())
 	return w.app.List(list)
+}
+
+func (w *restoreRun) resumeAdvice() string {
+	const advice = "if you use the PostgreSQL outbox, replay it before you resume any group, or jobs miss their " +
+		"cancels and signals; see `almanac outbox adopt --help`"
+	if !w.awaited {
+		return advice
+	}
+	return advice + "; only then start the work with `almanac group resume --all`"
 }
 
 // countDue returns the number of events that a group has yet to process. The suffix is "+" if that

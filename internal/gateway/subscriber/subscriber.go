@@ -409,7 +409,7 @@ func (c *subscriber) deliveries(batch []wire.Delivery) *almanacv1.SubscribeRespo
 // one notice for each reason.
 var pauseNotices = map[wire.Pause]*fault.Error{
 	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
-		WithRemedy("resume it with `almanac group resume`"),
+		WithRemedy("resume it with `almanac group resume`; after a restore, replay the PostgreSQL outbox first"),
 	wire.WindowFull: fault.New(fault.Busy,
 		"the group's ack window is full: too many events were acked after one that is still unacked").
 		WithRemedy("ack the oldest events, or raise the group's window"),

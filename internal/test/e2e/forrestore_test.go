@@ -109,7 +109,9 @@ func TestForRestoreConfirmsIncompleteRestore(t *testing.T) {
 	c.wantFailure("omit --keyspace and --topic", "restore", dir, "--users", "--topic", "t")
 	c.mustRun("restore", dir, "--dry-run")
 	c.wantFailure("waits for a restore", "cluster", "status", "--check")
-	if a := c.cli("restore", dir, "--topic", "t", "--yes"); a.code != 0 || !strings.Contains(a.err, "no longer waits") {
+	a := c.cli("restore", dir, "--topic", "t", "--yes")
+	beforeReplay, _, _ := strings.Cut(a.err, "outbox, replay it")
+	if a.code != 0 || !strings.Contains(a.err, "no longer waits") || strings.Contains(beforeReplay, "resume") {
 		t.Errorf("the confirmed restore exited with %d:\n%s", a.code, a.err)
 	}
 }

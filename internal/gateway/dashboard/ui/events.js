@@ -22,7 +22,7 @@ export async function countEvents(topic, from, to, step) {
 // states describes the states that a group can have in a partition, ordered from worst to best.
 // Each entry is [description, whether delivery is blocked, one-word label, remedy].
 export const states = {
-  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume the group to continue delivery.'],
+  GROUP_STATE_PAUSED: ['Paused', true, 'Paused', 'Resume the group to continue delivery. After a restore, replay the PostgreSQL outbox first.'],
   GROUP_STATE_RETRY_FULL: ['The retry list is full', true, 'Failing', 'Check the logs of the group members, or the errors of the jobs below.'],
   GROUP_STATE_WINDOW_FULL: ['The ack window is full', true, 'Full', 'Too many events were acked after one that is still unacked. Check the member that holds the oldest event.'],
   GROUP_STATE_MEMORY: ['Too many events are unacked', true, 'Full', 'Members receive events faster than they ack them. Start more members, or reduce their prefetch.'],
