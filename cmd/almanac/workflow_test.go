@@ -83,3 +83,29 @@ func TestEventCancelReportsWorkflowsThatCleanUp(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 }
+
+func TestEventCancelSaysThatAFailedCleanupNeedsARetry(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", client.QueueGroup)
+	s.ok("event", "publish", "t", "1", "--id", "j", "--header", "task="+history.TaskPrefix+"order")
+	s.attemptIn(client.QueueGroup, append(historyWrites(`{"version":1}`), &almanacv1.RecordWrite{
+		Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{Steps: 1},
+	})...)
+	s.ok("event", "cancel", "t", "--id", "j")
+	s.ok("event", "subscribe", "t", "--group", client.QueueGroup, "--count", "1", "--nack", "--give-up")
+
+	s.wantOutput("event cancel t --id j", `stays dead; to finish its cleanup`)
+	s.wantJob("text", `status +dead`)
+	s.wantOutput("event retry t --group workers --id j", `^1 retried`)
+}
+
+func TestEventCancelQuotesTheGroupInItsAdvice(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t")
+	s.ok("group", "create", "t", "--group", "a; b")
+	s.ok("event", "publish", "t", "1")
+	s.wantOutput("event cancel t --all", `add --group 'a; b' --state`)
+}

@@ -174,11 +174,13 @@ func (f *bulkFlags) report(a *cli.App, topic string, result *client.JobsChanged,
 	return a.Emit(a.Out, r, text)
 }
 
+const forceText = "--force skips the rest of a cleanup, and leaves children running"
+
 func cleanupText(workflows uint64) string {
 	if workflows == 1 {
-		return "1 workflow is cleaning up (--force ends it at once)"
+		return "1 workflow is cleaning up, or needs a retry if it is dead (" + forceText + ")"
 	}
-	return fmt.Sprintf("%d workflows are cleaning up (--force ends them at once)", workflows)
+	return fmt.Sprintf("%d workflows are cleaning up, or need a retry if they are dead (%s)", workflows, forceText)
 }
 
 // describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.

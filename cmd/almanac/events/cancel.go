@@ -12,6 +12,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // cancelFlags are the flags of `event cancel`. They either identify one event or select many.
@@ -112,22 +113,33 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 		answer := changes[0].Answer
 		f.ref.noteMissingKey(a, answer)
 		r := (&cli.Record{}).Str("answer", string(answer))
-		if answer == client.AnswerHandedOut && isCancelling(cmd.Context(), c, topic, ref) {
-			r.Flag("cancelling", true)
-			a.Note("the workflow is cleaning up; to end it at once, add --force")
+		if answer == client.AnswerHandedOut {
+			noteCleanup(a, r, queueRecord(cmd.Context(), c, topic, ref))
 		}
 		return a.Emit(a.Out, r, string(answer))
 	})
 }
 
-// isCancelling reports whether an event is known to be a workflow that is still cleaning up.
-func isCancelling(ctx context.Context, c *client.Client, topic string, ref client.EventRef) bool {
+// queueRecord returns the record of a queue's job, or nil if that is not available.
+func queueRecord(ctx context.Context, c *client.Client, topic string, ref client.EventRef) *almanacv1.JobRecord {
 	if belowLevel(ctx, c, recordsLevel) {
-		return false
+		return nil
 	}
-	record, err := c.Records.Describe(ctx,
+	record, _ := c.Records.Describe(ctx,
 		&almanacv1.RecordsDescribeRequest{Topic: topic, Group: client.QueueGroup, Event: refMessage(ref)})
-	return err == nil && record.GetCancelling()
+	return record
+}
+
+// noteCleanup explains why a cancel has not ended a workflow. The record may be nil.
+func noteCleanup(a *cli.App, result *cli.Record, record *almanacv1.JobRecord) {
+	switch {
+	case record.GetCancelling():
+		result.Flag("cancelling", true)
+		a.Note("the workflow is cleaning up; " + forceText)
+	case record.GetStatus() == almanacv1.JobStatus_JOB_STATUS_DEAD:
+		a.Note("the workflow has died after an earlier cancel, and stays dead; to finish its cleanup, " +
+			"fix the cause and retry it; " + forceText)
+	}
 }
 
 // checkSelection requires either filters or --all.
@@ -219,7 +231,7 @@ func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic str
 		if due.GetCount() > 0 {
 			a.Note(fmt.Sprintf(
 				"matched but left alone: %s already due, which may run; to cancel them, add --group %s --state %s",
-				eventCount(due.GetCount()), g.GetName(), states))
+				eventCount(due.GetCount()), fault.ShellQuote(g.GetName()), states))
 		}
 	}
 }
