@@ -86,15 +86,28 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
 	s.want(s.ok("event", "signal", "t", "other", "--id", "j"), "late\n")
 	s.wantOutput("event list t --group g --state succeeded", `^t/0 \S+ id=j ended .* x\n$`)
-	s.node().Advance(3 * 24 * time.Hour)
-	poll.Until(t, time.Minute, "the event's deletion", func(context.Context) string {
-		s.node().Advance(time.Minute)
-		if out := s.ok("event", "get", "t", "--id", "j"); !strings.Contains(out, "deleted") {
-			return out
-		}
-		return ""
+	s.expireEvent()
+	s.wantJob("text", `payload +x`, `status +succeeded`, `result +42`, `step +create`)
+	s.wantOutput("event list t --group g --state succeeded", `^t/0 \S+ id=j ended .* x\n$`)
+}
+
+// expireEvent waits until retention has deleted the event of recordShell, which is six days old.
+func (s *shell) expireEvent() {
+	s.t.Helper()
+	s.node().Advance(2 * 24 * time.Hour)
+	poll.Until(s.t, time.Minute, "the event's deletion", func(context.Context) string {
+		s.node().Advance(time.Second)
+		return s.run("event", "list", "t", "--state", "all").out
 	})
-	s.wantJob("text", `status +succeeded`, `result +42`, `step +create`)
+}
+
+func TestEventGetShowsARecordWithoutItsEvent(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	s.node().Advance(6 * 24 * time.Hour)
+	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
+	s.expireEvent()
+	s.wantJob("text", `state +deleted`, `status +succeeded`, `result +42`)
 	s.wantOutput("event list t --group g --state succeeded -o json", `"id":"j",.*"ended_ms":\d{13}`)
 }
 

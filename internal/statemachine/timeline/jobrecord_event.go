@@ -40,7 +40,8 @@ func (s *settler) keepEvent(r *jobRecord, e *Event) error {
 	if earlier != nil {
 		return nil
 	}
-	_, err = s.records().add(r, &Entry{Name: eventEntry, State: EntryValue, AtMS: s.clockMS, Value: appendEvent(nil, e)})
+	entry := &Entry{Name: eventEntry, State: EntryValue, AtMS: s.clockMS, Value: appendEvent(nil, e)}
+	_, err = s.records().add(r, entry)
 	return err
 }
 
