@@ -199,6 +199,16 @@ func TestRewindRepairsAPermanentFailure(t *testing.T) {
 	w.wantResult(h, 1)
 }
 
+func TestRewindCommandOmitsANameThatWouldEscapeIt(t *testing.T) {
+	w := startWorkflows(t)
+	h := w.run(func(flow *client.Flow) error {
+		err := flow.All(w.effect("O'; echo ran; : 'Neil\nnext", client.GiveUp(errBroken)))
+		_ = flow.Sleep("pause", 0)
+		return err
+	})
+	wantError(t, errorOf(h.Result(w.ctx)), rewindFrom+"NAME`")
+}
+
 func TestRewindRepairsAMismatch(t *testing.T) {
 	w := startWorkflows(t)
 	sequence := func(names ...string) client.TaskHandler {
@@ -214,7 +224,7 @@ func TestRewindRepairsAMismatch(t *testing.T) {
 	w.await(h, snoozed)
 	stop()
 	w.serve(sequence("charge", "check", "ship"))
-	wantError(t, errors.New(w.AdvanceHandle(h).Error), rewindFrom+"ship`")
+	wantError(t, errors.New(w.AdvanceHandle(h).Error), `"step check" is new before "step ship"; guard a change`)
 	equal(t, w.rewind("ship", "end").Changed, 1)
 	equal(t, w.AdvanceHandle(h).Status, succeeded)
 	w.wantEffects("charge ship check ship")

@@ -149,7 +149,7 @@ func evaluateInFlow[T any](
 func storedValue[T any](flow *Flow, call *workflow.Call) (T, error) {
 	value, err := decodeValue[T](stepValueName(call.Name), call.Value)
 	if err != nil {
-		return value, flow.attempt.Halt(workflow.ValueMismatch(call, err))
+		return value, flow.attempt.Halt(workflow.ValueMismatch(err))
 	}
 	return value, nil
 }

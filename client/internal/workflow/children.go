@@ -159,7 +159,7 @@ func (a *Attempt) pair(c *Call) ([]int, error) {
 	published := cmp.Or(a.replay.published[c.id()], new(history.Published))
 	indexes, same := steps.PairChildren(published.Hashes, c.Children.Hashes())
 	if !same {
-		return nil, mismatch(c.id(), "the call %q has other children", c.id())
+		return nil, mismatch(fmt.Sprintf("the call %q has other children", c.id()), "build the list in a step")
 	}
 	return indexes, nil
 }

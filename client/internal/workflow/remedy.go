@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"unicode"
 
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -22,11 +23,14 @@ func (s *Stuck) Unwrap() error { return s.error }
 
 var shellWord = regexp.MustCompile(`^[\w./:@+][\w./:@+-]*$`)
 
+// endsCommand reports whether a character could end a suggested command inside its quotes.
+func endsCommand(r rune) bool { return r == '`' || !unicode.IsPrint(r) }
+
 // rewindCommand returns the command that rewinds a job to a call, which is "" if it is unknown.
 func rewindCommand(call string) string {
 	_, name := history.SplitCall(call)
 	switch {
-	case call == "":
+	case call == "" || strings.ContainsFunc(name, endsCommand):
 		name = "NAME"
 	case !shellWord.MatchString(name):
 		name = "'" + strings.ReplaceAll(name, "'", `'\''`) + "'"
@@ -34,18 +38,29 @@ func rewindCommand(call string) string {
 	return "`almanac event retry QUEUE --group workers --id ID --from-step " + name + "`"
 }
 
-// mismatch returns an error that only fails the attempt, so that a deploy can repair the code. A
-// rewind to the call `from` repairs the history instead.
-func mismatch(from, format string, args ...any) error {
+// mismatch returns an error that only fails the attempt, so that a deploy can repair the code. It
+// advises no rewind, which most such jobs do not need, and which starts their timers again.
+func mismatch(difference, deploy string) error {
 	return &Stuck{
-		fmt.Errorf("the workflow does not match its history: %s", fmt.Sprintf(format, args...)),
-		"; guard a change of the code with Flow.Changed, and keep clocks, random values and I/O inside steps; " +
-			"to repair this job, rewind it with " + rewindCommand(from),
+		errors.New("the workflow does not match its history: " + difference),
+		"; " + deploy + `; then retry the job, and only if it fails again, see "Repair a workflow" in the manual`,
 	}
 }
 
+// callMismatch is the mismatch of a function that makes other calls than its history has.
+func (r *replay) callMismatch(difference string) error {
+	deploy := "guard a change of the code with Flow.Changed, and keep clocks, random values and I/O inside steps"
+	if _, guard := r.nextStored(); guard != "" {
+		deploy = fmt.Sprintf("if this code lacks the guard %q, the job has run under newer code: deploy that guard "+
+			"again, with an empty step if its work must not run; otherwise, %s", guard, deploy)
+	}
+	return mismatch(difference, deploy)
+}
+
 // ValueMismatch is the mismatch of a call whose stored value the code no longer accepts.
-func ValueMismatch(c *Call, cause error) error { return mismatch(c.id(), "%v", cause) }
+func ValueMismatch(cause error) error {
+	return mismatch(cause.Error(), "deploy code that accepts this value")
+}
 
 // ArgumentMismatch is the mismatch of a started job whose arguments the code no longer accepts. It
 // does not name the rewind, which keeps the arguments.

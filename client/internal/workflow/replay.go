@@ -2,6 +2,7 @@ package workflow
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strconv"
@@ -89,16 +90,24 @@ func isGuard(call string) bool {
 
 func (r *replay) inPast() bool { return r.passed < r.past }
 
-// nextStored returns the first call of the entries that the function has not passed, or "".
-func (r *replay) nextStored() string {
-	for _, e := range r.entries[r.passed:] {
+// nextStored returns the first call of the history that the function has not made. It also returns
+// the name of the last guard before that call which the function has never asked, if there is one.
+func (r *replay) nextStored() (call, guard string) {
+	for _, e := range r.entries {
 		for _, b := range e.Began {
 			if !isGuard(b.Call) {
-				return b.Call
+				if !r.made[b.Call] {
+					return b.Call, guard
+				}
+				continue
+			}
+			prefix := b.Call[:max(strings.LastIndexByte(b.Call, ' '), 0)]
+			if r.counters[prefix] == 0 {
+				_, guard = history.SplitCall(prefix)
 			}
 		}
 	}
-	return ""
+	return "", guard
 }
 
 // begin opens a call.
@@ -115,7 +124,8 @@ func (r *replay) begin(c *Call, now time.Time) error {
 	case ok:
 		began = stored
 	case r.inPast():
-		return mismatch(r.nextStored(), "the call %q is new", began.Call)
+		next, _ := r.nextStored()
+		return r.callMismatch(fmt.Sprintf("the call %q is new before %q", began.Call, next))
 	default:
 		r.unstored = append(r.unstored, began)
 	}
@@ -192,7 +202,7 @@ func (r *replay) pass() error {
 	e := r.entries[r.passed]
 	for _, b := range e.Began {
 		if !r.made[b.Call] && !isGuard(b.Call) {
-			return mismatch(b.Call, "the call %q is missing", b.Call)
+			return r.callMismatch(fmt.Sprintf("the call %q is missing", b.Call))
 		}
 	}
 	r.passed++

@@ -129,7 +129,7 @@ def test_value_that_has_become_invalid_is_a_mismatch_until_a_deploy(start, until
     invalid.add(what)
     handle.send_signal("arrival")
     error = until(lambda: handle.info().error)
-    assert ("accepts its arguments" if what == "argument" else "--from-step book") in error
+    assert ("accepts its arguments" if what == "argument" else "accepts this value") in error
     invalid.clear()
     handle.result(TIMEOUT)
     assert not effects

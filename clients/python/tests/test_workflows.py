@@ -652,7 +652,7 @@ def test_rewind_of_a_permanent_failure_outlasts_a_long_message(start):
 
 
 @pytest.mark.parametrize("deployed", [["new", "old"], []])
-def test_mismatch_names_the_stored_call_to_rewind(start, asleep, deployed):
+def test_mismatch_names_the_stored_call_and_advises_a_deploy(start, asleep, deployed):
     steps = ["old"]
 
     @partial(start, attempts=1)
@@ -666,7 +666,35 @@ def test_mismatch_names_the_stored_call_to_rewind(start, asleep, deployed):
     asleep(order)
     steps[:] = deployed
     order.send_signal("continue")
-    assert REWIND.format("old") in error_of(order)
+    error = error_of(order)
+    assert '"step old"' in error
+    assert "guard new code with flow.changed" in error
+    assert "--from-step" not in error
+
+
+@pytest.mark.parametrize("step", ["O'; echo ran; : 'Neil\nnext", "a`b"])
+def test_rewind_command_omits_a_name_that_would_escape_it(start, step):
+    @start
+    def order(flow):
+        try:
+            flow.step(step, fail, attempts=1)
+        finally:
+            flow.step("alert", int)
+
+    assert REWIND.format("NAME") in error_of(order)
+
+
+def test_error_that_is_raised_from_a_cancel_ends_the_job_as_cancelled(start, asleep):
+    @start
+    def order(flow):
+        try:
+            flow.receive("shipped")
+        except Cancelled as cancel:
+            raise RuntimeError("the order has failed") from cancel
+
+    asleep(order)
+    order.cancel()
+    error_of(order, "cancelled")
 
 
 def test_error_of_a_parent_names_the_rewind_for_its_dead_child(queue, start, name):

@@ -17,7 +17,7 @@ async function storedError(handle) {
 
 async function assertRewind(handle, name) {
   const error = await storedError(handle);
-  assert.ok(error.includes(`${rewind} ${name}`), error);
+  assert.ok(error.includes(`\`${rewind} ${name}\``), error);
 }
 
 describe("the stored error", { concurrency: true }, () => {
@@ -27,13 +27,28 @@ describe("the stored error", { concurrency: true }, () => {
     "a long error in a replay": () => raise(new Error("x".repeat(5000))),
   };
   for (const [name, deployed] of Object.entries(deploys)) {
-    test(`of ${name} names the rewind`, async (t) => {
+    test(`of ${name} advises a deploy, and no rewind`, async (t) => {
       let body = (flow) => flow.step("Ann's order", nothing).then(() => flow.receive("go"));
       const handle = await fixture(t, node.client).start((flow) => body(flow), once);
       await awaitStatus(handle, "snoozed");
       body = deployed;
       await handle.sendSignal("go");
-      await assertRewind(handle, "'Ann'\\''s order'");
+      const error = await storedError(handle);
+      assert.match(error, /"step Ann's order".*guard the change with flow.changed/);
+      assert.doesNotMatch(error, /--from-step|newer code/);
+    });
+  }
+
+  for (const [name, argument] of [
+    ["Ann's order", "'Ann'\\''s order'"],
+    ["O'; echo ran; : 'Neil\nnext", "NAME"],
+    ["a`b", "NAME"],
+  ]) {
+    test(`keeps the name ${JSON.stringify(name)} inside the rewind command`, async (t) => {
+      const handle = await fixture(t, node.client).start((flow) =>
+        flow.step(name, () => raise("down"), once).finally(() => flow.step("alert", nothing)),
+      );
+      await assertRewind(handle, argument);
     });
   }
 

@@ -27,6 +27,7 @@ var fixedScenarios = map[string]func(*fixture){
 	"TimerBeatsRetriedStep":      timerBeatsRetriedStep,
 	"SignalsRepeatAndMayBeEmpty": signalsRepeatAndMayBeEmpty,
 	"DeployAddsNothingToThePast": deployAddsNothingToThePast,
+	"RollbackKeepsTimers":        rollbackKeepsTimers,
 	"IDOutlivesAWeek":            idOutlivesAWeek,
 	"CancelCleansUpChildren":     cancelCleansUpChildren,
 	"CancelCleansUpBranch":       cancelCleansUpBranch,
@@ -184,12 +185,47 @@ func deployAddsNothingToThePast(f *fixture) {
 	if message := f.rest().Error; !strings.Contains(message, "receipt-0") {
 		f.errorf("the error does not name the added step: %s", message)
 	}
+	f.wantAdvice("guard", "newer code")
 
 	f.deploy(program.Guarded)
 	f.retry()
 	f.want(snoozed, "charge-2", "receipt-2")
 	f.advance(month)
 	f.want(succeeded)
+}
+
+// wantAdvice checks the error of a job that differs from its history, which must advise no rewind.
+func (f *fixture) wantAdvice(wanted, unwanted string) {
+	message := f.rest().Error
+	isFound := strings.Contains(message, "its history") // The manual selects such jobs by this text.
+	advisesHarm := strings.Contains(message, "--from-step") || strings.Contains(message, unwanted)
+	if !isFound || advisesHarm || !strings.Contains(message, wanted) {
+		f.errorf("the error must say %q, and not %q: %s", wanted, unwanted, message)
+	}
+}
+
+// A guarded deploy is rolled back, and the job dies when it next wakes. The guard's return mends it.
+func rollbackKeepsTimers(f *fixture) {
+	const month = 30 * day
+	f.queue = newQueue(f.t, f.cluster, time.Hour)
+	f.Deploy = program.Guarded
+	f.Attempts = 1 // TypeScript takes five seconds to report this mismatch.
+	f.startWorker(f.interpreter)
+	f.begin(loop(2, step("charge"), named(program.Added, "receipts", step("receipt")), sleep("month", month)))
+	f.want(snoozed, "charge-0", "receipt-0")
+	firstEndMS := f.rest().NextMs
+
+	f.deploy(program.Original)
+	f.advance(month)
+	f.want(dead)
+	f.wantAdvice(`lacks the guard "receipts", the job has run under newer code`, "rewind")
+
+	f.deploy(program.Guarded)
+	f.almanac("event", "retry", f.Name, "--group", group, "--state", "dead,backoff", "--error-contains", "its history")
+	f.want(snoozed, "charge-1", "receipt-1")
+	if period := time.Duration(f.rest().NextMs-firstEndMS) * time.Millisecond; period.Round(day) != month {
+		f.errorf("the second period ends %v after the first", period)
+	}
 }
 
 func idOutlivesAWeek(f *fixture) {
@@ -230,6 +266,8 @@ func failedCleanupIsRetried(f *fixture) {
 	f.begin(block(program.Race, sleep("deadline", day), order))
 	f.cancel()
 	f.want(dead, "charge", "refund", "refund")
+	f.cancel()
+	f.want(dead)
 	f.retry()
 	f.want(cancelled, "refund")
 }
@@ -316,9 +354,7 @@ func rewindRepairsMismatch(f *fixture) {
 	f.deploy(program.Original)
 	f.signal("packed", "")
 	f.want(dead)
-	if message := f.rest().Error; !strings.Contains(message, "--from-step") {
-		f.errorf("the error does not name the rewind: %s", message)
-	}
+	f.wantAdvice(`"step receipt"`, "newer code")
 	f.rewindTo("receipt")
 	f.want(succeeded, "ship after packed=")
 }

@@ -50,19 +50,27 @@ export function heldErrors(error: unknown): unknown[] {
 }
 
 /** Returns the command that rewinds a job to a call. It omits the job, so that equal failures stay equal. */
-export function rewindCommand(call?: string): string {
-  const name = call === undefined ? "NAME" : call.slice(call.indexOf(" ") + 1);
+export function rewindCommand(call = ""): string {
+  const stated = call.slice(call.indexOf(" ") + 1);
+  // A line break or a backtick would end the command inside its quotes.
+  const name = stated === "" || /[\p{C}\p{Zl}\p{Zp}`]/u.test(stated) ? "NAME" : stated;
   const quoted = /^[\w./:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
-  return `almanac event retry QUEUE --group workers --id ID --from-step ${quoted}`;
+  return `\`almanac event retry QUEUE --group workers --id ID --from-step ${quoted}\``;
 }
 
-/** `call` is the stored call from which the history is of no use to this code. */
-export function mismatch(
-  how: string,
-  call: string | undefined,
-  advice = "guard the change with flow.changed, or deploy the earlier code",
-): AlmanacError {
-  return mismatchError(how, `${advice}; otherwise, rewind the job with: ${rewindCommand(call)}`);
+/** It advises no rewind, which most such jobs do not need, and which starts their timers again. */
+export function mismatch(how: string, deploy: string): AlmanacError {
+  const afterwards = 'then retry the job, and only if it fails again, see "Repair a workflow" in the manual';
+  return mismatchError(how, `${deploy}; ${afterwards}`);
+}
+
+/** `guard` is one that the history has, and that the function has not asked. */
+export function callMismatch(how: string, guard: string | undefined): AlmanacError {
+  const deploy = "guard the change with flow.changed, or deploy the earlier code";
+  if (guard === undefined) return mismatch(how, deploy);
+  const cause = `if this code lacks the guard ${JSON.stringify(guard)}, the job has run under newer code`;
+  const cure = "deploy that guard again, with an empty step if its work must not run";
+  return mismatch(how, `${cause}: ${cure}; otherwise, ${deploy}`);
 }
 
 /** No rewind changes the arguments. */

@@ -4,8 +4,8 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
-import { Cancelled, cancelIgnored, isCancelled, mismatch } from "./errors.js";
-import { type Began, type Entry, type Outcome, requiredCalls } from "./history.js";
+import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
+import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -92,7 +92,7 @@ export class Execution {
 
     let began = this.#stored.get(id);
     if (!began) {
-      if (this.inPast) this.fail(mismatch(`"${id}" is new, and would run in the past`, this.#nextStoredCall()));
+      if (this.inPast) this.#failAsNew(id);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
@@ -124,6 +124,20 @@ export class Execution {
 
   hasMade(id: string): boolean {
     return this.#made.has(id);
+  }
+
+  /**
+   * Returns the first call of the history that the function has not made, and the name of the last
+   * guard before it that the function has never asked.
+   */
+  nextStored(): { call: string | undefined; guard: string | undefined } {
+    let guard: string | undefined;
+    for (const call of this.#stored.keys()) {
+      const name = guardName(call);
+      if (name === undefined && !this.#made.has(call)) return { call, guard };
+      if (name !== undefined && !this.#counts.has(`changed ${name}`)) guard = name;
+    }
+    return { call: undefined, guard };
   }
 
   /** Returns the open calls of some kinds, the oldest first. */
@@ -197,8 +211,7 @@ export class Execution {
     for (const result of collected?.results ?? []) call.results[result.index ?? 0] = result;
     if (!published) return;
     const order = pairChildren(call.hashes, published.hashes?.join("") ?? "");
-    if (!order)
-      throw mismatch(`"${call.id}" lists other children than it has published`, call.id, "build the list in a step");
+    if (!order) throw mismatch(`"${call.id}" lists other children than it has published`, "build the list in a step");
     call.published = { ...published, order };
   }
 
@@ -231,9 +244,10 @@ export class Execution {
     this.open.clear();
   }
 
-  /** Returns the first call of the history that the function has not made. */
-  #nextStoredCall(): string | undefined {
-    return requiredCalls({ began: [...this.#stored.values()] }).find((id) => !this.#made.has(id));
+  #failAsNew(id: string): void {
+    const { call, guard } = this.nextStored();
+    const place = call === undefined ? "" : `, before "${call}"`;
+    this.fail(callMismatch(`"${id}" is new, and would run in the past${place}`, guard));
   }
 
   #number(prefix: string): string {

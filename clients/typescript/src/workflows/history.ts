@@ -66,9 +66,14 @@ export function entryName(index: number): string {
   return `#${index}`;
 }
 
+/** Returns the name that a call has passed to `changed`, or undefined for other calls. */
+export function guardName(call: string): string | undefined {
+  return call.startsWith("changed ") ? call.slice("changed ".length, call.lastIndexOf(" ")) : undefined;
+}
+
 /** Returns the calls of an entry that a replay must make. A deploy may remove a `changed` guard. */
 export function requiredCalls({ began = [] }: Entry): string[] {
-  return began.map(({ call }) => call).filter((call) => !call.startsWith("changed "));
+  return began.map(({ call }) => call).filter((call) => guardName(call) === undefined);
 }
 
 export function encodeRestart(run: number, payload: Uint8Array): Uint8Array {

@@ -1,5 +1,6 @@
 import { settlesWithin } from "../core/clock.js";
-import { mismatch, summarize } from "./errors.js";
+import type { Run } from "../worker/runners.js";
+import { callMismatch, mismatch, summarize } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { type Entry, requiredCalls } from "./history.js";
 import { awaitFunction, lateCallTimeout } from "./late.js";
@@ -22,15 +23,17 @@ export async function replay(
     execution.inPast = index < present;
     await execution.apply(entry, signals);
   }
-  if (history.at(-1)?.ended && !(await reaches(writer, onError, () => execution.end !== undefined))) {
-    throw mismatch("it does not reach its end", undefined, "move slow work into steps");
+  if (history.at(-1)?.ended && !(await reaches(writer, run, () => execution.end !== undefined))) {
+    throw mismatch("it does not reach its end", "move slow work into steps");
   }
 }
 
-function missingCall({ result }: Execution, call: string): Error {
-  if (!result || "value" in result) return mismatch(`it does not reach "${call}"`, call);
+function missingCall(execution: Execution, call: string): Error {
+  const { result } = execution;
+  const { guard } = execution.nextStored();
+  if (!result || "value" in result) return callMismatch(`it does not reach "${call}"`, guard);
   const { type, message } = summarize(result.error);
-  const error = mismatch(`it does not reach "${call}", because it throws ${type}: ${message}`, call);
+  const error = callMismatch(`it does not reach "${call}", because it throws ${type}: ${message}`, guard);
   error.cause = result.error;
   return error;
 }

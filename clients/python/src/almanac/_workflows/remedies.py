@@ -4,11 +4,26 @@ They follow the first line of the job's error, which is shortened to make room f
 placeholders for the queue and the ID, so that equal failures stay equal.
 """
 
+import json
 import shlex
 
 
-def mismatch(call: str) -> str:
-    return f" (deploy matching code, or rewind with `{_rewind(call)}`)"
+def mismatch(deploy: str) -> str:
+    """Advise no rewind, which most such jobs do not need, and which starts their timers again."""
+    return f' ({deploy}; then retry the job, and only if it fails again, see "Repair a workflow" in the manual)'
+
+
+def call_mismatch(guard: str | None) -> str:
+    """`guard` is one that the history has, and that the function has not asked."""
+    deploy = (
+        "guard new code with flow.changed, keep clocks, random values and I/O in steps,"
+        " and pass only tasks to asyncio.as_completed"
+    )
+    if guard is None:
+        return mismatch(deploy)
+    cause = f"if this code lacks the guard {json.dumps(guard, ensure_ascii=False)}, the job has run under newer code"
+    cure = "deploy that guard again, with an empty step if its work must not run"
+    return mismatch(f"{cause}: {cure}; otherwise, {deploy}")
 
 
 def permanent_failure(call: str) -> str:
@@ -30,5 +45,7 @@ def full_history() -> str:
 
 
 def _rewind(call: str) -> str:
-    name = call.partition(" ")[2] or "NAME"
+    name = call.partition(" ")[2]
+    if not name or not name.isprintable() or "`" in name:  # Those would end the command inside its quotes.
+        name = "NAME"
     return f"almanac event retry QUEUE --group workers --id ID --from-step {shlex.quote(name)}"

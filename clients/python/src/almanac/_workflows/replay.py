@@ -9,8 +9,6 @@ from almanac._workflows import remedies
 from almanac._workflows.calls import Call, ChildrenCall, NextRun
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
-_DEPLOY_REMEDY = "guard new code with flow.changed, and keep clocks, random values and I/O in steps"
-
 
 def _is_guard(began: Began) -> bool:
     return began["call"].startswith("changed ")
@@ -98,7 +96,8 @@ class Replay:
                 self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
-            self._mismatch(f'calls "{call.id}", which its history lacks', self._next_stored_call(), handled)
+            stored, _ = self._next_stored()
+            self._mismatch(f'calls "{call.id}", which its history lacks before "{stored}"', handled)
         if isinstance(call, ChildrenCall):
             self._check_children(call)
         self._record(call)
@@ -121,7 +120,7 @@ class Replay:
 
     def reject_value(self, call: Call, error: Exception) -> NoReturn:
         mismatch = RuntimeError(f'the workflow can no longer decode the stored value of "{call.id}": {error}')
-        self.halt(mismatch, remedies.mismatch(call.id))
+        self.halt(mismatch, remedies.mismatch("deploy code that accepts this value"))
 
     def withdraw(self, call: Call) -> None:
         self.open.pop(call.id, None)
@@ -153,16 +152,27 @@ class Replay:
     def _is_new_in_past(self, call: Call) -> bool:
         return self.is_new(call) and self._entered < self._past
 
-    def _next_stored_call(self) -> str:
-        """Return the call that the history has in the place of a new one."""
-        later = [began for entry in self._entries[self._entered :] for began in entry.get("began", ())]
-        calls = [began["call"] for began in later if not _is_guard(began)]
-        return next((call for call in calls if call not in self._made), calls[0])
+    def _next_stored(self) -> tuple[str, str | None]:
+        """Return the first stored call that the function has not made.
+
+        Also return the name of the last guard before it that the function has never asked.
+        """
+        guard = None
+        for call, began in self._stored.items():
+            if not _is_guard(began):
+                if call not in self._made:
+                    return call, guard
+                continue
+            prefix = call.rpartition(" ")[0]
+            if not self._counts[prefix]:
+                guard = prefix.partition(" ")[2]
+        return "", guard
 
     def _check_children(self, call: ChildrenCall) -> None:
         published = self.published.get(call.id)
         if published and sorted(published.get("hashes", ())) != sorted(call.hashes):
-            self._mismatch(f'calls "{call.id}" with other children than it has published', call.id)
+            mismatch = RuntimeError(f'the workflow calls "{call.id}" with other children than it has published')
+            self.halt(mismatch, remedies.mismatch("build the list in a step"))
 
     def _record(self, call: Call) -> None:
         self._made.add(call.id)
@@ -182,7 +192,7 @@ class Replay:
         for began in entry.get("began", ()):
             call = began["call"]
             if call not in self._made and not _is_guard(began):
-                self._mismatch(f'does not call "{call}", which its history has', call, error)
+                self._mismatch(f'does not call "{call}", which its history has', error)
         for outcome in entry.get("outcomes", ()):
             forgotten = "error" in outcome and self._entered < self._forgotten_before.get(outcome["call"], 0)
             if not forgotten:
@@ -211,9 +221,10 @@ class Replay:
         if call.on_outcome:
             call.on_outcome()
 
-    def _mismatch(self, difference: str, stored_call: str, cause: BaseException | None = None) -> NoReturn:
+    def _mismatch(self, difference: str, cause: BaseException | None) -> NoReturn:
         if cause is not None:
             difference = f"has raised {type(cause).__name__} in a replay, and {difference}"
-        mismatch = RuntimeError(f"the workflow {difference}; {_DEPLOY_REMEDY}")
+        mismatch = RuntimeError(f"the workflow {difference}")
         mismatch.__cause__ = cause
-        self.halt(mismatch, remedies.mismatch(stored_call))
+        _, guard = self._next_stored()
+        self.halt(mismatch, remedies.call_mismatch(guard))
