@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { aborted, deferred, sharedNode, until } from "./support.mjs";
+import { aborted, captureWarnings, deferred, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -96,4 +96,18 @@ describe("the time limit", { concurrency: true }, () => {
     const handle = await fixture(t, node.client).start(body, { ...once, timeout: "1s" });
     await assert.rejects(handle.result(), /the job exceeded its time limit/);
   });
+});
+
+test("a signal that is read in another job's step causes a warning", async (t) => {
+  const warnings = captureWarnings(t);
+  const { queue, serve } = fixture(t, node.client);
+  const queued = deferred();
+  // Like p-queue, this limiter calls the waiting function when the previous one ends.
+  const first = queue.workflow("first", (flow) => flow.step("call", () => queued.promise.then((next) => next())));
+  const second = queue.workflow("second", (flow) =>
+    flow.step("call", () => new Promise((resolve) => queued.resolve(() => resolve(flow.signal.aborted)))),
+  );
+  serve();
+  await Promise.all([first, second].map(async (workflow) => (await workflow.enqueue()).result()));
+  assert.match(warnings(), /const { signal } = flow/);
 });

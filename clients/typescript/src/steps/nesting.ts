@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
+import { warnOnce } from "../core/warnings.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
 // A call inside a step is an error: a sleep there would wait for that step, and a replay would skip it.
@@ -72,10 +73,17 @@ export function currentStepKey(): string | undefined {
   return step?.running ? step.context?.idempotencyKey : undefined;
 }
 
+const misplacedSignal =
+  "flow.signal was read in a step of another job, as happens in the callback of a shared limiter, so it misses " +
+  "the timeout of its own step; begin the step with `const { signal } = flow`, and use that signal";
+
 /** Returns the signal of the owner's step that is making the current call, if it has one. */
 export function stepSignal(owner: object): AbortSignal | undefined {
   const step = scopes.getStore();
-  return step?.owner === owner ? step.context?.signal : undefined;
+  if (step?.owner === owner) return step.context?.signal;
+  // Limiters such as p-queue run a callback in the context of the caller that has preceded it.
+  if (step?.owner) warnOnce(misplacedSignal);
+  return undefined;
 }
 
 export function checkNotNested(owner: object, name: string): void {

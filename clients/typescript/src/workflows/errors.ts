@@ -102,7 +102,7 @@ export function signalsUnread(count: number): AlmanacError {
 }
 
 export function stepStalled(call: string, how: string): AlmanacError {
-  const remedy = "give it the option timeout, and pass flow.signal to the calls that it makes";
+  const remedy = "give it the option timeout, begin it with `const { signal } = flow`, and pass that to its calls";
   return new AlmanacError("step_stalled", `"${call}" has no time limit, and ${how}`, { remedy });
 }
 

@@ -81,8 +81,8 @@ export class Flow {
   }
 
   /**
-   * Aborts when running steps should stop, like `job.signal`. Read it inside the step, because a step
-   * with a `timeout` has its own. A cancel without `force` does not abort it.
+   * Aborts when running steps should stop, like `job.signal`. A step with a `timeout` has its own, so
+   * begin the step with `const { signal } = flow`. A callback of a shared limiter could get another. A cancel without `force` does not abort it.
    */
   get signal(): AbortSignal {
     const jobSignal = this.#job.signal; // Reading it checks the job's deadline.
