@@ -134,11 +134,22 @@ func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, event
 	if o.Database != nil { // This must work while Almanac is down. The rows wait for their queue.
 		return nil, o.Database.publish(ctx, c, q.name, events)
 	}
+	if o.Tx != nil {
+		if err := q.ensure(ctx, c); err != nil {
+			return nil, err
+		}
+		return nil, o.Tx.Publish(q.name, events...)
+	}
+	published, err := q.publish(ctx, c, events)
+	if ReasonOf(err) == ReasonNotFound { // The queue was deleted, and this call creates it again.
+		return q.publish(ctx, c, events)
+	}
+	return published, err
+}
+
+func (q *Queue) publish(ctx context.Context, c *Client, events []NewEvent) ([]Published, error) {
 	if err := q.ensure(ctx, c); err != nil {
 		return nil, err
-	}
-	if o.Tx != nil {
-		return nil, o.Tx.Publish(q.name, events...)
 	}
 	published, err := c.Events.Publish(ctx, q.name, events...)
 	c.forgetDeletedQueue(q.name, err)

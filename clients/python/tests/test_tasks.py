@@ -167,15 +167,17 @@ def test_producer_creates_a_deleted_queue_again(almanac, name):
     queue = almanac.queue(name)
     task = queue.reference("t")
     queue.sync()
-    for enqueue in (
-        task.enqueue,
-        lambda: queue.enqueue_many([task.prepare()])[0],
-        lambda: almanac.transaction(lambda tx: task.using(transaction=tx).enqueue()),
-    ):
+    for enqueue in task.enqueue, lambda: queue.enqueue_many([task.prepare()])[0]:
         almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=name))
-        with pytest.raises(AlmanacError, match=r"^not_found"):
-            enqueue()
         assert enqueue().info().status != "unknown"
+
+    def enqueue_in_transaction():
+        return almanac.transaction(lambda tx: task.using(transaction=tx).enqueue())
+
+    almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=name))
+    with pytest.raises(AlmanacError, match=r"^not_found"):
+        enqueue_in_transaction()
+    assert enqueue_in_transaction().info().status != "unknown"
 
 
 def test_long_backoff_raises_the_default_maximum(node, name):

@@ -163,15 +163,15 @@ test("a result that cannot be stored does not repeat the task", async () => {
 test("a producer creates a deleted queue again", async () => {
   const task = node.client.queue("deleted").task("a");
   await task.enqueue();
-  for (const enqueue of [
-    () => task.enqueue(),
-    () => task.enqueueMany([[]]),
-    () => node.client.transaction((tx) => task.using({ tx }).enqueue()),
-  ]) {
-    await node.client.call(Events.method.deleteTopic, { name: "deleted" });
-    await assert.rejects(enqueue(), { reason: "not_found" });
+  const deleteQueue = () => node.client.call(Events.method.deleteTopic, { name: "deleted" });
+  for (const enqueue of [() => task.enqueue(), () => task.enqueueMany([[]])]) {
+    await deleteQueue();
     await enqueue();
   }
+  const enqueueInTransaction = () => node.client.transaction((tx) => task.using({ tx }).enqueue());
+  await deleteQueue();
+  await assert.rejects(enqueueInTransaction(), { reason: "not_found" });
+  await enqueueInTransaction();
 });
 
 test("a worker orders a queue that a producer has created", async () => {

@@ -126,8 +126,15 @@ export class Queue {
     if (hasReason(error, "not_found")) this.#created = undefined;
   };
 
-  /** @internal Runs an action that needs the queue to exist. */
-  async use<T>(action: () => Promise<T>): Promise<T> {
+  /** @internal Runs an action that needs the queue to exist. It creates a deleted queue again. */
+  use<T>(action: () => Promise<T>): Promise<T> {
+    return this.#useOnce(action).catch((error) => {
+      if (!hasReason(error, "not_found")) throw error;
+      return this.#useOnce(action);
+    });
+  }
+
+  async #useOnce<T>(action: () => Promise<T>): Promise<T> {
     await this.create();
     try {
       return await action();

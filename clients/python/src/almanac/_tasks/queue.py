@@ -71,9 +71,7 @@ class AsyncQueue:
         jobs = [assign_id(self._spec, event) for event in events]
         if len(set(jobs)) < len(jobs):
             raise ValueError("several jobs cannot share one id")
-        await self._spec.create()
-        with self._spec.noting_failure():
-            results = await self._spec.client.publish_many(self.name, events)
+        results = await self._spec.use(lambda: self._spec.client.publish_many(self.name, events))
         return [
             AsyncHandle(self._spec.client, job, result.outcome == "duplicate", call._converter)
             for call, job, result in zip(calls, jobs, results, strict=True)

@@ -4,10 +4,10 @@ import asyncio
 import copy
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, TypedDict, TypeVar
 
 from almanac import api
 from almanac._core.errors import AlmanacError
@@ -23,6 +23,8 @@ from almanac._tasks.format import GROUP
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 
 logger = logging.getLogger("almanac")
+
+T = TypeVar("T")
 
 CRON_OPTIONS = {"cron", "time_zone", "overlap"}
 
@@ -183,6 +185,19 @@ class QueueSpec:
         except AlmanacError as error:
             self.note_failure(error)
             raise
+
+    async def use(self, action: Callable[[], Awaitable[T]]) -> T:
+        """Run an action that needs the queue to exist. Create a deleted queue again."""
+        await self.create()
+        try:
+            return await action()
+        except AlmanacError as error:
+            if error.reason != "not_found":
+                raise
+        self._created = False
+        await self.create()
+        with self.noting_failure():
+            return await action()
 
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. It writes only what differs."""

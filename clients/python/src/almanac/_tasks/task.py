@@ -197,11 +197,10 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
 
 async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:
     """Report whether the event is a duplicate, if that is known."""
-    await queue.create()
     if transaction:
+        await queue.create()
         transaction._publish(queue.name, event)
         transaction._on_failed_commit.add(queue.note_failure)
         return None
-    with queue.noting_failure():
-        published = await queue.client._publish(queue.name, event)
+    published = await queue.use(lambda: queue.client._publish(queue.name, event))
     return published.outcome == "duplicate"
