@@ -317,9 +317,9 @@ class Attempt:
         await self.record.store_calls()
 
     async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:
-        cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
-        if self.replay.cancelled and any(cancels):
-            if not all(cancels):
+        if self.replay.cancelled and any(isinstance(held, Cancelled) for held in _held_errors(error)):
+            cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
+            if any(cancels) and not all(cancels):
                 logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
             failed_cleanups = [failure for failure in _step_errors(error) if failure._is_cleanup]
             if not failed_cleanups:
@@ -344,8 +344,12 @@ class Attempt:
 
 
 def _step_errors(error: BaseException) -> list[StepError]:
+    return [held for held in _held_errors(error) if isinstance(held, StepError)]
+
+
+def _held_errors(error: BaseException) -> list[BaseException]:
     """Search groups and `raise ... from`, but not contexts, which the function has handled."""
     held = leaves(error)
     for each in held:
         held += [cause for cause in leaves(each.__cause__) if cause not in held]
-    return [each for each in held if isinstance(each, StepError)]
+    return held
