@@ -37,7 +37,7 @@ func TestStepTimeoutCountsAsOneFailure(t *testing.T) {
 	w.wantEffects("slow slow")
 }
 
-func TestWorkflowCompensatesForAHungStepThatKeepsItsSlot(t *testing.T) {
+func TestWorkflowCompensatesForAHungStep(t *testing.T) {
 	for name, c := range map[string]struct{ workflow, step time.Duration }{
 		"the workflow's limit": {workflow: time.Second},
 		"the step's limit":     {step: time.Millisecond},
@@ -58,12 +58,32 @@ func TestWorkflowCompensatesForAHungStepThatKeepsItsSlot(t *testing.T) {
 				return flow.All(w.effect("refund", nil))
 			})
 			h := w.start()
-			equal(t, w.c.Serve(w.ctx, client.ServeOptions{}, handler), client.ErrWorkerStuck)
 			w.serve(handler)
 			w.wantResult(h, 1)
 			w.wantEffects("ship refund")
 		})
 	}
+}
+
+func TestWorkerToleratesTenAbandonedSteps(t *testing.T) {
+	w := startWorkflows(t)
+	handler := w.handler(func(flow *client.Flow) error {
+		return errorOf(client.RunStep(flow, "ship", func(context.Context) (int, error) {
+			<-t.Context().Done()
+			return 0, nil
+		}, client.StepAttempts(1), client.StepTimeout(time.Millisecond)))
+	})
+	stopped := make(chan error, 1)
+	go func() { stopped <- w.c.Serve(w.ctx, client.ServeOptions{Concurrency: 10}, handler, doubler) }()
+	abandonTen := func() {
+		for _, h := range must(w.workflow.EnqueueAll(w.ctx, w.c, make([]int, 10)))(t) {
+			wantJobError(t, errorOf(h.Result(w.ctx)), dead)
+		}
+	}
+	abandonTen()
+	equal(t, must(w.enqueue(double, 2).Result(w.ctx))(t), 4)
+	abandonTen()
+	equal(t, <-stopped, client.ErrWorkerStuck)
 }
 
 func TestWorkflowTimeoutDoesNotLimitAStepWithItsOwn(t *testing.T) {

@@ -18,6 +18,9 @@ import (
 // event meanwhile, so that the retry does not overlap with the handler's cleanup.
 const abandonDelay = 5 * time.Second
 
+// maxTolerated is how many attempts of workflows may have abandoned steps that hold no slot.
+const maxTolerated = 10
+
 // maxLateFactor times a worker's concurrency limits its late answers, which would otherwise pile up
 // on a slow link.
 const maxLateFactor = 6
@@ -36,6 +39,7 @@ type worker struct {
 	stopTaking  context.CancelCauseFunc
 	running     sync.WaitGroup      // the slots, and the answers that write to records
 	lateAnswers *semaphore.Weighted // limits the answers that have left their slots
+	tolerated   *semaphore.Weighted // counts up to maxTolerated
 
 	mu    sync.Mutex
 	stuck int // number of slots that wait for an abandoned handler or step
@@ -135,6 +139,7 @@ func (w *worker) runSlots(ctx context.Context, subs []*Subscription) (err error)
 		context.AfterFunc(s.life, func() { failed <- s.failure() })
 	}
 	w.lateAnswers = semaphore.NewWeighted(maxLateBytes)
+	w.tolerated = semaphore.NewWeighted(maxTolerated)
 	for range w.concurrency {
 		w.running.Go(func() { w.runSlot(taking, running) })
 	}
@@ -222,12 +227,25 @@ func (w *worker) run(ctx context.Context, s *Subscription, e *Event) (abandoned 
 
 // finish answers a job whose handler has returned or is abandoned. Its result is that of handle.
 func (w *worker) finish(j *job, result []byte, err error) (abandoned *abandonedCode) {
-	if j.abandoned.running() != nil {
+	if j.abandoned.running() != nil && !w.tolerate(j) {
 		abandoned = &j.abandoned
 		w.addStuck(1) // before the answer frees the event's credit
 	}
 	w.answer(j, result, err)
 	return abandoned
+}
+
+// tolerate reports whether a job's abandoned code may run on without a slot. Otherwise, one hung
+// call would stop a worker that has the default concurrency.
+func (w *worker) tolerate(j *job) bool {
+	if !j.plan.workflow || !w.tolerated.TryAcquire(1) {
+		return false
+	}
+	go func() {
+		j.abandoned.wait(j.sub.life.Done())
+		w.tolerated.Release(1)
+	}()
+	return true
 }
 
 // answer is like job.answer, but a late write to the job's record continues without a slot and a
@@ -262,7 +280,9 @@ func (w *worker) callWithTimeout(j *job) (abandoned *abandonedCode) {
 	j.limit = workflow.StartLimit(j.plan.timeout)
 	defer j.limit.Stop()
 	var cancel context.CancelFunc
+	patience := abandonDelay
 	if j.plan.workflow {
+		patience *= 2 // A workflow first gives that time to a hung step, and must then store its failure.
 		j.Context, cancel = j.limit.Bind(j.held)
 	} else {
 		j.Context, cancel = context.WithDeadlineCause(j.held, j.limit.Deadline(), ErrJobTimeout)
@@ -284,7 +304,7 @@ func (w *worker) callWithTimeout(j *job) (abandoned *abandonedCode) {
 		if !j.limit.Exceeded() || j.yielded() {
 			return w.finish(j, result, failure)
 		}
-	case <-time.After(abandonDelay):
+	case <-time.After(patience):
 		j.abandoned.add(returned)
 	}
 	return w.finish(j, nil, &verdict{error: j.limit.Err()})

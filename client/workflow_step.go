@@ -30,8 +30,9 @@ func StepAttempts(n uint32) StepOption { return func(c *workflow.Call) { c.Attem
 // of its own. At the limit, only this step's context ends. If the step then returns an error, it
 // has failed once, with the [StepError] type "job_timeout". A late success counts as a success.
 //
-// A step that is still running 2.5 s later is abandoned, and has failed in the same way. It keeps a
-// slot of the worker until it returns, and its effect can still follow its compensation.
+// A step that is still running 5 s later is abandoned, and has failed in the same way. Its effect
+// can still follow its compensation. The abandoned steps of ten attempts hold no slot of the
+// worker. Further ones keep their slots until they return.
 func StepTimeout(d time.Duration) StepOption { return func(c *workflow.Call) { c.Timeout = d } }
 
 // NotCancellable postpones a cancel until the step has ended. Every cleanup step needs it, or a

@@ -65,6 +65,10 @@ func TestLimitsOfStepsAndTheAttempt(t *testing.T) {
 			want:    "[job_timeout ok]", took: 5 * s,
 		},
 		"a late success counts": {batches: []batch{{timed(0, s, ignores(3*s))}}, want: "[ok]", took: 3 * s},
+		"a success counts after the attempt's limit too": {
+			batches: []batch{{timed(0, 0, ignores(14*s))}},
+			want:    "[ok]", took: 14 * s, err: ErrYield,
+		},
 		"a step ignores its own limit": {
 			batches: []batch{{timed(0, s, ignores(60*s))}, {timed(1, 0, takes(0))}},
 			want:    "[job_timeout ok]", took: s + abandonDelay, abandoned: 1,

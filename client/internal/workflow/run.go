@@ -9,7 +9,7 @@ import (
 
 // abandonDelay is how long a step may take to return after a time limit. It is half of what the
 // worker allows the whole attempt, which must still store the step's failure.
-const abandonDelay = 2500 * time.Millisecond
+const abandonDelay = 5 * time.Second
 
 // timeoutType is the type of a timeoutError in the history.
 const timeoutType = "job_timeout"

@@ -42,12 +42,25 @@ describe("the time limit", { concurrency: true }, () => {
     assert.equal(await handle.result(), "done");
   });
 
-  test("of a step leaves a slot to the abandoned function", async (t) => {
+  test("of a step stops a worker only once more than ten abandoned steps hold all its slots", async (t) => {
     const { queue } = fixture(t, node.client);
     const workflow = queue.workflow("w", (flow) => flow.step("hang", hang, { ...once, timeout: 10 }));
-    const stuck = assert.rejects(node.client.serve([queue], { onError() {} }).done, { reason: "worker_stuck" });
-    await awaitStatus(await workflow.enqueue(), "dead");
-    await stuck;
+    const healthy = queue.task("healthy", () => "ran");
+    const worker = node.client.serve([queue], { concurrency: 10, onError() {} });
+    const abandonTen = async () => {
+      const handles = await workflow.enqueueMany(Array(10).fill([]));
+      await Promise.all(handles.map((handle) => awaitStatus(handle, "dead")));
+    };
+    await abandonTen();
+    assert.equal(await (await healthy.enqueue()).result(), "ran");
+    await Promise.all([assert.rejects(worker.done, { reason: "worker_stuck" }), abandonTen()]);
+  });
+
+  test("of a workflow accepts a step that ends 3.5 s late", async (t) => {
+    const { start, log } = fixture(t, node.client);
+    const render = () => log.push("render") && sleep(4500);
+    await (await start((flow) => flow.step("render", render), { timeout: "1s" })).result();
+    assert.deepEqual(log, ["render"]);
   });
 
   test("of a step passes on the abort of its job", async (t) => {

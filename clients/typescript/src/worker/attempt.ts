@@ -5,16 +5,17 @@ import { type Duration, millis } from "../core/values.js";
 import { Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { describeFailure, givesUp } from "./failures.js";
-import type { Job } from "./job.js";
+import { isWorkflow, type Job } from "./job.js";
 import type { Lease } from "./lease.js";
 import type { Run } from "./runners.js";
+import type { Slots } from "./slots.js";
 import type { Source } from "./source.js";
 import type { Answer, Update } from "./updater.js";
 
 export const release: Update = { action: DeliveryAction.RELEASE };
 
 const maxJobTimeout = millis("24d"); // Node's timers cannot wait longer.
-/** How long a handler may take to end after its time limit. */
+/** How long a handler or a step may take to end after its time limit. */
 export const abandonDelay = 5000;
 
 const currentHandler = new AsyncLocalStorage<Run>();
@@ -31,13 +32,15 @@ export class JobAttempt<T> implements Run {
   timeoutExcused?: boolean;
   timeout: number | undefined;
   limitStart?: () => number;
-  /** The handler or the steps that have ignored their time limits. Together, they keep one slot. */
-  abandoned: Promise<unknown> | undefined;
+  /** The handler or the steps that have ignored their time limits. They count as one. */
+  #abandoned: Promise<unknown> | undefined;
+  #slotLent = false;
 
   constructor(
     readonly source: Source<T>,
     readonly job: Job<T>,
     readonly lease: Lease,
+    readonly slots: Slots,
     readonly stopping: AbortSignal,
     readonly onError: (error: unknown) => void,
   ) {}
@@ -45,6 +48,7 @@ export class JobAttempt<T> implements Run {
   /** Returns undefined if a transaction or a restart has already answered. It never throws. */
   async run(workerTimeout: number | undefined, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
     const { source, job, lease, stopping } = this;
+    this.slots.take(1);
     try {
       if (lease.stale && !(await lease.confirm())) return this.#releaseLost();
       lease.start();
@@ -65,11 +69,30 @@ export class JobAttempt<T> implements Run {
       return this.#answerTo(error);
     } finally {
       this.running = false;
+      this.#leaveSlot();
     }
   }
 
   abandon(running: Promise<unknown>): void {
-    this.abandoned = Promise.allSettled([this.abandoned, running]);
+    this.#abandoned = Promise.allSettled([this.#abandoned, running]);
+  }
+
+  lendSlot(): void {
+    this.#slotLent ||= this.running && this.slots.lend();
+  }
+
+  async reclaimSlot(): Promise<void> {
+    if (!this.#slotLent) return;
+    this.#slotLent = false;
+    this.limitStart = now; // The wait for a slot is not the job's fault.
+    await this.slots.reclaim([this.stopping, this.job.signal]);
+  }
+
+  #leaveSlot(): void {
+    if (this.#abandoned) void this.slots.abandon(this.#abandoned, isWorkflow(this.job));
+    if (this.#slotLent) this.slots.endLoan();
+    else this.slots.release(1);
+    this.#slotLent = false;
   }
 
   async #endsInTime(handler: Promise<unknown>, started: number, timeout: number): Promise<boolean> {
@@ -87,7 +110,9 @@ export class JobAttempt<T> implements Run {
     this.lease.abort.abort(error);
     this.onError(error);
     // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
-    if (!(await settlesWithin(handler, abandonDelay))) this.abandon(handler);
+    // A workflow first gives that time to a hung step, and must then store its failure.
+    const patience = isWorkflow(this.job) ? 2 * abandonDelay : abandonDelay;
+    if (!(await settlesWithin(handler, patience))) this.abandon(handler);
     return this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
   }
 

@@ -4,7 +4,7 @@ import { maxNameBytes } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { workflowPrefix } from "../events/events.js";
 import { causedByMisuse } from "../steps/permanent.js";
-import { type Job, taskName } from "./job.js";
+import { isWorkflow, type Job, taskName } from "./job.js";
 
 /** The cluster keeps this much of an error. */
 const maxErrorBytes = 1024;
@@ -19,7 +19,7 @@ export function snoozeUnsupported(job: Job, cause: Error): Snooze {
 export function givesUp(job: Job, error: unknown): boolean {
   if (error instanceof GiveUp || job.steps?.exceedsLimit(error)) return true;
   // A workflow detects its own misuse, and must be able to compensate for any other failure of a step.
-  return causedByMisuse(error) && !taskName(job).startsWith(workflowPrefix);
+  return causedByMisuse(error) && !isWorkflow(job);
 }
 
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */

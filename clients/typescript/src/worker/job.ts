@@ -2,7 +2,7 @@ import { invalid } from "../core/errors.js";
 import type { Stored } from "../core/stored.js";
 import { parseTraceparent, type SpanContext } from "../core/tracing.js";
 import type { Duration, Optional } from "../core/values.js";
-import { EventData, formatHandle, type Handle, taskHeader } from "../events/events.js";
+import { EventData, formatHandle, type Handle, taskHeader, workflowPrefix } from "../events/events.js";
 import type { Delivery } from "../gen/almanac/v1/events_pb.js";
 import type { Child, Children } from "../steps/batch.js";
 import { markMisuse } from "../steps/permanent.js";
@@ -150,4 +150,8 @@ export function taskName(job: Job): string {
   } catch {
     return ""; // It is not UTF-8.
   }
+}
+
+export function isWorkflow(job: Job): boolean {
+  return taskName(job).startsWith(workflowPrefix);
 }

@@ -21,8 +21,11 @@ export interface Run {
   timeout: number | undefined;
   /** A workflow sets this, because its steps move the time from which the job's limit counts. */
   limitStart?: () => number;
-  /** Keeps a slot of the worker until a function that has ignored its time limit ends. */
+  /** Tells the worker about a function that has ignored its time limit, and still runs. */
   abandon(running: Promise<unknown>): void;
+  /** Lets other jobs use this one's slot, until the job ends or calls `reclaimSlot`. */
+  lendSlot(): void;
+  reclaimSlot(): Promise<void>;
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;

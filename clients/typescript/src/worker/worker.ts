@@ -14,6 +14,7 @@ import { Feed } from "./feed.js";
 import { Job } from "./job.js";
 import { Lease, resultBytes } from "./lease.js";
 import { maxPollEvents, Poller, pollWait } from "./poller.js";
+import { Slots } from "./slots.js";
 import { rangePatience, type Source, setUp } from "./source.js";
 import { type Arrival, admit, expectsSuspects, pollPause } from "./suspects.js";
 import { type Answer, Updater } from "./updater.js";
@@ -69,14 +70,12 @@ export class PollingWorker<T> implements Worker {
   readonly #nodes: Rotation;
   readonly #feeds: Feed<T>[];
   readonly #poller: Poller<T>;
-  readonly #concurrency: number;
+  readonly #slots: Slots;
   readonly #timeout: number | undefined;
   readonly #onError: WorkerOptions<T>["onError"];
   readonly #stopping = new AbortController();
   /** The jobs whose handlers are running. */
   readonly #running = new Set<Lease>();
-  /** The number of abandoned handlers that are still running. */
-  #abandoned = 0;
   /** The number of jobs that are running, or whose results are being reported. */
   #held = 0;
   #wake = (): void => {};
@@ -90,7 +89,7 @@ export class PollingWorker<T> implements Worker {
     this.#nodes = nodes;
     this.#feeds = sources.map((source) => new Feed(source, new Updater(connection, source.topic, source.group, nodes)));
     this.#poller = new Poller(connection, nodes, name, this.#stopping.signal);
-    this.#concurrency = concurrency;
+    this.#slots = new Slots(concurrency, () => this.#wake());
     this.#timeout = jobTimeout(options.timeout);
     this.#onError = options.onError;
     // The worker outlives the span that starts it.
@@ -144,29 +143,40 @@ export class PollingWorker<T> implements Worker {
         await Promise.race([pollPause(), this.#change()]);
         continue;
       }
-      if (this.#abandoned === this.#concurrency) {
-        const remedy = "restart the process, and make the handler end when job.signal aborts (in a step, flow.signal)";
+      if (this.#slots.allStuck) {
+        const remedy =
+          "restart the process, and make the handler end when job.signal aborts (in a step, `const { signal } = flow`)";
         throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
       }
       const time = now();
       const feeds = this.#feeds.filter((feed) => this.#mayPoll(feed, time));
       const max = this.#room();
-      if (max > 0 && feeds.length > 0) await admit(this.#poll(feeds, max));
+      if (max > 0 && feeds.length > 0) await this.#fill(feeds, max);
       else await this.#awaitRoom(time);
       await nextTurn(); // lets more handlers finish, so that the next poll is larger
     }
   }
 
+  /** Reserves the slots for which it polls, so that no returning job takes them meanwhile. */
+  async #fill(feeds: Feed<T>[], max: number): Promise<void> {
+    this.#slots.take(max);
+    try {
+      await admit(this.#poll(feeds, max));
+    } finally {
+      this.#slots.release(max);
+    }
+  }
+
   #mayPoll(feed: Feed<T>, time: number): boolean {
-    const backlogged = feed.lateReports >= maxLatePerSlot * this.#concurrency || feed.unstoredBytes >= maxUnstoredBytes;
+    const backlogged = feed.lateReports >= maxLatePerSlot * this.#slots.size || feed.unstoredBytes >= maxUnstoredBytes;
     return feed.pausedUntil <= time && !backlogged;
   }
 
   /** Returns the number of jobs for which a poll may ask. */
   #room(): number {
-    const freeSlots = this.#concurrency - this.#running.size - this.#abandoned;
+    const { free, size, lent } = this.#slots;
     const late = this.#feeds.reduce((sum, feed) => sum + feed.lateReports, 0);
-    return Math.min(freeSlots, maxHeldPerSlot * this.#concurrency - this.#held + late, maxPollEvents);
+    return Math.min(free, maxHeldPerSlot * size - this.#held + late + lent, maxPollEvents);
   }
 
   /** Waits for a change, for the end of a source's pause, or until a report may have become late. */
@@ -199,7 +209,7 @@ export class PollingWorker<T> implements Worker {
     const lease = new Lease(feed.updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease);
     const onError = (error: unknown): void => this.#reportError(feed, error, job);
-    const attempt = new JobAttempt(feed.source, job, lease, this.#stopping.signal, onError);
+    const attempt = new JobAttempt(feed.source, job, lease, this.#slots, this.#stopping.signal, onError);
     return {
       delivery,
       run: (mayStart) => this.#hold(feed, attempt, () => this.#runInSlot(attempt, mayStart)),
@@ -221,8 +231,6 @@ export class PollingWorker<T> implements Worker {
     this.#running.add(attempt.lease);
     const answer = await attempt.run(this.#timeout, mayStart);
     this.#running.delete(attempt.lease);
-    if (attempt.abandoned) void this.#abandon(attempt.abandoned);
-    this.#wake();
     return answer;
   }
 
@@ -240,14 +248,6 @@ export class PollingWorker<T> implements Worker {
     }
     feed.reporting.delete(lease);
     feed.unstoredBytes -= resultBytes(answer);
-  }
-
-  /** Keeps a handler's slot until it ends, but lets the worker stop without it. */
-  async #abandon(handler: Promise<unknown>): Promise<void> {
-    this.#abandoned++;
-    await Promise.allSettled([handler]);
-    this.#abandoned--;
-    this.#wake();
   }
 
   /** Waits until a job or a setup has made progress, or `stop` has been called. It has one caller at a time. */

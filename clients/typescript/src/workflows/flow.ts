@@ -25,7 +25,7 @@ export type StepOptions = Optional<{
   cancellable: boolean;
   /**
    * The time limit of each attempt, which replaces the workflow's. At the limit, `flow.signal` aborts
-   * inside this step. Unless the step returns within 2.5 s, it has failed with "job_timeout".
+   * inside this step. Unless the step returns within 5 s, it has failed with "job_timeout".
    */
   timeout: Duration;
 }>;

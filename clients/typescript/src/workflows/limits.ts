@@ -7,9 +7,6 @@ import type { Run } from "../worker/runners.js";
 import type { OpenStep } from "./calls.js";
 import { StallWatch } from "./stalls.js";
 
-/** Leaves time to store a failure before the worker abandons the attempt. */
-const timeoutGrace = abandonDelay / 2;
-
 /** Starts a step's function. Only a step with a limit of its own gets a signal. */
 type Start = (signal?: AbortSignal) => Promise<unknown>;
 
@@ -73,7 +70,7 @@ export class StepLimits {
 
     const error = new AlmanacError("job_timeout", `the step exceeded its time limit of ${timeout} ms`);
     abort.abort(error);
-    if (!(await settlesWithin(result, timeoutGrace))) {
+    if (!(await settlesWithin(result, abandonDelay))) {
       this.#run.abandon(result);
       throw error;
     }
@@ -90,7 +87,7 @@ export class StepLimits {
       onAbort(signal, () => resolve(undefined));
       result.then(resolve, resolve);
     });
-    if (hasReason(signal.reason, "job_timeout") && !(await settlesWithin(result, timeoutGrace))) throw signal.reason;
+    if (hasReason(signal.reason, "job_timeout") && !(await settlesWithin(result, abandonDelay))) throw signal.reason;
     return result;
   }
 }

@@ -7,18 +7,14 @@ import { awaitFunction, lateCallTimeout } from "./late.js";
 import type { HistoryWriter } from "./writer.js";
 
 /** Leads a function that has just started through its history. It throws if the two differ. */
-export async function replay(
-  writer: HistoryWriter,
-  history: readonly Entry[],
-  onError: (error: unknown) => void,
-): Promise<void> {
+export async function replay(writer: HistoryWriter, history: readonly Entry[], run: Run): Promise<void> {
   const { execution } = writer;
   const { signals } = writer.view;
   const present = history.findLastIndex((entry) => requiredCalls(entry).length > 0);
   await execution.settle();
   for (const [index, entry] of withoutForgotten(history).entries()) {
     for (const call of requiredCalls(entry)) {
-      if (!(await reaches(writer, onError, () => execution.hasMade(call)))) throw missingCall(execution, call);
+      if (!(await reaches(writer, run, () => execution.hasMade(call)))) throw missingCall(execution, call);
     }
     execution.inPast = index < present;
     await execution.apply(entry, signals);
@@ -26,6 +22,7 @@ export async function replay(
   if (history.at(-1)?.ended && !(await reaches(writer, run, () => execution.end !== undefined))) {
     throw mismatch("it does not reach its end", "move slow work into steps");
   }
+  await run.reclaimSlot();
 }
 
 function missingCall(execution: Execution, call: string): Error {
@@ -49,17 +46,17 @@ function withoutForgotten(history: readonly Entry[]): Entry[] {
 }
 
 /** Waits until the function meets a condition, and returns false if it does not. */
-async function reaches(
-  writer: HistoryWriter,
-  onError: (error: unknown) => void,
-  condition: () => boolean,
-): Promise<boolean> {
+async function reaches(writer: HistoryWriter, run: Run, condition: () => boolean): Promise<boolean> {
   const { execution, job } = writer;
   while (!condition()) {
     if (execution.end) return false;
     job.signal.throwIfAborted();
-    if (execution.open.size === 0) await awaitFunction(writer, onError);
-    else if (!(await settlesWithin(execution.nextChange(), lateCallTimeout))) return false;
+    if (execution.open.size === 0) {
+      await awaitFunction(writer, run.onError);
+    } else {
+      run.lendSlot(); // After a wrong deploy, many jobs wait here in vain.
+      if (!(await settlesWithin(execution.nextChange(), lateCallTimeout))) return false;
+    }
     await execution.settle();
   }
   return true;

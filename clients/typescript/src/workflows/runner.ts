@@ -88,7 +88,7 @@ async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Ver
   const flow = new Flow(job, writer, attempts);
   void execution.run(() => watchEnqueues(() => body(flow), onError));
   try {
-    await replay(writer, history, onError);
+    await replay(writer, history, run);
   } catch (error) {
     // After late misuse, the corrected code need not end at the same place.
     if (error instanceof GiveUp && history.at(-1)?.ended) await writer.forget([]);

@@ -258,6 +258,7 @@ async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool
             with suppress(asyncio.CancelledError):  # A thread cannot be interrupted.
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if stuck.done():
+            threads.grow()
             job._abandon(result)
             raise stuck.result()
         return result.result()

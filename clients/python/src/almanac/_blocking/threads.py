@@ -24,7 +24,7 @@ class ThreadPool(ThreadPoolExecutor):
         self._size, self._name = size, name
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = queue.SimpleQueue()
         self._started: list[threading.Thread] = []
-        self._idle = threading.Semaphore(0)
+        self._unfinished = 0
         self._lock = threading.Lock()
         self._closed = False
         if finish_at_exit:
@@ -35,12 +35,18 @@ class ThreadPool(ThreadPoolExecutor):
         with self._lock:
             if self._closed:
                 raise RuntimeError("the thread pool has been shut down")
-            if len(self._started) < self._size and not self._idle.acquire(blocking=False):
+            if len(self._started) < min(self._size, self._unfinished + 1):
                 thread = threading.Thread(target=self._serve, name=f"{self._name}_{len(self._started)}", daemon=True)
                 thread.start()
                 self._started.append(thread)
+            self._unfinished += 1
             self._calls.put((future, partial(function, *args, **kwargs)))
         return future
+
+    def grow(self) -> None:
+        """Allow one more thread, in the place of one that hangs."""
+        with self._lock:
+            self._size += 1
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         with self._lock:
@@ -54,7 +60,8 @@ class ThreadPool(ThreadPoolExecutor):
         while call := self._calls.get():
             _complete(*call)
             del call  # An idle thread must not keep a job in memory.
-            self._idle.release()
+            with self._lock:
+                self._unfinished -= 1
 
 
 def _complete(future: Future[T], function: Callable[[], T]) -> None:

@@ -245,7 +245,7 @@ class AsyncJob(Job):
         return self._attempt
 
     def _abandon(self, work: asyncio.Future[Any]) -> None:
-        """Stop waiting for work that has ignored its time limit. It keeps a slot of the worker."""
+        """Stop waiting for work that has ignored its time limit. The worker keeps count of it."""
         self._abandoned.append(work)
         work.add_done_callback(discard_error)
         if isinstance(work, asyncio.Task):

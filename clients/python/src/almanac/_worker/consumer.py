@@ -26,7 +26,7 @@ from almanac._worker.updater import Update, Updater
 
 logger = logging.getLogger("almanac")
 
-_ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
+ABANDON_DELAY = 5  # how long a handler or a step may take to end after its time limit
 
 _Gate = asyncio.Future[Any] | None
 
@@ -210,7 +210,8 @@ class Consumer:
         handler.cancel()
         handler.add_done_callback(discard_error)
         # The job's retry should not overlap with the handler's cleanup.
-        await asyncio.wait([handler], timeout=_ABANDON_DELAY)
+        # A workflow first gives that time to a hung step, and must then store its failure.
+        await asyncio.wait([handler], timeout=2 * ABANDON_DELAY if job.is_workflow else ABANDON_DELAY)
         if not handler.done():
             logger.error("The handler of %r has ignored its time limit, and is abandoned", job)
             self._slots.abandoned.add(handler)

@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
+_MAX_TOLERATED = 10  # attempts whose abandoned steps hold no slot
+
 
 class Slots:
     """A worker polls only for its free slots, so every job that arrives has one."""
@@ -13,6 +15,7 @@ class Slots:
         self.free = size
         self.abandoned: set[asyncio.Future[Any]] = set()
         """Handlers and steps that have ignored their time limit, and keep a slot until they end."""
+        self._tolerated: set[asyncio.Future[Any]] = set()
         self.changed = asyncio.Event()
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -21,11 +24,15 @@ class Slots:
         handler.add_done_callback(self._release)
 
     def keep_for(self, steps: Iterable[asyncio.Future[Any]]) -> None:
-        """Keep the slot of a handler that is ending, until its abandoned steps have ended too."""
+        """Count the abandoned steps of an ending handler. If many run, they keep its slot."""
         running = [step for step in steps if not step.done()]
         if not running:
             return
         ended = asyncio.gather(*running, return_exceptions=True)
+        if len(self._tolerated) < _MAX_TOLERATED:
+            self._tolerated.add(ended)
+            ended.add_done_callback(self._tolerated.discard)
+            return
         self.occupy(ended)
         self.abandoned.add(ended)
 

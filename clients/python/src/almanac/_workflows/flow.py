@@ -50,7 +50,7 @@ class BaseFlow:
         """Return a view of the flow that limits the time of each attempt of a step or transaction.
 
         At the limit, asyncio cancels the step's task, and `raise_if_lost` raises in a blocking
-        step. Unless the step returns within 2.5 s, it has failed with TimeoutError, although its
+        step. Unless the step returns within 5 s, it has failed with TimeoutError, although its
         function may still run. The workflow's `timeout` does not count such a step's time.
         """
         view = object.__new__(type(self))
