@@ -3,14 +3,16 @@
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
 import pytest
 from workflows import TIMEOUT, error_of
 
-from almanac import AlmanacError, AsyncAlmanac, StepError
+from almanac import AlmanacError, AsyncAlmanac, JobError, StepError
 from almanac._blocking import bridge
+from almanac._worker import executor
 from almanac._workflows import time_limits
 
 OPTIONS = {"backoff": 0.001, "max_backoff": 0.001, "partitions": 1}
@@ -158,11 +160,38 @@ def test_abandoned_step_of_all_delays_no_other_step(start, released):
     assert effects == ["next"]
 
 
-def test_abandoned_step_keeps_its_slot(almanac, name, released):
+@pytest.mark.parametrize("kind", ["step", "all"])
+def test_worker_tolerates_ten_abandoned_steps(almanac, name, released, kind):
     queue = almanac.queue(name, **OPTIONS)
-    queue.workflow(name="order")(lambda flow: flow.using(timeout=0.05).all({"ship": released.wait})).enqueue()
+
+    @queue.workflow()
+    def order(flow):
+        limited = flow.using(timeout=0.01)
+        if kind == "all":
+            limited.all({"ship": released.wait}, attempts=1)
+        else:
+            limited.step("ship", released.wait, attempts=1)
+
+    healthy = queue.task(name="healthy")(lambda: "ran")
+    worker = almanac.start_serving([queue], concurrency=1)
+    for _ in range(10):
+        error_of(order.enqueue())
+    assert healthy.enqueue().result(TIMEOUT) == "ran"
+    order.enqueue()
     with pytest.raises(AlmanacError, match="worker_stuck"):
-        almanac.start_serving([queue], concurrency=2).wait()
+        worker.wait()
+
+
+def test_step_may_end_five_seconds_after_the_workflows_limit(start, monkeypatch):
+    monkeypatch.undo()
+    effects = []
+
+    def render():
+        effects.append("render")
+        time.sleep(4.5)
+
+    start(lambda flow: flow.step("render", render), timeout=1).result(TIMEOUT)
+    assert effects == ["render"]
 
 
 def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
@@ -176,13 +205,51 @@ def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
     assert order.result(TIMEOUT) == "shipped"
 
 
-def test_thread_that_outlives_its_asyncio_step_is_reported(start_async, released, logged):
-    @start_async
-    async def order(flow):
-        await flow.using(timeout=0.2).step("ship", asyncio.to_thread, released.wait, TIMEOUT, attempts=1)
+@pytest.mark.parametrize("limit", ["step", "workflow", "task"])
+@pytest.mark.parametrize("call", ["to_thread", "run_in_executor"])
+def test_hung_threads_do_not_block_other_jobs(node, name, released, logged, limit, call):
+    async def hang():
+        if call == "to_thread":
+            await asyncio.to_thread(released.wait)
+        else:
+            await asyncio.get_running_loop().run_in_executor(None, released.wait)
 
-    assert "exceeded its time limit" in error_of(order)
-    assert 'cannot stop the thread of "step ship"' in logged()
+    async def order(flow):
+        await flow.using(timeout=0.5 if limit == "step" else None).step("ship", hang, attempts=1)
+
+    async def healthy():
+        return await asyncio.to_thread(str, "ran")
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with AsyncAlmanac(node.endpoint) as client:
+            queue = client.queue(name, attempts=1, timeout=TIMEOUT, **OPTIONS)
+            hung = queue.task(timeout=0.5)(hang) if limit == "task" else queue.workflow(timeout=1)(order)
+            other = queue.task()(healthy)
+            client.start_serving([queue])
+            with pytest.raises(JobError, match="time limit"):
+                await (await hung.enqueue()).result(TIMEOUT)
+            while "a new default executor" not in logged():  # noqa: ASYNC110 - no event marks this
+                await asyncio.sleep(0.05)
+            return await (await other.enqueue()).result(TIMEOUT)
+
+    assert asyncio.run(asyncio.wait_for(main(), TIMEOUT)) == "ran"
+
+
+def test_worker_ends_once_too_many_threads_hang(node, name, released, monkeypatch):
+    monkeypatch.setattr(executor, "MAX_THREADS", 3)
+
+    async def hang():
+        await asyncio.to_thread(released.wait)
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client:
+            queue = client.queue(name, **OPTIONS)
+            await queue.task(timeout=0.1)(hang).enqueue()
+            with pytest.raises(AlmanacError, match="worker_stuck"):
+                await client.start_serving([queue]).wait()
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 
 def test_invalid_limit_is_misuse(start):

@@ -68,17 +68,21 @@ def _sync(client: Almanac | AsyncAlmanac, names: Sequence[str], *, prune: bool) 
         bridge.run(_core(client).queue(name).sync(prune=prune))
 
 
-def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], concurrency: int) -> None:
+def _serve(client: Almanac | AsyncAlmanac, names: Sequence[str], options: argparse.Namespace) -> None:
     logging.getLogger("almanac").info("The worker serves %s", ", ".join(names))
     if isinstance(client, Almanac):
-        client.serve([client.queue(name) for name in names], concurrency=concurrency)
+        client.serve(
+            [client.queue(name) for name in names], concurrency=options.concurrency, stop_timeout=options.stop_timeout
+        )
     else:
-        asyncio.run(_serve_async(client, names, concurrency))
+        asyncio.run(_serve_async(client, names, options))
 
 
-async def _serve_async(client: AsyncAlmanac, names: Sequence[str], concurrency: int) -> None:
+async def _serve_async(client: AsyncAlmanac, names: Sequence[str], options: argparse.Namespace) -> None:
     with bounded_exit():  # `asyncio.run` itself waits for abandoned tasks and their threads.
-        await client.serve([client.queue(name) for name in names], concurrency=concurrency)
+        await client.serve(
+            [client.queue(name) for name in names], concurrency=options.concurrency, stop_timeout=options.stop_timeout
+        )
 
 
 def _main() -> None:
@@ -97,7 +101,7 @@ def _main() -> None:
     _processes.run(
         options.processes,
         queues=[_core(client).queue(name)._spec for name in names],
-        serve=lambda: _serve(client, names, options.concurrency),
+        serve=lambda: _serve(client, names, options),
     )
 
 

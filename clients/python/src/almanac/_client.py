@@ -62,7 +62,7 @@ from almanac._transport import http
 from almanac._transport.batch import Batcher
 from almanac._transport.retry import Effect
 from almanac._transport.session import Session, Settings
-from almanac._worker import signals
+from almanac._worker import executor, signals
 from almanac._worker.frameworks import Frameworks
 from almanac._worker.source import Source
 from almanac._worker.worker import AsyncWorker, in_handler
@@ -185,21 +185,37 @@ class AsyncAlmanac:
         self._middleware.append(function)
         return function
 
-    async def serve(self, queues: Sequence[AsyncQueue], *, concurrency: int = 10, name: str | None = None) -> None:
-        """Run tasks until the call is cancelled, or SIGINT or SIGTERM stops all workers."""
-        async with self.start_serving(queues, concurrency=concurrency, name=name) as worker:
+    async def serve(
+        self,
+        queues: Sequence[AsyncQueue],
+        *,
+        concurrency: int = 10,
+        name: str | None = None,
+        stop_timeout: Duration | None = None,
+    ) -> None:
+        """Run tasks until the call is cancelled, or SIGINT or SIGTERM stops all workers.
+
+        The worker cancels the jobs that still run `stop_timeout` later. They return to their queue
+        without a failure.
+        """
+        async with self.start_serving(queues, concurrency=concurrency, name=name, stop_timeout=stop_timeout) as worker:
             with signals.stopping_workers():
                 await self._wait_for(worker)
 
     def start_serving(
-        self, queues: Sequence[AsyncQueue], *, concurrency: int = 10, name: str | None = None
+        self,
+        queues: Sequence[AsyncQueue],
+        *,
+        concurrency: int = 10,
+        name: str | None = None,
+        stop_timeout: Duration | None = None,
     ) -> AsyncWorker:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
         specs = [queue._spec for queue in queues]
         serve.check_queues(self, specs)
-        isolated = Frameworks().call_async
+        isolated = partial(_call_async, Frameworks())
         sources = [serve.source(spec, partial(isolated, partial(serve.run_async, spec))) for spec in specs]
-        return self._start_worker(sources, concurrency, name)
+        return self._start_worker(sources, concurrency, name, stop_timeout)
 
     # Keys
 
@@ -573,10 +589,18 @@ class AsyncAlmanac:
         name: str | None = None,
         timeout: Duration | None = None,
         results: bool = False,
+        stop_timeout: Duration | None = None,
     ) -> None:
         """Run a worker until the task is cancelled, or SIGINT or SIGTERM stops all workers."""
         async with self.start_worker(
-            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
+            topic,
+            group,
+            handler,
+            concurrency=concurrency,
+            name=name,
+            timeout=timeout,
+            results=results,
+            stop_timeout=stop_timeout,
         ) as worker:
             with signals.stopping_workers():
                 await self._wait_for(worker)
@@ -591,6 +615,7 @@ class AsyncAlmanac:
         name: str | None = None,
         timeout: Duration | None = None,
         results: bool = False,
+        stop_timeout: Duration | None = None,
     ) -> AsyncWorker:
         """Start a worker in the background. `name` identifies it in lists of running jobs.
 
@@ -598,11 +623,12 @@ class AsyncAlmanac:
         A handler that is still running 5 s later is abandoned, but counts against `concurrency`
         until it ends. If no other handler can run, the worker fails with `worker_stuck`.
 
-        With `results`, the handler's value is stored as JSON, for `result`.
+        With `results`, the handler's value is stored as JSON, for `result`. `stop_timeout` applies
+        to every stop, like the timeout of the worker's `stop`.
         """
         check_handler(handler, blocking=False, results=results)
-        source = Source.of_group(topic, group, partial(Frameworks().call_async, handler), timeout, results)
-        return self._start_worker([source], concurrency, name)
+        source = Source.of_group(topic, group, partial(_call_async, Frameworks(), handler), timeout, results)
+        return self._start_worker([source], concurrency, name, stop_timeout)
 
     # Any other method of the API
 
@@ -683,11 +709,13 @@ class AsyncAlmanac:
             state.pollers[topic, group] = ResultPoller(state.session, topic, group)
         return records.decode_result(await state.pollers[topic, group].wait(event))
 
-    def _start_worker(self, sources: Sequence[Source], concurrency: int, name: str | None) -> AsyncWorker:
+    def _start_worker(
+        self, sources: Sequence[Source], concurrency: int, name: str | None, stop_timeout: Duration | None
+    ) -> AsyncWorker:
         state = self._state
         if not state.accepts_workers:
             raise AlmanacError("closed", "the client is closed")
-        worker = AsyncWorker(state.session, self._keyspace, sources, concurrency, name)
+        worker = AsyncWorker(state.session, self._keyspace, sources, concurrency, name, stop_timeout)
         state.workers.add(worker)
         worker._task.add_done_callback(state.on_worker_end)
         return worker
@@ -710,6 +738,14 @@ class AsyncAlmanac:
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
         await transaction.run_job(self._session, self._keyspace, function, job)
+
+
+async def _call_async(
+    frameworks: Frameworks, handler: Callable[[AsyncJob], Awaitable[object]], job: AsyncJob
+) -> object:
+    if task := asyncio.current_task():
+        job._on_timeout = partial(executor.relieve, task)
+    return await frameworks.call_async(handler, job)
 
 
 def _choose(parameter: str, choice: str, choices: Mapping[str, int]) -> int:

@@ -3,6 +3,7 @@
 import argparse
 import logging
 import os
+import re
 import select
 import signal
 import subprocess
@@ -37,6 +38,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--concurrency", type=_count, default=10, metavar="N", help="jobs per process (default: 10)")
     parser.add_argument("--processes", type=_count, metavar="N", help="run N processes, and restart those that end")
+    parser.add_argument(
+        "--stop-timeout",
+        type=_seconds,
+        metavar="SECONDS",
+        help="after a signal, interrupt the jobs that run for longer, and return them to their queue (default: wait)",
+    )
+
+
+def _seconds(text: str) -> float:
+    if not re.fullmatch(r"\d{1,9}(\.\d+)?s?", text):
+        raise argparse.ArgumentTypeError("must be a number of seconds, such as 25")
+    return float(text.removesuffix("s"))
 
 
 def _count(text: str) -> int:

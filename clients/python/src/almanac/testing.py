@@ -130,7 +130,7 @@ class DevNode:
             bridge.run(spec.sync())
         if isinstance(queues[0], AsyncQueue):
             return core.start_serving(queues, concurrency=concurrency)
-        return start_serving(core, queues, concurrency, None)
+        return start_serving(core, queues, concurrency, None, None)
 
     def now(self) -> datetime:
         """Return the cluster's time."""

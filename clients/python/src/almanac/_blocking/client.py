@@ -163,6 +163,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
         name: str | None = None,
         timeout: Duration | None = None,
         results: bool = False,
+        stop_timeout: Duration | None = None,
     ) -> None:
         """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully.
 
@@ -172,7 +173,14 @@ class Almanac(Wrapper[AsyncAlmanac]):
         client's other workers. The same applies to `serve`.
         """
         worker = self.start_worker(
-            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
+            topic,
+            group,
+            handler,
+            concurrency=concurrency,
+            name=name,
+            timeout=timeout,
+            results=results,
+            stop_timeout=stop_timeout,
         )
         with worker, signals.stopping_workers():
             run(self._async._wait_for(worker._async))
@@ -187,13 +195,14 @@ class Almanac(Wrapper[AsyncAlmanac]):
         name: str | None = None,
         timeout: Duration | None = None,
         results: bool = False,
+        stop_timeout: Duration | None = None,
     ) -> Worker:
         """Start a worker in the background, with up to `concurrency` threads for its handler."""
         check_handler(handler, blocking=True, results=results)
 
         def start(on_threads: _OnThreads) -> AsyncWorker:
             source = Source.of_group(topic, group, on_threads(handler), timeout, results)
-            return self._async._start_worker([source], concurrency, name)
+            return self._async._start_worker([source], concurrency, name, stop_timeout)
 
         # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
         return run(_start(start, ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)))
@@ -216,23 +225,44 @@ class Almanac(Wrapper[AsyncAlmanac]):
         self._async._middleware.append(function)
         return function
 
-    def serve(self, queues: Sequence[Queue], *, concurrency: int = 10, name: str | None = None) -> None:
-        """Run tasks until SIGINT or SIGTERM, which stops all workers gracefully."""
-        with self.start_serving(queues, concurrency=concurrency, name=name) as worker, signals.stopping_workers():
+    def serve(
+        self,
+        queues: Sequence[Queue],
+        *,
+        concurrency: int = 10,
+        name: str | None = None,
+        stop_timeout: Duration | None = None,
+    ) -> None:
+        """Run tasks until SIGINT or SIGTERM, which stops all workers gracefully.
+
+        Jobs that still run `stop_timeout` later become lost, and return to their queue without a
+        failure once their handlers have ended.
+        """
+        worker = self.start_serving(queues, concurrency=concurrency, name=name, stop_timeout=stop_timeout)
+        with worker, signals.stopping_workers():
             run(self._async._wait_for(worker._async))
 
-    def start_serving(self, queues: Sequence[Queue], *, concurrency: int = 10, name: str | None = None) -> Worker:
+    def start_serving(
+        self,
+        queues: Sequence[Queue],
+        *,
+        concurrency: int = 10,
+        name: str | None = None,
+        stop_timeout: Duration | None = None,
+    ) -> Worker:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
-        return start_serving(self._async, queues, concurrency, name)
+        return start_serving(self._async, queues, concurrency, name, stop_timeout)
 
 
-def start_serving(client: AsyncAlmanac, queues: Sequence[Queue], concurrency: int, name: str | None) -> Worker:
+def start_serving(
+    client: AsyncAlmanac, queues: Sequence[Queue], concurrency: int, name: str | None, stop_timeout: Duration | None
+) -> Worker:
     specs = [queue._spec for queue in queues]
     serve.check_queues(client, specs)
 
     def start(on_threads: _OnThreads) -> AsyncWorker:
         sources = [serve.source(spec, on_threads(partial(serve.run_blocking, spec))) for spec in specs]
-        return client._start_worker(sources, concurrency, name)
+        return client._start_worker(sources, concurrency, name, stop_timeout)
 
     return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
 

@@ -15,7 +15,7 @@ from almanac._core.errors import AlmanacError
 from almanac._core.values import Duration, optional_ms
 from almanac._transport.retry import RANGE_PATIENCE
 from almanac._transport.session import Session
-from almanac._worker import signals, suspects
+from almanac._worker import executor, signals, suspects
 from almanac._worker.consumer import Consumer, current_handler
 from almanac._worker.feed import Feed
 from almanac._worker.poller import MAX_EVENTS, POLL_WAIT, Poller
@@ -51,10 +51,17 @@ class AsyncWorker:
     """
 
     def __init__(
-        self, session: Session, keyspace: str, sources: Sequence[Source], concurrency: int, name: str | None
+        self,
+        session: Session,
+        keyspace: str,
+        sources: Sequence[Source],
+        concurrency: int,
+        name: str | None,
+        stop_timeout: Duration | None,
     ) -> None:
         if not isinstance(concurrency, int) or concurrency < 1:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
+        stop_timeout_ms = optional_ms(stop_timeout)
         self._pid = os.getpid()
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
         self._session = session
@@ -67,6 +74,7 @@ class AsyncWorker:
         }
         self._suspects = suspects.of_process()
         self._task = asyncio.create_task(self._run())
+        self._slots.stopping.add_done_callback(lambda _: self._lose_all_after(stop_timeout_ms))
         on_signal = partial(asyncio.get_running_loop().call_soon_threadsafe, self._request_stop)
         signals.listeners[on_signal] = self._pid
         self._task.add_done_callback(lambda _: signals.listeners.pop(on_signal))
@@ -82,9 +90,7 @@ class AsyncWorker:
             return
         timeout_ms = optional_ms(timeout)
         self._request_stop()
-        if timeout_ms is not None:
-            timer = asyncio.get_running_loop().call_later(timeout_ms / 1000, self._lose_all)
-            self._task.add_done_callback(lambda _: timer.cancel())
+        self._lose_all_after(timeout_ms)
         if not in_handler():
             await self.wait()
 
@@ -111,6 +117,11 @@ class AsyncWorker:
 
     def _request_stop(self) -> None:
         self._slots.stop()
+
+    def _lose_all_after(self, timeout_ms: int | None) -> None:
+        if timeout_ms is not None:
+            timer = asyncio.get_running_loop().call_later(timeout_ms / 1000, self._lose_all)
+            self._task.add_done_callback(lambda _: timer.cancel())
 
     def _lose_all(self) -> None:
         for consumer in self._consumers.values():
@@ -155,12 +166,7 @@ class AsyncWorker:
 
     async def _poll_or_wait(self) -> None:
         slots = self._slots
-        if len(slots.abandoned) >= slots.size:
-            raise AlmanacError(
-                "worker_stuck",
-                "all handlers of the worker have ignored their time limit",
-                "restart the process, and give the handler's own calls timeouts",
-            )
+        self._check_not_stuck()
         now = time.monotonic()
         late = {feed: consumer.late_reports for feed, consumer in self._consumers.items()}
         held = sum(len(consumer.held) - late[feed] for feed, consumer in self._consumers.items())
@@ -171,6 +177,14 @@ class AsyncWorker:
         else:
             pauses = [feed.paused_until - now for feed in self._consumers if feed.paused_until > now]
             await slots.wait_for_change(min([POLL_WAIT, *pauses]))  # A report may also become late.
+
+    def _check_not_stuck(self) -> None:
+        remedy = "restart the process, and give the handler's own calls timeouts"
+        if len(self._slots.abandoned) >= self._slots.size:
+            raise AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", remedy)
+        if executor.is_exhausted():
+            message = f"the executors of timed-out jobs have {executor.MAX_THREADS} threads"
+            raise AlmanacError("worker_stuck", message, remedy)
 
     def _is_backlogged(self, feed: Feed) -> bool:
         consumer = self._consumers[feed]

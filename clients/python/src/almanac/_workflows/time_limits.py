@@ -1,22 +1,21 @@
 """Applies time limits to the functions of steps, and reports slow steps that have none."""
 
 import asyncio
-import inspect
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from almanac._worker import executor
+from almanac._worker.consumer import ABANDON_DELAY
 from almanac._workflows.calls import StepCall
 from almanac._workflows.record import Record
 from almanac._workflows.replay import Replay
 
 logger = logging.getLogger("almanac")
 
-# How long a step may take to end after its limit. The worker waits twice as long for a job that has
-# exceeded its own limit, which leaves time to store the step's failure.
-_GRACE = 2.5
+_GRACE = ABANDON_DELAY
 _WATCH_INTERVAL = 1
 _SLOW_STEP = 600
 _SLOW_REQUEST = 10
@@ -91,21 +90,15 @@ class TimeLimits:
         if self.exceeded(call):  # A second cancel would interrupt the function's cleanup.
             return
         self._expire(call, f"the step exceeded its time limit of {call.timeout:g} s")
-        if self._on_threads:
-            return
-        invocation = self._invocations[call]
-        if _awaits_thread(invocation.function):
-            logger.error(
-                '%r cannot stop the thread of "%s", which has exceeded its time limit; give the blocking call a '
-                "timeout of its own, or such threads fill the event loop's executor",
-                self._job,
-                call.id,
-            )
-        invocation.cancel()
+        if not self._on_threads:
+            self._invocations[call].cancel()
 
     def _expire(self, call: StepCall, message: str) -> None:
         self._job._step_timeouts.setdefault(self._record.io.idempotency_key(call.id), message)
-        self._invocations[call].call_later(_GRACE, self._abandon, call)
+        invocation = self._invocations[call]
+        invocation.call_later(_GRACE, self._abandon, call)
+        if not self._on_threads:
+            executor.relieve(invocation.function)
 
     def _abandon(self, call: StepCall) -> None:
         logger.error('%r abandons "%s", which has ignored its time limit, and may still run', self._job, call.id)
@@ -144,16 +137,6 @@ class TimeLimits:
         logger.warning(
             '%r waits for "%s", which %s; give it a time limit with flow.using(timeout=...)', self._job, call.id, what
         )
-
-
-def _awaits_thread(function: asyncio.Future[Any]) -> bool:
-    """Report whether a step is in `asyncio.to_thread`, whose thread outlives a cancel."""
-    awaited: Any = function.get_coro() if isinstance(function, asyncio.Task) else None
-    while inspect.iscoroutine(awaited):
-        if awaited.cr_code is asyncio.to_thread.__code__:
-            return True
-        awaited = awaited.cr_await
-    return False
 
 
 class _Invocation(asyncio.Future[Any]):

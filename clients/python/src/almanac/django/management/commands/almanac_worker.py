@@ -28,7 +28,9 @@ class Command(BaseCommand):
             _processes.run(
                 options["processes"],
                 queues=[queue._spec for queue in queues],
-                serve=lambda: backend.client.serve(queues, concurrency=options["concurrency"]),
+                serve=lambda: backend.client.serve(
+                    queues, concurrency=options["concurrency"], stop_timeout=options["stop_timeout"]
+                ),
             )
         except (AlmanacError, ImproperlyConfigured) as error:
             raise CommandError(error) from error
