@@ -376,6 +376,54 @@ func TestMiddlewareWrapsUnknownTasks(t *testing.T) {
 	wantError(t, errorOf(h.Result(k.ctx)), "dead: snoozed")
 }
 
+// loseTwice makes the next jobs of the queue suspects, as two crashes of their workers would.
+func (k *tasks) loseTwice(jobs int) {
+	events := almanacv1.NewEventsClient(k.c.Conn())
+	const extend = almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND
+	const release = almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE
+	for _, action := range []almanacv1.DeliveryAction{extend, extend, release} {
+		request := &almanacv1.UpdateDeliveriesRequest{Topic: "mail", Group: client.QueueGroup}
+		for len(request.Updates) < jobs {
+			one := &almanacv1.ReceiveRequest{Topic: "mail", Group: client.QueueGroup, Max: 1}
+			for _, d := range must(events.Receive(k.ctx, one))(k.t).Events {
+				update := &almanacv1.DeliveryUpdate{Id: d.Id, Action: action}
+				if action == extend {
+					update.DurationMs = 1
+				}
+				request.Updates = append(request.Updates, update)
+			}
+		}
+		must(events.UpdateDeliveries(k.ctx, request))(k.t)
+	}
+}
+
+func TestWorkerWarnsThatItPostponesASuspect(t *testing.T) {
+	k := startTasks(t)
+	queue := client.NewQueue("mail", client.QueueOptions{Backoff: time.Millisecond})
+	task := client.NewTask[int, int](queue, "long", client.TaskOptions{})
+	must(task.EnqueueAll(k.ctx, k.c, []int{1, 2}))(t)
+	k.loseTwice(2)
+	handler := task.Handler(func(ctx context.Context, _ int) (int, error) {
+		<-ctx.Done()
+		return 0, ctx.Err()
+	})
+	o := client.ServeOptions{Concurrency: 2, StopTimeout: time.Millisecond}
+	background(t, func(ctx context.Context) error { return k.c.Serve(ctx, o, handler) })
+	select {
+	case warning := <-k.warnings:
+		wantError(t, warning, "set StopTimeout")
+	case <-k.ctx.Done():
+		t.Fatal("the worker has not warned")
+	}
+}
+
+func TestFirstEnqueueCreatesADeletedQueueAgain(t *testing.T) {
+	k := startTasks(t)
+	k.enqueue(double, 1)
+	equal(t, k.c.Events.DeleteTopic(k.ctx, "mail"), nil)
+	k.enqueue(double, 1)
+}
+
 func TestTransactionsAndRunAllCreateADeletedQueueAgain(t *testing.T) {
 	k := startTasks(t)
 	inTransaction := func(tx *client.Tx) error {

@@ -204,6 +204,7 @@ func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandon
 	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
 		return w.run(ctx, s, e)
 	}
+	s.c.warnOnce(suspectWarning)
 	return nil // Any other error has ended the subscription, which Work reports.
 }
 
@@ -322,6 +323,10 @@ const (
 	suspectDelayPerAttempt = 200 * time.Millisecond
 	maxSuspectDelay        = 20 * time.Second
 )
+
+const suspectWarning = "the worker postpones jobs that were running in two workers that died, and runs them one " +
+	"at a time; if deploys kill long jobs, set StopTimeout to less than the grace period, and return from " +
+	"handlers when their context ends"
 
 // All workers of the process share these locks, because a crash ends all of them.
 var (

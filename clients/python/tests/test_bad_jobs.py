@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from almanac import AsyncAlmanac, NewEvent, api
+from almanac._core import warnings
 from almanac._worker import suspects as _suspects
 
 TIMEOUT = 60
@@ -44,7 +45,10 @@ def dead_errors(almanac, topic):
     return [letter.error for page in pages for letter in page.letters]
 
 
-def test_process_runs_one_suspect_at_a_time_beside_other_jobs(almanac, proxy, proxied, name, until):
+def test_process_runs_one_suspect_at_a_time_beside_other_jobs(
+    almanac, proxy, proxied, name, until, logged, monkeypatch
+):
+    monkeypatch.setattr(warnings, "_warned", set())
     first = prepare(almanac, f"{name}-first", 2, unanswered=2)
     second = prepare(almanac, f"{name}-second", 1, unanswered=2)
     once = prepare(almanac, f"{name}-once", 2, unanswered=1)
@@ -72,6 +76,7 @@ def test_process_runs_one_suspect_at_a_time_beside_other_jobs(almanac, proxy, pr
     finish.set()
     until(lambda: len(started) == 5)
     assert [job.failures for job in started] == [2, 1, 1, 2, 2]
+    assert logged().count("set stop_timeout") == 1
 
 
 def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, topic, monkeypatch, until):

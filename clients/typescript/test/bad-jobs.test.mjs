@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { DeadLetters } from "@almanacdb/client/api/deadletters";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
-import { aborted, clientThrough, collect, deferred, sharedNode, until } from "./support.mjs";
+import { aborted, captureWarnings, clientThrough, collect, deferred, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const limited = { timeout: 50, onError() {} };
@@ -39,6 +39,7 @@ async function prepareUnanswered(topic, ids, unanswered) {
 }
 
 test("the workers of a process run one suspect at a time, beside any other jobs", async (t) => {
+  const warnings = captureWarnings(t);
   await prepareUnanswered("first", ["a", "b"], 2);
   await prepareUnanswered("second", ["c"], 2);
   await prepareUnanswered("once", ["d", "e"], 1);
@@ -58,6 +59,7 @@ test("the workers of a process run one suspect at a time, beside any other jobs"
     client.work("first", "g", handler, { concurrency: 2 });
     await until(() => started.length > 0);
     assert.ok(started[0].updates > 0, "the suspect started before the other one's snooze was confirmed");
+    assert.match(warnings(), /worker.stop\({ timeout }\)/);
     client.workInTransaction("second", "g", handler);
     client.work("once", "g", handler, { concurrency: 2 });
     await until(() => started.length >= 3 && updates >= 4);

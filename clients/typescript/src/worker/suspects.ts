@@ -1,4 +1,5 @@
 import { now, settlesWithin } from "../core/clock.js";
+import { warnOnce } from "../core/warnings.js";
 import { type Delivery, DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import type { Update } from "./updater.js";
 
@@ -18,6 +19,10 @@ const delayPerAttempt = 200;
 const maxDelay = 20_000;
 /** The longest snooze, with its jitter. */
 const returnTime = 1.5 * maxDelay;
+
+const postponed =
+  "the worker postpones jobs that were running in two workers that died, and runs them one at a time; if deploys " +
+  "kill long jobs, call worker.stop({ timeout }) with less than the grace period, and end handlers when job.signal aborts";
 
 // All workers share this state, because a crash ends all of them.
 let slotTaken = false;
@@ -62,8 +67,12 @@ function dispatch(arrivals: Arrival[]): Promise<void>[] {
       continue;
     }
     lastSeen = now();
-    if (slotTaken) snoozes.push(skip(snoozeFor(delivery)));
-    else runSuspect(run);
+    if (slotTaken) {
+      warnOnce(postponed);
+      snoozes.push(skip(snoozeFor(delivery)));
+    } else {
+      runSuspect(run);
+    }
   }
   return snoozes;
 }

@@ -16,6 +16,7 @@ import time
 from concurrent.futures import Future
 
 from almanac._core.verdicts import Snooze
+from almanac._core.warnings import warn_once
 from almanac._events.job import Job
 
 _THRESHOLD = 2  # One ordinary crash must slow nothing down.
@@ -90,5 +91,10 @@ async def snooze(job: Job) -> None:
 
     The delay grows, so that a long wait costs few writes. Its jitter separates the jobs.
     """
+    warn_once(
+        "The worker postpones jobs that were running in two workers that died, and runs them one at a time; if "
+        "deploys kill long jobs, set stop_timeout or --stop-timeout to less than the grace period, and let "
+        "blocking handlers call job.raise_if_lost()"
+    )
     mean = min(job.attempt * _DELAY_PER_ATTEMPT, _MAX_DELAY)
     raise Snooze(mean * random.uniform(0.5, 1.5))
