@@ -17,7 +17,7 @@ import (
 )
 
 // foreignFlags are the flags of other programs that the manual mentions without their program.
-var foreignFlags = []string{"--cacert", "--cert", "--url-query"}
+var foreignFlags = []string{"--cacert", "--cert", "--queues", "--stop-timeout", "--url-query"}
 
 var (
 	codeFence = regexp.MustCompile("(?m)^ *```.*$")
