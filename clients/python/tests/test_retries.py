@@ -204,7 +204,7 @@ def test_backoff_that_overruns_the_deadline_keeps_the_cause(closed_port):
             await almanac.put("key", "x")
 
     async def late_sleep(_):
-        time.sleep(1)
+        time.sleep(1)  # noqa: ASYNC251 - the event loop is starved
 
     with mock.patch("asyncio.sleep", late_sleep), pytest.raises(AlmanacError, match=closed_port):
         asyncio.run(put())
