@@ -89,9 +89,9 @@ func (w *window) restart(api *client.Client) {
 		Suspension: &almanacv1.WorkflowSuspension{Steps: 2, Signals: 1},
 	})
 	w.refreshUntil("#waits", "Waits for the signal close")
-	w.shows("#summary", "Run\n1, since")
+	w.shows("#summary", "Restarts\n1, the last at")
 	w.shows("#steps-note", "restarted 1 time.")
-	w.shows("#input h2", "Arguments of run 1")
+	w.shows("#input h2", "Arguments of the last restart")
 	w.shows("#input pre", `{"said":"<i>\u202e"}`)
 	w.until(`document.querySelector("main i") === null`)
 	w.shows(`.step[data-state="unread"]`, "second")

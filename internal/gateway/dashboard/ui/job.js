@@ -141,7 +141,7 @@ function showSummary() {
     fact(job.isWorkflow ? 'Workflow' : 'Task', task && link(groupURL(topic, group, { jobs: tab, search: `task:"${task}"` }), task)),
     fact('Parent', parent && parentLink(parent)),
     fact('Due', formatUTC(dueMs())),
-    fact('Run', restart && `${int(restart.run)}, since ${formatUTC(restart.at)}`),
+    fact('Restarts', restart && `${int(restart.run)}, the last at ${formatUTC(restart.at)}`),
     fact('Ended', formatUTC(endedMs)),
     fact(endedMs ? 'Total time' : 'Time so far', elapsed >= 0 && formatElapsed(elapsed)),
     fact('Unread signals', unread && int(unread)),
@@ -241,7 +241,7 @@ function showData() {
   const { stored, result, status, restart } = job;
   const section = (name, text, none) => [heading(name), text ? block(name, prettyJSON(text)) : el('p', { class: 'quiet' }, none)];
   const input = stored && !taskName(stored) ? 'Payload' : 'Arguments';
-  if (restart) render($('#input'), ...section(`Arguments of run ${int(restart.run)}`, withoutEnvelope(restart.args), 'None.'));
+  if (restart) render($('#input'), ...section('Arguments of the last restart', withoutEnvelope(restart.args), 'None.'));
   else render($('#input'), ...section(input, stored && argumentsText(stored, maxPayloadBytes), stored ? 'None.' : describeDeletion()));
   render($('#output'), ...section('Result', decodeBytes(result), isUnfinished(status) ? 'The job has not ended yet.' : 'No result is stored.'));
 }
