@@ -35,7 +35,7 @@ func TestCreateWarnsOnceAboutOtherSettings(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	const rest = " 1 instead of 2; alter or recreate it to apply the new settings"
+	const rest = " 1 instead of 2; alter it, or state the existing settings"
 	want := []string{`topic "t" exists with partitions` + rest, `group "g" of topic "t" exists with max_in_flight` + rest}
 	if !slices.Equal(got, want) {
 		t.Errorf("the warnings are %q", got)

@@ -28,7 +28,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 		object := fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic())
 		g.c.warnIfDifferent(object, r, response.GetGroup())
 		if r.GetStart() != nil && response.GetOtherStart() {
-			g.c.warnOnce(object + " exists with another start; to move it, reset it")
+			g.c.warnOnce(object + " exists with another start, and continues from its position")
 		}
 		return response.GetGroup(), nil
 	}

@@ -41,7 +41,7 @@ func (c *Client) warnIfDifferent(object string, request, existing proto.Message)
 		return
 	}
 	slices.Sort(list)
-	c.warnOnce(fmt.Sprintf("%s exists with %s; alter or recreate it to apply the new settings",
+	c.warnOnce(fmt.Sprintf("%s exists with %s; alter it, or state the existing settings",
 		object, strings.Join(list, ", ")))
 }
 

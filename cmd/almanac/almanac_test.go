@@ -138,7 +138,7 @@ func TestKVConditions(t *testing.T) {
 	}
 	lost := s.run("kv", "put", "k", "2", "--if-absent", "-o", "json")
 	s.want(lost.err,
-		`{"error":"the key exists","reason":"compare_failed","remedy":"drop if_absent to overwrite it"}`+"\n")
+		`{"error":"the key exists","reason":"compare_failed","remedy":"to overwrite it, omit the condition"}`+"\n")
 	if lost.code != 1 || lost.out != "" {
 		t.Errorf("exit %d, output %q", lost.code, lost.out)
 	}

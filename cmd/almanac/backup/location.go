@@ -63,8 +63,9 @@ func openLocation(cmd *cobra.Command, a *cli.App, location string) (*archive.Arc
 	unencrypted, err := opened.UseKey(cmd.Context(), key)
 	if len(unencrypted) > 0 {
 		fmt.Fprintf(a.Err, "warning: this encrypted location also holds backups that are not encrypted, such as %s. "+
-			"This command ignores them. Delete them and the top-level folder \"chunks\", and upgrade the program "+
-			"that creates them\n", unencrypted[len(unencrypted)-1])
+			"This command ignores them, although they may be newer. Upgrade the program that creates them. Delete "+
+			"them and the top-level folder \"chunks\" only once a newer encrypted backup exists\n",
+			unencrypted[len(unencrypted)-1])
 	}
 	return opened, err
 }

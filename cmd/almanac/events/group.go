@@ -516,7 +516,7 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 				if belowLevel(cmd.Context(), c, waitingLevel) {
 					fmt.Fprintln(a.Err, uncountedWaitingJobs)
 				} else {
-					reportWaitingJobs(a.Err, r, partitions)
+					reportWaitingJobs(a.Err, r, partitions, dryRun)
 				}
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
@@ -540,15 +540,18 @@ const uncountedWaitingJobs = "warning: the reset drops any waiting jobs before t
 	"backoffs after it; counting or keeping them needs a finalized upgrade"
 
 // reportWaitingJobs warns about the waiting jobs that a reset affects, and adds their numbers to r.
-func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset) {
+func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset, dryRun bool) {
 	var dropped, woken int64
 	for _, p := range partitions {
 		dropped += int64(p.GetDroppedWaiting())
 		woken += int64(p.GetWoken())
 	}
 	r.Num("dropped_waiting", dropped).Num("woken", woken)
-	if dropped > 0 {
+	switch {
+	case dropped > 0 && dryRun:
 		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d); one with --keep-waiting keeps them\n", dropped)
+	case dropped > 0: // A second reset would bring none of them back.
+		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d)\n", dropped)
 	}
 	if woken > 0 {
 		fmt.Fprintf(warn, "warning: the reset ends the snoozes and backoffs of the jobs after that point (%d)\n", woken)

@@ -340,8 +340,9 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
 				p.cancelledNotice.Do(func() {
-					fmt.Fprintf(p.Err, "nothing was published: event %s was cancelled earlier, and its message ID is "+
-						"still reserved; to publish anyway, pass --replace\n", cli.Printable([]byte(id.MessageID)))
+					fmt.Fprintf(p.Err, "event %s was cancelled earlier, and is not published, because its message ID "+
+						"is still reserved; to publish it anyway, pass --replace, or in a file set \"replace\": true "+
+						"on its line only\n", cli.Printable([]byte(id.MessageID)))
 				})
 			}
 			return nil

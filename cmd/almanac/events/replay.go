@@ -165,7 +165,8 @@ func replay(
 func printResumeToken(a *cli.App, err error, o *client.ReplayOptions) error {
 	if err != nil && o.Token != nil && len(*o.Token) > 0 {
 		text := hex.EncodeToString(*o.Token)
-		_ = a.Emit(a.Err, (&cli.Record{}).Str("token", text), "to resume, add --token "+text)
+		_ = a.Emit(a.Err, (&cli.Record{}).Str("token", text),
+			"to resume, which may repeat the last events, add --token "+text)
 	}
 	return err
 }

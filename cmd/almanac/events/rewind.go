@@ -113,7 +113,8 @@ func timerText(t *almanacv1.DiscardedTimer) string {
 		t.Call, length, end)
 }
 
-// rewindWhenIdle gives a running job some time to end its attempt. It fails if the job is left alone.
+// rewindWhenIdle gives a running job some time to end its attempt. It fails if the job is left
+// alone.
 func rewindWhenIdle(ctx context.Context, c *client.Client, r *almanacv1.JobsChangeRequest) (client.JobsChanged, error) {
 	deadline := time.Now().Add(runningJobTimeout)
 	for {

@@ -33,7 +33,8 @@ func (t *owners) deleteLostRanges(r *request, k *catalogue.Keyspace) error {
 	}
 	if len(lost) == 0 {
 		return fault.New(fault.Invalid, "the keyspace %q can't be deleted: etcd's clients use it", k.Name).
-			WithRemedy("delete the keyspace's keys instead: almanac kv del --prefix ''")
+			WithRemedy("it has no lost range to replace; only if you want to erase all its keys, "+
+				"run almanac kv del --keyspace %s --prefix ''", fault.ShellQuote(k.Name))
 	}
 	if ready, err := t.levelReached(command.ReplaceLevel, "the replacement of lost ranges", r); !ready {
 		return err

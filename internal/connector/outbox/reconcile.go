@@ -32,8 +32,14 @@ func (d *disagreement) Error() string {
 func (d *disagreement) Unwrap() error {
 	return fault.New(fault.Conflict, "%s", d.Error()).WithRemedy(
 		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay ran with "+
-			"--keep-applied, run %s; after any other restore or a clone, run %s or %s",
-		adoptCommand("replay", d.keyspace), adoptCommand("keep", d.keyspace), adoptCommand("discard", d.keyspace))
+			"--keep-applied, run %s; after any other restore of Almanac, run %s; %s",
+		adoptCommand("replay", d.keyspace), adoptCommand("keep", d.keyspace), discardAdvice(d.keyspace))
+}
+
+// discardAdvice names the cases in which keeping the waiting rows would apply them twice.
+func discardAdvice(keyspace string) string {
+	return "but after a clone, or a restore of PostgreSQL whose relay had caught up, run " +
+		adoptCommand("discard", keyspace)
 }
 
 // adoptCommand returns a command for a remedy. It names the keyspace, because in another one every

@@ -103,7 +103,7 @@ func (r *Relay) replay(ctx context.Context, result *ReplayResult) error {
 	if len(refusals) > 0 {
 		return fault.New(fault.Conflict, "%s", strings.Join(refusals, "; ")).WithRemedy(
 			"check the database, the endpoints and the keyspace; to continue without the missing calls "+
-				"of these topics, run %s", adoptCommand("keep", r.keyspaceName()))
+				"of these topics, run %s; %s", adoptCommand("keep", r.keyspaceName()), discardAdvice(r.keyspaceName()))
 	}
 	return nil
 }

@@ -37,7 +37,8 @@ func (s *eventServer) Publish(ctx context.Context, r *cronosdb.PublishRequest) (
 		return &cronosdb.PublishResponse{Error: describe(err)}, nil
 	}
 	if mayBeStored(err) {
-		err = fault.Wrap(fault.UnknownOutcome, err, "the event may have been stored").WithRemedy("send the event again")
+		err = fault.Wrap(fault.UnknownOutcome, err, "the event may have been stored").
+			WithRemedy("send the event again; with allow_duplicate, that may store it twice")
 	}
 	if err != nil {
 		return nil, s.Status(ctx, err)
@@ -69,7 +70,8 @@ func (s *eventServer) PublishBatch(
 		switch p := &results[i]; {
 		case mayBeStored(p.Err):
 			return nil, s.Status(ctx, fault.Wrap(fault.UnknownOutcome, p.Err,
-				"some events of the batch may have been stored").WithRemedy("send the batch again"))
+				"some events of the batch may have been stored").
+				WithRemedy("send the batch again; with allow_duplicate, that may store them twice"))
 		case p.Err != nil:
 			if response.ErrorCount++; response.Error == "" {
 				response.Error = fmt.Sprintf("event %d: %s", i, describe(p.Err))

@@ -224,8 +224,9 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 		one, many, text string
 	}{
 		{v.Leaderless, "has", "have", "no known leader" + salvageHint},
-		{v.Unrepairable, "has", "have", "only damaged replicas; restore the data from a backup, and delete the " +
-			"keyspace or topic; for the keyspace default, run almanac keyspace delete default first; " +
+		{v.Unrepairable, "has", "have", "only damaged replicas; restore the data from a backup, copy newer data " +
+			"from the intact ranges, and delete the keyspace or topic; " +
+			"for the keyspace default, run almanac keyspace delete default first; " +
 			"until then the damaged files are kept, but salvage cannot read them"},
 		{v.UnderReplicated, "has", "have", "fewer replicas than the policy requires"},
 		{v.Waiting, "waits", "wait",
@@ -273,9 +274,9 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(s.LostOn, maxListedIDs), Ranges: s.Lost.First,
 			Text: fmt.Sprintf(
 				"%s permanently lost, because at least half of the replicas were in the stores that %s lost; "+
-					"the old data is in the quarantined directories; restore the cluster from a backup, or "+
-					"delete the topic or keyspace; to recover the remaining replicas, see "+
-					"almanac backup salvage --help",
+					"the old data is in the quarantined directories; to recover the remaining replicas, see "+
+					"almanac backup salvage --help; otherwise restore the cluster from a backup, or "+
+					"delete the topic or keyspace, which destroys those replicas",
 				ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
 	}
 	return problems

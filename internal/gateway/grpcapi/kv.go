@@ -277,7 +277,8 @@ func putResponder(
 		case res.Succeeded:
 			return putResponse(&res.Ops[0], revision), nil
 		case r.IfAbsent:
-			return nil, fault.New(fault.CompareFailed, "the key exists").WithRemedy("drop if_absent to overwrite it")
+			return nil, fault.New(fault.CompareFailed, "the key exists").
+				WithRemedy("to overwrite it, omit the condition")
 		}
 		return nil, fault.New(fault.CompareFailed, "the key's revision is not %d", r.IfRevision).
 			WithRemedy("read the key again, and retry with its current revision if the write still applies")

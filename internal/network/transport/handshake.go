@@ -93,7 +93,8 @@ func (h *handshake) check(ours base.ClusterID) error {
 	case h.cluster != ours:
 		return fault.New(fault.WrongCluster, "node %d belongs to cluster %s, but this node belongs to cluster %s",
 			h.node.Node, h.cluster, ours).
-			WithRemedy("check the addresses, or start the node with an empty data directory to join this cluster")
+			WithRemedy("check the addresses; to join this cluster, start the node with another, empty data " +
+				"directory, and keep the old one")
 	case h.version != protocolVersion:
 		return fault.New(fault.Invalid, "node %d uses peer protocol version %d, but this node uses version %d",
 			h.node.Node, h.version, protocolVersion).

@@ -175,7 +175,7 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 
 func groupDeleted(name string) *fault.Error {
 	return fault.New(fault.NotFound, "group %q was deleted",
-		name).WithRemedy("subscribe again to create a new group with that name")
+		name).WithRemedy("subscribing again creates a new group, which by default repeats all retained events")
 }
 
 // complete applies the last change of a consumer group to all partitions, and then marks the
@@ -373,7 +373,8 @@ func (g Groups) Reset(
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, KeepWaiting: o.KeepWaiting, Partitions: partitions}
 		})
-		return fault.Partial(err, "the group may have been reset in only some partitions", "retry the reset")
+		return fault.Partial(err, "the group may have been reset in only some partitions",
+			"pause the group, and repeat the reset; for \"latest\", state the time of this attempt instead")
 	})
 	if o.KeepWaiting {
 		for i := range effects {

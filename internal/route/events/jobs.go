@@ -96,8 +96,7 @@ func notRetried(topic, group, why string) error {
 	case isMissing:
 		return f.WithRemedy("if the event has an ordering key, specify that key together with the message ID")
 	case isFinished:
-		return f.WithRemedy("to deliver it again, use `almanac event replay %s --group %s` with a filter",
-			fault.ShellQuote(topic), fault.ShellQuote(group))
+		return f.WithRemedy("it needs no retry; to repeat it and its effects, see `almanac event replay --help`")
 	}
 	return f.WithRemedy("`almanac event get` shows the event's state in each group")
 }

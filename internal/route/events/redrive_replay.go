@@ -82,7 +82,8 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 
 func retryListFull(p base.Partition) error {
 	return fault.New(fault.Busy, "the group's retry list in partition %d is full", p).
-		WithRemedy("retry after the group's members have processed some events, or raise the group's retry limit")
+		WithRemedy("retry after the group's members have processed some events, or raise the group's retry limit; " +
+			"a replay needs its token, or it starts over")
 }
 
 // left returns the items that still have to be proposed. These are the items that did not fit into

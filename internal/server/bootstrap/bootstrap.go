@@ -282,7 +282,7 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 		if id.Bootstrap.Cluster != req.Bootstrap.Cluster {
 			return nil, fault.New(fault.WrongCluster, "node %s already belongs to cluster %s",
 				f.address(), id.Bootstrap.Cluster).
-				WithRemedy("give the node an empty --data-dir, or remove its address from --join")
+				WithRemedy("remove its address from --join; or keep its data, and give it another, empty --data-dir")
 		}
 		return &struct{}{}, nil
 	}

@@ -42,7 +42,8 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 	if ours := f.self.Identity().Bootstrap.Cluster; ours != rep.Cluster {
 		return fault.New(fault.WrongCluster, "node %s belongs to cluster %s, but peer %s belongs to cluster %s",
 			f.address(), ours, addr, rep.Cluster).
-			WithRemedy("to move the node, start it with an empty --data-dir and --join %s", addr)
+			WithRemedy("to move the node, keep its data, and start it with another, empty --data-dir and --join %s",
+				addr)
 	}
 	return nil
 }
@@ -174,7 +175,8 @@ func (f *Bootstrapper) learnFrom(rep *describeReply, learn func([]base.NodeDescr
 		if _, logged := f.warned.LoadOrStore(rep.Node.Peer+" cluster", true); !logged {
 			f.logger.Error("a node in --join belongs to a different cluster; this node stays in its own cluster",
 				"peer", rep.Node.Peer, "its_cluster", rep.Cluster, "this_cluster", ours,
-				"remedy", "to move this node, give it an empty --data-dir; otherwise remove that peer from --join")
+				"remedy", "remove that peer from --join; or to move this node, keep its data, and give it another, "+
+					"empty --data-dir")
 		}
 		return true
 	}

@@ -92,7 +92,7 @@ export async function createGroup(
   const existing = response.group?.policy;
   if (response.created || !existing) return;
   if (options.start !== undefined && response.otherStart) {
-    warnOnce(`group "${group}" of topic "${topic}" exists with another start; to move it, use "almanac group reset"`);
+    warnOnce(`group "${group}" of topic "${topic}" exists with another start, and continues from its position`);
   }
   await updateGroup(connection, topic, group, existing, options);
 }
@@ -158,7 +158,7 @@ export function differences(stated: Record<string, unknown>, existing: Record<st
 function needsUpdate(object: string, fixed: string[], changeable: string[], update = false): boolean {
   if (fixed.length > 0) {
     const message = `${object} exists with ${fixed.join(", ")}, which cannot change`;
-    const remedy = "use another name, or delete it first";
+    const remedy = "state the existing value, or use another name";
     if (update) throw invalid(message, remedy);
     warnOnce(`${message}; ${remedy}`);
   }

@@ -125,7 +125,8 @@ export async function syncRules(
   for (const [name, { headers }] of existing) {
     if (!headers?.[cronHeader]) continue;
     if (prune) await client.deleteSchedule(topic, name, { signal }).catch(ignoreMissing);
-    else warnOnce(`no task states the rule "${name}" of queue "${topic}"; to delete it, call sync({ prune: true })`);
+    else
+      warnOnce(`no task states the rule "${name}" of queue "${topic}"; if it is obsolete, call sync({ prune: true })`);
   }
 }
 

@@ -34,7 +34,7 @@ async def create_group(session: Session, request: api.GroupsCreateRequest, *, up
     fixed = ["ordered False instead of True"] if lacks_order else []
     name = f"group {request.group!r} of topic {request.topic!r}"
     if response.other_start and request.start.rule != api.START_RULE_EARLIEST:  # That is the default.
-        warn_once(f"The {name} exists with another start; to move it, use `almanac group reset`")
+        warn_once(f"The {name} exists with another start, and continues from its position")
     if _needs_update(name, fixed, _differences(settings, existing), update=update):
         alter = api.GroupsAlterRequest(topic=request.topic, group=request.group, policy=api.GroupPolicy(**settings))
         await session.call(api.Groups.Alter, alter, Effect.IDEMPOTENT_WRITE)
@@ -55,7 +55,7 @@ def _needs_update(name: str, fixed: list[str], changeable: list[str], *, update:
     if fixed:
         message, remedy = (
             f"{name} exists with {', '.join(fixed)}, which cannot change",
-            "use another name, or delete it first",
+            "state the existing value, or use another name",
         )
         if update:
             raise AlmanacError("invalid_argument", message, remedy)

@@ -228,7 +228,7 @@ class QueueSpec:
         if self._partitions and self._partitions != topic.partitions:
             warn_once(
                 f"The queue {self.name!r} exists with {topic.partitions} partitions instead of {self._partitions}, "
-                "which cannot change; use another name, or delete it first"
+                "which cannot change; state the existing value, or use another name"
             )
         if "retention" not in self.options and not topic.retention_ms and not topic.retention_bytes:
             warn_once(

@@ -47,5 +47,6 @@ def read_unset(headers: Mapping[str, bytes], payload: bytes) -> Unset:
 def warn_about_unset(what: str, reason: str) -> None:
     warn_once(
         f"Pydantic marks unset fields in {what} as set, because {reason}; "
-        "for a partial update, annotate the value as `dict`, and send `model_dump(exclude_unset=True)`"
+        "that matters only for a partial update, for which you should "
+        "annotate the value as `dict`, and send `model_dump(exclude_unset=True)`"
     )
