@@ -289,7 +289,8 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 
 func (w *restoreRun) resumeAdvice() string {
 	const advice = "if you use the PostgreSQL outbox, replay it before you resume any group, or jobs miss their " +
-		"cancels and signals; see `almanac outbox adopt --help`"
+		"cancels and signals: run `almanac outbox adopt --rows replay`, start the relay, and wait until " +
+		"`almanac outbox status` shows that no rows wait"
 	if !w.awaited {
 		return advice
 	}

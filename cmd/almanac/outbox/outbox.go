@@ -157,7 +157,8 @@ A restore of Almanac loses the calls that were relayed after its backup. If the 
 --keep-applied, --rows replay returns them to the outbox. It then lists the calls whose effect
 depends on their timing, such as cancels, which you should review. It refuses a topic that is
 missing, has a consumer group that is not paused, or has a gap in its kept rows. You can interrupt
-and repeat it.
+and repeat it. Then start the relay, and resume no group until "almanac outbox status" shows that
+no rows wait.
 
 The other modes bring no calls back, and print the time of each topic's last call that has
 survived. The waiting rows may have been applied before. With --rows keep, the relay applies them,

@@ -17,7 +17,12 @@ func replay(ctx context.Context, a *cli.App, db *outbox.Database, c *client.Clie
 	if err == nil && len(result.Topics) == 0 {
 		a.Note(nothingToAdopt)
 	}
-	return cmp.Or(err, printReplay(a, result))
+	printErr := printReplay(a, result)
+	if err == nil && len(result.Topics) > 0 {
+		a.Note("the calls are back in the outbox, but not applied yet; start the relay, and resume no group until " +
+			"`almanac outbox status` shows that no rows wait")
+	}
+	return cmp.Or(err, printErr)
 }
 
 // confirmAbandoning asks before the other modes of `adopt` make a replay impossible.
