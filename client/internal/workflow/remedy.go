@@ -49,10 +49,11 @@ func mismatch(difference, deploy string) error {
 
 // callMismatch is the mismatch of a function that makes other calls than its history has.
 func (r *replay) callMismatch(difference string) error {
-	deploy := "guard a change of the code with Flow.Changed, and keep clocks, random values and I/O inside steps"
+	deploy := `guard a change of the code with Flow.Changed, as "Change a workflow" in the manual shows, ` +
+		"and keep clocks, random values and I/O inside steps"
 	if _, guard := r.nextStored(); guard != "" {
-		deploy = fmt.Sprintf("if this code lacks the guard %q, the job has run under newer code: deploy that guard "+
-			"again, with an empty step if its work must not run; otherwise, %s", guard, deploy)
+		deploy = fmt.Sprintf("if a rollback has removed the guard %q, the job has run under newer code: deploy that "+
+			"guard again, with an empty step if its work must not run; otherwise, %s", guard, deploy)
 	}
 	return mismatch(difference, deploy)
 }

@@ -158,6 +158,25 @@ describe("a workflow", { concurrency: true }, () => {
     });
   }
 
+  test("keeps both old and new jobs after a forgotten guard, with the manual's condition", async (t) => {
+    const { queue, serve, log, logStep } = fixture(t, node.client);
+    let mails = () => false;
+    const trial = queue.workflow("trial", async (flow) => {
+      if (mails(flow)) await logStep(flow, "mail");
+      await flow.receive("end");
+    });
+    serve();
+    const old = await trial.enqueue();
+    await awaitStatus(old, "snoozed");
+    mails = () => true;
+    const unguardedSince = new Date();
+    const recent = await trial.using({ at: new Date(unguardedSince.getTime() + 10) }).enqueue();
+    await awaitStatus(recent, "snoozed");
+    mails = (flow) => flow.changed("mail") || flow.due >= unguardedSince;
+    for (const handle of [old, recent]) await handle.sendSignal("end").then(() => handle.result());
+    assert.deepEqual(log, ["mail"]);
+  });
+
   for (const [name, last] of Object.entries({ call: (flow) => flow.step("late", () => 7), end: () => 7 })) {
     test(`wakes for a late ${name}`, async (t) => {
       const gate = deferred();

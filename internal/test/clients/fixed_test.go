@@ -218,7 +218,7 @@ func rollbackKeepsTimers(f *fixture) {
 	f.deploy(program.Original)
 	f.advance(month)
 	f.want(dead)
-	f.wantAdvice(`lacks the guard "receipts", the job has run under newer code`, "rewind")
+	f.wantAdvice(`removed the guard "receipts", the job has run under newer code`, "rewind")
 
 	f.deploy(program.Guarded)
 	f.almanac("event", "retry", f.Name, "--group", group, "--state", "dead,backoff", "--error-contains", "its history")

@@ -66,9 +66,9 @@ export function mismatch(how: string, deploy: string): AlmanacError {
 
 /** `guard` is one that the history has, and that the function has not asked. */
 export function callMismatch(how: string, guard: string | undefined): AlmanacError {
-  const deploy = "guard the change with flow.changed, or deploy the earlier code";
+  const deploy = 'guard the change with flow.changed, as "Change a workflow" in the manual shows';
   if (guard === undefined) return mismatch(how, deploy);
-  const cause = `if this code lacks the guard ${JSON.stringify(guard)}, the job has run under newer code`;
+  const cause = `if a rollback has removed the guard ${JSON.stringify(guard)}, the job has run under newer code`;
   const cure = "deploy that guard again, with an empty step if its work must not run";
   return mismatch(how, `${cause}: ${cure}; otherwise, ${deploy}`);
 }

@@ -16,12 +16,13 @@ def mismatch(deploy: str) -> str:
 def call_mismatch(guard: str | None) -> str:
     """`guard` is one that the history has, and that the function has not asked."""
     deploy = (
-        "guard new code with flow.changed, keep clocks, random values and I/O in steps,"
-        " and pass only tasks to asyncio.as_completed"
+        'guard new code with flow.changed, as "Change a workflow" in the manual shows,'
+        " keep clocks, random values and I/O in steps, and pass only tasks to asyncio.as_completed"
     )
     if guard is None:
         return mismatch(deploy)
-    cause = f"if this code lacks the guard {json.dumps(guard, ensure_ascii=False)}, the job has run under newer code"
+    name = json.dumps(guard, ensure_ascii=False)
+    cause = f"if a rollback has removed the guard {name}, the job has run under newer code"
     cure = "deploy that guard again, with an empty step if its work must not run"
     return mismatch(f"{cause}: {cure}; otherwise, {deploy}")
 
