@@ -2,10 +2,22 @@ import { onAbort } from "../core/abort.js";
 import { settlesWithin } from "../core/clock.js";
 import { AlmanacError, hasReason } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
+import type { Run } from "../worker/runners.js";
+import type { Execution } from "./execution.js";
 import type { HistoryWriter } from "./writer.js";
 
 /** How long a function may await something outside a step before the worker suspects a fault. */
-export const lateCallTimeout = 5000;
+const lateCallTimeout = 5000;
+/** A job that lends its slot may have to wait for another, so a short wait keeps it. */
+const lendDelay = 100;
+
+/** Reports whether a replayed function continues in time. After a wrong deploy, many jobs wait here in vain. */
+export async function awaitLateCall(execution: Execution, run: Run): Promise<boolean> {
+  const change = execution.nextChange();
+  if (await settlesWithin(change, lendDelay)) return true;
+  run.lendSlot();
+  return settlesWithin(change, lateCallTimeout - lendDelay);
+}
 
 /**
  * Waits until a function without an open call continues, or its job's signal aborts. Such a function

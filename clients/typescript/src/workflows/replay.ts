@@ -1,9 +1,8 @@
-import { settlesWithin } from "../core/clock.js";
 import type { Run } from "../worker/runners.js";
 import { callMismatch, mismatch, summarize } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { type Entry, requiredCalls } from "./history.js";
-import { awaitFunction, lateCallTimeout } from "./late.js";
+import { awaitFunction, awaitLateCall } from "./late.js";
 import type { HistoryWriter } from "./writer.js";
 
 /** Leads a function that has just started through its history. It throws if the two differ. */
@@ -51,12 +50,8 @@ async function reaches(writer: HistoryWriter, run: Run, condition: () => boolean
   while (!condition()) {
     if (execution.end) return false;
     job.signal.throwIfAborted();
-    if (execution.open.size === 0) {
-      await awaitFunction(writer, run.onError);
-    } else {
-      run.lendSlot(); // After a wrong deploy, many jobs wait here in vain.
-      if (!(await settlesWithin(execution.nextChange(), lateCallTimeout))) return false;
-    }
+    if (execution.open.size === 0) await awaitFunction(writer, run.onError);
+    else if (!(await awaitLateCall(execution, run))) return false;
     await execution.settle();
   }
   return true;
