@@ -128,12 +128,15 @@ func mergeCalls(list, calls []string) []string {
 	return list
 }
 
-// mergeTimers appends the timers whose calls the list lacks.
+// mergeTimers keeps the longest timer of each call.
 func mergeTimers(list, timers []*almanacv1.DiscardedTimer) []*almanacv1.DiscardedTimer {
 	for _, timer := range timers {
-		sameCall := func(t *almanacv1.DiscardedTimer) bool { return t.Call == timer.Call }
-		if len(list) < maxListedCalls && !slices.ContainsFunc(list, sameCall) {
+		i := slices.IndexFunc(list, func(t *almanacv1.DiscardedTimer) bool { return t.Call == timer.Call })
+		switch {
+		case i < 0 && len(list) < maxListedCalls:
 			list = append(list, timer)
+		case i >= 0 && timer.DurationMs > list[i].DurationMs:
+			list[i] = timer
 		}
 	}
 	return list

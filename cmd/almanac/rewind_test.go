@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"regexp"
 	"strings"
 	"testing"
@@ -68,9 +69,15 @@ func TestRewindSaysWhichTimersStartAgainAndAsks(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
 	s.ok("group", "create", "t", "--group", "g")
-	for _, id := range []string{"j", "k"} {
+	const month = 30 * 24 * time.Hour
+	for _, id := range []string{"short", "j", "k"} {
 		s.ok("event", "publish", "t", "1", "--id", id, "--header", "task="+history.TaskPrefix+"trial")
-		s.attempt(append(historyWrites(`{"version":1,"began":[{"call":"sleep trial","at":1,"until":2592000001}]}`),
+		length := month
+		if id == "short" {
+			length = time.Hour
+		}
+		entry := fmt.Sprintf(`{"version":1,"began":[{"call":"sleep trial","at":0,"until":%d}]}`, length.Milliseconds())
+		s.attempt(append(historyWrites(entry),
 			&almanacv1.RecordWrite{
 				Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{Steps: 1},
 			})...)
@@ -84,7 +91,7 @@ func TestRewindSaysWhichTimersStartAgainAndAsks(t *testing.T) {
 			t.Fatalf("%s: %+v", selector, r)
 		}
 		end, err := time.ParseInLocation("2006-01-02 15:04:05 MST", found[1], time.Local)
-		if err != nil || time.Until(end).Round(time.Hour) != 30*24*time.Hour {
+		if err != nil || time.Until(end).Round(time.Hour) != month {
 			t.Errorf("the timer ends on %s: %v", found[1], err)
 		}
 	}

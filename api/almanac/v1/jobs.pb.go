@@ -1270,7 +1270,7 @@ type DiscardedTimer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The call, as in the history.
 	Call string `protobuf:"bytes,1,opt,name=call,proto3" json:"call,omitempty"`
-	// The length that the timer had. If several jobs have the call, it is that of the first.
+	// The length that the timer had. If several jobs have the call, it is the longest.
 	DurationMs int64 `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// When the timer ends if it starts again at once, in Unix milliseconds by the cluster's clock. A sleep
 	// until a fixed time keeps that time instead, but a history does not show which sleeps have one.

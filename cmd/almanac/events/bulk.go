@@ -108,7 +108,7 @@ func (f *bulkFlags) change(
 			return err
 		}
 		if f.dryRun {
-			noteTimers(a, result.Timers)
+			f.noteTimers(a, result.Timers)
 		}
 		if err != nil {
 			err = cli.Partial(err, f.repeatRemedy())

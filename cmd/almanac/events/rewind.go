@@ -92,16 +92,19 @@ func (f *bulkFlags) confirmTimers(a *cli.App, timers []*almanacv1.DiscardedTimer
 	if len(timers) == 0 {
 		return nil
 	}
-	noteTimers(a, timers)
+	f.noteTimers(a, timers)
 	return a.Confirm(f.yes || f.dryRun, false, "the rewind")
 }
 
-func noteTimers(a *cli.App, timers []*almanacv1.DiscardedTimer) {
+func (f *bulkFlags) noteTimers(a *cli.App, timers []*almanacv1.DiscardedTimer) {
 	for _, t := range timers[:min(len(timers), maxNotedTimers)] {
 		a.Note(timerText(t))
 	}
 	if more := len(timers) - maxNotedTimers; more > 0 {
 		a.Note(fmt.Sprintf("further timers start again too (%d)", more))
+	}
+	if len(timers) > 0 && f.rewind.Event == nil {
+		a.Note("if a timer's length differs between the selected jobs, the longest is shown")
 	}
 }
 

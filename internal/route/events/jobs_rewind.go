@@ -99,15 +99,18 @@ type DiscardedTimer struct {
 	EndMS      int64 // if it starts at once
 }
 
-// addTimers appends the timers that the result lacks, up to MaxListedCalls.
+// addTimers keeps the longest timer of each call, for up to MaxListedCalls calls.
 func (r *JobsChanged) addTimers(timers []history.Began, nowMS int64) {
 	for _, b := range timers {
-		isListed := slices.ContainsFunc(r.Timers, func(t DiscardedTimer) bool { return t.Call == b.Call })
-		if isListed || len(r.Timers) == MaxListedCalls {
-			continue
-		}
 		durationMS := b.Until - b.At
-		r.Timers = append(r.Timers, DiscardedTimer{b.Call, durationMS, nowMS + durationMS})
+		timer := DiscardedTimer{Call: b.Call, DurationMS: durationMS, EndMS: nowMS + durationMS}
+		i := slices.IndexFunc(r.Timers, func(t DiscardedTimer) bool { return t.Call == b.Call })
+		switch {
+		case i < 0 && len(r.Timers) < MaxListedCalls:
+			r.Timers = append(r.Timers, timer)
+		case i >= 0 && durationMS > r.Timers[i].DurationMS:
+			r.Timers[i] = timer
+		}
 	}
 }
 

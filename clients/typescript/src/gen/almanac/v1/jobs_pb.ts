@@ -717,7 +717,7 @@ export type DiscardedTimer = Message<"almanac.v1.DiscardedTimer"> & {
   call: string;
 
   /**
-   * The length that the timer had. If several jobs have the call, it is that of the first.
+   * The length that the timer had. If several jobs have the call, it is the longest.
    *
    * @generated from field: int64 duration_ms = 2;
    */
