@@ -97,6 +97,7 @@ func TestEventCancelSaysThatAFailedCleanupNeedsARetry(t *testing.T) {
 	s.ok("event", "subscribe", "t", "--group", client.QueueGroup, "--count", "1", "--nack", "--give-up")
 
 	s.wantOutput("event cancel t --id j", `stays dead; to finish its cleanup`)
+	s.wantOutput("event cancel t --id j -o json", `"dead":true`)
 	s.wantJob("text", `status +dead`)
 	s.wantOutput("event retry t --group workers --id j", `^1 retried`)
 }

@@ -137,6 +137,7 @@ func noteCleanup(a *cli.App, result *cli.Record, record *almanacv1.JobRecord) {
 		result.Flag("cancelling", true)
 		a.Note("the workflow is cleaning up; " + forceText)
 	case record.GetStatus() == almanacv1.JobStatus_JOB_STATUS_DEAD:
+		result.Flag("dead", true)
 		a.Note("the workflow has died after an earlier cancel, and stays dead; to finish its cleanup, " +
 			"fix the cause and retry it; " + forceText)
 	}
