@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { aborted, captureWarnings, deferred, sharedNode, until } from "./support.mjs";
+import { aborted, captureWarnings, clientThrough, deferred, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -61,6 +61,22 @@ describe("the time limit", { concurrency: true }, () => {
     const render = () => log.push("render") && sleep(4500);
     await (await start((flow) => flow.step("render", render), { timeout: "1s" })).result();
     assert.deepEqual(log, ["render"]);
+  });
+
+  test("of a workflow accepts a late step although it has interrupted a read", async (t) => {
+    let expired;
+    const client = await clientThrough(t, node, async ({ method, forward }) => {
+      if (method === "Load") await expired;
+      return forward();
+    });
+    const { start, log } = fixture(t, client);
+    const render = ({ signal }) => {
+      expired = aborted(signal);
+      return log.push("render") === 1 && expired.then(() => sleep(200));
+    };
+    await (await start((flow) => flow.step("render", () => render(flow)), { timeout: "2s" })).result();
+    assert.deepEqual(log, ["render"]);
+    await client.close();
   });
 
   test("of a step passes on the abort of its job", async (t) => {

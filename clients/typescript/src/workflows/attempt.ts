@@ -1,5 +1,5 @@
 import { settlesWithin } from "../core/clock.js";
-import { AlmanacError, invalid } from "../core/errors.js";
+import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
 import { RecordAction } from "../gen/almanac/v1/records_pb.js";
 import type { RecordChange } from "../steps/held-job.js";
@@ -250,8 +250,13 @@ export class WorkflowAttempt {
   }
 
   async #read(): Promise<void> {
-    await this.#writer.view.refresh();
-    await this.#children.check();
+    try {
+      await this.#writer.view.refresh();
+      await this.#children.check();
+    } catch (error) {
+      // After the time limit, the attempt must still store the outcomes of its steps.
+      if (!hasReason(error, "job_timeout")) throw error;
+    }
   }
 
   /** Ends the attempt of a function that has not ended. */
