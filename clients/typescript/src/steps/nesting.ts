@@ -74,16 +74,17 @@ export function currentStepKey(): string | undefined {
 }
 
 const misplacedSignal =
-  "flow.signal was read in a step of another job, as happens in the callback of a shared limiter, so it misses " +
+  "flow.signal was read in the context of another step or job, as in the callback of a shared limiter, so it misses " +
   "the timeout of its own step; begin the step with `const { signal } = flow`, and use that signal";
 
 /** Returns the signal of the owner's step that is making the current call, if it has one. */
 export function stepSignal(owner: object): AbortSignal | undefined {
   const step = scopes.getStore();
-  if (step?.owner === owner) return step.context?.signal;
   // Limiters such as p-queue run a callback in the context of the caller that has preceded it.
-  if (step?.owner) warnOnce(misplacedSignal);
-  return undefined;
+  const inOwnStep = step?.owner === owner && step.running;
+  const inFunction = step !== undefined && step.owner === undefined;
+  if (!inOwnStep && !inFunction) warnOnce(misplacedSignal);
+  return step?.owner === owner ? step.context?.signal : undefined;
 }
 
 export function checkNotNested(owner: object, name: string): void {
