@@ -750,3 +750,19 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
     task = queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c"))
     key, _ = task.enqueue().result(TIMEOUT)
     assert ids_with(f"{key}/ada/c id") == []
+
+
+def test_error_from_a_cancel_does_not_hide_a_failed_cleanup(start, asleep):
+    @start
+    def order(flow):
+        try:
+            flow.receive("shipped")
+        except Cancelled as cancel:
+            try:
+                flow.step("refund", fail, attempts=1, cancellable=False)
+            except StepError:
+                raise RuntimeError("the refund has failed") from cancel
+
+    asleep(order)
+    order.cancel()
+    assert "the refund has failed" in error_of(order)

@@ -317,7 +317,7 @@ class Attempt:
         await self.record.store_calls()
 
     async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:
-        if self.replay.cancelled and any(isinstance(held, Cancelled) for held in _held_errors(error)):
+        if self.replay.cancelled and _passes_on_cancel(error):
             cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
             if any(cancels) and not all(cancels):
                 logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
@@ -341,6 +341,16 @@ class Attempt:
             if not raised and any(result["status"] == "dead" for result in results.values()):
                 return remedies.dead_child(call)
         return remedies.permanent_failure(permanent[-1]) if permanent else ""
+
+
+def _passes_on_cancel(error: BaseException) -> bool:
+    """An error that is raised from the cancel counts too, unless it replaces a failed cleanup."""
+    if any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
+        return True
+    held = _held_errors(error)
+    if any(isinstance(each.__context__, StepError) and each.__context__._is_cleanup for each in held):
+        return False
+    return any(isinstance(each, Cancelled) for each in held)
 
 
 def _step_errors(error: BaseException) -> list[StepError]:
