@@ -219,6 +219,18 @@ func TestRewindRepairsAPermanentFailure(t *testing.T) {
 	w.wantResult(h, 1)
 }
 
+func TestUnrelatedErrorAdvisesNoRewindToAHandledFailure(t *testing.T) {
+	w := startWorkflows(t)
+	h := w.run(func(flow *client.Flow) error {
+		_ = flow.All(w.effect("welcome", client.GiveUp(errBroken)))
+		_ = flow.Sleep("trial", 0)
+		return errors.New("no such plan")
+	})
+	err := errorOf(h.Result(w.ctx))
+	wantError(t, err, "no such plan")
+	equal(t, strings.Contains(err.Error(), "rewind"), false)
+}
+
 func TestRewindCommandOmitsANameThatWouldEscapeIt(t *testing.T) {
 	w := startWorkflows(t)
 	h := w.run(func(flow *client.Flow) error {

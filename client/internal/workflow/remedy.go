@@ -73,18 +73,15 @@ func ArgumentMismatch(cause error) error {
 }
 
 // explainDeath adds a remedy to the function's error if a retry would replay a stored failure. It
-// prefers a failure that the error holds, because the function may have handled the others.
+// names only a failure that the error holds, because the function has handled the others.
 func (r *replay) explainDeath(cause error) error {
 	permanent := r.failed[:r.permanent]
 	if i := slices.IndexFunc(permanent, func(c *Call) bool { return errors.Is(cause, c.failure) }); i >= 0 {
 		return permanentFailure(cause, permanent[i])
 	}
 	if call := r.lastWithDeadChild(); call != "" {
-		return &Stuck{cause, fmt.Sprintf(" (a child of %q is dead, and a retry does not read its result again; "+
-			"retry the child, and then rewind this job with %s)", call, rewindCommand(call))}
-	}
-	if len(permanent) > 0 {
-		return permanentFailure(cause, permanent[len(permanent)-1])
+		return &Stuck{cause, fmt.Sprintf(" (only if a dead child of %q is the cause, and the workflow has done "+
+			"nothing in its place, retry the child, and then rewind this job with %s)", call, rewindCommand(call))}
 	}
 	return cause
 }

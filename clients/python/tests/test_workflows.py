@@ -766,3 +766,14 @@ def test_error_from_a_cancel_does_not_hide_a_failed_cleanup(start, asleep):
     asleep(order)
     order.cancel()
     assert "the refund has failed" in error_of(order)
+
+
+def test_unrelated_error_advises_no_rewind_to_a_handled_failure(start):
+    @start
+    def trial(flow):
+        with suppress(StepError):
+            flow.step("welcome", fail, attempts=1)
+        flow.sleep("trial", 0)
+        raise KeyError("plan")
+
+    assert "rewind" not in error_of(trial)

@@ -330,7 +330,8 @@ export class WorkflowAttempt {
     }
     const hasOwnRemedy = error instanceof AlmanacError && error.reason !== "job_failed" && error.remedy !== "";
     if (!callWithDeadChild || hasOwnRemedy) return undefined;
-    return `if a dead child is the cause, retry that child, and then rewind: ${rewindCommand(callWithDeadChild)}`;
+    const condition = "only if a dead child is the cause, and the workflow has done nothing in its place";
+    return `${condition}, retry that child, and then rewind: ${rewindCommand(callWithDeadChild)}`;
   }
 
   #report(error: unknown, step: string): void {

@@ -340,7 +340,7 @@ class Attempt:
         for call, results in reversed(self.replay.collected.items()):
             if not raised and any(result["status"] == "dead" for result in results.values()):
                 return remedies.dead_child(call)
-        return remedies.permanent_failure(permanent[-1]) if permanent else ""
+        return ""  # The function has handled the other failures, so a rewind could repeat work.
 
 
 def _passes_on_cancel(error: BaseException) -> bool:

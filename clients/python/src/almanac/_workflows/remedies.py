@@ -35,7 +35,10 @@ def permanent_failure(call: str) -> str:
 
 
 def dead_child(call: str) -> str:
-    return f" (a retry does not read a dead child again; retry the child, and then rewind with `{_rewind(call)}`)"
+    return (
+        " (only if a dead child is the cause, and the workflow has done nothing in its place,"
+        f" retry the child, and then rewind with `{_rewind(call)}`)"
+    )
 
 
 def full_history() -> str:
