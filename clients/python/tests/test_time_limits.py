@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from workflows import TIMEOUT, error_of
 
-from almanac import AlmanacError, AsyncAlmanac, JobError, StepError
+from almanac import AlmanacError, AsyncAlmanac, StepError
 from almanac._blocking import bridge
 from almanac._worker import executor
 from almanac._workflows import time_limits
@@ -205,51 +205,66 @@ def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
     assert order.result(TIMEOUT) == "shipped"
 
 
+def run_with_executor(main, released):
+    """Run a coroutine on a loop whose default executor has one thread, and has had a backlog."""
+
+    async def run():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, "own"))
+        await asyncio.gather(*(asyncio.to_thread(time.sleep, 0.001) for _ in range(10)))
+        try:
+            return await asyncio.wait_for(main(), TIMEOUT)
+        finally:
+            released.set()
+
+    return asyncio.run(run())
+
+
 @pytest.mark.parametrize("limit", ["step", "workflow", "task"])
 @pytest.mark.parametrize("call", ["to_thread", "run_in_executor"])
-def test_hung_threads_do_not_block_other_jobs(node, name, released, logged, limit, call):
+def test_hung_thread_does_not_block_a_queued_call(node, name, released, limit, call):
+    hanging = asyncio.Event()
+
     async def hang():
+        hanging.set()
         if call == "to_thread":
             await asyncio.to_thread(released.wait)
         else:
             await asyncio.get_running_loop().run_in_executor(None, released.wait)
 
     async def order(flow):
-        await flow.using(timeout=0.5 if limit == "step" else None).step("ship", hang, attempts=1)
+        await flow.using(timeout=1 if limit == "step" else None).step("ship", hang, attempts=1)
 
     async def healthy():
-        return await asyncio.to_thread(str, "ran")
+        return await asyncio.to_thread(lambda: threading.current_thread().name)
 
     async def main():
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         async with AsyncAlmanac(node.endpoint) as client:
-            queue = client.queue(name, attempts=1, timeout=TIMEOUT, **OPTIONS)
-            hung = queue.task(timeout=0.5)(hang) if limit == "task" else queue.workflow(timeout=1)(order)
+            queue = client.queue(name, **OPTIONS)
+            hung = queue.task(timeout=1, attempts=1)(hang) if limit == "task" else queue.workflow(timeout=1)(order)
             other = queue.task()(healthy)
             client.start_serving([queue])
-            with pytest.raises(JobError, match="time limit"):
-                await (await hung.enqueue()).result(TIMEOUT)
-            while "a new default executor" not in logged():  # noqa: ASYNC110 - no event marks this
-                await asyncio.sleep(0.05)
+            await hung.enqueue()
+            await hanging.wait()
             return await (await other.enqueue()).result(TIMEOUT)
 
-    assert asyncio.run(asyncio.wait_for(main(), TIMEOUT)) == "ran"
+    assert run_with_executor(main, released) == "own_1"
 
 
-def test_worker_ends_once_too_many_threads_hang(node, name, released, monkeypatch):
-    monkeypatch.setattr(executor, "MAX_THREADS", 3)
+def test_worker_ends_once_its_executor_is_full_and_cannot_grow(node, name, released, monkeypatch):
+    monkeypatch.setattr(executor, "_MAX_THREADS", 2)
+    monkeypatch.setattr(executor, "_STUCK_TIMEOUT", 0.1)
 
     async def hang():
         await asyncio.to_thread(released.wait)
 
     async def main():
         async with AsyncAlmanac(node.endpoint) as client:
-            queue = client.queue(name, **OPTIONS)
+            queue = client.queue(name, attempts=1000, **OPTIONS)
             await queue.task(timeout=0.1)(hang).enqueue()
             with pytest.raises(AlmanacError, match="worker_stuck"):
                 await client.start_serving([queue]).wait()
 
-    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+    run_with_executor(main, released)
 
 
 def test_invalid_limit_is_misuse(start):

@@ -62,7 +62,7 @@ from almanac._transport import http
 from almanac._transport.batch import Batcher
 from almanac._transport.retry import Effect
 from almanac._transport.session import Session, Settings
-from almanac._worker import executor, signals
+from almanac._worker import signals
 from almanac._worker.frameworks import Frameworks
 from almanac._worker.source import Source
 from almanac._worker.worker import AsyncWorker, in_handler
@@ -213,7 +213,7 @@ class AsyncAlmanac:
         """Run tasks in the background. A free slot takes a job of the first queue that has one."""
         specs = [queue._spec for queue in queues]
         serve.check_queues(self, specs)
-        isolated = partial(_call_async, Frameworks())
+        isolated = Frameworks().call_async
         sources = [serve.source(spec, partial(isolated, partial(serve.run_async, spec))) for spec in specs]
         return self._start_worker(sources, concurrency, name, stop_timeout)
 
@@ -627,7 +627,7 @@ class AsyncAlmanac:
         to every stop, like the timeout of the worker's `stop`.
         """
         check_handler(handler, blocking=False, results=results)
-        source = Source.of_group(topic, group, partial(_call_async, Frameworks(), handler), timeout, results)
+        source = Source.of_group(topic, group, partial(Frameworks().call_async, handler), timeout, results)
         return self._start_worker([source], concurrency, name, stop_timeout)
 
     # Any other method of the API
@@ -738,14 +738,6 @@ class AsyncAlmanac:
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
         await transaction.run_job(self._session, self._keyspace, function, job)
-
-
-async def _call_async(
-    frameworks: Frameworks, handler: Callable[[AsyncJob], Awaitable[object]], job: AsyncJob
-) -> object:
-    if task := asyncio.current_task():
-        job._on_timeout = partial(executor.relieve, task)
-    return await frameworks.call_async(handler, job)
 
 
 def _choose(parameter: str, choice: str, choices: Mapping[str, int]) -> int:

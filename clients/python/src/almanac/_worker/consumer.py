@@ -16,7 +16,7 @@ from almanac._steps.async_job import AsyncJob, discard_error
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 from almanac._transport.rotation import Rotation
 from almanac._transport.session import Session
-from almanac._worker import suspects
+from almanac._worker import executor, suspects
 from almanac._worker.answer import HandlerFailure, answer, answer_error, encode_result
 from almanac._worker.failures import in_step
 from almanac._worker.lease import Lease
@@ -207,6 +207,7 @@ class Consumer:
         job.lost = True
         logger.error("%r failed: %s", job, job._timeout_error)
         job._on_timeout()
+        executor.relieve()
         handler.cancel()
         handler.add_done_callback(discard_error)
         # The job's retry should not overlap with the handler's cleanup.

@@ -182,9 +182,8 @@ class AsyncWorker:
         remedy = "restart the process, and give the handler's own calls timeouts"
         if len(self._slots.abandoned) >= self._slots.size:
             raise AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", remedy)
-        if executor.is_exhausted():
-            message = f"the executors of timed-out jobs have {executor.MAX_THREADS} threads"
-            raise AlmanacError("worker_stuck", message, remedy)
+        if executor.is_stuck():
+            raise AlmanacError("worker_stuck", "all threads of the event loop's executor hang", remedy)
 
     def _is_backlogged(self, feed: Feed) -> bool:
         consumer = self._consumers[feed]

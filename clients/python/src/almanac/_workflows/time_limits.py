@@ -91,14 +91,12 @@ class TimeLimits:
             return
         self._expire(call, f"the step exceeded its time limit of {call.timeout:g} s")
         if not self._on_threads:
+            executor.relieve()
             self._invocations[call].cancel()
 
     def _expire(self, call: StepCall, message: str) -> None:
         self._job._step_timeouts.setdefault(self._record.io.idempotency_key(call.id), message)
-        invocation = self._invocations[call]
-        invocation.call_later(_GRACE, self._abandon, call)
-        if not self._on_threads:
-            executor.relieve(invocation.function)
+        self._invocations[call].call_later(_GRACE, self._abandon, call)
 
     def _abandon(self, call: StepCall) -> None:
         logger.error('%r abandons "%s", which has ignored its time limit, and may still run', self._job, call.id)
