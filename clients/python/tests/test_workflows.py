@@ -758,10 +758,9 @@ def test_error_from_a_cancel_does_not_hide_a_failed_cleanup(start, asleep):
         try:
             flow.receive("shipped")
         except Cancelled as cancel:
-            try:
+            with suppress(StepError):
                 flow.step("refund", fail, attempts=1, cancellable=False)
-            except StepError:
-                raise RuntimeError("the refund has failed") from cancel
+            raise RuntimeError("the refund has failed") from cancel
 
     asleep(order)
     order.cancel()

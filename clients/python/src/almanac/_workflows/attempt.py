@@ -317,7 +317,7 @@ class Attempt:
         await self.record.store_calls()
 
     async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:
-        if self.replay.cancelled and _passes_on_cancel(error):
+        if self.replay.cancelled and self._passes_on_cancel(error):
             cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
             if any(cancels) and not all(cancels):
                 logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
@@ -330,10 +330,17 @@ class Attempt:
         self.job._limits = dataclasses.replace(self.job._limits, attempts=1)
         self.replay.halt(as_failure(unwrap(error)), self._remedy_for(error))
 
+    def _passes_on_cancel(self, error: BaseException) -> bool:
+        """Another error that is raised from the cancel may report a failed cleanup."""
+        held = leaves(error) if self.replay.cleanup_failed else _held_errors(error)
+        return any(isinstance(each, Cancelled) for each in held)
+
     def _remedy_for(self, error: BaseException) -> str:
         """Name the stored failure, if any, that a retry would show to the function again."""
         permanent = self.replay.permanent_failures
         raised = {failure.step for failure in _step_errors(error)}
+        if isinstance(error.__context__, StepError) and error.__context__._is_cleanup:
+            raised.add(error.__context__.step)
         for call in permanent:
             if call.partition(" ")[2] in raised:
                 return remedies.permanent_failure(call)
@@ -341,16 +348,6 @@ class Attempt:
             if not raised and any(result["status"] == "dead" for result in results.values()):
                 return remedies.dead_child(call)
         return ""  # The function has handled the other failures, so a rewind could repeat work.
-
-
-def _passes_on_cancel(error: BaseException) -> bool:
-    """An error that is raised from the cancel counts too, unless it replaces a failed cleanup."""
-    if any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
-        return True
-    held = _held_errors(error)
-    if any(isinstance(each.__context__, StepError) and each.__context__._is_cleanup for each in held):
-        return False
-    return any(isinstance(each, Cancelled) for each in held)
 
 
 def _step_errors(error: BaseException) -> list[StepError]:

@@ -25,6 +25,7 @@ class Replay:
         self.published: dict[str, Published] = {}
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
+        self.cleanup_failed = False
         self.permanent_failures: list[str] = []
         self.next_run: NextRun | None = None
         self.verdict: BaseException | None = None
@@ -218,6 +219,8 @@ class Replay:
     def _close(self, call: Call, outcome: Outcome) -> None:
         del self.open[call.id]
         call.outcome = outcome
+        if "error" in outcome and not call.cancellable:
+            self.cleanup_failed = True
         if call.on_outcome:
             call.on_outcome()
 
