@@ -169,10 +169,11 @@ describe("a workflow", { concurrency: true }, () => {
     const old = await trial.enqueue();
     await awaitStatus(old, "snoozed");
     mails = () => true;
-    const unguardedSince = new Date();
-    const recent = await trial.using({ at: new Date(unguardedSince.getTime() + 10) }).enqueue();
+    const unguardedFrom = new Date(Date.now() + 100);
+    const unguardedUntil = new Date(unguardedFrom.getTime() + 3_600_000);
+    const recent = await trial.using({ at: unguardedFrom }).enqueue();
     await awaitStatus(recent, "snoozed");
-    mails = (flow) => flow.changed("mail") || flow.due >= unguardedSince;
+    mails = (flow) => flow.changed("mail") || (flow.due >= unguardedFrom && flow.due < unguardedUntil);
     for (const handle of [old, recent]) await handle.sendSignal("end").then(() => handle.result());
     assert.deepEqual(log, ["mail"]);
   });
