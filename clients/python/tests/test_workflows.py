@@ -220,7 +220,7 @@ def call_from_another_thread(flow):
 
 MISUSES = {
     "argument: 'key'": lambda flow: flow.step("a", lambda key: key),
-    "argument 'timeout'": lambda flow: flow.step("a", fail, timeout=30),
+    "'timeout'; to limit a step's time, call flow.using": lambda flow: flow.step("a", fail, timeout=30),
     "step 'parallel' do not fit": lambda flow: flow.all({"parallel": lambda key: key}),
     "step 'commit' do not fit": lambda flow: flow.transaction("commit", lambda: None),
     "step_key exists only": lambda flow: flow.step("a", str, flow.step_key),

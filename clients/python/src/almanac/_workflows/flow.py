@@ -159,7 +159,10 @@ class BaseFlow:
             return function(*args, **kwargs)
         except TypeError as error:
             if rejects_arguments(function, args, kwargs):
-                self._note_misuse(f"the arguments of the step {name!r} do not fit its function: {error}")
+                misuse = f"the arguments of the step {name!r} do not fit its function: {error}"
+                if "timeout" in kwargs:
+                    misuse += "; to limit a step's time, call flow.using(timeout=...).step(...)"
+                self._note_misuse(misuse)
             raise
 
     @contextmanager
