@@ -211,7 +211,9 @@ func rollbackKeepsTimers(f *fixture) {
 	f.Deploy = program.Guarded
 	f.Attempts = 1 // TypeScript takes five seconds to report this mismatch.
 	f.startWorker(f.interpreter)
-	f.begin(loop(2, step("charge"), named(program.Added, "receipts", step("receipt")), sleep("month", month)))
+	charge := program.Statement{Op: program.Step, Name: "charge", Attempts: 1}
+	receipt := program.Statement{Op: program.Step, Name: "receipt", Attempts: 1}
+	f.begin(loop(2, charge, named(program.Added, "receipts", receipt), sleep("month", month)))
 	f.want(snoozed, "charge-0", "receipt-0")
 	firstEndMS := f.rest().NextMs
 
