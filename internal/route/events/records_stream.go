@@ -120,6 +120,9 @@ func (s *endedStream) watch(ctx, waiting context.Context, jobs []*queriedJob, by
 		if waiting.Err() != nil {
 			return nil
 		}
+		if fault.KindOf(err) == fault.Deadline {
+			return nil // The watch may have spent much of its timeout idle, so the next read decides.
+		}
 		if err != nil {
 			return err
 		}

@@ -160,6 +160,20 @@ func TestStreamEndedJobsFollowsMovedJobAndNewLeader(t *testing.T) {
 	})
 }
 
+func TestStreamEndedJobsOutlastsAWatchThatTimesOut(t *testing.T) {
+	inWorld(t, 4, 1, func(t *testing.T, w *world) {
+		a := newAwaiting(t, w, 1)
+		a.createGroup()
+		a.stream()
+		w.lose(func(_, _ base.NodeID, m *wire.Message) bool {
+			return m.Call != nil && m.Call.Method == wire.MethodWatchJobs
+		})
+		time.Sleep(10 * time.Second)
+		a.cancel(0, 6*time.Second)
+		must(a.wait())
+	})
+}
+
 func TestStreamEndedJobsKeepsAliveOnlyWhileTheClusterResponds(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		a := newAwaiting(t, w, 2)
