@@ -34,6 +34,7 @@ func members(t *testing.T, nodes []*Node) base.ClusterID {
 		case <-poll.Context(t, 20*time.Second).Done():
 			t.Fatalf("node %s has no identity", n.PeerAddress())
 		}
+		poll.True(t, "a node with an identity to start its member", func() bool { return memberOf(n) != nil })
 		id := n.self.Identity()
 		if cluster.IsZero() {
 			cluster = id.Bootstrap.Cluster
