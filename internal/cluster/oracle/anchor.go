@@ -322,13 +322,12 @@ func (o *Oracle) step(by time.Duration) {
 // chooseTransferTarget checks whether this node's wall clock is wrong. If so, it returns the voter
 // that should take over leadership, and otherwise 0.
 //
-// A clock is wrong if it differs from the median by more than the maximum clock offset. Among the
-// voters with correct clocks, the one closest to the median is chosen. The result is 0 if there is
-// no such voter, or if a transfer was already requested in this term.
+// Among the voters within the maximum clock offset, the one closest to the median is chosen. The
+// result is 0 if there is no such voter, or if a transfer was already requested in this term.
 func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)
-	if o.transferRequested || !ok || !r.clocks[i].known || r.clocks[i].ahead.Abs() <= o.maxOffset() {
+	if o.transferRequested || !ok || !o.skewed(r.clocks[i]) {
 		return 0
 	}
 	best := -1
@@ -344,6 +343,12 @@ func (o *Oracle) chooseTransferTarget() base.NodeID {
 	o.counters.Transfers++
 	o.emit(Event{Kind: HandedOver, Node: r.voters[best], By: r.clocks[i].ahead})
 	return r.voters[best]
+}
+
+// skewed reports whether a voter's clock is wrong. A sample that waited in a queue looks like a
+// clock that is behind, so only an offset that the round's delay cannot explain counts (O1).
+func (o *Oracle) skewed(s sample) bool {
+	return s.known && s.ahead.Abs() > o.maxOffset()+o.round.maxDelay
 }
 
 func (o *Oracle) maxOffset() time.Duration { return millis(o.opt.MaxClockOffsetMS) }

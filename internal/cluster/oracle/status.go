@@ -173,7 +173,7 @@ func (o *Oracle) Status(now clock.Mono) Status {
 	for i, c := range o.round.clocks {
 		s.Clocks = append(s.Clocks, VoterClock{
 			Node: o.round.voters[i], Known: c.known, Ahead: c.ahead,
-			Outside: c.known && c.ahead.Abs() > o.maxOffset(),
+			Outside: o.skewed(c),
 		})
 	}
 	return s
@@ -184,7 +184,7 @@ func (o *Oracle) medianDisputed() bool {
 	for _, c := range o.round.clocks {
 		switch {
 		case !c.known:
-		case c.ahead.Abs() > o.maxOffset()+o.round.maxDelay:
+		case o.skewed(c):
 			disagree++
 		default:
 			agree++
