@@ -17,6 +17,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // revisionsKey is a key of the default keyspace whose value lists the revisions of all writes that
@@ -65,6 +66,7 @@ func (a *inspector) everything(ctx context.Context) {
 	}
 	a.deliveries(ctx, members)
 	for _, m := range members {
+		a.awaitDeparture(m)
 		a.group(ctx, m)
 	}
 }
@@ -216,6 +218,21 @@ func (a *inspector) drain(ctx context.Context, m member) (lines []string) {
 			return lines
 		}
 	}
+}
+
+// awaitDeparture waits until no partition counts the closed subscription as a member. Close can return
+// earlier, because the gateway does not wait for the leaders to confirm the end of a session.
+func (a *inspector) awaitDeparture(m member) {
+	poll.Until(a.t, 10*time.Second, "a group without members", func(ctx context.Context) string {
+		d, err := a.c.Groups.Describe(ctx, m.topic, m.group)
+		running := slices.ContainsFunc(d.GetPartitions(), func(p *almanacv1.GroupPartition) bool {
+			return p.GetState() == almanacv1.GroupState_GROUP_STATE_RUNNING
+		})
+		if err != nil || running {
+			return fmt.Sprint(d, err)
+		}
+		return ""
+	})
 }
 
 // settled reports whether a group has acked all due events.
