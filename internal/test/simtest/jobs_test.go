@@ -97,6 +97,9 @@ func (m *nemesis) changeLater() {
 		if w.cfg.Jobs == changesAndCrashes && w.cfg.Limited {
 			changes = append(changes, m.crashAtLimit, m.crashAtLimit, m.crashAtLimit)
 		}
+		if p := w.cfg.Mutation; p != nil && p.focus != nil {
+			changes = p.focus.faults(m)
+		}
 		if w.load.events.started {
 			changes[w.rng.IntN(len(changes))](w.anyNode())
 		}

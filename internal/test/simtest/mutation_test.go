@@ -284,7 +284,8 @@ var mutations = []Mutation{
 	jobBug("transfer without yield", "replica/handover.go", plannedChanges, mutation.TransferWithoutYield),
 	jobBug("seal without yield", "replica/protocol_switch.go", plannedChanges, mutation.SealWithoutYield),
 	jobBug("split without yield", "replica/writes.go", plannedChanges, mutation.SplitWithoutYield),
-	jobBug("fence without yield", "allocator/chains.go", plannedChanges, mutation.FenceWithoutYield),
+	jobBug("fence without yield", "allocator/chains.go", plannedChanges, mutation.FenceWithoutYield).
+		with(func(p *Mutation) { p.chained, p.nodes, p.focus = true, 5, leaderMoves }),
 	jobBug("new head without yield", "allocator/chains.go", plannedChanges, mutation.NewHeadWithoutYield),
 	jobBug("limited delivery unrecorded", "dispatch/deliver.go", changesAndCrashes, mutation.LimitedDeliveryUnrecorded).
 		with(func(p *Mutation) { p.limited, p.caught = true, `too many events in flight` }),
@@ -383,6 +384,9 @@ var (
 	}}
 	deaths = &focus{"deaths at votes and snapshots", func(m *nemesis) []func(*node) {
 		return []func(*node){m.dieAtVote, m.dieAtSnapshot}
+	}}
+	leaderMoves = &focus{"moves of the leader's replica", func(m *nemesis) []func(*node) {
+		return []func(*node){m.moveEvents}
 	}}
 )
 
