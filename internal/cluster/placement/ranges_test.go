@@ -59,13 +59,24 @@ func (p *Placement) serving(t *testing.T, id base.RangeID) (v *replica.Visible) 
 	return v
 }
 
+// awaitRanges waits until every range of the catalogue serves. A test that sends one report needs
+// that, because no later report would tell placement about a leader that was late.
+func (p *Placement) awaitRanges(t *testing.T) {
+	t.Helper()
+	ranges := in(p, func() []*base.RangeDescriptor {
+		return slices.Collect(p.term.view.Catalogue.Ranges.In(catalogue.RangesSpan()))
+	})
+	for _, d := range ranges {
+		p.serving(t, d.Range)
+	}
+}
+
 func TestSplit(t *testing.T) {
 	p := lead(t)
 	report := reports(t, p)
 	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {
 		t.Fatal(err)
 	}
-	report()
 	split := func(key []byte, epoch uint64) ([2]base.RangeID, error) {
 		reply, err := p.doFor(3*time.Second, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: epoch}})()
 		if err != nil {
@@ -93,11 +104,12 @@ func TestSplit(t *testing.T) {
 		{"a topic that does not exist", keys.Partition(base.PartitionID{Topic: 9, Partition: 1}), 1, [2]base.RangeID{},
 			fault.NotFound},
 	} {
+		p.awaitRanges(t)
+		report()
 		if got, err := split(x.key, x.epoch); got != x.want || fault.KindOf(err) != x.kind ||
 			err != nil && fault.As(err).Remedy == "" {
 			t.Errorf("%s: %v, %v", x.what, got, err)
 		}
-		report()
 	}
 	for id := range base.RangeID(5) {
 		v, d := p.serving(t, id+1), in(p, func() *base.RangeDescriptor {
@@ -125,6 +137,7 @@ func TestCatalogueFollowsLeaders(t *testing.T) {
 	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {
 		t.Fatal(err)
 	}
+	p.awaitRanges(t)
 	split := func(r base.RangeID, key []byte, right base.RangeID) {
 		env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: 1},
 			&command.Split{Key: key, Right: right, ConfigEpoch: 1})
