@@ -159,50 +159,52 @@ func TestRetryRules(t *testing.T) {
 		{ReasonInternal, false, false},
 	} {
 		t.Run(string(test.reason), func(t *testing.T) {
-			s, c := start(t)
-			var failures atomic.Int32
-			s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-				if failures.Add(-1) >= 0 {
-					return clienttest.ErrorReply(codes.Unavailable, string(test.reason), "failed")
+			synctest.Test(t, func(t *testing.T) {
+				s, c := start(t)
+				var failures atomic.Int32
+				s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
+					if failures.Add(-1) >= 0 {
+						return clienttest.ErrorReply(codes.Unavailable, string(test.reason), "failed")
+					}
+					return nil
 				}
-				return nil
-			}
-			s.Faults.Unary = func(string, any) error {
-				if failures.Add(-1) >= 0 {
-					return clienttest.StatusError(codes.Unavailable, string(test.reason), "failed")
+				s.Faults.Unary = func(string, any) error {
+					if failures.Add(-1) >= 0 {
+						return clienttest.StatusError(codes.Unavailable, string(test.reason), "failed")
+					}
+					return nil
 				}
-				return nil
-			}
-			check := func(what string, repeated bool, call func() error) {
-				t.Helper()
-				failures.Store(1)
-				err := call()
-				if repeated && err != nil {
-					t.Errorf("%s was not repeated: %v", what, err)
-				}
-				if !repeated {
-					wantReason(t, err, test.reason)
-					var e *Error
-					if !errors.As(err, &e) || e.Remedy != "remedy of "+string(test.reason) || e.Message != "failed" {
-						t.Errorf("%s: got %+v", what, e)
+				check := func(what string, repeated bool, call func() error) {
+					t.Helper()
+					failures.Store(1)
+					err := call()
+					if repeated && err != nil {
+						t.Errorf("%s was not repeated: %v", what, err)
+					}
+					if !repeated {
+						wantReason(t, err, test.reason)
+						var e *Error
+						if !errors.As(err, &e) || e.Remedy != "remedy of "+string(test.reason) || e.Message != "failed" {
+							t.Errorf("%s: got %+v", what, e)
+						}
 					}
 				}
-			}
-			ctx, key := t.Context(), []byte("k")
-			check("get", test.call, func() error { _, err := c.KV.Get(ctx, key); return err })
-			check("put", test.call, func() error { _, err := c.KV.Put(ctx, key, nil); return err })
-			check("delete", test.call, func() error { _, err := c.KV.Delete(ctx, Key(key)); return err })
-			check("reading transaction", test.call, func() error {
-				_, err := c.KV.Txn(ctx, Txn{Then: []Op{OpRange(Prefix(nil), RangeOptions{})}})
-				return err
-			})
-			check("change", test.change, func() error {
-				_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{})
-				return err
-			})
-			check("topic that may exist", test.call, func() error {
-				_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{IfNotExists: true})
-				return err
+				ctx, key := t.Context(), []byte("k")
+				check("get", test.call, func() error { _, err := c.KV.Get(ctx, key); return err })
+				check("put", test.call, func() error { _, err := c.KV.Put(ctx, key, nil); return err })
+				check("delete", test.call, func() error { _, err := c.KV.Delete(ctx, Key(key)); return err })
+				check("reading transaction", test.call, func() error {
+					_, err := c.KV.Txn(ctx, Txn{Then: []Op{OpRange(Prefix(nil), RangeOptions{})}})
+					return err
+				})
+				check("change", test.change, func() error {
+					_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{})
+					return err
+				})
+				check("topic that may exist", test.call, func() error {
+					_, err := c.Events.CreateTopic(ctx, "t", TopicOptions{IfNotExists: true})
+					return err
+				})
 			})
 		})
 	}
@@ -300,19 +302,21 @@ func TestClientFailsOverFromHungNode(t *testing.T) {
 // TestFollowsLeaderHint checks that a retry goes to the leader that the error names, even if that
 // node is not an endpoint.
 func TestFollowsLeaderHint(t *testing.T) {
-	follower, leader := clienttest.Start(), clienttest.Start()
-	defer follower.Stop()
-	defer leader.Stop()
-	follower.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-		e := clienttest.Error(codes.FailedPrecondition, "not_leader", "not me")
-		e.Detail.LeaderAddress = "leader:1"
-		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: e}}
-	}
-	c := open(t, clienttest.Network{"follower:1": follower, "leader:1": leader}, "follower:1")
-	must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), []byte("v")))
-	if _, calls := leader.Received(); calls != 1 {
-		t.Fatalf("the leader got %d calls", calls)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		follower, leader := clienttest.Start(), clienttest.Start()
+		defer follower.Stop()
+		defer leader.Stop()
+		follower.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
+			e := clienttest.Error(codes.FailedPrecondition, "not_leader", "not me")
+			e.Detail.LeaderAddress = "leader:1"
+			return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: e}}
+		}
+		c := open(t, clienttest.Network{"follower:1": follower, "leader:1": leader}, "follower:1")
+		must[uint64](t)(c.KV.Put(t.Context(), []byte("k"), []byte("v")))
+		if _, calls := leader.Received(); calls != 1 {
+			t.Fatalf("the leader got %d calls", calls)
+		}
+	})
 }
 
 // If the connection breaks before the response arrives, the client retries the call. A write takes
@@ -446,36 +450,38 @@ func TestDeadlineErrorIncludesPreviousFailure(t *testing.T) {
 // TestMultiplexing checks that calls share frames, may complete out of order, and each receive
 // their own response.
 func TestMultiplexing(t *testing.T) {
-	const calls = 500
-	s, c := start(t)
-	var arrived atomic.Int32
-	all := make(chan struct{})
-	s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
-		if call.GetPut() != nil {
-			if arrived.Add(1) == calls {
-				close(all)
+	synctest.Test(t, func(t *testing.T) {
+		const calls = 500
+		s, c := start(t)
+		var arrived atomic.Int32
+		all := make(chan struct{})
+		s.Faults.Call = func(call *almanacv1.StreamCall) *almanacv1.StreamReply {
+			if call.GetPut() != nil {
+				if arrived.Add(1) == calls {
+					close(all)
+				}
+				<-all // all calls are in flight before the first answer; the answers come in any order
 			}
-			<-all // all calls are in flight before the first answer; the answers come in any order
+			return nil
 		}
-		return nil
-	}
-	var wg sync.WaitGroup
-	for i := range calls {
-		wg.Go(func() {
-			key := fmt.Appendf(nil, "k%d", i)
-			if _, err := c.KV.Put(t.Context(), key, key); err != nil {
-				t.Error(err)
-			}
-			kv, err := c.KV.Get(t.Context(), key)
-			if err != nil || kv == nil || string(kv.Value) != string(key) {
-				t.Errorf("key %s: %v, %v", key, kv, err)
-			}
-		})
-	}
-	wg.Wait()
-	if frames, n := s.Received(); n != 2*calls || frames >= n {
-		t.Errorf("%d calls came in %d frames", n, frames)
-	}
+		var wg sync.WaitGroup
+		for i := range calls {
+			wg.Go(func() {
+				key := fmt.Appendf(nil, "k%d", i)
+				if _, err := c.KV.Put(t.Context(), key, key); err != nil {
+					t.Error(err)
+				}
+				kv, err := c.KV.Get(t.Context(), key)
+				if err != nil || kv == nil || string(kv.Value) != string(key) {
+					t.Errorf("key %s: %v, %v", key, kv, err)
+				}
+			})
+		}
+		wg.Wait()
+		if frames, n := s.Received(); n != 2*calls || frames >= n {
+			t.Errorf("%d calls came in %d frames", n, frames)
+		}
+	})
 }
 
 // TestLargeValues checks calls that exceed the usual frame size.
@@ -494,25 +500,27 @@ func TestLargeValues(t *testing.T) {
 }
 
 func TestClose(t *testing.T) {
-	s, c := start(t)
-	in := make(chan struct{})
-	s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-		close(in)
-		<-s.Stopped()
-		return nil
-	}
-	failed := make(chan error, 1)
-	go func() {
-		_, err := c.KV.Put(context.Background(), []byte("k"), nil)
-		failed <- err
-	}()
-	<-in
-	if err := c.Close(); err != nil {
-		t.Fatal(err)
-	}
-	wantReason(t, <-failed, ReasonUnknownOutcome)
-	_, err := c.KV.Get(t.Context(), []byte("k"))
-	wantReason(t, err, ReasonClosed)
+	synctest.Test(t, func(t *testing.T) {
+		s, c := start(t)
+		in := make(chan struct{})
+		s.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
+			close(in)
+			<-s.Stopped()
+			return nil
+		}
+		failed := make(chan error, 1)
+		go func() {
+			_, err := c.KV.Put(context.Background(), []byte("k"), nil)
+			failed <- err
+		}()
+		<-in
+		if err := c.Close(); err != nil {
+			t.Fatal(err)
+		}
+		wantReason(t, <-failed, ReasonUnknownOutcome)
+		_, err := c.KV.Get(t.Context(), []byte("k"))
+		wantReason(t, err, ReasonClosed)
+	})
 }
 
 func TestReasonOf(t *testing.T) {

@@ -34,7 +34,8 @@ import (
 // server proceeds as usual. A hook may block. Set the hooks before you use the server.
 type Faults struct {
 	// Call intercepts each call on the KV stream. If it returns a reply, the server sends that
-	// reply and does not execute the call.
+	// reply and does not execute the call. While the server responds to no call for 250 ms or more,
+	// the client also sends probes, which are Begin calls.
 	Call func(*almanacv1.StreamCall) *almanacv1.StreamReply
 	// Lose simulates a lost reply on the KV stream. It is called after a call has taken effect. If
 	// it returns true, the server drops the reply and breaks all streams.
@@ -157,7 +158,7 @@ func (s *Server) BreakStreams() {
 }
 
 // Received returns the number of KV frames that the server has received, and the number of calls in
-// them.
+// them, including probes.
 func (s *Server) Received() (frames, calls int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
