@@ -162,84 +162,90 @@ func TestOversizedRevisionEndsOnlyWatchWithoutFragments(t *testing.T) {
 
 // A client reads nothing while its 10,000 watches have changes. It then receives all of them.
 func TestUnreadWatchesStayWithinTheirMemory(t *testing.T) {
-	memory, unsent := admission.NewPool(64<<20), admission.NewPool(4<<20)
-	r := newRig(t, watch.Options{Memory: memory, Unsent: unsent})
-	now := r.now()
-	for i := range watch.MaxWatches + 1 {
-		_, _, err := r.stream.Watch(watch.Request{Span: allKeys, Now: now})
-		if (err != nil) != (i == watch.MaxWatches) {
-			t.Fatalf("watch %d: %v", i+1, err)
+	synctest.Test(t, func(t *testing.T) {
+		memory, unsent := admission.NewPool(64<<20), admission.NewPool(4<<20)
+		r := newRig(t, watch.Options{Memory: memory, Unsent: unsent})
+		now := r.now()
+		for i := range watch.MaxWatches + 1 {
+			_, _, err := r.stream.Watch(watch.Request{Span: allKeys, Now: now})
+			if (err != nil) != (i == watch.MaxWatches) {
+				t.Fatalf("watch %d: %v", i+1, err)
+			}
 		}
-	}
-	if perWatch := memory.Used() / watch.MaxWatches; perWatch > 2048 {
-		t.Errorf("a watch takes %d bytes", perWatch)
-	}
-	const writes = 3
-	for i := range writes {
-		r.write(2000, fmt.Sprint(i))
-	}
-	poll.True(t, "the watches to fall behind", func() bool { return r.hub.WatchStats().Slow > watch.MaxWatches/2 })
-	for received := 0; received < writes*watch.MaxWatches; received += len(r.next().Changes) {
-		if unsent.Used() > unsent.Limit()/2 {
-			t.Fatalf("%d bytes are unsent", unsent.Used())
+		if perWatch := memory.Used() / watch.MaxWatches; perWatch > 2048 {
+			t.Errorf("a watch takes %d bytes", perWatch)
 		}
-	}
-	r.stream.Close()
-	if s := r.hub.WatchStats(); memory.Used() != 0 || unsent.Used() != 0 || s != (watch.Stats{}) {
-		t.Errorf("%d and %d bytes are left, and %+v", memory.Used(), unsent.Used(), s)
-	}
+		const writes = 3
+		for i := range writes {
+			r.write(2000, fmt.Sprint(i))
+		}
+		poll.True(t, "the watches to fall behind", func() bool { return r.hub.WatchStats().Slow > watch.MaxWatches/2 })
+		for received := 0; received < writes*watch.MaxWatches; received += len(r.next().Changes) {
+			if unsent.Used() > unsent.Limit()/2 {
+				t.Fatalf("%d bytes are unsent", unsent.Used())
+			}
+		}
+		r.stream.Close()
+		if s := r.hub.WatchStats(); memory.Used() != 0 || unsent.Used() != 0 || s != (watch.Stats{}) {
+			t.Errorf("%d and %d bytes are left, and %+v", memory.Used(), unsent.Used(), s)
+		}
+	})
 }
 
 // The revision is larger than the whole pool, and every watch needs its own copy.
 func TestWatchesTakeTurnsAtALargeRevision(t *testing.T) {
-	const watches, revisionBytes = 40, 30 * 10_000
-	for _, fragments := range []bool{false, true} {
-		unsent := admission.NewPool(200_000)
-		r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent}, "2")
-		var all []string
-		for i := range 30 {
-			all = append(all, fmt.Sprint(i))
-		}
-		r.write(10_000, all...)
-		for range watches {
-			r.watch(watch.Request{WithPrev: true, Fragments: fragments})
-		}
-		r.write(-1, all...)
-		r.write(1, "later")
-		for received := 0; received < watches*(len(all)+1); received += len(r.next().Changes) {
-			if unsent.Used() > unsent.Limit()+3*revisionBytes {
-				t.Fatalf("with fragments %v, %d bytes are unsent", fragments, unsent.Used())
+	synctest.Test(t, func(t *testing.T) {
+		const watches, revisionBytes = 40, 30 * 10_000
+		for _, fragments := range []bool{false, true} {
+			unsent := admission.NewPool(200_000)
+			r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent}, "2")
+			var all []string
+			for i := range 30 {
+				all = append(all, fmt.Sprint(i))
+			}
+			r.write(10_000, all...)
+			for range watches {
+				r.watch(watch.Request{WithPrev: true, Fragments: fragments})
+			}
+			r.write(-1, all...)
+			r.write(1, "later")
+			for received := 0; received < watches*(len(all)+1); received += len(r.next().Changes) {
+				if unsent.Used() > unsent.Limit()+3*revisionBytes {
+					t.Fatalf("with fragments %v, %d bytes are unsent", fragments, unsent.Used())
+				}
 			}
 		}
-	}
+	})
 }
 
 // Streams whose clients read nothing have exhausted the pool.
 func TestUnreadStreamsDoNotStopOthers(t *testing.T) {
-	unsent := admission.NewPool(100_000)
-	r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent})
-	first := r.write(15_000, "a", "b", "c")
-	for range 10 {
-		r.write(15_000, "d")
-	}
-	const streams = 10
-	for range streams {
-		unread := r.hub.NewStream(func() {})
-		defer unread.Close()
+	synctest.Test(t, func(t *testing.T) {
+		unsent := admission.NewPool(100_000)
+		r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent})
+		first := r.write(15_000, "a", "b", "c")
 		for range 10 {
-			if _, _, err := unread.Watch(watch.Request{Span: allKeys, From: first, Now: r.now()}); err != nil {
-				t.Fatal(err)
+			r.write(15_000, "d")
+		}
+		const streams = 10
+		for range streams {
+			unread := r.hub.NewStream(func() {})
+			defer unread.Close()
+			for range 10 {
+				if _, _, err := unread.Watch(watch.Request{Span: allKeys, From: first, Now: r.now()}); err != nil {
+					t.Fatal(err)
+				}
 			}
 		}
-	}
-	poll.True(t, "the pool to fill", unsent.Full)
-	r.watch(watch.Request{From: first})
-	for received := 0; received < 13; {
-		received += len(r.next().Changes)
-	}
-	if perStream := unsent.Used() / streams; perStream > 200_000 {
-		t.Errorf("each unread stream holds %d bytes", perStream)
-	}
+		poll.True(t, "the pool to fill", unsent.Full)
+		r.watch(watch.Request{From: first})
+		for received := 0; received < 13; {
+			received += len(r.next().Changes)
+		}
+		if perStream := unsent.Used() / streams; perStream > 200_000 {
+			t.Errorf("each unread stream holds %d bytes", perStream)
+		}
+	})
 }
 
 // Each client takes one update, and never confirms it with another call of Next.
