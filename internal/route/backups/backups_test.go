@@ -13,6 +13,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -83,14 +84,16 @@ func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine
 // A caller with a short deadline receives the cause of the failure before the deadline expires.
 func TestBeginReportsCauseBeforeDeadline(t *testing.T) {
 	t.Parallel()
-	c := routertest.New(t, "m")
-	defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-	defer cancel()
-	if _, err := begin(ctx, c.Backups()); fault.KindOf(err) != fault.Unavailable ||
-		!strings.Contains(err.Error(), "has no reachable leader") || ctx.Err() != nil {
-		t.Errorf("%v; %v", err, ctx.Err())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := routertest.New(t, "m")
+		defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		if _, err := begin(ctx, c.Backups()); fault.KindOf(err) != fault.Unavailable ||
+			!strings.Contains(err.Error(), "has no reachable leader") || ctx.Err() != nil {
+			t.Errorf("%v; %v", err, ctx.Err())
+		}
+	})
 }
 
 // A snapshot contains only complete transactions and all previously acknowledged writes, and is
