@@ -421,30 +421,34 @@ func TestCatchUpContinuesWithinARevision(t *testing.T) {
 
 // The reader's replies also have a large change of a key that lies between the watched keys.
 func TestUnsentChangeKeepsOnlyItsOwnMemory(t *testing.T) {
-	r := newRig(t, watch.Options{})
-	r.watch(watch.Request{Span: base.PointSpan(key("a"))})
-	r.watch(watch.Request{Span: base.PointSpan(key("z"))})
-	liveHeap := func() int {
-		var m runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&m)
-		return int(m.HeapAlloc)
-	}
-	const writes, size = 40, 400 << 10
-	var last base.Timestamp
-	for range writes {
-		u := &mvcc.Update{Writes: []mvcc.Write{{Key: key("a")}, {Key: key("m"), Value: make([]byte, size)}}}
-		var err error
-		if last, err = r.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, nil); err != nil {
-			t.Fatal(err)
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{})
+		r.watch(watch.Request{Span: base.PointSpan(key("a"))})
+		r.watch(watch.Request{Span: base.PointSpan(key("z"))})
+		liveHeap := func() int {
+			synctest.Wait() // A replica that is still at work would free memory of its own.
+			runtime.GC()
+			runtime.GC() // A sync.Pool keeps its buffers for two collections.
+			var m runtime.MemStats
+			runtime.ReadMemStats(&m)
+			return int(m.HeapAlloc)
 		}
-	}
-	poll.True(t, "the reader to catch up", func() bool { return r.hub.WatchStats().Position >= last })
-	before := liveHeap()
-	r.stream.Close()
-	if kept := before - liveHeap(); kept > writes*size/2 {
-		t.Errorf("%d small changes have kept %d bytes", writes, kept)
-	}
+		const writes, size = 40, 400 << 10
+		var last base.Timestamp
+		for range writes {
+			u := &mvcc.Update{Writes: []mvcc.Write{{Key: key("a")}, {Key: key("m"), Value: make([]byte, size)}}}
+			var err error
+			if last, err = r.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		poll.True(t, "the reader to catch up", func() bool { return r.hub.WatchStats().Position >= last })
+		before := liveHeap()
+		r.stream.Close()
+		if kept := before - liveHeap(); kept > writes*size/2 {
+			t.Errorf("%d small changes have kept %d bytes", writes, kept)
+		}
+	})
 }
 
 // Each update names a revision up to which the watch is complete, although more changes are queued.
