@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -229,35 +230,37 @@ func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 // longer timeout.
 func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
 	t.Parallel()
-	c := routertest.New(t, "d", "h")
-	_, _ = read(t, c, 1, 0, "a", "z")
-	slow := c.Ranges[2].Range
-	var timeout atomic.Uint32
-	release := c.Delay(func(m *wire.Call) bool {
-		held := m.Method == wire.MethodPropose && m.Range == slow
-		if held {
-			timeout.Store(max(timeout.Load(), m.TimeoutMS)) // a try at the end of its time has hardly any
+	synctest.Test(t, func(t *testing.T) {
+		c := routertest.New(t, "d", "h")
+		_, _ = read(t, c, 1, 0, "a", "z")
+		slow := c.Ranges[2].Range
+		var timeout atomic.Uint32
+		release := c.Delay(func(m *wire.Call) bool {
+			held := m.Method == wire.MethodPropose && m.Range == slow
+			if held {
+				timeout.Store(max(timeout.Load(), m.TimeoutMS)) // a try at the end of its time has hardly any
+			}
+			return held
+		})
+		defer release()
+		over := make(chan error, 1)
+		go func() {
+			large := mvcc.Write{Key: logical("z"), Value: make([]byte, 4<<20)}
+			_, err := c.Txns[1].Commit(t.Context(), base.RequestAttempt{},
+				&mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
+			over <- err
+		}()
+		if r := <-c.Recovered; r != observe.Alive {
+			t.Errorf("the transaction was ended by others: %v", r)
 		}
-		return held
+		release()
+		if err := <-over; err != nil {
+			t.Error(err)
+		}
+		if ms := timeout.Load(); ms <= 2000 {
+			t.Errorf("the range has %d ms for 4 MiB", ms)
+		}
 	})
-	defer release()
-	over := make(chan error, 1)
-	go func() {
-		large := mvcc.Write{Key: logical("z"), Value: make([]byte, 4<<20)}
-		_, err := c.Txns[1].Commit(t.Context(), base.RequestAttempt{},
-			&mvcc.Update{Writes: []mvcc.Write{put("a", "1"), large}}, nil)
-		over <- err
-	}()
-	if r := <-c.Recovered; r != observe.Alive {
-		t.Errorf("the transaction was ended by others: %v", r)
-	}
-	release()
-	if err := <-over; err != nil {
-		t.Error(err)
-	}
-	if ms := timeout.Load(); ms <= 2000 {
-		t.Errorf("the range has %d ms for 4 MiB", ms)
-	}
 }
 
 // A part is split while its transaction commits. The range with the anchor has resolved the
