@@ -63,9 +63,7 @@ func (p *Placement) serving(t *testing.T, id base.RangeID) (v *replica.Visible) 
 // that, because no later report would tell placement about a leader that was late.
 func (p *Placement) awaitRanges(t *testing.T) {
 	t.Helper()
-	ranges := in(p, func() []*base.RangeDescriptor {
-		return slices.Collect(p.term.view.Catalogue.Ranges.In(catalogue.RangesSpan()))
-	})
+	ranges := in(p, func() []*base.RangeDescriptor { return p.term.view.Catalogue.Ranges.All() })
 	for _, d := range ranges {
 		p.serving(t, d.Range)
 	}
