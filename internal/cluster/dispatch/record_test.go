@@ -167,6 +167,34 @@ func TestDeadlineDoesNotStartAgainUnderALeaderWithoutTime(t *testing.T) {
 	}
 }
 
+// The extension sets exactly the deadline with which the leader has resumed the delivery.
+func TestCorrectDeadlinesKeepsAConfirmedExtension(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	member := wire.Member{ID: 5, Kind: timeline.PollingMember}
+	f.openAs(1, member, 1)
+	f.pump()
+	f.d.Yield(f.now)
+	f.commitAssignments(f.nowMS)
+	assigned, err := timeline.Assignments(f.e, modelParts[0])
+	must(t, err)
+	a := assigned[0]
+
+	f.d = New(Options{})
+	must(t, f.d.Resume(f.times(), f.e, modelParts))
+	claim := wire.Claim{Position: a.Position, Generation: a.Generation, Attempt: a.Attempt, ExtendMS: a.LeftMS}
+	outcomes, err := f.d.Extend(f.times(), f.e,
+		&wire.Extend{Topic: a.Partition.Topic, Group: a.Group, Member: member, Claims: []wire.Claim{claim}})
+	if err != nil || outcomes[0] != timeline.Extended {
+		t.Fatalf("the extension has the outcome %v: %v", outcomes, err)
+	}
+	f.nowMS += 40_000
+	f.d.CorrectDeadlines(f.now, f.nowMS)
+	if f.expire(59 * time.Second); f.inFlight() != 1 {
+		t.Error("the delivery has ended before its extended deadline")
+	}
+}
+
 func TestMemberKeepsItsEventWhileTheSystemRangeIsDown(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 1000})
 	f.due(0, 1)
