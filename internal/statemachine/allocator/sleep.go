@@ -20,7 +20,8 @@ func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 	var due []base.RangeID
 	for s := range each(p.busy, p.steady) {
 		if slices.ContainsFunc(p.reports.of(s.Range), sleeps) && !p.inStep(s) {
-			p.dirty[s.Range], due = true, append(due, s.Range)
+			p.dirty[s.Range] = true
+			due = append(due, s.Range)
 		}
 	}
 	if !p.Complete(p.now) {
@@ -41,7 +42,8 @@ func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 }
 
 // inStep reports whether a range has a leader and a quorum, and its members on live nodes have the
-// leader's term and log. A leader without a quorum must step down, so that the loss is reported.
+// leader's term, log and commit index. A leader without a quorum must step down, so that the loss is
+// reported.
 func (p *Pass) inStep(s visitedRange) bool {
 	blocked := p.blockedMembers(s.RangeDescriptor)
 	if slices.Contains(blocked, s.leader.node) {
@@ -49,10 +51,13 @@ func (p *Pass) inStep(s visitedRange) bool {
 	}
 	majority := 0
 	for _, m := range s.Replicas {
-		r, h := p.replica(m.Node, s.Range), p.hosts[m.Node]
+		r := p.replica(m.Node, s.Range)
+		h := p.hosts[m.Node]
 		alive := h != nil && h.alive && !slices.Contains(blocked, m.Node)
+		// A follower that has missed only the commit index would sleep with an unapplied entry.
+		caughtUp := r.Term == s.leader.Term && r.Last == s.leader.Last && r.Commit == s.leader.Commit
 		switch {
-		case alive && (r.Term != s.leader.Term || r.Last != s.leader.Last):
+		case alive && !caughtUp:
 			return false
 		case m.Role.IsNewVoter() && alive:
 			majority++

@@ -36,6 +36,11 @@ func TestWakes(t *testing.T) {
 		"a lagging member": {func(v *View) {
 			v.set(3, Replica{Range: 10, Replica: 3, Term: 7, Last: 8})
 		}, []base.NodeID{1, 2}},
+		"a member that has the last entry, but has missed its commit": {func(v *View) {
+			v.set(1, Replica{Range: 10, Replica: 1, IsLeader: true, Term: 7, Last: 9, Commit: 9, Asleep: true})
+			v.set(2, Replica{Range: 10, Replica: 2, Term: 7, Last: 9, Commit: 9, Asleep: true})
+			v.set(3, Replica{Range: 10, Replica: 3, Term: 7, Last: 9, Commit: 8, Asleep: true})
+		}, []base.NodeID{1, 2, 3}},
 		"a new term, in which the leader has yet to report": {func(v *View) {
 			v.Forget(1)
 			v.Since = minute
