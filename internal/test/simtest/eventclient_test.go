@@ -549,29 +549,37 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 				w.after(w.backoff(), func() { m.refuse(id, d, kind, true) })
 				return
 			}
-			w.tracef("group %d refuses attempt %d of %s: %d", m.group, d.Attempt, id, res.Outcomes[0])
-			m.worker.answered(d, res.Outcomes[0])
-			switch o := res.Outcomes[0]; {
-			case o == timeline.Locked:
-				w.after(w.backoff(), func() { m.refuse(id, d, kind, again) })
-			case o == timeline.Dead && kind == timeline.FailureGiveUp:
-				w.load.events.dead[eventFor{id, m.group}] = 1
-				w.load.events.settled(id, m.group)
-				w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
-			case o == timeline.Already && kind == timeline.FailureGiveUp:
-				// It is dead and the answer got lost, or it was cancelled. If only a deadline was
-				// quicker, it comes again.
-				w.load.events.settled(id, m.group)
-			case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
-			case o == timeline.Expired:
-				// No client resets the first group, so there only a later delivery makes a refusal
-				// expire, and the event is not settled.
-				w.load.jobs.rejected(m.group, d, false)
-				m.expired(d, again && m.group != groups[0])
-			default:
-				w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
-			}
+			m.refused(d, kind, again, res.Outcomes[0])
 		})
+}
+
+// refused checks the outcome of a nack or a give-up.
+func (m *member) refused(d *wire.Delivery, kind timeline.FailureKind, again bool, o timeline.Outcome) {
+	w := m.w
+	id := d.Event.MessageID
+	givesUp := kind == timeline.FailureGiveUp
+	w.tracef("group %d refuses attempt %d of %s: %d", m.group, d.Attempt, id, o)
+	m.worker.answered(d, o)
+	switch {
+	case o == timeline.Locked:
+		w.after(w.backoff(), func() { m.refuse(id, d, kind, again) })
+	case o == timeline.Dead && givesUp:
+		w.load.events.dead[eventFor{id, m.group}] = 1
+		w.load.events.settled(id, m.group)
+		w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
+	case o == timeline.Already && givesUp:
+		// It is dead and the answer got lost, or it was cancelled. If only a deadline was quicker,
+		// it comes again.
+		w.load.events.settled(id, m.group)
+	case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
+	case o == timeline.Expired:
+		// No client resets the first group, so there only a later delivery makes a refusal expire,
+		// and the event is not settled.
+		w.load.jobs.rejected(m.group, d, again && givesUp)
+		m.expired(d, again && m.group != groups[0])
+	default:
+		w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
+	}
 }
 
 // expired takes the answer that a delivery counts no more: the ordered group has another

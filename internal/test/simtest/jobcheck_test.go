@@ -236,14 +236,14 @@ func (b *jobBook) extended(j *job, outcome timeline.Outcome, deadline clock.Mono
 }
 
 // rejected checks that the holder of a delivery whose ack or nack has expired had lost it. A
-// repeated ack can also expire because the first took effect, and the next leader of an ordered
-// group then began a new generation. The event must not return in that case.
-func (b *jobBook) rejected(g base.GroupID, d *wire.Delivery, repeatedAck bool) {
+// repeated ack or give-up can also expire because the first took effect, and the next leader of an
+// ordered group then began a new generation. The event must not return in that case.
+func (b *jobBook) rejected(g base.GroupID, d *wire.Delivery, maybeSettled bool) {
 	all := b.history[eventFor{d.Event.MessageID, g}]
 	for _, j := range all {
 		switch {
 		case j.Delivery != d || !b.guaranteed(j) || b.changed[d.Event.MessageID]:
-		case repeatedAck && g == orderedGroup && j == all[len(all)-1]:
+		case maybeSettled && g == orderedGroup && j == all[len(all)-1]:
 			j.mustBeAcked = true
 		default:
 			b.w.violated("E13: the answer to %v does not count, although it is within its deadline", j)

@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -12,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 )
 
@@ -252,6 +254,9 @@ func (w *World) propose(
 			}
 			unknown := fault.KindOf(err) == fault.UnknownOutcome
 			switch {
+			case err == nil && hidesEarlierPublish(h, res):
+				done(nil, errLost)
+				return
 			case err == nil || unknown && h.Request == (base.RequestID{}) || expected(h.Kind, err):
 				if h.IsRetry {
 					w.count.Retried++
@@ -280,6 +285,14 @@ func (w *World) propose(
 		})
 	}
 	try()
+}
+
+// hidesEarlierPublish reports whether a transaction's lock has rejected an event of a retried
+// publish. An earlier attempt may then still arrive, and publish that event.
+func hidesEarlierPublish(h command.Header, res *command.Result) bool {
+	return h.IsRetry && slices.ContainsFunc(res.Published, func(p timeline.Published) bool {
+		return p.Rejection != nil && p.Rejection.Kind == fault.Locked
+	})
 }
 
 // stamped checks that a timestamp is above the latest one that was known when its operation

@@ -225,7 +225,8 @@ func TestSlowDisksOnAllNodesRunJobs(t *testing.T) {
 		w.runFor(20 * time.Second) // Jobs that were due before the fault have ended by then.
 		before := w.count
 		w.runFor(20 * time.Second)
-		if w.count.Jobs == before.Jobs || w.count.Extensions == before.Extensions || w.count.Acked == before.Acked {
+		// Few jobs extend their deadlines, so a period without any extension is no fault.
+		if w.count.Jobs == before.Jobs || w.count.Acked == before.Acked {
 			w.violated("jobs make no progress: the counts went from %+v to %+v", before, w.count)
 		}
 	}))

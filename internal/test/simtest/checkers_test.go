@@ -1,0 +1,52 @@
+package simtest
+
+import (
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// These tests cover rare results that the guarantees allow, and show that the checkers accept them
+// only under the conditions that make them right.
+
+func TestLockHidesAPublishOnlyAtARetry(t *testing.T) {
+	locked := &command.Result{Published: []timeline.Published{{}, {Rejection: fault.New(fault.Locked, "locked")}}}
+	var retry command.Header
+	retry.IsRetry = true
+	if !hidesEarlierPublish(retry, locked) {
+		t.Error("the client takes a lock at its retry as proof that nothing was published")
+	}
+	if hidesEarlierPublish(command.Header{}, locked) {
+		t.Error("the client doubts the rejection of its first attempt")
+	}
+}
+
+func TestAnswerMayExpireOnlyIfAnEarlierAttemptHasSettledTheEvent(t *testing.T) {
+	for name, c := range map[string]struct {
+		kind           timeline.FailureKind
+		again, returns bool
+		allowed        bool
+	}{
+		"a repeated give-up":                     {kind: timeline.FailureGiveUp, again: true, allowed: true},
+		"a repeated give-up whose event returns": {kind: timeline.FailureGiveUp, again: true, returns: true},
+		"a first give-up":                        {kind: timeline.FailureGiveUp},
+		"a repeated nack":                        {kind: timeline.FailureNack, again: true},
+	} {
+		w := newWorld(Config{Seed: 1, Jobs: plannedChanges})
+		k := &jobWorker{w: w, group: orderedGroup, who: w.newIdentity(timeline.BoundMember)}
+		held := &job{Delivery: &wire.Delivery{}, worker: k, deadline: w.mono().Add(time.Minute)}
+		w.load.jobs.received(held)
+		m := &member{w: w, group: orderedGroup}
+		m.refused(held.Delivery, c.kind, c.again, timeline.Expired)
+		if c.returns {
+			w.load.jobs.received(&job{Delivery: &wire.Delivery{Generation: 1}, worker: k})
+		}
+		if allowed := len(w.broken) == 0; allowed != c.allowed {
+			t.Errorf("%s: the checker reports %q", name, w.broken)
+		}
+	}
+}
