@@ -2,7 +2,6 @@ package simtest
 
 import (
 	"bytes"
-	"cmp"
 	"slices"
 	"time"
 
@@ -158,10 +157,7 @@ func (w *World) found() {
 		txn.Then = append(txn.Then, put(catalogue.SettingKey(name),
 			catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
 	}
-	// The other runs stay at the previous release's feature level.
-	if w.cfg.Damage || w.cfg.Jobs != 0 || w.cfg.Sleeps || w.cfg.Workflows || w.cfg.Seed%4 != 3 {
-		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(cmp.Or(w.cfg.Level, command.Level)), nil))
-	}
+	txn.Then = append(txn.Then, put(catalogue.ConvertedKey(w.cfg.Level), nil))
 	if w.cfg.Grow {
 		set("moves-per-node", "10")
 	}
@@ -185,6 +181,9 @@ func (w *World) found() {
 			}
 			w.tracef("the catalogue is written")
 			w.catalogued = true
+			if w.cfg.Upgrade {
+				w.after(w.between(w.cfg.Faults/5, w.cfg.Faults*3/4), w.finalize)
+			}
 		})
 }
 

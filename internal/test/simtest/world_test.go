@@ -63,8 +63,11 @@ type Config struct {
 	Tick time.Duration
 	// CallTimeout is how long a client waits for one attempt. By default, that is below a second.
 	CallTimeout time.Duration
-	// Level is the feature level to which the cluster is finalized. By default the seed decides.
+	// Level is the feature level at which the cluster starts. By default the seed decides.
 	Level uint32
+	// Upgrade starts the cluster at the last release's feature level, unless Level is set, and
+	// finalizes the upgrade amid the faults.
+	Upgrade bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
@@ -159,6 +162,7 @@ type Counts struct {
 	// reads that allowed that something is missing
 	Lax       int
 	Switches  int // changes of a range's protocol
+	Finalized int // upgrades
 	Suspended int // machines whose clocks stood still
 	Collected int // batches of old versions
 	// those that were judged; those whose nodes died before they were read
@@ -223,6 +227,7 @@ func newWorld(cfg Config) *World {
 	cfg.Grow = cfg.Grow ||
 		cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Mutation == nil && cfg.Jobs == 0
 	cfg.Protocol = protocolOf(&cfg)
+	cfg.chooseLevel()
 	cfg.KeysOnly = cfg.KeysOnly || cfg.Merges && !cfg.Transfers && !cfg.Backups
 	w := &World{
 		cfg: cfg,
