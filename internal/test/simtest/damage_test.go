@@ -110,16 +110,18 @@ func (w *World) unrepaired() (text string) {
 	return text
 }
 
+var corruptedClusters = []Config{
+	{Nodes: 3, Protocol: base.ProtocolRaft}, {Nodes: 3, Protocol: base.ProtocolChain},
+	{Nodes: 3, Protocol: base.ProtocolRaft, Merges: true}, {Grow: true, Protocol: base.ProtocolRaft},
+	{Nodes: 5, Protocol: base.ProtocolChain}, {Nodes: 3, Switch: true},
+}
+
 // Blocks are corrupted on all nodes, among the other faults. Nothing is lost or read wrongly, and
 // every replica is repaired.
 func TestClusterSurvivesCorruption(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
-	for i, cfg := range []Config{
-		{Nodes: 3, Protocol: base.ProtocolRaft}, {Nodes: 3, Protocol: base.ProtocolChain},
-		{Nodes: 3, Protocol: base.ProtocolRaft, Merges: true}, {Grow: true, Protocol: base.ProtocolRaft},
-		{Nodes: 5, Protocol: base.ProtocolChain}, {Nodes: 3, Switch: true},
-	} {
+	for i, cfg := range corruptedClusters {
 		for k := range uint64(max(1, *seeds)) {
 			cfg.Seed, cfg.Faults, cfg.Damage = 400+*first+uint64(i)+10*k, 20*time.Second, true
 			res := simulate(t, cfg)

@@ -28,10 +28,11 @@ var salvageSeeds = flag.Int("salvages", 0, "how many seeds TestSalvageUnderFault
 func TestSalvageUnderFaults(t *testing.T) {
 	tier.Long(t)
 	var salvages, aborted int
-	for i := range cmp.Or(*salvageSeeds, tier.Size(t, 2, 12)) {
+	runs := cmp.Or(*salvageSeeds, tier.Size(t, 2, 12))
+	for i := *first - 1; i < *first-1+uint64(runs); i++ {
 		cfg := Config{
-			Seed: *first + 1300 + uint64(i), Faults: 15 * time.Second, Backups: true, Transfers: true,
-			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,
+			Seed: 1301 + i, Faults: 15 * time.Second, Backups: true, Transfers: true,
+			Nodes: 3 + 2*int(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,
 			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
 		}
 		if *oneSeed != 0 && cfg.Seed != *oneSeed {
@@ -68,7 +69,7 @@ func TestSalvageUnderFaults(t *testing.T) {
 	t.Logf("%d salvages aborted %d transactions", salvages, aborted)
 	if salvages == 0 {
 		t.Error("no salvage succeeded; -seed must name one of the seeds that -first and -salvages select")
-	} else if aborted == 0 && *oneSeed == 0 {
+	} else if aborted == 0 && *oneSeed == 0 && *first == 1 { // A fresh seed may happen to be uneventful.
 		t.Error("no salvage found a prepared transaction")
 	}
 }

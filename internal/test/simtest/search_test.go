@@ -1,194 +1,191 @@
 package simtest
 
 import (
-	"bufio"
-	"encoding/json"
+	"cmp"
+	"context"
 	"flag"
 	"fmt"
+	"io"
+	"math/rand/v2"
 	"os"
 	"os/exec"
-	"reflect"
+	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
+	"text/tabwriter"
 	"time"
-
-	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
-	search = flag.Duration("search", 0, "run seeds in processes of their own until this much time is over")
-	procs  = flag.Int("procs", 2, "with -search: how many processes")
+	searchTime = flag.Duration("search", 0, "run all workloads with the seeds from -first on, for this long")
+	procs      = flag.Int("procs", 2, "with -search: how many runs execute at a time")
+	only       = flag.String("workloads", "", "with -search: a regular expression that selects workloads by name")
 )
 
-// found is the sum of several runs.
-type found struct {
-	Seeds   int
-	Virtual time.Duration
-	Counts  Counts
+// runTimeout ends a run that hangs. It is far above the usual seconds, because a search often has
+// a low priority.
+const runTimeout = 30 * time.Minute
+
+// tally is what a search has seen of one workload.
+type tally struct {
+	workload
+	started  int
+	runs     int
+	failures int
+	cpu      time.Duration
 }
 
-func (f *found) add(r *Result) {
-	f.Seeds++
-	f.Virtual += r.Virtual
-	f.Counts.add(&r.Counts)
+// used estimates the CPU time per share that the workload has had, including its current runs.
+func (t *tally) used() time.Duration {
+	perRun := time.Second
+	if t.runs > 0 {
+		perRun = max(t.cpu/time.Duration(t.runs), time.Millisecond)
+	}
+	return perRun * time.Duration(t.started) / time.Duration(t.share)
 }
 
-func (f *found) join(g *found) {
-	f.Seeds += g.Seeds
-	f.Virtual += g.Virtual
-	f.Counts.add(&g.Counts)
+// A search runs each seed in a process of its own. A panic therefore fails only that run, and the
+// arguments of the process are certain to replay it.
+type search struct {
+	out io.Writer
+
+	mu       sync.Mutex
+	nextSeed uint64
+	tallies  []*tally
+	failures []string
 }
 
-// enough fails the test if some fault never happened or clients did little, because such runs
-// prove little.
-func (f *found) enough(t *testing.T) {
-	t.Helper()
-	t.Logf("%d seeds, %.2f hours of virtual time, %v: %+v", f.Seeds, f.Virtual.Hours(), &f.Counts, f.Counts)
-	if f.Seeds < 12 || f.Virtual < time.Duration(f.Seeds)*30*time.Second || *leasing {
-		return // the minimums assume many long runs with the usual clients
+func newSearch(out io.Writer, firstSeed uint64, list []workload) *search {
+	s := &search{out: out, nextSeed: firstSeed}
+	for _, w := range list {
+		s.tallies = append(s.tallies, &tally{workload: w})
 	}
-	c := &f.Counts
-	for what, n := range map[string][2]int{
-		"crashes": {c.Crashes, 2}, "kills": {c.Kills, 1}, "deaths in a turn": {c.PointCrashes, 1},
-		"pauses":     {c.Pauses, 1},
-		"partitions": {c.Partitions, 1}, "one-way cuts": {c.OneWayCuts, 1}, "bad links": {c.BadLinks, 1},
-		"transfers": {c.Transfers, 1},
-		"writes":    {c.Writes, 60}, "reads": {c.Reads, 80}, "follower reads": {c.FollowerReads, 40},
-		"snapshots": {c.Snapshots, 3}, "snapshots again": {c.SnapshotsAgain, 4}, "unknown outcomes": {c.Unknown, 4},
-		"writes answered after one": {c.Retried, 10},
-		"events published":          {c.Published, 50}, "events delivered": {c.Delivered, 100},
-		"events redelivered": {c.Repeated, 2}, "acks": {c.Acked, 100}, "events cancelled": {c.Cancelled, 10},
-		"events moved": {c.Rescheduled, 10}, "events cancelled in dead letters": {c.Withdrawn, 5},
-		"leaders": {c.Leaders, 5}, "log truncations": {c.Truncations, 5},
-	} {
-		least := n[1] * f.Seeds / 2 // n is usual: few seeds, which a slow machine gets to, may have less
-		if *under == base.ProtocolChain.String() {
-			least /= chainPace
-		}
-		if n[0] < least {
-			t.Errorf("%s: only %d in %d seeds, not %d", what, n[0], f.Seeds, least)
-		}
-	}
-	everything := 40 // in so many seeds even rare faults happen
-	if *under == base.ProtocolChain.String() {
-		everything *= chainPace
-	}
-	v, ofChains := reflect.ValueOf(*c), []string{"Records", "Amid", "Clean", "Late"}
-	for i := range v.NumField() {
-		name := v.Type().Field(i).Name
-		ownTest := []string{
-			"Alone", "Switches", "Transferred", "Conflicts", "Backups", "BackupsLost", "Restores", "Dropped", "Altered",
-			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions", "Merges", "Watched", "Fragments", "Progress",
-			"WatchesCompacted", "Leases", "Attached", "AttachedApart", "Jobs", "JobsKept", "Extensions",
-			"JobsCancelled", "JobsAtLimit", "Orphans", "Stops", "Drains", "Workflows", "Suspensions", "Cleanups",
-			"Corruptions", "Damaged",
-		}
-		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
-			name == "Moves" && *under == base.ProtocolChain.String()
-		rare = rare || *under == base.ProtocolRaft.String() && slices.Contains(ofChains, name)
-		if v.Field(i).Int() == 0 && !rare && f.Seeds >= everything {
-			t.Errorf("%s: none in %d seeds", name, f.Seeds)
-		}
+	return s
+}
+
+// runNext runs the next seed with the workload that is furthest behind its share.
+func (s *search) runNext(ctx context.Context) {
+	s.mu.Lock()
+	t := slices.MinFunc(s.tallies, func(a, b *tally) int { return cmp.Compare(a.used(), b.used()) })
+	t.started++
+	seed := s.nextSeed
+	s.nextSeed++
+	s.mu.Unlock()
+
+	args := t.draw(seed, rand.New(rand.NewPCG(seed, 0)))
+	cpu, problem := execute(ctx, args)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t.runs++
+	t.cpu += cpu
+	if problem != "" {
+		t.failures++
+		failure := fmt.Sprintf("%s: %s\n\treplay: %s", t.name, problem, goTest(args))
+		s.failures = append(s.failures, failure)
+		fmt.Fprintln(s.out, failure) // A long search should not keep this until its end.
 	}
 }
 
-// TestSearch runs seeds from -first on, in -procs processes, for the time of -search. It stops
-// at the first seed that fails.
+// problemLine matches the line of a test's output that says best why it has failed.
+var problemLine = regexp.MustCompile(`(?m)VIOLATION .*|^panic: .*|^fatal error: .*`)
+
+// execute runs the test binary. It returns the CPU time, and a description of the failure, if any.
+func execute(ctx context.Context, args []string) (cpu time.Duration, problem string) {
+	cmd := exec.CommandContext(ctx, os.Args[0], append([]string{"-test.timeout", runTimeout.String()}, args...)...)
+	// A run has one goroutine, so further threads would only keep the garbage collector busy.
+	cmd.Env = append(os.Environ(), "GOMAXPROCS=1")
+	output, err := cmd.CombinedOutput()
+	if cmd.ProcessState != nil {
+		cpu = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
+	}
+	switch {
+	case err != nil:
+		return cpu, fmt.Sprintf("%.300s", cmp.Or(string(problemLine.Find(output)), fmt.Sprintf("%v: %s", err, output)))
+	case strings.Contains(string(output), "no tests to run"):
+		return cpu, "the workload selects no test"
+	}
+	return cpu, ""
+}
+
+func (s *search) printTable() {
+	table := tabwriter.NewWriter(s.out, 0, 0, 2, ' ', tabwriter.AlignRight)
+	row := func(t *tally) {
+		fmt.Fprintf(table, "%s\t%d\t%d\t%.1f\t\n", t.name, t.runs, t.failures, t.cpu.Seconds()/float64(max(t.runs, 1)))
+	}
+	fmt.Fprint(table, "workload\truns\tfailures\tCPU s per run\t\n")
+	all := &tally{workload: workload{name: "all"}}
+	for _, t := range s.tallies {
+		row(t)
+		all.runs += t.runs
+		all.failures += t.failures
+		all.cpu += t.cpu
+	}
+	row(all)
+	_ = table.Flush()
+}
+
 func TestSearch(t *testing.T) {
-	if *search == 0 {
+	if *searchTime == 0 {
 		t.Skip("runs with -search 5m")
 	}
-	if i := os.Getenv(searcherEnv); i != "" {
-		searcher(t, i)
-		return
+	pattern, err := regexp.Compile(*only)
+	if err != nil {
+		t.Fatal("-workloads:", err)
 	}
-	start := time.Now()
-	var (
-		mu  sync.Mutex
-		sum found
-		bad []string
-		all sync.WaitGroup
-	)
-	var kids []*exec.Cmd
-	for i := range *procs {
-		args := append(tier.Flags(), "-test.run=^TestSearch$", "-test.timeout=0")
-		cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
-		cmd.Env = append(os.Environ(), searcherEnv+"="+strconv.Itoa(i))
-		cmd.Stderr = os.Stderr
-		out, err := cmd.StdoutPipe()
-		if err == nil {
-			err = cmd.Start()
+	list := slices.DeleteFunc(slices.Clone(workloads), func(w workload) bool { return !pattern.MatchString(w.name) })
+	if len(list) == 0 {
+		var names []string
+		for _, w := range workloads {
+			names = append(names, w.name)
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		kids = append(kids, cmd)
-		all.Go(func() {
-			lines := bufio.NewScanner(out)
-			lines.Buffer(nil, 1<<20)
-			for lines.Scan() {
-				var f finding
-				if json.Unmarshal(lines.Bytes(), &f) != nil {
-					continue
-				}
-				mu.Lock()
-				sum.join(&f.found)
-				if f.Failed != "" {
-					bad = append(bad, f.Failed)
-					for _, k := range kids {
-						_ = k.Process.Signal(os.Interrupt)
-					}
-				}
-				mu.Unlock()
+		t.Fatalf("-workloads %q matches none of %s", *only, strings.Join(names, ", "))
+	}
+	if *procs < 1 {
+		t.Fatal("-procs must be at least 1")
+	}
+
+	s := newSearch(os.Stdout, *first, list)
+	end := time.Now().Add(*searchTime)
+	var running sync.WaitGroup
+	for range *procs {
+		running.Go(func() {
+			for time.Now().Before(end) {
+				s.runNext(t.Context())
 			}
 		})
 	}
-	all.Wait()
-	for i, k := range kids {
-		if err := k.Wait(); err != nil && len(bad) == 0 {
-			t.Errorf("process %d ended: %v", i, err)
-		}
+	running.Wait()
+	s.printTable()
+	fmt.Printf("To continue with new seeds, pass -first %d.\n", s.nextSeed)
+	if len(s.failures) > 0 {
+		t.Errorf("these runs have failed:\n%s", strings.Join(s.failures, "\n"))
 	}
-	took := time.Since(start)
-	fmt.Printf("search: %d seeds from %d on, %v, %.1f virtual hours in %v with %d processes: %.0f times real time\n",
-		sum.Seeds, *first, &sum.Counts, sum.Virtual.Hours(), took.Round(time.Second), *procs,
-		sum.Virtual.Seconds()/took.Seconds())
-	if len(bad) > 0 {
-		t.Fatal(strings.Join(bad, "\n\n"))
-	}
-	sum.enough(t)
 }
 
-// searcherEnv is the environment variable with the number of a process that TestSearch started.
-const searcherEnv = "ALMANAC_SEARCHER"
-
-// finding is a line of output of a searching process: what it has done since the last line.
-type finding struct {
-	found
-	Failed string
-}
-
-// searcher runs every procs-th seed until the time is over or one fails.
-func searcher(t *testing.T, number string) {
-	i, err := strconv.Atoi(number)
-	if err != nil {
-		t.Fatal(err)
+func TestSearchContinuesAfterAFailure(t *testing.T) {
+	fixed := func(name string, args ...string) workload {
+		return workload{name, 1, func(uint64, *rand.Rand) []string { return args }}
 	}
-	out := json.NewEncoder(os.Stdout)
-	for end := time.Now().Add(*search); time.Now().Before(end); i += *procs {
-		cfg := configure(*first + uint64(i))
-		res := simulate(t, cfg)
-		var f finding
-		f.add(&res)
-		if len(res.Violations) > 0 {
-			f.Failed = story(t, cfg, res)
-		}
-		if err := out.Encode(&f); err != nil || f.Failed != "" {
-			return
+	var out strings.Builder
+	s := newSearch(&out, 1, []workload{
+		fixed("failing", "-search", "1s", "-procs", "0"),
+		fixed("renamed", "-test.run", "^TestThatWasRenamed$"),
+		fixed("passing", "-test.run", "^TestReplayCommandReflectsEverySetting$"),
+	})
+	for range 3 {
+		s.runNext(t.Context())
+	}
+	s.printTable()
+	for _, want := range []string{
+		`replay: go test ./internal/test/simtest -search 1s -procs 0`,
+		`renamed: the workload selects no test`,
+		`failing +1 +1 `, `passing +1 +0 `, `all +3 +2 `,
+	} {
+		if !regexp.MustCompile(want).MatchString(out.String()) {
+			t.Errorf("the output lacks %q:\n%s", want, &out)
 		}
 	}
 }

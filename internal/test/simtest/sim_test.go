@@ -12,17 +12,21 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
-	oneSeed = flag.Uint64("seed", 0, "run this seed alone, with -v print its trace")
-	seeds   = flag.Int("seeds", 0, "how many seeds to run")
-	first   = flag.Uint64("first", 1, "the first seed")
-	grow    = flag.Bool("grow", false, "all clusters grow, not only every sixth")
-	simtime = flag.Duration("simtime", 0, "virtual time under faults, by seed")
-	under   = tier.ProtocolFlag("",
+	oneSeed   = flag.Uint64("seed", 0, "run this seed alone, with -v print its trace")
+	seeds     = flag.Int("seeds", 0, "how many seeds to run")
+	first     = flag.Uint64("first", 1, "the first seed")
+	grow      = flag.Bool("grow", false, "all clusters grow, not only every sixth")
+	simtime   = flag.Duration("simtime", 0, "virtual time under faults, by seed")
+	nodeCount = flag.Int("nodes", 0, "how many nodes the seed given by -seed has; by default the seed decides")
+	damage    = flag.Bool("damage", false, "that seed makes blocks of the state stores unreadable")
+	losing    = flag.Bool("losing", false, "nodes of that seed often lose their disks")
+	under     = tier.ProtocolFlag("",
 		"how the keys replicate in all runs: raft or chain; by default the seed decides")
 )
 
@@ -31,7 +35,8 @@ func configure(seed uint64) Config {
 	return Config{
 		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
 		Switch: *changes, Watches: *watching, Leases: *leasing, Merges: *merging, Jobs: jobFaults(*working),
-		Keyed: *keyed, Limited: *limited, Workflows: *stepping,
+		Keyed: *keyed, Limited: *limited, Workflows: *stepping, Nodes: *nodeCount, Damage: *damage, LoseDisks: *losing,
+		Level: uint32(*startLevel), Upgrade: *upgrading,
 	}
 }
 
@@ -55,7 +60,7 @@ func TestMain(m *testing.M) {
 		switch {
 		case *oneSeed != 0:
 			_ = flag.Set("test.run", "^TestSeeds$")
-		case *search != 0:
+		case *searchTime != 0:
 			_ = flag.Set("test.run", "^TestSearch$")
 		}
 	}
@@ -89,7 +94,8 @@ func replay(t *testing.T, cfg Config) string {
 	byFlags := Config{
 		Seed: cfg.Seed, Faults: cfg.Faults, Grow: cfg.Grow, Protocol: cfg.Protocol, Transfers: cfg.Transfers,
 		Backups: cfg.Backups, Switch: cfg.Switch, Watches: cfg.Watches, Leases: cfg.Leases, Merges: cfg.Merges,
-		Jobs: cfg.Jobs, Keyed: cfg.Keyed, Limited: cfg.Limited, Workflows: cfg.Workflows,
+		Jobs: cfg.Jobs, Keyed: cfg.Keyed, Limited: cfg.Limited, Workflows: cfg.Workflows, Nodes: cfg.Nodes,
+		Damage: cfg.Damage, LoseDisks: cfg.LoseDisks, Level: cfg.Level, Upgrade: cfg.Upgrade,
 	}
 	if !reflect.DeepEqual(cfg, byFlags) {
 		if cfg.Seed == *oneSeed {
@@ -97,47 +103,38 @@ func replay(t *testing.T, cfg Config) string {
 		}
 		return fmt.Sprintf("%s -seed %d", tier.ReplayCommand(t), cfg.Seed)
 	}
-	s := fmt.Sprintf("go test ./internal/test/simtest -seed %d", cfg.Seed)
-	if cfg.Grow {
-		s += " -grow"
+	return goTest(seedFlags(cfg))
+}
+
+// seedFlags is the inverse of configure.
+func seedFlags(cfg Config) []string {
+	args := []string{"-seed", fmt.Sprint(cfg.Seed)}
+	for _, f := range []struct {
+		name  string
+		value any
+	}{
+		{"-grow", cfg.Grow}, {"-moves", cfg.Transfers}, {"-saves", cfg.Backups}, {"-changes", cfg.Switch},
+		{"-merging", cfg.Merges}, {"-watching", cfg.Watches}, {"-leasing", cfg.Leases}, {"-stepping", cfg.Workflows},
+		{"-working", cfg.Jobs}, {"-keyed", cfg.Keyed}, {"-limited", cfg.Limited}, {"-damage", cfg.Damage},
+		{"-losing", cfg.LoseDisks}, {"-upgrading", cfg.Upgrade}, {"-level", cfg.Level}, {"-nodes", cfg.Nodes},
+		{"-protocol", cfg.Protocol}, {"-simtime", cfg.Faults},
+	} {
+		if f.value == true {
+			args = append(args, f.name)
+		} else if !reflect.ValueOf(f.value).IsZero() {
+			args = append(args, f.name, fmt.Sprint(f.value))
+		}
 	}
-	if cfg.Transfers {
-		s += " -moves"
+	return args
+}
+
+// goTest returns the shell command that runs this package's tests with the given arguments.
+func goTest(args []string) string {
+	command := "go test ./internal/test/simtest"
+	for _, a := range args {
+		command += " " + fault.ShellQuote(a)
 	}
-	if cfg.Backups {
-		s += " -saves"
-	}
-	if cfg.Switch {
-		s += " -changes"
-	}
-	if cfg.Merges {
-		s += " -merging"
-	}
-	if cfg.Watches {
-		s += " -watching"
-	}
-	if cfg.Leases {
-		s += " -leasing"
-	}
-	if cfg.Limited {
-		s += " -limited"
-	}
-	if cfg.Workflows {
-		s += " -stepping"
-	}
-	if cfg.Keyed {
-		s += " -keyed"
-	}
-	if cfg.Jobs != 0 {
-		s += fmt.Sprintf(" -working %d", cfg.Jobs)
-	}
-	if cfg.Protocol != 0 {
-		s += " -protocol " + cfg.Protocol.String()
-	}
-	if cfg.Faults != 0 {
-		s += fmt.Sprintf(" -simtime %v", cfg.Faults)
-	}
-	return s
+	return command
 }
 
 // told is how many lines of the trace a report contains.
