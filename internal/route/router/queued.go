@@ -89,7 +89,8 @@ func (q *Request) overloadError() error {
 	id := q.route.Desc.Range
 	f := fault.New(fault.UnknownOutcome,
 		"the write is still queued for range %d, which is probably overloaded; it may or may not take effect", id)
-	f.Cause, f.RetryAfterMS = q.ctx.Err(), overloadRetryDelay.Milliseconds()
+	f.Cause = q.ctx.Err()
+	f.RetryAfterMS = overloadRetryDelay.Milliseconds()
 	return f.OnRange(id).WithRemedy("check whether the write took effect before retrying; " +
 		"send fewer writes at once, or allow them more time")
 }

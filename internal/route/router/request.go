@@ -125,7 +125,8 @@ func (q *Request) Leader() base.NodeID {
 	q.target = q.router.pickLeader(q.route, q.attempt)
 	// The system range never sleeps, and only its leader can correct the list of silent nodes.
 	silent := q.target != q.named && q.route.Desc.Range != base.SystemRange && q.router.store.Silent(q.target)
-	if silent || q.target == q.unresponsive && q.sentAt < q.avoidUntil {
+	recentlyTimedOut := q.target == q.unresponsive && q.sentAt < q.avoidUntil
+	if silent || recentlyTimedOut {
 		q.target = q.route.after(q.target)
 	}
 	return q.target
@@ -198,8 +199,10 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 	if ok && q.Gated && !r.limiter.TryEnter(rt.Desc.Range) {
 		return false
 	}
-	q.router, q.ctx = r, ctx
-	now, timeout := r.store.Clock().Coarse(), withCallerMargin(timeout)
+	q.router = r
+	q.ctx = ctx
+	now := r.store.Clock().Coarse()
+	timeout = withCallerMargin(timeout)
 	q.deadline = now.Add(r.timeout(min(r.opts.Timeout, timeout)))
 	q.limit = now.Add(min(replica.MaxQueuedTime, timeout))
 	if !ok || r.Stopping() {
@@ -209,8 +212,9 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 		q.startAttempt() // looks up the range first
 		return true
 	}
-	if q.route = rt; q.Gated {
-		q.admittedTo = rt.Desc.Range
+	q.route = rt
+	if q.Gated {
+		q.admittedTo = rt.Desc.Range // TryEnter has taken the slot above.
 	}
 	q.send()
 	return true
@@ -230,7 +234,9 @@ func (r *Router) do(ctx context.Context, q *Request) error {
 }
 
 func (r *Router) await(ctx context.Context, timeout time.Duration, q *Request) error {
-	q.router, q.ctx, q.steps = r, ctx, make(chan func(), 1)
+	q.router = r
+	q.ctx = ctx
+	q.steps = make(chan func(), 1)
 	now := r.store.Clock().Coarse()
 	q.deadline = now.Add(timeout)
 	if q.Writes {
@@ -299,7 +305,8 @@ func (q *Request) startAttempt() {
 		q.failWrongNode(rt)
 		return
 	}
-	q.route, q.fresh = rt, false
+	q.route = rt
+	q.fresh = false
 	if err := q.enter(rt.Desc.Range); err != nil {
 		if q.steps == nil {
 			q.retry(err) // an asynchronous request cannot queue for admission
@@ -423,7 +430,7 @@ func (q *Request) handleError(err error) {
 	q.state.Store(running)
 	q.endSpan(err)
 	if final, ok := err.(finalError); ok {
-		q.ambiguous = nil
+		q.ambiguous = nil // The rejection proves that no earlier attempt took effect.
 		q.finish(final.error)
 		return
 	}
@@ -432,11 +439,9 @@ func (q *Request) handleError(err error) {
 		q.ambiguous = err
 	}
 	lost := kind == fault.Unavailable || kind == fault.UnknownOutcome
-	if err != nil && lost && !q.stillQueued() {
-		if now := q.router.store.Clock().Mono(); now.Sub(q.sentAt) >= q.router.opts.Attempt/2 {
-			q.unresponsive, q.avoidUntil = q.target, now.Add(q.router.opts.Attempt)
-		}
-		q.router.routes.markUnresponsive(q.route.Desc.Range, q.target)
+	// A leader that still reports the write as queued is slow, but it is not hung.
+	if lost && !q.stillQueued() {
+		q.avoidTarget()
 	}
 	switch {
 	case err == nil:
@@ -449,15 +454,44 @@ func (q *Request) handleError(err error) {
 		q.stall = fault.As(err).Text
 		q.router.routes.markUnresponsive(q.route.Desc.Range, q.target)
 		q.retry(err)
-	case q.RetriesBusy && kind == fault.Busy && !blockedByTxn(err) && !store.IsStall(err):
+	case kind == fault.Busy && q.mayRetryBusy(err):
 		q.retry(err)
-	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Idempotent), kind == fault.UnknownOutcome &&
-		q.Idempotent:
+	case safeToRetry(err), q.mayRepeatAfter(kind):
 		q.learn(err)
 		q.retry(err)
 	default:
 		q.finish(err)
 	}
+}
+
+// avoidTarget steers later attempts away from the node that did not respond to the last one.
+func (q *Request) avoidTarget() {
+	r := q.router
+	now := r.store.Clock().Mono()
+	mayBeHung := now.Sub(q.sentAt) >= r.opts.Attempt/2
+	if mayBeHung {
+		q.unresponsive = q.target
+		q.avoidUntil = now.Add(r.opts.Attempt)
+	}
+	r.routes.markUnresponsive(q.route.Desc.Range, q.target)
+}
+
+// mayRetryBusy reports whether RetriesBusy applies to err, whose kind is Busy. It does not apply to
+// locks and stalled nodes, which have their own rules for retries.
+func (q *Request) mayRetryBusy(err error) bool {
+	return q.RetriesBusy && !blockedByTxn(err) && !store.IsStall(err)
+}
+
+// mayRepeatAfter reports whether the request may be sent again after an error of the given kind,
+// even though the attempt may have been executed.
+func (q *Request) mayRepeatAfter(kind fault.Kind) bool {
+	switch kind {
+	case fault.Deadline:
+		return !q.Writes || q.Idempotent
+	case fault.UnknownOutcome:
+		return q.Idempotent
+	}
+	return false
 }
 
 // mayBypassStall reports whether err comes from a stalled node that the other replicas can replace.
@@ -474,7 +508,8 @@ const maxPause = 100 * time.Millisecond
 // retry schedules another attempt with exponential backoff. The first retry has no delay if the
 // error led to a better route (see correctsRoute).
 func (q *Request) retry(cause error) {
-	d, atOnce := 5*time.Millisecond<<min(q.attempt, 6), q.attempt == 0 && correctsRoute(cause)
+	d := 5 * time.Millisecond << min(q.attempt, 6)
+	atOnce := q.attempt == 0 && correctsRoute(cause)
 	q.attempt++
 	q.scheduleAttempt(d, atOnce, cause)
 }
@@ -484,7 +519,8 @@ func (q *Request) retry(cause error) {
 // trips for that.
 func (q *Request) retryAfterLock(cause error) {
 	d := 2 * time.Millisecond << min(q.lockRetries, 6)
-	if q.lockRetries++; q.lockRetries == 1 {
+	q.lockRetries++
+	if q.lockRetries == 1 {
 		q.lockAt = q.router.store.Clock().Coarse()
 	}
 	q.scheduleAttempt(d, false, cause)
@@ -496,7 +532,8 @@ func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	// The last attempts before the deadline time out because they have too little time, which says
 	// nothing about the range. They must not hide the lock that used up the time.
 	shortened := q.currentDeadline().Sub(q.sentAt) < q.router.opts.Attempt
-	if !shortened || fault.KindOf(cause) != fault.Deadline || !blockedByTxn(q.lastErr) {
+	hidesLock := shortened && fault.KindOf(cause) == fault.Deadline && blockedByTxn(q.lastErr)
+	if !hidesLock {
 		q.lastErr = cause
 	}
 	d = min(d, maxPause)
@@ -521,7 +558,9 @@ func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 // if the error names the leader, or shows that the cached route is stale.
 func correctsRoute(err error) bool {
 	f := fault.As(err)
-	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
+	routeIsStale := f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound
+	namesLeader := f.Kind == fault.NotLeader && f.Leader != 0
+	return routeIsStale || namesLeader
 }
 
 // Watch starts a timer that ends an asynchronous request at its deadline. The router calls Watch
@@ -562,19 +601,31 @@ func (q *Request) end(err error) {
 	if q.lockRetries > 0 {
 		q.router.opts.Observe.Unlocked(q.router.store.Clock().Coarse().Sub(q.lockAt))
 	}
-	if err != nil && (q.ambiguous == errEarlierAttempt || q.ambiguous != nil && fault.KindOf(err) == fault.CrossRange) {
-		err = fault.Wrap(fault.UnknownOutcome, err, "%s", errEarlierAttempt.Text)
-	} else if err != nil && q.ambiguous != nil {
-		err = q.ambiguous
+	if err != nil {
+		err = q.overallError(err)
 	}
 	if fault.KindOf(err) == fault.UnknownOutcome && q.queuedToTheEnd() {
 		err = q.overloadError()
 	}
 	if q.steps != nil {
-		q.over, q.err = true, err
+		q.over = true
+		q.err = err
 	} else {
 		q.Task.Done(err)
 	}
+}
+
+// overallError returns the error of the whole request, given the error that ended it. If an earlier
+// attempt may have taken effect, the outcome is unknown, however the last attempt failed (K10).
+func (q *Request) overallError(last error) error {
+	if q.ambiguous == nil {
+		return last
+	}
+	retriedByCaller := q.ambiguous == errEarlierAttempt
+	if retriedByCaller || fault.KindOf(last) == fault.CrossRange {
+		return fault.Wrap(fault.UnknownOutcome, last, "%s", errEarlierAttempt.Text)
+	}
+	return q.ambiguous
 }
 
 // timeoutError returns the error for a request that timed out or was cancelled without taking
@@ -634,7 +685,10 @@ func (q *Request) noResponseError() error {
 // the case if a key is locked or reserved, or if too many requests are already waiting for locks.
 func blockedByTxn(err error) bool {
 	kind := fault.KindOf(err)
-	return kind == fault.Locked || kind == fault.Busy && fault.As(err).RetryAfterMS > 0
+	if kind == fault.Busy {
+		return fault.As(err).RetryAfterMS > 0
+	}
+	return kind == fault.Locked
 }
 
 // safeToRetry reports whether err is a transient error that also guarantees that the attempt had no

@@ -64,6 +64,7 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	for _, r := range c.routes {
 		switch own := r.Desc.Span; {
 		case !own.Overlaps(d.Span) || !newer(&r.Desc, &d):
+			// This route takes nothing away from d.
 		case own.ContainsKey(key):
 			return
 		case bytes.Compare(own.Start, key) > 0:
@@ -89,8 +90,11 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 // for two different ranges: when a key moves to another range, that range always has a higher span
 // epoch.
 func newer(a, b *base.RangeDescriptor) bool {
-	return a.SpanEpoch > b.SpanEpoch ||
-		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
+	if a.SpanEpoch != b.SpanEpoch {
+		return a.SpanEpoch > b.SpanEpoch
+	}
+	// Configuration epochs are comparable only within one range.
+	return a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
 }
 
 // setLeader updates the cached leader of a range.
@@ -276,7 +280,8 @@ func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 		}
 		at := d.Span.Start
 		if d.Span.ContainsKey(key) {
-			at, holds = key, true
+			at = key
+			holds = true
 		}
 		r.routes.put(d, 0, at)
 	}
@@ -287,7 +292,9 @@ func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 		return fault.New(fault.NotFound, "topic %d was deleted: no range holds its partition %d", p.Topic, p.Partition).
 			WithRemedy("check whether the topic has been recreated: almanac topic list")
 	}
-	if ks, _, err := keys.DecodeUser(key); err == nil && ks > base.DefaultKeyspace {
+	ks, _, err := keys.DecodeUser(key)
+	inDeletableKeyspace := err == nil && ks > base.DefaultKeyspace
+	if inDeletableKeyspace {
 		return fault.New(fault.NotFound, "keyspace %d was just deleted: no range holds its keys", ks).
 			WithRemedy("retry if a keyspace with the same name has been created since: almanac keyspace list")
 	}
@@ -329,7 +336,8 @@ func (r *Router) Leader(rt *Route) base.NodeID { return r.pickLeader(rt, 0) }
 // learn corrects the route cache with the descriptors and the leader hint that an error carries
 // (R5).
 func (q *Request) learn(err error) {
-	f, cache := fault.As(err), &q.router.routes
+	f := fault.As(err)
+	cache := &q.router.routes
 	for _, d := range f.Routes {
 		key := d.Span.Start
 		if d.Span.ContainsKey(q.Span.Start) {
