@@ -32,7 +32,8 @@ func (r *Router) BeginLeases(
 	header := command.Header{Kind: command.LeaseKind(b), RequestAttempt: base.RequestAttempt{Request: id}}
 	p := newProposal(h.span, header, b)
 	// A repeated operation does no harm, so an attempt with an unknown outcome counts as a timeout.
-	p.Idempotent, p.Writes = true, false
+	p.Idempotent = true
+	p.Writes = false
 	p.done = func(_ *mvcc.TxnResult, at base.Timestamp, err error) {
 		if err != nil {
 			done(LeaseResults{}, err)
@@ -66,7 +67,8 @@ type leaseRead struct {
 
 func newLeaseRead(req wire.KeyLeasesRequest) *leaseRead {
 	t := &leaseRead{req: req}
-	t.Task, t.Span = t, req.Span
+	t.Task = t
+	t.Span = req.Span
 	return t
 }
 

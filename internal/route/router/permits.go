@@ -21,7 +21,8 @@ type permitsTask struct {
 // sendPermits sends a message to the leader of its partition, without waiting for the outcome.
 func (r *Router) sendPermits(m *wire.Permits) {
 	t := &permitsTask{body: wire.Encode(command.FlowLevel, m)}
-	t.Task, t.Span = t, m.Span()
+	t.Task = t
+	t.Span = m.Span()
 	r.Begin(context.Background(), permitsTimeout, &t.Request)
 }
 

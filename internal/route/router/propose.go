@@ -32,7 +32,10 @@ type proposal struct {
 
 func newProposal(span base.Span, h command.Header, body any) *proposal {
 	p := &proposal{header: h, body: body}
-	p.Task, p.Span, p.Writes, p.Gated = p, span, true, h.Kind.Gated()
+	p.Task = p
+	p.Span = span
+	p.Writes = true
+	p.Gated = h.Kind.Gated()
 	return p
 }
 
@@ -42,7 +45,10 @@ func (p *proposal) Send(q *Request) {
 		return
 	}
 	h := p.header
-	h.IsRetry = h.IsRetry || h.Request != (base.RequestID{}) && q.ambiguous != nil
+	hasRequestID := h.Request != base.RequestID{}
+	if hasRequestID && q.ambiguous != nil {
+		h.IsRetry = true // An earlier attempt may have taken effect.
+	}
 	p.router.Order(q, q.AttemptTimeout(), h, p.body, p.ordered)
 }
 
@@ -55,9 +61,13 @@ func (p *proposal) ordered(res command.Result, err error) {
 // state machine rejected the command and no retry could succeed, Verdict marks the error as final.
 // A final error is the outcome of the whole request, and not only of this attempt.
 func Verdict(res command.Result, err error) error {
-	if err = res.Outcome(err); res.Rejection == nil || safeToRetry(err) || res.Rejection.Kind == fault.Locked ||
-		res.Rejection.Kind == fault.Busy {
+	err = res.Outcome(err)
+	if res.Rejection == nil {
 		return err
+	}
+	blocked := res.Rejection.Kind == fault.Locked || res.Rejection.Kind == fault.Busy
+	if safeToRetry(err) || blocked {
+		return err // A later attempt may succeed.
 	}
 	return finalError{err}
 }
@@ -264,7 +274,8 @@ func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok 
 // so it is safe to retry.
 func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *proposal {
 	p := newProposal(h.span, command.Header{Kind: k, RequestAttempt: by}, body)
-	p.Idempotent, p.Last = true, h.last
+	p.Idempotent = true
+	p.Last = h.last
 	if by.IsRetry {
 		p.ambiguous = errEarlierAttempt
 	}
@@ -309,12 +320,15 @@ func (r *Router) EnsureRequestID(ctx context.Context, id *base.RequestID) error 
 // CheckRequest has succeeded, a call of AssignRequestID returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
-	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
-		err = fault.New(fault.Invalid, "the time in the request ID, %d ms, is ahead of the cluster's time, %d ms",
+	if err != nil {
+		return err
+	}
+	if id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
+		return fault.New(fault.Invalid, "the time in the request ID, %d ms, is ahead of the cluster's time, %d ms",
 			id.Since().Millis(), fresh.Millis()).
 			WithRemedy("generate request IDs from a time that a server returned")
 	}
-	return err
+	return nil
 }
 
 // Join returns the smallest span that contains both a and b.
@@ -342,7 +356,9 @@ func (h *hull) add(s base.Span, named []byte) {
 	if h.nonEmpty {
 		s = Join(h.span, s)
 	}
-	if h.span, h.nonEmpty = s, true; bytes.Compare(named, h.last) > 0 {
+	h.span = s
+	h.nonEmpty = true
+	if bytes.Compare(named, h.last) > 0 {
 		h.last = named
 	}
 }
