@@ -22,7 +22,8 @@ type changesTask struct {
 
 func newChangesTask(req wire.ChangesRequest) *changesTask {
 	t := &changesTask{req: req}
-	t.Task, t.Span = t, req.Span
+	t.Task = t
+	t.Span = req.Span
 	return t
 }
 
@@ -37,7 +38,9 @@ func (r *Router) BeginChanges(timeout time.Duration, req wire.ChangesRequest, do
 
 // Send implements Task.
 func (t *changesTask) Send(*Request) {
-	r, id, leader := t.router, t.route.Desc.Range, t.Leader()
+	r := t.router
+	id := t.route.Desc.Range
+	leader := t.Leader()
 	respond := func(reply wire.Changes, err error) {
 		t.step(func() {
 			t.reply = reply
@@ -50,7 +53,7 @@ func (t *changesTask) Send(*Request) {
 	if t.attempt == 0 && t.req.Close {
 		timeout = min(timeout, r.opts.Attempt)
 	}
-	if v := r.store.Replica(id); v != nil && !v.Fenced && !v.Behind() && !r.store.Disk().Full(id) {
+	if r.hasCurrentReplica(id) {
 		r.store.ReadChanges(store.ChangesCall{
 			ChangesRequest: &t.req, Range: id, Caller: r.store.Node(), Leader: leader,
 			Until: r.store.Clock().Coarse().Add(timeout),
@@ -79,7 +82,9 @@ func (r *Router) closeTimeout(ctx context.Context, key []byte) time.Duration {
 		return v != nil && v.Leader == 0
 	}
 	timeout := 3 * time.Second
-	if route, ok := r.CachedRoute(key); ok && leaderless(route.Desc.Range) || leaderless(base.SystemRange) {
+	route, ok := r.CachedRoute(key)
+	rangeIsLeaderless := ok && leaderless(route.Desc.Range)
+	if rangeIsLeaderless || leaderless(base.SystemRange) {
 		timeout = 250 * time.Millisecond
 	}
 	if at, ok := ctx.Deadline(); ok {

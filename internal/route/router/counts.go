@@ -80,7 +80,10 @@ func (r *Router) SharedCount(ctx context.Context, span base.Span, at base.Timest
 	replies := make(chan wire.SpanCount, 1)
 	r.peers.Call(to, wire.MethodCount, 0, request, countTimeout, func(body []byte, err error) {
 		var m wire.SpanCount
-		if err != nil || wire.Decode(body, &m) != nil {
+		if err == nil {
+			err = wire.Decode(body, &m)
+		}
+		if err != nil {
 			m.Known = false
 		}
 		replies <- m

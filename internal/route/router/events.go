@@ -17,9 +17,11 @@ import (
 // fails with WrongRange if the requested partitions are in several ranges. Records are reserved
 // from the admission.Call of ctx.
 func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
-	timeout, attempt := r.opts.Timeout, r.opts.Attempt
+	timeout := r.opts.Timeout
+	attempt := r.opts.Attempt
 	if req.Count != nil && req.Count.Exact {
-		timeout, attempt = exactCountTimeout, exactCountTimeout
+		timeout = exactCountTimeout
+		attempt = exactCountTimeout
 	}
 	ctx, cancel := within(ctx, r.timeout(timeout))
 	defer cancel()
@@ -47,7 +49,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 	}
 	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
-		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
+		if !r.hasCurrentReplica(id) {
 			q.call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.TimeLeft(), attempt),
 				func(b []byte, err error) {
 					q.step(func() {
@@ -55,7 +57,8 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 						if err == nil {
 							err = x.Decode(b)
 						}
-						if err == nil && x.Records != nil {
+						hasRecords := err == nil && x.Records != nil
+						if hasRecords {
 							err = x.Records.Hold(req.Records, admission.CallOf(ctx))
 						}
 						handleReply(x, err)
@@ -109,7 +112,10 @@ func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (rep
 func (r *Router) Extend(ctx context.Context, req *wire.Extend) ([]timeline.Outcome, error) {
 	var reply wire.Extended
 	err := r.askLeader(ctx, req.Span(), wire.MethodExtend, req.Append(nil), reply.Decode)
-	if err == nil && len(reply.Outcomes) != len(req.Claims) {
+	if err != nil {
+		return reply.Outcomes, err
+	}
+	if len(reply.Outcomes) != len(req.Claims) {
 		err = fault.New(fault.Internal, "sent %d extensions, but the response has %d results",
 			len(req.Claims), len(reply.Outcomes))
 	}

@@ -27,7 +27,7 @@ func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wi
 		if r.Node == this {
 			continue
 		}
-		if req.Newest && r.Role.Newest() || (req.Local || req.Age > 0) && r.Role.Reads() {
+		if servesWithoutLeader(r, req) {
 			n.times[r.Node] -= n.times[r.Node] / 64 // decay, so that slow nodes are eventually retried
 			if nearest == 0 || n.times[r.Node] < n.times[nearest] {
 				nearest = r.Node
@@ -35,6 +35,15 @@ func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wi
 		}
 	}
 	return nearest
+}
+
+// servesWithoutLeader reports whether a replica's role lets it serve a read without the leader.
+func servesWithoutLeader(r *base.ReplicaDescriptor, req *wire.ReadRequest) bool {
+	if req.Newest && r.Role.Newest() {
+		return true
+	}
+	mayBeStale := req.Local || req.Age > 0
+	return mayBeStale && r.Role.Reads()
 }
 
 // recordLatency adds a sample to a node's moving average. An unreachable node counts as having a

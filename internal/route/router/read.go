@@ -44,7 +44,9 @@ func finalAt(v *replica.Visible) finalReplica {
 
 func newReadTask(req wire.ReadRequest) *readTask {
 	t := &readTask{req: req}
-	t.Task, t.Span, t.Only = t, req.Reads[0].Span, req.From
+	t.Task = t
+	t.Span = req.Reads[0].Span
+	t.Only = req.From
 	for i := range req.Reads[1:] {
 		t.Span = Join(t.Span, req.Reads[i+1].Span)
 	}
@@ -62,11 +64,11 @@ func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	}
 	if !r.store.Timestamps().Issued(req.At) {
 		fresh, err := r.FreshTimestamp(ctx)
-		if err == nil && req.At > fresh {
-			err = futureRevision(req.At, fresh)
-		}
 		if err != nil {
 			return wire.ReadReply{}, err
+		}
+		if req.At > fresh {
+			return wire.ReadReply{}, futureRevision(req.At, fresh)
 		}
 	}
 	return r.read(ctx, req)
@@ -83,8 +85,10 @@ func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	if fault.KindOf(err) != fault.WrongRange {
 		return reply, err
 	}
+	// The spans lie in several ranges.
 	for {
-		if reply, err = r.readParts(ctx, req); !overtakenByGC(&req, err) {
+		reply, err = r.readParts(ctx, req)
+		if !overtakenByGC(&req, err) {
 			return reply, err
 		}
 	}
@@ -122,7 +126,8 @@ func (r *Router) BeginRead(
 		return false
 	}
 	t := newReadTask(req)
-	t.Gated, t.done = true, done
+	t.Gated = true
+	t.done = done
 	return r.Begin(ctx, timeout, &t.Request)
 }
 
@@ -135,16 +140,17 @@ func (r *Router) BeginReadAt(
 	done func(wire.ReadReply, error),
 ) {
 	t := newReadTask(req)
-	t.MaxLockRetries, t.done = maxLockRetries, done
+	t.MaxLockRetries = maxLockRetries
+	t.done = done
 	r.Begin(ctx, timeout, &t.Request)
 }
 
 // Send implements Task.
 func (t *readTask) Send(*Request) {
-	r, id := t.router, t.route.Desc.Range
+	r := t.router
+	id := t.route.Desc.Range
 	v := r.store.Replica(id)
-	if v == nil || v.Fenced && (!t.req.Local || t.orphaned()) || r.store.Disk().Full(id) ||
-		t.Only != 0 && t.Only != r.store.Node() {
+	if !t.mayUseLocalReplica(v) {
 		t.serveRemote()
 		return
 	}
@@ -160,7 +166,8 @@ func (t *readTask) Send(*Request) {
 		r.allow(&t.Request, nil, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,
 			func(at base.Timestamp, err error) {
 				t.step(func() {
-					if t.final != nil && err == nil {
+					reusable := t.final != nil && err == nil
+					if reusable {
 						*t.final = finalAt(v)
 					}
 					t.serveLocal(at, err)
@@ -174,6 +181,35 @@ func (t *readTask) Send(*Request) {
 	default:
 		r.shareReadIndex(t)
 	}
+}
+
+// mayUseLocalReplica reports whether this node's replica v is eligible for the read, provided that
+// it catches up. If the node has no replica of the range, v is nil.
+func (t *readTask) mayUseLocalReplica(v *replica.Visible) bool {
+	if v == nil {
+		return false
+	}
+	if v.Fenced {
+		// A fenced replica applies no entries, so its data may be stale by any amount.
+		mayServeStale := t.req.Local && !t.orphaned()
+		if !mayServeStale {
+			return false
+		}
+	}
+	s := t.router.store
+	if s.Disk().Full(t.route.Desc.Range) {
+		return false
+	}
+	return t.Only == 0 || t.Only == s.Node()
+}
+
+// hasCurrentReplica reports whether this node has a replica of the range that is not lagging.
+func (r *Router) hasCurrentReplica(id base.RangeID) bool {
+	v := r.store.Replica(id)
+	if v == nil {
+		return false
+	}
+	return !v.Fenced && !v.Behind() && !r.store.Disk().Full(id)
 }
 
 // orphaned reports whether a user has forced the chain to continue without the local replica. An
@@ -197,7 +233,8 @@ func (t *readTask) serveLocal(at base.Timestamp, err error) {
 // number of concurrent scans. Asynchronous reads skip that wait, because they must not block. They
 // are already limited by the small number of goroutines that run them.
 func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
-	s, id := t.router.store, t.route.Desc.Range
+	s := t.router.store
+	id := t.route.Desc.Range
 	if t.steps != nil && t.req.Scans() {
 		end, err := s.BeginScan(t.ctx, id, t.TimeLeft())
 		if err != nil {
@@ -210,11 +247,14 @@ func (t *readTask) serve(at base.Timestamp) (wire.ReadReply, error) {
 
 // handleResult processes the result of one attempt, and retries or finishes the read.
 func (t *readTask) handleResult(err error) {
-	if err == nil && t.mustExist && len(t.reply.Results[0].KVs) == 0 {
+	catalogueMissing := err == nil && t.mustExist && len(t.reply.Results[0].KVs) == 0
+	if catalogueMissing {
 		err = noCatalogue()
 	}
 	if t.ownTimestamp && fault.KindOf(err) == fault.Compacted {
-		t.req.At, t.ownTimestamp = 0, false
+		// The caller did not ask for this timestamp, so the read can restart at a later one.
+		t.req.At = 0
+		t.ownTimestamp = false
 	}
 	if overtakenByGC(&t.req, err) {
 		err = fault.Wrap(fault.Restamp, err, "history was compacted during the read")
@@ -234,7 +274,9 @@ func (t *readTask) retryAtFixedTimestamp(cause error) {
 	t.router.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, err error) {
 		t.step(func() {
 			if err == nil {
-				t.req.At, t.req.Newest, t.ownTimestamp = at, false, true
+				t.req.At = at
+				t.req.Newest = false
+				t.ownTimestamp = true
 			}
 			t.handleError(cause)
 		})
@@ -246,12 +288,15 @@ func (t *readTask) retryAtFixedTimestamp(cause error) {
 //  2. The nearest replica that can serve the read without the leader.
 //  3. The leader.
 func (t *readTask) serveRemote() {
-	r, req, began := t.router, t.req, t.router.store.Clock().Coarse()
+	r := t.router
+	req := t.req
+	began := r.store.Clock().Coarse()
 	if req.From == 0 && t.attempt == 0 {
 		req.From = r.latencies.pick(r.store.Node(), &t.route.Desc, &req)
 	}
-	if t.target = req.From; t.target == 0 {
-		t.Leader()
+	t.target = req.From
+	if t.target == 0 {
+		t.Leader() // This call sets t.target.
 	}
 	to := t.target
 	t.call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), t.shortAttempt(),
@@ -351,8 +396,10 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 func (r *Router) allow(
 	t *Request, batch []*readTask, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error),
 ) {
-	id, leader := t.route.Desc.Range, t.Leader()
-	if b.Until = deadline; r.opts.Tracer != nil {
+	id := t.route.Desc.Range
+	leader := t.Leader()
+	b.Until = deadline
+	if r.opts.Tracer != nil {
 		to := store.ReadIndexNode(r.store.Replica(id), leader, b.Newest)
 		b.Trace = t.traceCall(to)
 		for _, other := range batch {

@@ -65,7 +65,8 @@ func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
 		bounded, cancel := s.WithTimeout(ctx)
 		t := newReadTask(wire.ReadRequest{At: s.options.At, Reads: []wire.Read{{Span: part, Options: s.options}}})
-		t.Gated, t.final = true, &s.final
+		t.Gated = true
+		t.final = &s.final
 		err := s.Do(bounded, &t.Request)
 		cancel()
 		if fault.KindOf(err) == fault.WrongRange {
