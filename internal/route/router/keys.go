@@ -38,7 +38,8 @@ func (r *Router) Range(
 		}
 		o := ops[i].Range
 		if o.NoCount && r.store.Level() < command.NoCountLevel {
-			o.NoCount, o.Bytes = false, 0
+			o.NoCount = false
+			o.Bytes = 0
 		}
 		reads = append(reads, wire.Read{Span: ops[i].Span, Options: o})
 		into = append(into, i)
@@ -61,7 +62,10 @@ func (r *Router) Range(
 		return results, at, nil
 	}
 	if local && at != 0 {
-		if reply, err := r.readLocalAt(ctx, reads, at); err == nil && reply.At >= at {
+		// If the nearest replica fails or lags, the read falls back to a read index below.
+		reply, err := r.readLocalAt(ctx, reads, at)
+		caughtUp := err == nil && reply.At >= at
+		if caughtUp {
 			for i, res := range reply.Results {
 				results[into[i]] = res
 			}
@@ -137,23 +141,29 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	// The revision that a printed number came from must stay readable. If the number is a revision
 	// of an old release instead, the compaction merely keeps a few more versions.
 	aligned, _ := at.PrintedFrom()
-	if at = cmp.Or(min(at, aligned), fresh); at > fresh {
+	at = cmp.Or(min(at, aligned), fresh)
+	if at > fresh {
 		return fresh, futureRevision(at, fresh)
 	}
 	key := catalogue.GCThresholdKey(ks)
 	known, _, err := Record(ctx, r, &catalogue.GCThresholdTable, key)
-	begins := known.At
-	if err == nil && at > known.At && at < fresh {
-		begins, err = r.lowestGCThreshold(ctx, keys.KeyspaceSpan(ks), at)
+	if err != nil {
+		return fresh, err
 	}
-	if err == nil && (at <= known.At || at < begins) {
-		err = fault.New(fault.Compacted,
+	begins := known.At
+	if at > known.At && at < fresh {
+		// Automatic compaction may have raised the ranges' thresholds above the recorded one.
+		begins, err = r.lowestGCThreshold(ctx, keys.KeyspaceSpan(ks), at)
+		if err != nil {
+			return fresh, err
+		}
+	}
+	alreadyCompacted := at <= known.At || at < begins
+	if alreadyCompacted {
+		return fresh, fault.New(fault.Compacted,
 			"history is already compacted up to %s (revision %d), so there is nothing to compact below revision %d",
 			time.UnixMilli(begins.Millis()).UTC().Format("2006-01-02T15:04:05.000Z"), begins, at).
 			WithRemedy("specify a later time or revision")
-	}
-	if err != nil {
-		return fresh, err
 	}
 	// A range rejects a GC threshold that is later than its replicated clock. The command therefore
 	// carries a fresh timestamp. The range advances its clock to that timestamp before it checks
@@ -179,16 +189,24 @@ func (r *Router) lowestGCThreshold(
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	parts, err := r.cut(ctx, span)
-	for i := 0; i < len(parts) && err == nil && (i == 0 || lowest > at); i++ {
-		var reply wire.ReadReply
-		reply, err = r.read(ctx, wire.ReadRequest{
-			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(parts[i].Start)}},
+	if err != nil {
+		return 0, err
+	}
+	for i, part := range parts {
+		reply, err := r.read(ctx, wire.ReadRequest{
+			Newest: true, Reads: []wire.Read{{Span: base.PointSpan(part.Start)}},
 		})
+		if err != nil {
+			return 0, err
+		}
 		if i == 0 || reply.GCThreshold < lowest {
 			lowest = reply.GCThreshold
 		}
+		if lowest <= at {
+			break
+		}
 	}
-	return lowest, err
+	return lowest, nil
 }
 
 // raiseRecordedThreshold raises a keyspace's GC threshold in the catalogue with a compare-and-swap,
@@ -197,7 +215,8 @@ func (r *Router) raiseRecordedThreshold(
 	ctx context.Context, key []byte, known catalogue.GCThreshold, at base.Timestamp,
 ) error {
 	for known.At < at {
-		span, now := base.PointSpan(key), catalogue.GCThreshold{At: at}
+		span := base.PointSpan(key)
+		now := catalogue.GCThreshold{At: at}
 		same := mvcc.Compare{
 			Span:     span,
 			Target:   mvcc.TargetValue,
@@ -211,10 +230,15 @@ func (r *Router) raiseRecordedThreshold(
 			Compares: []mvcc.Compare{same},
 			Then:     []mvcc.Op{{Kind: mvcc.OpPut, Span: span, Value: catalogue.GCThresholdTable.Encode(&now)}},
 		})
-		if err != nil || res.Succeeded {
+		if err != nil {
 			return err
 		}
-		if known, _, err = Record(ctx, r, &catalogue.GCThresholdTable, key); err != nil {
+		if res.Succeeded {
+			return nil
+		}
+		// Another compaction has changed the record since it was read.
+		known, _, err = Record(ctx, r, &catalogue.GCThresholdTable, key)
+		if err != nil {
 			return err
 		}
 	}

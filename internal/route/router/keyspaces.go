@@ -36,7 +36,8 @@ func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if asOf > c.asOf || c.byName == nil {
-		c.asOf, c.byName = max(asOf, c.asOf), make(map[string]namedKeyspace)
+		c.asOf = max(asOf, c.asOf)
+		c.byName = make(map[string]namedKeyspace)
 	}
 }
 

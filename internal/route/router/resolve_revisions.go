@@ -34,8 +34,12 @@ func (r *Router) ResolveRevision(ctx context.Context, n base.Timestamp, span bas
 	if n < aligned {
 		first, last = n.Floor()+1, aligned-1
 	}
-	if found, err := r.changedBetween(ctx, span, first, last); found || err != nil {
+	changed, err := r.changedBetween(ctx, span, first, last)
+	if err != nil {
 		return n, err
+	}
+	if changed {
+		return n, nil // The number may be an unaligned revision of an old release.
 	}
 	return aligned, nil
 }
@@ -71,11 +75,15 @@ type RevisionResolver interface {
 // ResolveRead resolves the revision of a read, and those of its filters.
 func ResolveRead(ctx context.Context, r RevisionResolver, span base.Span, o *mvcc.RangeOptions) (err error) {
 	for _, n := range [...]*base.Timestamp{&o.At, &o.MinMod, &o.MaxMod, &o.MinCreate, &o.MaxCreate} {
-		if *n != 0 && err == nil {
-			*n, err = r.ResolveRevision(ctx, *n, span)
+		if *n == 0 {
+			continue
+		}
+		*n, err = r.ResolveRevision(ctx, *n, span)
+		if err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
 // ResolveCompares resolves the revisions with which keys are compared.
@@ -94,16 +102,22 @@ func ResolveCompares(ctx context.Context, r RevisionResolver, compares []mvcc.Co
 
 // ResolveTxn resolves all revisions in a transaction, including those of nested transactions.
 func ResolveTxn(ctx context.Context, r RevisionResolver, txn *mvcc.Txn) error {
-	err := ResolveCompares(ctx, r, txn.Compares)
+	if err := ResolveCompares(ctx, r, txn.Compares); err != nil {
+		return err
+	}
 	for _, branch := range [...][]mvcc.Op{txn.Then, txn.Else} {
-		for i := 0; i < len(branch) && err == nil; i++ {
+		for i := range branch {
+			var err error
 			switch op := &branch[i]; op.Kind {
 			case mvcc.OpRange:
 				err = ResolveRead(ctx, r, op.Span, &op.Range)
 			case mvcc.OpTxn:
 				err = ResolveTxn(ctx, r, op.Txn)
 			}
+			if err != nil {
+				return err
+			}
 		}
 	}
-	return err
+	return nil
 }

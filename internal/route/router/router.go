@@ -105,7 +105,8 @@ func New(o Options) *Router {
 		limiter:   o.RangeLimiter,
 		latencies: latencyTracker{times: make(map[base.NodeID]time.Duration)},
 	}
-	r.keyspaceNames.router, r.shutdown.clock = r, o.Store.Clock()
+	r.keyspaceNames.router = r
+	r.shutdown.clock = o.Store.Clock()
 	r.invalidate(0)
 	o.Store.RoutePermits(r.sendPermits)
 	o.Peers.Handle(wire.MethodCount, r.counts.serve)

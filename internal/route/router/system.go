@@ -16,8 +16,11 @@ import (
 // Record reads one record of a catalogue table. ok is false if the record does not exist.
 func Record[T any](ctx context.Context, r *Router, table *catalogue.Table[T], key []byte) (t T, ok bool, err error) {
 	list, err := Records(ctx, r, table, base.PointSpan(key), false)
-	if err != nil || len(list) == 0 {
+	if err != nil {
 		return t, false, err
+	}
+	if len(list) == 0 {
+		return t, false, nil
 	}
 	return list[0], true, nil
 }
@@ -168,7 +171,8 @@ func (r *Router) callSystem(
 	}
 	q.Span = base.PointSpan(r.opts.System().Span.Start)
 	q.Task = Attempt(func(q *Request) {
-		to, attempt := q.Leader(), min(q.TimeLeft(), r.opts.Attempt)
+		to := q.Leader()
+		attempt := min(q.TimeLeft(), r.opts.Attempt)
 		if m != wire.MethodPlacement {
 			q.call(to, m, base.SystemRange, body, attempt, handleReply)
 			return
