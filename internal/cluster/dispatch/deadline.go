@@ -45,8 +45,11 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 // shorten the deadline, because the member relies on that of the later one.
 func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64, sequence uint64) {
 	deadline := d.opts.deadline(now, ms)
-	// The new deadline may equal the one that Resume has set. CorrectDeadlines must not move it then.
-	d.resumedDeadlines = slices.DeleteFunc(d.resumedDeadlines, func(r resumedDeadline) bool { return r.delivery == del })
+	// The new deadline may equal the one that Resume has set. CorrectDeadlines must not move it
+	// then.
+	d.resumedDeadlines = slices.DeleteFunc(d.resumedDeadlines, func(r resumedDeadline) bool {
+		return r.delivery == del
+	})
 	if sequence >= del.terms.Sequence || deadline > del.deadline {
 		d.expiry.add(deadline, del)
 	}

@@ -42,8 +42,8 @@ func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 }
 
 // inStep reports whether a range has a leader and a quorum, and its members on live nodes have the
-// leader's term, log and commit index. A leader without a quorum must step down, so that the loss is
-// reported.
+// leader's term, log and commit index. A leader without a quorum must step down, so that the loss
+// is reported.
 func (p *Pass) inStep(s visitedRange) bool {
 	blocked := p.blockedMembers(s.RangeDescriptor)
 	if slices.Contains(blocked, s.leader.node) {
