@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -23,9 +24,9 @@ const (
 	latestOffset = -1
 )
 
-// subscription is one call of Subscribe.
-type subscription struct {
-	*events.Subscription
+// member is one call of Subscribe.
+type member struct {
+	*subscription.Subscription
 	server *Server
 	client cronosdb.EventService_SubscribeServer
 	skip   *skip // nil unless the stream has created its group at a positive offset
@@ -80,7 +81,7 @@ func receiveFirst(
 	}
 }
 
-func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeRequest) (*subscription, error) {
+func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeRequest) (*member, error) {
 	if err := s.events.CheckWindows(ctx); err != nil {
 		return nil, err
 	}
@@ -92,7 +93,7 @@ func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeReques
 	if r.StartOffset == latestOffset {
 		start.Rule = timeline.StartLatest
 	}
-	scope := events.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
+	scope := subscription.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
 	scope.Partition, _ = partitionOf(&topic, r.PartitionId) // ensureTopic has checked it
 	skip, err := s.newSkip(ctx, &topic, scope.Partition, r.StartOffset)
 	if err != nil {
@@ -102,7 +103,7 @@ func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeReques
 	if err != nil {
 		return nil, err
 	}
-	sub := &subscription{server: s.Server}
+	sub := &member{server: s.Server}
 	if created && skip != nil {
 		if err := s.limitSkip(ctx, skip); err != nil {
 			return nil, err
@@ -118,7 +119,7 @@ func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeReques
 
 // deliver sends the next deliveries. The window limits them, so their credits are granted again at
 // once.
-func (s *subscription) deliver(ctx context.Context) error {
+func (s *member) deliver(ctx context.Context) error {
 	batch, err := s.Next(ctx)
 	if err != nil || len(batch) == 0 {
 		return err

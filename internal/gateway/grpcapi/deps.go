@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -86,10 +87,12 @@ type Events interface {
 		ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
 	) error
 	Subscribe(
-		ctx context.Context, topic, group string, as events.NewGroup, who events.Identity,
+		ctx context.Context, topic, group string, as events.NewGroup, who subscription.Identity,
 	) (subscriber.Subscription, error)
-	// Poll is events.Gateway.Poll, for subscriptions that Subscribe has returned.
-	Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) (_ []events.Polled, release func())
+	// Poll is subscription.Receive, for subscriptions that Subscribe has returned.
+	Poll(
+		ctx context.Context, from []subscriber.Subscription, p subscription.Poll,
+	) (_ []subscription.Polled, release func())
 }
 
 // Groups manages consumer groups and their dead-letter queues, for the Groups and DeadLetters
@@ -214,17 +217,19 @@ func EventsOf(g *events.Gateway) Events { return eventsOf{g} }
 type eventsOf struct{ *events.Gateway }
 
 // Poll implements Events.
-func (e eventsOf) Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) ([]events.Polled, func()) {
-	list := make([]*events.Subscription, len(from))
+func (e eventsOf) Poll(
+	ctx context.Context, from []subscriber.Subscription, p subscription.Poll,
+) ([]subscription.Polled, func()) {
+	list := make([]*subscription.Subscription, len(from))
 	for i, s := range from {
-		list[i] = s.(*events.Subscription)
+		list[i] = s.(*subscription.Subscription)
 	}
-	return e.Gateway.Poll(ctx, list, p)
+	return subscription.Receive(ctx, list, p)
 }
 
 // Subscribe implements Events.
 func (e eventsOf) Subscribe(
-	ctx context.Context, topic, group string, as events.NewGroup, who events.Identity,
+	ctx context.Context, topic, group string, as events.NewGroup, who subscription.Identity,
 ) (subscriber.Subscription, error) {
 	s, err := e.Gateway.Subscribe(ctx, topic, group, as, who)
 	if err != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/route/upgrade"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -188,7 +189,7 @@ func (r *routes) RangeOf(_ context.Context, p base.PartitionID) (base.RangeID, e
 }
 
 func (r *routes) Subscribe(
-	_ context.Context, topic, group string, as events.NewGroup, _ events.Identity,
+	_ context.Context, topic, group string, as events.NewGroup, _ subscription.Identity,
 ) (subscriber.Subscription, error) {
 	return r.subscribe(topic, group, as.Start.Rule)
 }
@@ -433,9 +434,9 @@ func wantReason(t *testing.T, err error, want fault.Kind) {
 	}
 }
 
-// subscription is a Subscription that returns the deliveries that a test feeds it, as far as
+// fakeSubscription is a Subscription that returns the deliveries that a test feeds it, as far as
 // credits allow.
-type subscription struct {
+type fakeSubscription struct {
 	topic   catalogue.Topic
 	feed    chan wire.Delivery
 	failure chan error
@@ -449,53 +450,53 @@ type subscription struct {
 	more   chan struct{}
 }
 
-func newSubscription(partitions uint32) *subscription {
-	return &subscription{
+func newSubscription(partitions uint32) *fakeSubscription {
+	return &fakeSubscription{
 		topic: catalogue.Topic{ID: 5, Name: "orders", Partitions: partitions},
 		feed:  make(chan wire.Delivery, 1000), failure: make(chan error, 1),
 		closed: make(chan struct{}), more: make(chan struct{}, 1),
 	}
 }
 
-func (s *subscription) Topic() catalogue.Topic { return s.topic }
-func (s *subscription) Group() catalogue.Group {
+func (s *fakeSubscription) Topic() catalogue.Topic { return s.topic }
+func (s *fakeSubscription) Group() catalogue.Group {
 	return catalogue.Group{ID: 9, Name: "g", Policy: timeline.Policy{}.WithDefaults()}
 }
-func (s *subscription) Close() { close(s.closed) } // twice panics
+func (s *fakeSubscription) Close() { close(s.closed) } // twice panics
 
-func (s *subscription) AssumeTaken() {
+func (s *fakeSubscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.silent = true
 }
 
-func (s *subscription) Pause() wire.Pause { return wire.NotPaused }
+func (s *fakeSubscription) Pause() wire.Pause { return wire.NotPaused }
 
-func (s *subscription) Detach() {
+func (s *fakeSubscription) Detach() {
 	s.Close()
 }
 
-func (s *subscription) Ping(bool) (bool, error) { return true, nil }
+func (s *fakeSubscription) Ping(bool) (bool, error) { return true, nil }
 
-func (s *subscription) IdentifiesDeliveries() bool { return false }
+func (s *fakeSubscription) IdentifiesDeliveries() bool { return false }
 
-func (s *subscription) Limited() bool { return false }
+func (s *fakeSubscription) Limited() bool { return false }
 
-func (s *subscription) Withdraw(int) int { return 0 }
+func (s *fakeSubscription) Withdraw(int) int { return 0 }
 
-func (s *subscription) Member() wire.Member { return wire.Member{} }
+func (s *fakeSubscription) Member() wire.Member { return wire.Member{} }
 
-func (s *subscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {
+func (s *fakeSubscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {
 	return make([]timeline.Outcome, len(claims)), nil
 }
 
-func (s *subscription) Taken(n int) {
+func (s *fakeSubscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.taken += n
 }
 
-func (s *subscription) Grant(n int) {
+func (s *fakeSubscription) Grant(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.credit += n
@@ -506,15 +507,17 @@ func (s *subscription) Grant(n int) {
 	}
 }
 
-func (r *routes) Poll(ctx context.Context, from []subscriber.Subscription, p events.Poll) ([]events.Polled, func()) {
-	results := make([]events.Polled, len(from))
+func (r *routes) Poll(
+	ctx context.Context, from []subscriber.Subscription, p subscription.Poll,
+) ([]subscription.Polled, func()) {
+	results := make([]subscription.Polled, len(from))
 	for i, s := range from {
-		results[i].Deliveries, results[i].Err = s.(*subscription).poll(ctx, p)
+		results[i].Deliveries, results[i].Err = s.(*fakeSubscription).poll(ctx, p)
 	}
 	return results, func() {}
 }
 
-func (s *subscription) poll(ctx context.Context, p events.Poll) (batch []wire.Delivery, err error) {
+func (s *fakeSubscription) poll(ctx context.Context, p subscription.Poll) (batch []wire.Delivery, err error) {
 	for wait := time.After(p.Wait); len(batch) < p.Events && (len(batch) == 0 || len(s.feed) > 0); {
 		select {
 		case <-ctx.Done():
@@ -533,7 +536,7 @@ func (s *subscription) poll(ctx context.Context, p events.Poll) (batch []wire.De
 	return batch, nil
 }
 
-func (s *subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
+func (s *fakeSubscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		s.mu.Lock()
 		feed := s.feed

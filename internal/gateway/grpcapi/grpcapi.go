@@ -106,7 +106,7 @@ type Options struct {
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
 	// UntilIsolated ends the requests of workers on a node that reaches no leader; see
-	// events.Gateway.UntilIsolated. It may be nil.
+	// subscription.Manager.UntilIsolated. It may be nil.
 	UntilIsolated func(context.Context) (context.Context, context.CancelFunc)
 	// Now reads the wall clock. The default is time.Now.
 	Now func() time.Time

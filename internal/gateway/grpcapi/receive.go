@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -31,7 +32,7 @@ type polledGroup struct {
 	mustExist bool
 	receiver  *receiver
 	fresh     bool // the group was looked up during this poll
-	events.Polled
+	subscription.Polled
 }
 
 func (g *polledGroup) grant() rbac.Grant { return rbac.OnTopic(rbac.Subscribe, g.topic) }
@@ -112,8 +113,8 @@ func waitOf(ms *int64) (time.Duration, error) {
 }
 
 // pollLimits validates the fields that both kinds of poll have.
-func pollLimits(ctx context.Context, maxEvents uint32, waitMS *int64, member string) (p events.Poll, err error) {
-	p = events.Poll{Events: int(max(maxEvents, 1)), Bytes: apimsg.MaxDeliveryBytes}
+func pollLimits(ctx context.Context, maxEvents uint32, waitMS *int64, member string) (p subscription.Poll, err error) {
+	p = subscription.Poll{Events: int(max(maxEvents, 1)), Bytes: apimsg.MaxDeliveryBytes}
 	if p.Events > apimsg.MaxDeliveries {
 		return p, fault.New(fault.Invalid, "the number of events (%d) is out of range", p.Events).
 			WithRemedy("request at most %d events", apimsg.MaxDeliveries)
@@ -154,7 +155,7 @@ func (s *eventsServer) authorizeEach(ctx context.Context, groups []*polledGroup)
 		case err == nil:
 			allowed = append(allowed, g)
 		case fault.KindOf(err) == fault.PermissionDenied:
-			g.Polled = events.Polled{Err: err}
+			g.Polled = subscription.Polled{Err: err}
 		default:
 			return nil, err
 		}
@@ -165,7 +166,9 @@ func (s *eventsServer) authorizeEach(ctx context.Context, groups []*polledGroup)
 // receive polls the groups, and stores their results in them. It returns an error that concerns the
 // whole call. If the caller loses a permission meanwhile, it must not get the collected events,
 // which are then redelivered after their ack deadline.
-func (s *eventsServer) receive(call context.Context, method string, groups []*polledGroup, limits events.Poll) error {
+func (s *eventsServer) receive(
+	call context.Context, method string, groups []*polledGroup, limits subscription.Poll,
+) error {
 	grants := make([]rbac.Grant, len(groups))
 	for i, g := range groups {
 		grants[i] = g.grant()
@@ -179,7 +182,7 @@ func (s *eventsServer) receive(call context.Context, method string, groups []*po
 	case s.stopping.Err() != nil:
 		aborted = errStopping()
 	case ctx.Err() != nil:
-		aborted = events.IsolationOr(ctx, events.PollError(ctx))
+		aborted = subscription.IsolationOr(ctx, subscription.PollError(ctx))
 	}
 	if aborted != nil {
 		for _, g := range groups {
@@ -199,7 +202,9 @@ func (s *eventsServer) receive(call context.Context, method string, groups []*po
 //
 // A topic or group may have been deleted since another poll joined it. That is no error yet,
 // because another one may now have its name. If other groups have waited, the next poll finds out.
-func (s *eventsServer) pollGroups(ctx context.Context, groups []*polledGroup, limits events.Poll) (release func()) {
+func (s *eventsServer) pollGroups(
+	ctx context.Context, groups []*polledGroup, limits subscription.Poll,
+) (release func()) {
 	for {
 		release = s.pollReceivers(ctx, groups, limits)
 		waited, outdated := false, false
@@ -218,12 +223,14 @@ func (s *eventsServer) pollGroups(ctx context.Context, groups []*polledGroup, li
 }
 
 // pollReceivers polls the receivers that the groups have now, and creates the missing ones.
-func (s *eventsServer) pollReceivers(ctx context.Context, groups []*polledGroup, limits events.Poll) (release func()) {
+func (s *eventsServer) pollReceivers(
+	ctx context.Context, groups []*polledGroup, limits subscription.Poll,
+) (release func()) {
 	for _, g := range groups {
 		g.receiver, g.fresh = s.receivers.acquire(g.membership, func() (subscriber.Subscription, error) {
 			return s.events.Subscribe(s.stopping, g.topic, g.group,
 				events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, MustExist: g.mustExist},
-				events.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
+				subscription.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
 		})
 	}
 	joined := make([]*polledGroup, 0, len(groups))

@@ -34,7 +34,7 @@ func due(partition base.Partition, seq uint64) wire.Delivery {
 }
 
 // member serves a group g of the topic orders, and another topic.
-func member(t *testing.T, sub *subscription) (*Server, *routes) {
+func member(t *testing.T, sub *fakeSubscription) (*Server, *routes) {
 	t.Helper()
 	r := withSubscription(sub)
 	r.topics = []catalogue.Topic{{ID: 5, Name: "orders", Partitions: 4}, {ID: 6, Name: "other", Partitions: 4}}

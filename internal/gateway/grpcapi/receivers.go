@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
-	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 )
 
 // receiverGrace is how long a receiver outlasts the ack deadline after its last poll.
@@ -99,7 +99,7 @@ func (r *receiver) await(ctx context.Context, m membership, hasOthers bool) erro
 	case <-r.joined:
 		return r.err
 	case <-ctx.Done():
-		return events.PollError(ctx)
+		return subscription.PollError(ctx)
 	case <-overdue:
 		return fault.New(fault.Unavailable, "the node is still joining group %q of topic %q", m.group, m.topic).
 			WithRemedy("poll again, and run `almanac cluster status` if the error persists")

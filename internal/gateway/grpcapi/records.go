@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -130,7 +131,7 @@ func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almana
 		return errStopping()
 	}
 	// A revoked permission cancels ctx, and must not look like the end of the wait.
-	return events.IsolationOr(ctx, cmp.Or(err, ctx.Err()))
+	return subscription.IsolationOr(ctx, cmp.Or(err, ctx.Err()))
 }
 
 func awaitQuery(r *almanacv1.RecordsAwaitRequest) (*events.RecordQuery, error) {
@@ -164,7 +165,7 @@ func (s *recordsServer) read(
 	defer cancel()
 	found, err := s.records.ReadRecords(ctx, q)
 	if len(found.List) == 0 {
-		return nil, found.Incomplete, events.IsolationOr(ctx, err)
+		return nil, found.Incomplete, subscription.IsolationOr(ctx, err)
 	}
 	return recordMessages(found, q), found.Incomplete, nil
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -21,7 +22,7 @@ func (s *recordsServer) Write(
 	defer cancel()
 	resp, err := s.write(ctx, r)
 	// Some writes may have taken effect, but all are idempotent.
-	return resp, s.status(events.IsolationOr(ctx, err))
+	return resp, s.status(subscription.IsolationOr(ctx, err))
 }
 
 func (s *recordsServer) write(

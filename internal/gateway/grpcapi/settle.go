@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -50,7 +50,7 @@ func (s *eventsServer) UpdateDeliveries(
 	if known = known && ids.issued(r.Updates); !known {
 		var err error
 		if ids, err = s.lookUpGroup(ctx, m); err != nil {
-			return nil, s.status(events.IsolationOr(ctx, err))
+			return nil, s.status(subscription.IsolationOr(ctx, err))
 		}
 	}
 	x := &updater{s, ids, map[base.Partition]base.RangeID{}, map[updateCallKey]*updateCall{}}
@@ -67,7 +67,7 @@ func (s *eventsServer) UpdateDeliveries(
 	}
 	calls.Wait()
 	// Some updates may have taken effect, but all are idempotent.
-	if err := events.IsolationOr(ctx, nil); err != nil {
+	if err := subscription.IsolationOr(ctx, nil); err != nil {
 		return nil, s.status(err)
 	}
 	if known && !slices.ContainsFunc(resp.Results, showsGroup) {

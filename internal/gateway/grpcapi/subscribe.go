@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -52,7 +53,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 }
 
 // identityOf returns the member that opens a stream, with the events that it claims.
-func identityOf(ctx context.Context, open *almanacv1.SubscribeOpen) (who events.Identity, err error) {
+func identityOf(ctx context.Context, open *almanacv1.SubscribeOpen) (who subscription.Identity, err error) {
 	who.Member = wire.Member{ID: open.GetMemberId(), Reconnects: open.GetReconnects()}
 	for _, e := range open.GetHeld() {
 		if who.ID == 0 || e.GetAttempt() == 0 {

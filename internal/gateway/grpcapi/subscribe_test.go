@@ -109,7 +109,7 @@ func openSubscriptionAs(t *testing.T, r *routes, l Limits, open *almanacv1.Subsc
 	return s
 }
 
-func withSubscription(sub *subscription) *routes {
+func withSubscription(sub *fakeSubscription) *routes {
 	return &routes{subscribe: func(topic, group string, start timeline.StartRule) (subscriber.Subscription, error) {
 		if topic != "orders" || group != "g" || start != timeline.StartEarliest {
 			return nil, fault.New(fault.Internal, "asked for %s, %s, %d", topic, group, start)

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
@@ -272,7 +273,7 @@ func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignme
 }
 
 // join joins a group. If the group lacks a random prefix for its webhook IDs, join first adds one.
-func (p *Pusher) join(ctx context.Context, a *assignment) (*events.Subscription, error) {
+func (p *Pusher) join(ctx context.Context, a *assignment) (*subscription.Subscription, error) {
 	if p.opts.Events.LacksWebhookPrefix(a.group.Push) {
 		unchanged := func(*catalogue.Group) error { return nil }
 		groups := events.Groups{Gateway: p.opts.Events}
@@ -280,8 +281,8 @@ func (p *Pusher) join(ctx context.Context, a *assignment) (*events.Subscription,
 			return nil, err
 		}
 	}
-	who := events.Identity{Name: fmt.Sprintf("push sender on node %d", p.opts.Events.Node())}
-	return p.opts.Events.Join(ctx, a.topic, a.group, events.Scope{Identity: who, CallerTraces: true})
+	who := subscription.Identity{Name: fmt.Sprintf("push sender on node %d", p.opts.Events.Node())}
+	return p.opts.Events.Join(ctx, a.topic, a.group, subscription.Scope{Identity: who, CallerTraces: true})
 }
 
 // CheckURL returns an error if a URL is invalid, or if this node could never connect to it.

@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -26,8 +26,8 @@ const (
 	extension      = 30 * time.Second
 )
 
-// subscription is the part of events.Subscription that a sender uses.
-type subscription interface {
+// jobSource is the part of subscription.Subscription that a sender uses.
+type jobSource interface {
 	Next(context.Context) ([]wire.Delivery, error)
 	Grant(n int)
 	Refuse()
@@ -41,7 +41,7 @@ type subscription interface {
 // sender is a member of one consumer group that posts each event to the group's URL.
 type sender struct {
 	topic     string
-	sub       subscription
+	sub       jobSource
 	settle    func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
 	poster    *poster
 	budget    *budget
@@ -192,7 +192,7 @@ func (s *sender) dropContents(j *job) {
 // keepExtending extends the ack deadline of a job until the returned function is called. If the
 // sender loses the event, the job stops waiting for its turn.
 func (s *sender) keepExtending(ctx context.Context, j *job) (stop func()) {
-	claim := events.ClaimOf(&j.delivery)
+	claim := subscription.ClaimOf(&j.delivery)
 	claim.ExtendMS = extension.Milliseconds()
 	ctx, cancel := context.WithCancel(ctx)
 	first := time.AfterFunc(min(time.Duration(j.delivery.DeadlineMS)*time.Millisecond/3, extendInterval), func() {

@@ -7,6 +7,7 @@ package spans
 
 import (
 	"context"
+	"strings"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
@@ -14,6 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Header is the name of the gRPC metadata, HTTP header and event header with a trace context.
@@ -76,3 +78,6 @@ func Fail(s trace.Span, reason string) {
 	s.SetAttributes(Reason.String(reason))
 	s.SetStatus(codes.Error, reason)
 }
+
+// IsTraceparent reports whether a header of an event is the one that Header names.
+func IsTraceparent(h timeline.Header) bool { return strings.EqualFold(h.Name, Header) }

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -345,4 +346,4 @@ func TestRouterFailsOverFromFrozenRangeLeader(t *testing.T) {
 }
 
 // anyone is a member that has no name, and never reconnects.
-var anyone events.Identity
+var anyone subscription.Identity

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -30,10 +31,10 @@ const (
 type holder struct {
 	group string
 	as    events.NewGroup
-	who   events.Identity
-	sub   *events.Subscription
+	who   subscription.Identity
+	sub   *subscription.Subscription
 	held  []wire.Delivery
-	rival *events.Subscription // another member of the group, which has spare credits
+	rival *subscription.Subscription // another member of the group, which has spare credits
 	dead  bool
 }
 
@@ -286,7 +287,7 @@ func (h *holding) must(err error) {
 	}
 }
 
-func (h *holding) subscribe(via base.NodeID, m *holder, who events.Identity) *events.Subscription {
+func (h *holding) subscribe(via base.NodeID, m *holder, who subscription.Identity) *subscription.Subscription {
 	sub, err := h.at(via).events.Subscribe(h.t.Context(), "t", m.group, m.as, who)
 	h.must(err)
 	return sub
@@ -311,14 +312,14 @@ func (h *holding) receive(m *holder) {
 
 func (m *holder) next(ctx context.Context, n int) ([]wire.Delivery, error) {
 	if m.who.Polls() {
-		return m.sub.Poll(ctx, events.Poll{Events: n, Bytes: 1 << 20, Wait: time.Second})
+		return pollOne(ctx, m.sub, subscription.Poll{Events: n, Bytes: 1 << 20, Wait: time.Second})
 	}
 	return m.sub.Next(ctx)
 }
 
 func (m *holder) claims() (list []wire.Claim) {
 	for i := range m.held {
-		list = append(list, events.ClaimOf(&m.held[i]))
+		list = append(list, subscription.ClaimOf(&m.held[i]))
 		list[i].ExtendMS = 0 // A client's claims do not have the deadline.
 	}
 	return list
@@ -349,7 +350,7 @@ func (h *holding) lowerDeadlines() {
 // compete gives each holder a rival.
 func (h *holding) compete() {
 	for _, m := range h.holders {
-		m.rival = h.subscribe(h.other, m, events.Identity{})
+		m.rival = h.subscribe(h.other, m, subscription.Identity{})
 		m.rival.Grant(1000)
 	}
 }

@@ -13,13 +13,16 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // behindSlowLink publishes events, and returns a function that joins a new group through a node
 // that has 200 kB/s from their leader.
-func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity) func() *events.Subscription {
+func behindSlowLink(
+	t *testing.T, w *world, count, size int, who subscription.Identity,
+) func() *subscription.Subscription {
 	h := newHolding(t, w)
 	for _, m := range h.holders {
 		m.sub.Close()
@@ -45,7 +48,7 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 	t.Cleanup(gateway.Close)
 	as, groups := h.holders[0].as, 0
 	as.Policy.AckDeadlineMS = time.Hour.Milliseconds() // No event arrives twice.
-	return func() *events.Subscription {
+	return func() *subscription.Subscription {
 		groups++
 		sub, err := gateway.Subscribe(t.Context(), "t", fmt.Sprint("slow", groups), as, who)
 		h.must(err)
@@ -55,11 +58,11 @@ func behindSlowLink(t *testing.T, w *world, count, size int, who events.Identity
 
 // One event for each of twenty sessions would already be too much at a time.
 func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
-	poller := events.Identity{Member: wire.Member{Kind: timeline.PollingMember}}
+	poller := subscription.Identity{Member: wire.Member{Kind: timeline.PollingMember}}
 	for sessions, count := range map[int]int{1: 40, 20: 2} {
 		inWorld(t, 7, 1, func(t *testing.T, w *world) {
 			subscribe := behindSlowLink(t, w, count, 50_000, poller)
-			subs := make([]*events.Subscription, sessions)
+			subs := make([]*subscription.Subscription, sessions)
 			for i := range subs {
 				subs[i] = subscribe()
 			}
@@ -72,12 +75,12 @@ func TestEventsCrossASlowLinkBetweenNodes(t *testing.T) {
 	}
 }
 
-func wantEvents(t *testing.T, sub *events.Subscription, left int) {
+func wantEvents(t *testing.T, sub *subscription.Subscription, left int) {
 	defer sub.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	for left > 0 {
-		got, err := sub.Poll(ctx, events.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
+		got, err := pollOne(ctx, sub, subscription.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
 		if ctx.Err() != nil {
 			t.Errorf("%d events have not arrived: %v", left, err)
 			return
@@ -89,7 +92,7 @@ func wantEvents(t *testing.T, sub *events.Subscription, left int) {
 func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
 	for _, kind := range []timeline.MemberKind{timeline.RoamingMember, timeline.PollingMember} {
 		inWorld(t, 7, 1, func(t *testing.T, w *world) {
-			var who events.Identity
+			var who subscription.Identity
 			if who.Kind = kind; !who.Polls() {
 				who.ID = 9
 			}
@@ -106,9 +109,9 @@ func TestMemberMovesIfAnEventCannotCrossALink(t *testing.T) {
 	}
 }
 
-func askForEvents(t *testing.T, sub *events.Subscription) error {
+func askForEvents(t *testing.T, sub *subscription.Subscription) error {
 	if sub.Member().Polls() {
-		_, err := sub.Poll(t.Context(), events.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
+		_, err := pollOne(t.Context(), sub, subscription.Poll{Events: 100, Bytes: 1 << 20, Wait: time.Second})
 		return err
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), membertime.Ping)
@@ -148,7 +151,7 @@ func TestMemberLearnsThatOthersFillTheMemoryForDeliveries(t *testing.T) {
 		defer g.Close()
 		must(failed(g.Publish(t.Context(), events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 1)})))
 		as := events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}}
-		sub, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{})
+		sub, err := g.Subscribe(t.Context(), "t", "g", as, subscription.Identity{})
 		must(err)
 		defer sub.Close()
 		sub.Grant(1)

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -25,7 +26,7 @@ func TestMinorityWithALeaderSendsMembersAway(t *testing.T) {
 		d, err := w.at(1).router.RangeAt(t.Context(), keys.Partition(base.PartitionID{Topic: topic.ID}))
 		must(err)
 		g, as := w.at(d.Replicas[0].Node).events, events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}}
-		sub, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{Member: wire.Member{ID: 1}})
+		sub, err := g.Subscribe(t.Context(), "t", "g", as, subscription.Identity{Member: wire.Member{ID: 1}})
 		must(err)
 		defer sub.Close()
 		inMinority := func(n base.NodeID) bool { return n == d.Replicas[0].Node || n == d.Replicas[1].Node }
@@ -34,7 +35,8 @@ func TestMinorityWithALeaderSendsMembersAway(t *testing.T) {
 		if _, err := sub.Ping(false); fault.KindOf(err) != fault.Unavailable {
 			t.Errorf("a member's ping has the result %v", err)
 		}
-		if _, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{}); fault.KindOf(err) != fault.Unavailable {
+		_, err = g.Subscribe(t.Context(), "t", "g", as, subscription.Identity{})
+		if fault.KindOf(err) != fault.Unavailable {
 			t.Errorf("a new member gets the error %v", err)
 		}
 	})

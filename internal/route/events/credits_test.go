@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -65,21 +66,21 @@ func (s *spreadTopic) publish(p base.Partition, count, size int) {
 	must(failed(s.at(1).events.Publish(s.t.Context(), batch)))
 }
 
-func (s *spreadTopic) join(group string, kind timeline.MemberKind, policy timeline.Policy) *events.Subscription {
+func (s *spreadTopic) join(group string, kind timeline.MemberKind, policy timeline.Policy) *subscription.Subscription {
 	policy.AckDeadlineMS = time.Hour.Milliseconds() // No event arrives twice.
 	as := events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: policy}
 	sub, err := s.at(s.gateway).events.Subscribe(s.t.Context(), "t", group, as,
-		events.Identity{Member: wire.Member{Kind: kind}})
+		subscription.Identity{Member: wire.Member{Kind: kind}})
 	must(err)
 	return sub
 }
 
 // runJob takes one event, keeps the member busy for a while, and returns the index of its range.
-func (s *spreadTopic) runJob(sub *events.Subscription) int {
+func (s *spreadTopic) runJob(sub *subscription.Subscription) int {
 	var got []wire.Delivery
 	var err error
 	if sub.Member().Polls() {
-		got, err = sub.Poll(s.t.Context(), events.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
+		got, err = pollOne(s.t.Context(), sub, subscription.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
 	} else {
 		sub.Grant(1)
 		got, err = sub.Next(s.t.Context())
@@ -134,7 +135,7 @@ func TestPollFindsTheOnlyEventWithoutWaitingForEachRange(t *testing.T) {
 			w.latency.Store(int64(latency))
 			<-time.After(time.Second)
 			began := time.Now()
-			got, err := sub.Poll(t.Context(), events.Poll{Events: 1, Bytes: 1 << 20, Wait: wait})
+			got, err := pollOne(t.Context(), sub, subscription.Poll{Events: 1, Bytes: 1 << 20, Wait: wait})
 			if took := time.Since(began); len(got) != 1 || took > 5*latency {
 				t.Errorf("a poll that waits %v got %d events after %v: %v", wait, len(got), took, err)
 			}
@@ -170,7 +171,7 @@ func TestPollsFetchLittleMoreThanTheirResponsesHold(t *testing.T) {
 		defer sub.Close()
 		s.runJob(sub)
 		for left := each*spreadPartitions - 1; left > 0; {
-			got, err := sub.Poll(t.Context(), events.Poll{Events: 100, Bytes: 3 * size, Wait: time.Minute})
+			got, err := pollOne(t.Context(), sub, subscription.Poll{Events: 100, Bytes: 3 * size, Wait: time.Minute})
 			must(err)
 			left -= len(got)
 			<-time.After(jobTime)
@@ -191,7 +192,7 @@ func TestBatchesComeFullFromNearAndFarRanges(t *testing.T) {
 			sub := s.join(name, timeline.PollingMember, policy)
 			jobs := make([]int, spreadPartitions)
 			for i := range polls {
-				got, err := sub.Poll(t.Context(), events.Poll{Events: batch, Bytes: 1 << 20})
+				got, err := pollOne(t.Context(), sub, subscription.Poll{Events: batch, Bytes: 1 << 20})
 				if len(got) != batch {
 					t.Errorf("%s: poll %d got %d events: %v", name, i, len(got), err)
 				}
@@ -253,12 +254,12 @@ func TestShortPollWaitsForACommitButNotForALimit(t *testing.T) {
 		w.syncDelay.Store(int64(100 * time.Millisecond))
 		sub := s.join("g", timeline.PollingMember, timeline.Policy{Mode: timeline.Ordered, MaxInFlight: 1})
 		defer sub.Close()
-		poll := events.Poll{Events: 1, Bytes: 1 << 20}
-		if got, err := sub.Poll(t.Context(), poll); len(got) != 1 {
+		poll := subscription.Poll{Events: 1, Bytes: 1 << 20}
+		if got, err := pollOne(t.Context(), sub, poll); len(got) != 1 {
 			t.Errorf("below the limit, a poll got %d events: %v", len(got), err)
 		}
 		began := time.Now()
-		got, err := sub.Poll(t.Context(), poll)
+		got, err := pollOne(t.Context(), sub, poll)
 		if took := time.Since(began); len(got) != 0 || took > 100*time.Millisecond {
 			t.Errorf("at the limit, a poll got %d events after %v: %v", len(got), took, err)
 		}

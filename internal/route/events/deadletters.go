@@ -176,7 +176,7 @@ func (g Groups) Describe(ctx context.Context, topic, name string) (group catalog
 		if parts, err = g.progress(ctx, t, group.ID); err != nil || len(parts) == int(t.Partitions) {
 			return err
 		}
-		if err := g.restoreCursors(ctx, t, group); err != nil {
+		if err := g.RestoreCursors(ctx, t, group); err != nil {
 			return err
 		}
 		parts, err = g.progress(ctx, t, group.ID)

@@ -1,15 +1,10 @@
-// Package events implements topics, publishing, consumer groups, subscriptions and acks for the
-// gateway. It assigns events to partitions, batches concurrent publishes and acks into shared
-// commands, and maintains the subscribers' delivery sessions with the range leaders. It reaches
-// ranges through package router, and is independent of the client-facing APIs.
+// Package events implements topics, publishing, consumer groups and acks for the gateway. It
+// assigns events to partitions, batches concurrent publishes and acks into shared commands, and
+// finds the topic and the group of each new subscription. It reaches ranges through package router,
+// and is independent of the client-facing APIs.
 package events
 
 import (
-	"context"
-	"sync"
-	"sync/atomic"
-	"time"
-
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -18,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 )
 
 // Options configure a Gateway.
@@ -25,9 +21,6 @@ type Options struct {
 	Router *router.Router
 	Store  *store.Store
 	Peers  *rpc.Peers
-	// Attempt is the timeout of one attempt to open or refresh a delivery session. It defaults to
-	// one second.
-	Attempt time.Duration
 	// Deliveries is the memory budget for events that are buffered for slow subscribers. If it is
 	// nil, the memory is unbounded.
 	Deliveries *admission.Pool
@@ -39,33 +32,29 @@ type Options struct {
 
 // Gateway handles all event requests that arrive at one node. It is safe for concurrent use.
 type Gateway struct {
-	opts       Options
-	router     *router.Router
-	store      *store.Store
-	peers      *rpc.Peers
-	publishes  coalesce.Queue[base.RangeID, *publishPart]
-	acks       coalesce.Queue[base.RangeID, *ackPart]
-	records    coalesce.Queue[base.RangeID, *recordsPart]
-	choices    choices
-	topics     topicCache
-	background background
-	links      sync.Map // from base.NodeID to *peerLink
-	// memoryFreed wakes the range that has waited longest for opts.Deliveries. Its capacity is 1.
-	memoryFreed chan struct{}
-	// leaderRespondedAt is when any session last got a response, as a clock.Mono.
-	leaderRespondedAt atomic.Int64
+	// Subscriptions runs the subscriptions that Subscribe and Join start.
+	Subscriptions *subscription.Manager
+
+	opts      Options
+	router    *router.Router
+	store     *store.Store
+	peers     *rpc.Peers
+	publishes coalesce.Queue[base.RangeID, *publishPart]
+	acks      coalesce.Queue[base.RangeID, *ackPart]
+	records   coalesce.Queue[base.RangeID, *recordsPart]
+	choices   choices
+	topics    topicCache
 }
 
 // New returns a Gateway with the given options.
 func New(o Options) *Gateway {
-	if o.Attempt == 0 {
-		o.Attempt = time.Second
-	}
-	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers, memoryFreed: make(chan struct{}, 1)}
+	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers}
+	g.Subscriptions = subscription.NewManager(subscription.Options{
+		Topics: g, Router: o.Router, Store: o.Store, Peers: o.Peers, Deliveries: o.Deliveries, Tracer: o.Tracer,
+	})
 	g.publishes.Weigh, g.publishes.Limit = func(p *publishPart) int { return p.bytes }, commandBytes
 	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, maxAcksPerCommand
 	g.records.Weigh, g.records.Limit = func(p *recordsPart) int { return p.bytes }, commandBytes
-	g.background.ctx, g.background.cancel = context.WithCancel(context.Background())
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)
 	return g
@@ -73,3 +62,6 @@ func New(o Options) *Gateway {
 
 // Node returns the ID of the gateway's node.
 func (g *Gateway) Node() base.NodeID { return g.store.Node() }
+
+// Close stops the background work of the gateway's subscriptions, and waits for it.
+func (g *Gateway) Close() { g.Subscriptions.Close() }

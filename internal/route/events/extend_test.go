@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -33,7 +34,7 @@ func TestDelayedExtensionDoesNotShortenTheDeadline(t *testing.T) {
 		w.at(1).publishAll(t, timeline.NewEvent{})
 		e, err := sub.Next(t.Context())
 		must(err)
-		rival, err := w.at(2).events.Subscribe(t.Context(), "t", "g", events.NewGroup{}, events.Identity{})
+		rival, err := w.at(2).events.Subscribe(t.Context(), "t", "g", events.NewGroup{}, subscription.Identity{})
 		must(err)
 		rival.Grant(1)
 
@@ -63,7 +64,7 @@ func TestExtensionOfAnEarlierStreamDoesNotShortenTheDeadline(t *testing.T) {
 		}
 		h.holders = h.holders[:1]
 		m := h.holders[0]
-		extend := func(sub *events.Subscription, by time.Duration) {
+		extend := func(sub *subscription.Subscription, by time.Duration) {
 			claims := m.claims()
 			for i := range claims {
 				claims[i].ExtendMS = by.Milliseconds()
@@ -113,7 +114,7 @@ func TestExtensionsHaveNoSequenceNumbersBeforeTheirLevel(t *testing.T) {
 	})
 }
 
-func wantNoDelivery(t *testing.T, rival *events.Subscription) {
+func wantNoDelivery(t *testing.T, rival *subscription.Subscription) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()

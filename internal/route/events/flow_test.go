@@ -34,6 +34,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
@@ -229,7 +230,7 @@ type faces struct {
 }
 
 func (f faces) Subscribe(
-	context.Context, string, string, events.NewGroup, events.Identity,
+	context.Context, string, string, events.NewGroup, subscription.Identity,
 ) (subscriber.Subscription, error) {
 	return f.w.events.JoinRanges(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
 }

@@ -173,11 +173,6 @@ func (g *Gateway) group(ctx context.Context, t *catalogue.Topic, name string) (c
 	return group, err
 }
 
-func groupDeleted(name string) *fault.Error {
-	return fault.New(fault.NotFound, "group %q was deleted",
-		name).WithRemedy("subscribing again creates a new group, which by default repeats all retained events")
-}
-
 // complete applies the last change of a consumer group to all partitions, and then marks the
 // group's catalogue record as Ready.
 func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalogue.Group) (catalogue.Group, error) {
@@ -280,7 +275,7 @@ func (g Groups) Alter(
 		if group, err = g.group(ctx, t, name); err != nil {
 			return err
 		}
-		if err := g.restoreCursors(ctx, t, group); err != nil {
+		if err := g.RestoreCursors(ctx, t, group); err != nil {
 			return err
 		}
 		before := group.Push
@@ -345,7 +340,7 @@ func (g Groups) Reset(
 		if err := to.Check(now.Millis()); err != nil {
 			return err
 		}
-		if err := g.restoreCursors(ctx, t, group); err != nil {
+		if err := g.RestoreCursors(ctx, t, group); err != nil {
 			return err
 		}
 		effects = nil

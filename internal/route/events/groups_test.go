@@ -10,12 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // take returns the next n deliveries of a subscription.
-func take(t *testing.T, sub *events.Subscription, n int) (got []wire.Delivery) {
+func take(t *testing.T, sub *subscription.Subscription, n int) (got []wire.Delivery) {
 	t.Helper()
 	sub.Grant(10 * n) // shared by the ranges, which do not have the same number of events
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)

@@ -55,7 +55,7 @@ func (g *Gateway) findJobsInRange(ctx context.Context, group *catalogue.Group, p
 		}
 		views := reply.Records.Jobs
 		if len(views) == 0 {
-			return nil, groupDeleted(group.Name)
+			return nil, catalogue.GroupDeleted(group.Name)
 		}
 		for i, view := range views {
 			if view.Status != timeline.StatusUnknown {

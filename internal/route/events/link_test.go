@@ -32,8 +32,9 @@ func (w *world) serveClients() (_ listeners, stop func()) {
 		server := grpc.NewServer(grpc.WaitForHandlers(true),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second}))
 		grpcapi.New(grpcapi.Options{
-			Events: grpcapi.EventsOf(g), Groups: events.Groups{Gateway: g}, UntilIsolated: g.UntilIsolated,
-			Node: gatewayNode{},
+			Events: grpcapi.EventsOf(g), Groups: events.Groups{Gateway: g},
+			UntilIsolated: g.Subscriptions.UntilIsolated,
+			Node:          gatewayNode{},
 		}).Register(eventsOnly{server})
 		go func() { _ = server.Serve(port) }()
 		ports[clientAddress(n.id)] = port

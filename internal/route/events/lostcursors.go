@@ -13,14 +13,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restoreCursors creates a group's cursor in each partition that lacks one. The group must be
+// RestoreCursors creates a group's cursor in each partition that lacks one. The group must be
 // marked Ready in the catalogue.
 //
 // This repairs a bug in the release that used data format 9. When that release upgraded a data
 // directory from format 1, it lost the cursors of empty partitions. Such a partition was empty when
 // the group already existed, so the group must receive all of its events. The new cursor therefore
 // starts at the earliest event, regardless of the group's start rule.
-func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
+func (g *Gateway) RestoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
 			Group:      group.ID,
@@ -41,7 +41,7 @@ func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) 
 	groups, err := router.Records(ctx, g.router, &catalogue.GroupTable, catalogue.GroupsSpan(t.ID), false)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		if groups[i].Ready && !groups[i].Deleted {
-			err = g.restoreCursors(ctx, t, groups[i])
+			err = g.RestoreCursors(ctx, t, groups[i])
 		}
 	}
 	return err

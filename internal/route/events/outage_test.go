@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -51,7 +52,7 @@ func TestPollThatTimesOutIsNotCancelled(t *testing.T) {
 		defer sub.Close()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := sub.Poll(ctx, events.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
+		_, err := pollOne(ctx, sub, subscription.Poll{Events: 1, Bytes: 1 << 20, Wait: time.Minute})
 		if fault.KindOf(err) != fault.Deadline {
 			t.Errorf("the poll has the result %v", err)
 		}

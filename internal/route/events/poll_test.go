@@ -1,6 +1,7 @@
 package events_test
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"sync"
@@ -13,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -20,7 +22,7 @@ import (
 type queues struct {
 	t       *testing.T
 	gateway *events.Gateway
-	subs    []*events.Subscription
+	subs    []*subscription.Subscription
 }
 
 func newQueues(t *testing.T, w *world, g *events.Gateway, count int) *queues {
@@ -33,7 +35,8 @@ func newQueues(t *testing.T, w *world, g *events.Gateway, count int) *queues {
 	for i := range count {
 		name := fmt.Sprint("q", i)
 		w.at(1).create(t, wire.CreateTopic{Name: name, Partitions: 3})
-		sub, err := g.Subscribe(t.Context(), name, "g", as, events.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
+		sub, err := g.Subscribe(t.Context(), name, "g", as,
+			subscription.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
 		must(err)
 		q.subs = append(q.subs, sub)
 	}
@@ -57,7 +60,8 @@ func (q *queues) publish(queue, count, size int) {
 
 // poll returns the number of events from each queue.
 func (q *queues) poll(slots int) (counts []int) {
-	results, release := q.gateway.Poll(q.t.Context(), q.subs, events.Poll{Events: slots, Bytes: 1 << 20, Wait: time.Second})
+	results, release := subscription.Receive(q.t.Context(), q.subs,
+		subscription.Poll{Events: slots, Bytes: 1 << 20, Wait: time.Second})
 	release()
 	for _, r := range results {
 		must(r.Err)
@@ -146,7 +150,8 @@ func TestPollKeepsWaitingAfterTheErrorOfOneQueue(t *testing.T) {
 			<-time.After(jobTime)
 			q.publish(1, 1, 0)
 		})
-		got, release := q.gateway.Poll(t.Context(), q.subs, events.Poll{Events: 1, Bytes: 1, Wait: time.Minute})
+		got, release := subscription.Receive(t.Context(), q.subs,
+			subscription.Poll{Events: 1, Bytes: 1, Wait: time.Minute})
 		release()
 		if fault.KindOf(got[0].Err) != fault.Cancelled || len(got[1].Deliveries) != 1 {
 			t.Errorf("the poll got %+v", got)
@@ -205,12 +210,12 @@ func TestLargeEventsWaitForMemoryAndLeaveSomeToOthers(t *testing.T) {
 		defer q.close()
 		q.publish(0, count, size)
 		batches := countBatches(w)
-		limits := events.Poll{Events: 50, Bytes: 1 << 20, Wait: time.Second}
+		limits := subscription.Poll{Events: 50, Bytes: 1 << 20, Wait: time.Second}
 		var unsent []func()
 		received := 0
 		pollWithoutSending := func() {
 			for range 10 {
-				got, release := g.Poll(t.Context(), q.subs[:1], limits)
+				got, release := subscription.Receive(t.Context(), q.subs[:1], limits)
 				received += len(got[0].Deliveries)
 				unsent = append(unsent, release)
 			}
@@ -240,4 +245,11 @@ func TestLargeEventsWaitForMemoryAndLeaveSomeToOthers(t *testing.T) {
 			t.Errorf("%d bytes remain reserved", used)
 		}
 	})
+}
+
+// pollOne polls one subscription, for a client that reads its response at once.
+func pollOne(ctx context.Context, s *subscription.Subscription, p subscription.Poll) ([]wire.Delivery, error) {
+	results, release := subscription.Receive(ctx, []*subscription.Subscription{s}, p)
+	release()
+	return results[0].Deliveries, results[0].Err
 }

@@ -306,7 +306,7 @@ func (x *recordsRead) readRange(
 	}
 	views := reply.Records.Jobs
 	if len(views) == 0 {
-		return nil, nil, groupDeleted(x.query.Group)
+		return nil, nil, catalogue.GroupDeleted(x.query.Group)
 	}
 	for i, view := range views {
 		jobs[i].position = view.Position

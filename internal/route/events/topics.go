@@ -176,9 +176,9 @@ func perhapsGone(err error) bool {
 	return false
 }
 
-// topicGone returns a fault.NotFound error if err was caused by the deletion of topic t. Otherwise
+// TopicGone returns a fault.NotFound error if err was caused by the deletion of topic t. Otherwise
 // it returns err.
-func (g *Gateway) topicGone(ctx context.Context, t *catalogue.Topic, err error) error {
+func (g *Gateway) TopicGone(ctx context.Context, t *catalogue.Topic, err error) error {
 	now, err := g.renew(ctx, t, err)
 	if err != nil {
 		return err

@@ -107,7 +107,7 @@ func (g *Gateway) WithTxnItems(
 // the leader that the member no longer blocks the event's ordering key.
 func (g *Gateway) ackIfFinished(ctx context.Context, items []timeline.Item, err error) {
 	it := refusedAck(items, err, timeline.Already)
-	if it == nil || !g.KeepsEvents() {
+	if it == nil || !g.Subscriptions.KeepsEvents() {
 		return
 	}
 	// If this fails, the ack deadline frees the key.
@@ -219,7 +219,7 @@ func (g *Gateway) ackedGroup(ctx context.Context, t *catalogue.Topic, a *Op) (ba
 			a.Group, a.Topic).WithRemedy("specify the topic and group from which the event was received")
 	}
 	if a.GroupID != 0 && a.GroupID != group.ID {
-		return 0, groupDeleted(a.Group)
+		return 0, catalogue.GroupDeleted(a.Group)
 	}
 	g.topics.putGroup(t, a.Group, group.ID)
 	return group.ID, nil

@@ -9,11 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // receive returns how many deliveries a member of a group gets, at most want, in so long.
-func receive(t *testing.T, sub *events.Subscription, want int, within time.Duration) int {
+func receive(t *testing.T, sub *subscription.Subscription, want int, within time.Duration) int {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), within)
 	defer cancel()

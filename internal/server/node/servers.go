@@ -76,7 +76,7 @@ func newServers(m *member) *servers {
 		Keys:            m.txns.Keys(),
 		Watches:         m.watches,
 		Events:          grpcapi.EventsOf(m.events),
-		UntilIsolated:   m.events.UntilIsolated,
+		UntilIsolated:   m.events.Subscriptions.UntilIsolated,
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
 		Records:         m.events,

@@ -57,6 +57,12 @@ func UnknownTopic(name string) *fault.Error {
 		fault.ShellQuote(name))
 }
 
+// GroupDeleted returns the error for a group that was deleted after the caller had found it.
+func GroupDeleted(name string) *fault.Error {
+	return fault.New(fault.NotFound, "group %q was deleted", name).
+		WithRemedy("subscribing again creates a new group, which by default repeats all retained events")
+}
+
 const (
 	// MaxDedupWindowMS is the longest dedup window of a topic: 365 days.
 	MaxDedupWindowMS = 365 * 24 * 3600 * 1000

@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
@@ -30,7 +30,8 @@ type eventBook struct {
 	// although no client knows it.
 	cancelling map[string]int
 	nextID     int
-	// waived has the cancelled events. A workflow can be cancelled before its publisher has an answer.
+	// waived has the cancelled events. A workflow can be cancelled before its publisher has an
+	// answer.
 	waived map[string]bool
 
 	started bool // every group exists in every partition
@@ -497,7 +498,7 @@ func (m *member) delivered(d *wire.Delivery, number uint64) {
 		EventID: eventID(id), Group: memberOf(m.group, d), Partition: d.Partition.Partition, Position: pos,
 		Attempt: int(d.Attempt), AtMS: w.trueMS(), At: w.rec.Now(), Joined: m.joined,
 	})
-	p := &passed{Claim: events.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
+	p := &passed{Claim: subscription.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
 	m.who.unrecorded = append(m.who.unrecorded, p)
 	if m.worker != nil {
 		m.worker.prefetch(m, d, p)

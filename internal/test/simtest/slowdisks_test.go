@@ -353,9 +353,10 @@ func TestOracleFailoverWithAnExtendedWindow(t *testing.T) {
 				t.Run(name, func(t *testing.T) {
 					l, p := startProbed(t, cfg)
 					l.victim = l.orderer(base.SystemRange)
-					// The guarantee does not cover a slowdown of all disks that another disk fault follows.
-					// The victim compares its disk with a slow commit, and hands over late. Or a chain
-					// must wait for the oracle, and then for the lease of a member that cannot be fenced.
+					// The guarantee does not cover a slowdown of all disks that another disk fault
+					// follows. The victim compares its disk with a slow commit, and hands over
+					// late. Or a chain must wait for the oracle, and then for the lease of a member
+					// that cannot be fenced.
 					handsOverLate := slow.name == "all-disks-slow" && loss.name == "stalled-disk"
 					waitsForLease := strings.HasPrefix(slow.name, "all-disks") && loss.name == "blocked-workers" &&
 						cfg.Protocol == base.ProtocolChain

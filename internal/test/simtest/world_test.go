@@ -46,11 +46,11 @@ type Config struct {
 	Watches bool
 	// Leases replaces all clients with clients of key leases and of watches.
 	Leases bool
-	// Jobs replaces the clients of keys and the groups' members with workers that run long jobs, and
-	// selects the faults.
+	// Jobs replaces the clients of keys and the groups' members with workers that run long jobs,
+	// and selects the faults.
 	Jobs jobFaults
-	// Keyed makes the shared group of such a run limit its keys to one event, and gives all groups a
-	// window so small that their retry lists are indexed.
+	// Keyed makes the shared group of such a run limit its keys to one event, and gives all groups
+	// a window so small that their retry lists are indexed.
 	Keyed bool
 	// Limited gives the shared group of such a run a rate and a limit of events in flight.
 	Limited bool

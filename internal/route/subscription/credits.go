@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"slices"
@@ -129,7 +129,7 @@ func (s *Subscription) nextInTurn() (next *rangeSubscription) {
 func (l *rangeSubscription) beginTurn(n int) {
 	l.grant(n)
 	l.supply = supplyAsked
-	now := l.sub.gateway.store.Clock().Mono()
+	now := l.sub.manager.store.Clock().Mono()
 	// The ranges of a silent node must not cost one whole timeout each.
 	contactEnds := max(l.startedAt, l.respondedAt).Add(membertime.Contact)
 	l.turn.began = now
@@ -155,7 +155,7 @@ func (l *rangeSubscription) endTurn(result supply) {
 	if l.turn.extra {
 		return
 	}
-	took := l.sub.gateway.store.Clock().Mono().Sub(l.turn.began)
+	took := l.sub.manager.store.Clock().Mono().Sub(l.turn.began)
 	usual := min(took, l.turn.took) // One pause does not make a range slow.
 	l.turn.took = took
 	l.turn.next = l.turn.began.Add(usual * time.Duration(len(l.sub.ranges)))
@@ -169,7 +169,7 @@ func (l *rangeSubscription) checkTurn() {
 	if !l.asked() || s.err != nil {
 		return
 	}
-	left := l.turn.until.Sub(s.gateway.store.Clock().Mono())
+	left := l.turn.until.Sub(s.manager.store.Clock().Mono())
 	if left <= 0 {
 		l.endTurn(supplyIdle)
 		s.divideCredits()

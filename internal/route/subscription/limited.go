@@ -1,4 +1,4 @@
-package events
+package subscription
 
 // Limited reports whether the group has a limit on its rate or on its events in flight. Unlike the
 // result of Group, this follows changes of the policy.

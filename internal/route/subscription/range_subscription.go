@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
@@ -126,7 +127,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	l.missed(first)
 	each, sum := s.weigh(deliveries)
 	n := s.reserveBatch(each, sum)
-	now := s.gateway.store.Clock().Mono()
+	now := s.manager.store.Clock().Mono()
 	for i := range n {
 		s.queue = append(s.queue, queued{
 			from: l, number: first + uint64(i), delivery: deliveries[i], bytes: each[i], at: now,
@@ -179,7 +180,7 @@ func (l *rangeSubscription) run(ctx context.Context) {
 		if err == nil {
 			continue
 		}
-		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound &&
+		if gone := l.sub.manager.opts.Topics.TopicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound &&
 			gone != err {
 			l.sub.fail(gone)
 			return
@@ -187,9 +188,9 @@ func (l *rangeSubscription) run(ctx context.Context) {
 			// The group's cursor may be missing in some partitions, so try to recreate it there.
 			// This cannot bring back a deleted group, because deleting a group leaves a tombstone
 			// in each partition.
-			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
+			restored = l.sub.manager.opts.Topics.RestoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
-			l.sub.fail(groupDeleted(l.sub.group.Name))
+			l.sub.fail(catalogue.GroupDeleted(l.sub.group.Name))
 			return
 		}
 		select {
@@ -202,15 +203,15 @@ func (l *rangeSubscription) run(ctx context.Context) {
 // openSession opens a session with the leader of the range that holds l.partitions. Each attempt
 // uses a new session ID.
 func (l *rangeSubscription) openSession(ctx context.Context) error {
-	g := l.sub.gateway
-	ctx, cancel := g.router.WithTimeout(ctx)
+	m := l.sub.manager
+	ctx, cancel := m.router.WithTimeout(ctx)
 	defer cancel()
-	return g.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)),
+	return m.router.Do(ctx, &router.Request{Span: base.PointSpan(l.key(0)),
 		Task: router.Attempt(func(q *router.Request) {
 			l.close()
 			l.splitOff(q.Route().Desc.Span)
 			l.newSession(q.Route().Desc.Range, q.Leader())
-			l.sendRefresh(min(q.TimeLeft(), g.opts.Attempt), q.HandleResponse)
+			l.sendRefresh(min(q.TimeLeft(), attemptTimeout), q.HandleResponse)
 		})})
 }
 
@@ -242,7 +243,7 @@ func (l *rangeSubscription) splitOff(own base.Span) {
 // keepAlive refreshes the session periodically and whenever there is something to report. It
 // returns when ctx ends or the session must be reopened.
 func (l *rangeSubscription) keepAlive(ctx context.Context) {
-	now := l.sub.gateway.store.Clock().Mono
+	now := l.sub.manager.store.Clock().Mono
 	refresh := time.NewTicker(membertime.Refresh)
 	defer refresh.Stop()
 	var retry <-chan time.Time // non-nil if the last refresh failed
@@ -268,7 +269,7 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 			}
 		}
 		result, sentAt := make(chan error, 1), now()
-		l.sendRefresh(l.sub.gateway.opts.Attempt, func(err error) {
+		l.sendRefresh(attemptTimeout, func(err error) {
 			release()
 			result <- err
 		})
@@ -294,7 +295,7 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 // membertime.LeaderSilence. The session is dropped at once if the range is known to have a new
 // leader.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
-	r := l.sub.gateway.router
+	r := l.sub.manager.router
 	rt, ok := r.CachedRoute(l.key(0))
 	return fault.KindOf(err) == fault.Unavailable && sinceResponse < membertime.LeaderSilence &&
 		ok && r.Leader(rt) == l.leader
@@ -305,7 +306,7 @@ func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Dur
 func (l *rangeSubscription) newSession(at base.RangeID, leader base.NodeID) {
 	sink := &sessionSink{owner: l}
 	l.at, l.leader = at, leader
-	l.begin(sink, l.sub.gateway.store.Sessions().Open(sink))
+	l.begin(sink, l.sub.manager.store.Sessions().Open(sink))
 }
 
 // close closes the session, if there is one.
@@ -317,9 +318,9 @@ func (l *rangeSubscription) close() {
 	if !m.Keep {
 		l.released = result
 	}
-	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
+	l.sub.manager.peers.Call(l.leader, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
 		func(_ []byte, err error) { result <- err })
-	l.sub.gateway.store.Sessions().Close(m.Session)
+	l.sub.manager.store.Sessions().Close(m.Session)
 }
 
 // releaseTimeout is longer than a failover.
@@ -395,10 +396,10 @@ func (l *rangeSubscription) end() wire.SessionClose {
 	l.returnUnconfirmed()
 	m := wire.SessionClose{
 		Session: l.id, Returned: append(l.returnsInFlight, l.returned...), Taken: l.updateTaken(),
-		Keep: !s.released && s.gateway.KeepsEvents(),
+		Keep: !s.released && s.manager.KeepsEvents(),
 	}
 	m.Returned = append(m.Returned, wire.Numbers{From: l.received, To: math.MaxUint64})
-	if s.gateway.store.Level() < command.TakenLevel {
+	if s.manager.store.Level() < command.TakenLevel {
 		m.Taken = wire.AllTaken
 	}
 	l.sessionState = sessionState{}
@@ -437,13 +438,13 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))
 		m.Ranges, m.Sent = uint32(len(l.sub.ranges)), l.sub.sent
 	}
-	if l.sub.gateway.store.Level() >= command.TakenLevel {
+	if l.sub.manager.store.Level() >= command.TakenLevel {
 		m.Heartbeat = l.sub.heartbeat
 	}
 	l.extended, l.claims = nil, nil
 	body := m.Append(nil)
 	l.sub.mu.Unlock()
-	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionOpen, l.at, body, timeout, func(b []byte, err error) {
+	l.sub.manager.peers.Call(l.leader, wire.MethodSessionOpen, l.at, body, timeout, func(b []byte, err error) {
 		var response wire.SessionOpened
 		if err == nil {
 			err = response.Decode(b)
@@ -464,8 +465,8 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 	if l.id == request.Session {
 		l.confirmed, l.returnsInFlight, l.confirmedTaken = true, nil, request.Taken
 		l.settleReceipts(request.Taken, true)
-		l.respondedAt = l.sub.gateway.store.Clock().Mono()
-		l.sub.gateway.leaderRespondedAt.Store(int64(l.respondedAt))
+		l.respondedAt = l.sub.manager.store.Clock().Mono()
+		l.sub.manager.leaderRespondedAt.Store(int64(l.respondedAt))
 		if request.Member.ID == 0 {
 			l.forgetRecorded(request.Taken)
 		} else {
@@ -475,7 +476,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 		l.missed(m.Next)
 		if request.Granted > m.Next {
 			// An older leader does not say whether deliveries follow, so its next response decides.
-			undecided := l.sub.gateway.store.Level() < command.SupplyLevel && request.Granted > l.confirmedCredit
+			undecided := l.sub.manager.store.Level() < command.SupplyLevel && request.Granted > l.confirmedCredit
 			l.noteSupply(m.More || undecided)
 		}
 		l.confirmedCredit = request.Granted

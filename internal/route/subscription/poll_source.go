@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"container/list"
@@ -104,7 +104,7 @@ func (x *pollSource) withdraw(n int) {
 	s := x.sub
 	x.demand -= n
 	s.credit -= n
-	s.idleSince = s.gateway.store.Clock().Mono()
+	s.idleSince = s.manager.store.Clock().Mono()
 	if s.credit > 0 {
 		s.poke() // The signal that woke this poll was meant for the next one too.
 	} else if len(s.queue) > 0 {

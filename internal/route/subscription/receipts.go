@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -39,7 +39,7 @@ func confirmed(ctx context.Context, list []wire.Delivery, receipts []*receipt) [
 // hold mu, and mark those as taken.
 func (s *Subscription) requestReceipts(n int) []*receipt {
 	list, of := make([]*receipt, n), map[*rangeSubscription]*receipt{}
-	for i := 0; i < n && s.gateway.KeepsEvents(); i++ {
+	for i := 0; i < n && s.manager.KeepsEvents(); i++ {
 		l := s.queue[i].from
 		if of[l] == nil {
 			of[l] = &receipt{first: s.queue[i].number, done: make(chan struct{})}

@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -21,9 +21,9 @@ func (b *background) start(work func(context.Context)) {
 	}
 }
 
-// Close stops the gateway's background work, and waits for it.
-func (g *Gateway) Close() {
-	b := &g.background
+// Close stops the manager's background work, and waits for it.
+func (m *Manager) Close() {
+	b := &m.background
 	b.mu.Lock()
 	b.cancel()
 	b.mu.Unlock()

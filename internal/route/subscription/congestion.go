@@ -1,7 +1,8 @@
-package events
+package subscription
 
 import (
 	"math"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -34,8 +35,8 @@ type peerLink struct {
 	granting chan struct{}
 }
 
-func (g *Gateway) linkFrom(node base.NodeID) *peerLink {
-	link, _ := g.links.LoadOrStore(node, &peerLink{granting: make(chan struct{}, 1)})
+func (m *Manager) linkFrom(node base.NodeID) *peerLink {
+	link, _ := m.links.LoadOrStore(node, &peerLink{granting: make(chan struct{}, 1)})
 	return link.(*peerLink)
 }
 
@@ -64,9 +65,9 @@ func (t *throttle) limit() uint64 {
 
 // throttleIfCongested prepares a new session. The caller must hold sub.mu.
 func (l *rangeSubscription) throttleIfCongested() {
-	s, g := l.sub, l.sub.gateway
-	link := g.linkFrom(l.leader)
-	if !link.congested(g.store.Clock().Mono()) {
+	s, m := l.sub, l.sub.manager
+	link := m.linkFrom(l.leader)
+	if !link.congested(m.store.Clock().Mono()) {
 		return
 	}
 	l.throttle = &throttle{link: link, window: 1, credit: l.sentCredit}
@@ -111,8 +112,8 @@ func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
 	}
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	now := l.sub.gateway.store.Clock().Mono()
-	late := l.sub.gateway.store.Sessions().LateBytes(l.leader) - t.link.lateBefore.Load()
+	now := l.sub.manager.store.Clock().Mono()
+	late := l.sub.manager.store.Sessions().LateBytes(l.leader) - t.link.lateBefore.Load()
 	switch {
 	case now.Sub(sentAt) >= slowResponse:
 		t.link.markCongested(now)
@@ -127,21 +128,21 @@ func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
 // noteTimeout reacts if a confirmed session is ending because its leader is silent. A dead leader
 // confirms no second session, and so moves no member.
 func (l *rangeSubscription) noteTimeout() {
-	s, g := l.sub, l.sub.gateway
+	s, m := l.sub, l.sub.manager
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := g.store.Clock().Mono()
-	if l.leader == g.Node() || !l.unreachable(now) {
+	now := m.store.Clock().Mono()
+	if l.leader == m.store.Node() || !l.unreachable(now) {
 		return
 	}
-	link := g.linkFrom(l.leader)
+	link := m.linkFrom(l.leader)
 	if !link.congested(now) {
-		link.lateBefore.Store(g.store.Sessions().LateBytes(l.leader))
+		link.lateBefore.Store(m.store.Sessions().LateBytes(l.leader))
 	}
 	link.markCongested(now)
 	if l.throttle != nil {
 		s.congested = fault.New(fault.Unavailable, "node %d receives the events of topic %q too slowly from node %d",
-			g.Node(), s.topic.Name, l.leader).
+			m.store.Node(), s.topic.Name, l.leader).
 			WithRemedy("use another node, or check the link between these two")
 		s.poke()
 	}
@@ -153,4 +154,11 @@ func (s *Subscription) takeCongestion() error {
 	err := s.congested
 	s.congested = nil
 	return err
+}
+
+// Throttled reports whether any of the subscription's sessions is throttled.
+func (s *Subscription) Throttled() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool { return l.throttle != nil })
 }

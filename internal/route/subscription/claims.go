@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -33,19 +33,19 @@ type passedDelivery struct {
 }
 
 // KeepsEvents reports whether the cluster supports claims, snoozes and confirmed extensions.
-func (g *Gateway) KeepsEvents() bool { return g.store.Level() >= command.AssignLevel }
+func (m *Manager) KeepsEvents() bool { return m.store.Level() >= command.AssignLevel }
 
 // spread is the factor of Fibonacci hashing, which scatters consecutive numbers.
 const spread = 0x9e3779b97f4a7c15
 
 // newMemberID returns an ID that no other node chooses, except by chance.
-func (g *Gateway) newMemberID() uint64 {
-	return max(uint64(g.store.Node())*spread+g.peers.Number(), 1)
+func (m *Manager) newMemberID() uint64 {
+	return max(uint64(m.store.Node())*spread+m.peers.Number(), 1)
 }
 
 // Member returns the member as leaders know it. Its ID is 0 unless the cluster keeps events.
 func (s *Subscription) Member() wire.Member {
-	if !s.gateway.KeepsEvents() {
+	if !s.manager.KeepsEvents() {
 		return wire.Member{}
 	}
 	m := s.identity.Member
@@ -57,7 +57,7 @@ func (s *Subscription) Member() wire.Member {
 
 // IdentifiesDeliveries reports whether all nodes accept the IDs of a stream's deliveries.
 func (s *Subscription) IdentifiesDeliveries() bool {
-	return s.gateway.store.Level() >= command.RoamingLevel
+	return s.manager.store.Level() >= command.RoamingLevel
 }
 
 // pass notes that the client has a delivery of this range. The caller must hold sub.mu.
@@ -160,13 +160,13 @@ func (l *rangeSubscription) forgetRecorded(below uint64) {
 // renumber makes the unrecorded deliveries the first ones of a new session, and returns the claims
 // for them. The caller must hold sub.mu.
 func (l *rangeSubscription) renumber() []wire.Claim {
-	if !l.sub.gateway.KeepsEvents() {
+	if !l.sub.manager.KeepsEvents() {
 		l.unrecorded = nil
 	}
 	claims := make([]wire.Claim, len(l.unrecorded))
 	for i := range l.unrecorded {
 		l.unrecorded[i].number, claims[i] = uint64(i), l.unrecorded[i].Claim
-		if l.sub.gateway.store.Level() < command.RoamingLevel {
+		if l.sub.manager.store.Level() < command.RoamingLevel {
 			claims[i].ExtendMS = 0
 		}
 	}
@@ -199,7 +199,8 @@ func (s *Subscription) Extend(ctx context.Context, claims []wire.Claim) ([]timel
 	if m.ID == 0 {
 		return slices.Repeat([]timeline.Outcome{timeline.Extended}, len(claims)), nil
 	}
-	return s.gateway.Extend(ctx, &wire.Extend{Topic: s.topic.ID, Group: s.group.ID, Member: m, Claims: claims})
+	return s.manager.opts.Topics.Extend(ctx,
+		&wire.Extend{Topic: s.topic.ID, Group: s.group.ID, Member: m, Claims: claims})
 }
 
 // ClaimOf returns the claim for a delivery.

@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -14,24 +14,24 @@ const isolationInterval = time.Second
 
 // isolated reports whether the node reaches neither the system range's leader nor that of any
 // subscription.
-func (g *Gateway) isolated() bool {
-	respondedAt := clock.Mono(g.leaderRespondedAt.Load())
-	return !g.store.InContact() && g.store.Clock().Coarse().Sub(respondedAt) > membertime.LeaderSilence
+func (m *Manager) isolated() bool {
+	respondedAt := clock.Mono(m.leaderRespondedAt.Load())
+	return !m.store.InContact() && m.store.Clock().Coarse().Sub(respondedAt) > membertime.LeaderSilence
 }
 
 // UntilIsolated returns a context that ends if the node reaches no leader. Its cause is then an
 // Unavailable error, on which clients move to another node. Two checks in a row must agree, so each
 // request gets a chance to reach a leader, also right after a start or a pause of the node.
-func (g *Gateway) UntilIsolated(parent context.Context) (context.Context, context.CancelFunc) {
-	return g.untilCutOff(parent, g.isolated, "any range")
+func (m *Manager) UntilIsolated(parent context.Context) (context.Context, context.CancelFunc) {
+	return m.untilCutOff(parent, m.isolated, "any range")
 }
 
-// untilWithoutCatalogue is like UntilIsolated, for a request that needs the system range.
-func (g *Gateway) untilWithoutCatalogue(parent context.Context) (context.Context, context.CancelFunc) {
-	return g.untilCutOff(parent, func() bool { return !g.store.InContact() }, "the system range")
+// UntilWithoutCatalogue is like UntilIsolated, for a request that needs the system range.
+func (m *Manager) UntilWithoutCatalogue(parent context.Context) (context.Context, context.CancelFunc) {
+	return m.untilCutOff(parent, func() bool { return !m.store.InContact() }, "the system range")
 }
 
-func (g *Gateway) untilCutOff(
+func (m *Manager) untilCutOff(
 	parent context.Context, cutOff func() bool, from string,
 ) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(parent)
@@ -44,7 +44,7 @@ func (g *Gateway) untilCutOff(
 				checks = 0
 			}
 			if checks == 2 {
-				cancel(fault.New(fault.Unavailable, "node %d cannot reach the leader of %s", g.Node(), from).
+				cancel(fault.New(fault.Unavailable, "node %d cannot reach the leader of %s", m.store.Node(), from).
 					WithRemedy("use another node, or run `almanac cluster status`"))
 			}
 			select {

@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -16,7 +16,7 @@ import (
 func (s *Subscription) Ping(active bool) (pong bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := s.gateway.store.Clock().Mono()
+	now := s.manager.store.Clock().Mono()
 	s.pingedAt = now
 	if active {
 		s.heartbeat++
@@ -66,20 +66,21 @@ func (s *Subscription) checkLeaders(now clock.Mono) error {
 	switch {
 	case unreachable == len(s.ranges):
 		return s.unreachable("any leader")
-	case unreachable > 0 && !s.gateway.store.InContact(): // The node is probably in a minority.
+	case unreachable > 0 && !s.manager.store.InContact(): // The node is probably in a minority.
 		return s.unreachable("the system range, nor all leaders")
 	}
 	return nil
 }
 
 func (s *Subscription) unreachable(leader string) error {
-	return fault.New(fault.Unavailable, "node %d cannot reach %s of topic %q", s.gateway.Node(), leader, s.topic.Name).
+	return fault.New(fault.Unavailable, "node %d cannot reach %s of topic %q",
+		s.manager.store.Node(), leader, s.topic.Name).
 		WithRemedy("use another node, or run `almanac cluster status`")
 }
 
 // clientSilent reports whether a client has stopped pinging. The caller must hold mu.
 func (s *Subscription) clientSilent() bool {
-	return s.pingedAt != 0 && s.gateway.store.Clock().Coarse().Sub(s.pingedAt) > membertime.NodeSilence
+	return s.pingedAt != 0 && s.manager.store.Clock().Coarse().Sub(s.pingedAt) > membertime.NodeSilence
 }
 
 // unreachable reports whether no leader of the range responds. The caller must hold sub.mu.

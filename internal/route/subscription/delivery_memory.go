@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import "github.com/almanacdb/almanac/internal/network/wire"
 
@@ -26,7 +26,7 @@ const (
 // range's memory budget. The method estimates the size of future deliveries from recent ones. It
 // always allows at least one delivery, unless a recent delivery did not fit into memory.
 func (l *rangeSubscription) allowed() uint64 {
-	share := l.sub.gateway.opts.Deliveries
+	share := l.sub.manager.opts.Deliveries
 	if share == nil {
 		return min(l.granted, l.throttle.limit())
 	}
@@ -63,7 +63,7 @@ func (s *Subscription) hasLargeEvents() bool { return s.average > largeBytes }
 // leavesReserve reports whether the subscription can hold n more bytes without taking the memory
 // that is left to those with small needs. The caller must hold mu.
 func (s *Subscription) leavesReserve(n int) bool {
-	pool := s.gateway.opts.Deliveries
+	pool := s.manager.opts.Deliveries
 	if pool == nil || s.reserved+n <= largeBytes {
 		return true
 	}
@@ -73,7 +73,7 @@ func (s *Subscription) leavesReserve(n int) bool {
 
 // reserve takes n bytes, and reports whether they were available. The caller must hold mu.
 func (s *Subscription) reserve(n int) bool {
-	if !s.leavesReserve(n) || !s.gateway.opts.Deliveries.Take(n) {
+	if !s.leavesReserve(n) || !s.manager.opts.Deliveries.Take(n) {
 		return false
 	}
 	s.reserved += n
@@ -98,9 +98,9 @@ func (s *Subscription) reserveBatch(each []int, sum int) (n int) {
 // free undoes reserve. The caller must hold mu.
 func (s *Subscription) free(n int) {
 	s.reserved -= n
-	s.gateway.opts.Deliveries.Put(n)
+	s.manager.opts.Deliveries.Put(n)
 	if n > largeBytes {
-		signal(s.gateway.memoryFreed)
+		signal(s.manager.memoryFreed)
 	}
 }
 
@@ -112,7 +112,7 @@ func (s *Subscription) mayRequest() bool {
 // hasFullBuffer reports whether the subscription uses about a quarter of the memory that all share.
 // That happens if events are much larger than `allowed` has assumed. The caller holds sub.mu.
 func (s *Subscription) hasFullBuffer() bool {
-	share := s.gateway.opts.Deliveries
+	share := s.manager.opts.Deliveries
 	return share != nil && len(s.queue) > 0 && int64(s.sending+len(s.queue)*s.average) > share.Limit()/4
 }
 
@@ -144,7 +144,7 @@ func (l *rangeSubscription) awaitedMemory() <-chan struct{} {
 	if l.memory != memoryExhausted {
 		return nil
 	}
-	return l.sub.gateway.memoryFreed
+	return l.sub.manager.memoryFreed
 }
 
 // probeMemory is called after the node ran out of memory for deliveries. It allows a single

@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -34,15 +34,20 @@ type Polled struct {
 	Err        error
 }
 
-// Poll waits for deliveries from any of the subscriptions, whose members must poll, and starts
-// their ack deadlines. It prefers the earlier subscriptions, and returns a result for each. There
-// are no deliveries if the time runs out, or if their leader has just changed. A subscription has
-// an error if it has ended, or if the time runs out while the node reaches no leader of its topic.
+// Receive waits for deliveries from any of a Manager's subscriptions, whose members must poll, and
+// starts their ack deadlines. It prefers the earlier subscriptions, and returns a result for each.
+// There are no deliveries if the time runs out, or if their leader has just changed. A subscription
+// has an error if it has ended, or if the time runs out while the node reaches no leader of its
+// topic.
 //
 // The caller must call `release` once it has sent the deliveries, which frees their memory.
-func (g *Gateway) Poll(ctx context.Context, from []*Subscription, limits Poll) (_ []Polled, release func()) {
+func Receive(ctx context.Context, from []*Subscription, limits Poll) (_ []Polled, release func()) {
+	if len(from) == 0 {
+		return nil, func() {}
+	}
+	m := from[0].manager
 	p := &poll{
-		left: limits, clock: g.store.Clock(), began: g.store.Clock().Mono(),
+		left: limits, clock: m.store.Clock(), began: m.store.Clock().Mono(),
 		wake: make(chan struct{}, 1), sources: make([]pollSource, len(from)),
 	}
 	for i, s := range from {
@@ -59,7 +64,7 @@ func (g *Gateway) Poll(ctx context.Context, from []*Subscription, limits Poll) (
 	return results, p.release
 }
 
-// poll is one call of Gateway.Poll.
+// poll is one call of Receive.
 type poll struct {
 	left        Poll // the limits, less what the poll has taken
 	clock       clock.Clock

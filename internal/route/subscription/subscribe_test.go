@@ -1,4 +1,4 @@
-package events
+package subscription
 
 import (
 	"context"
@@ -19,9 +19,9 @@ import (
 // subscription returns one over n idle ranges, whose sessions are open and driven by hand.
 // The test must run in a synctest bubble. Time does not advance there while the test runs, so the
 // subscription's timers cannot change the fields that the test inspects.
-func subscription(g *Gateway, n int) (*Subscription, []*sessionSink) {
+func subscription(m *Manager, n int) (*Subscription, []*sessionSink) {
 	synctest.Wait() // This panics outside a bubble.
-	s := &Subscription{gateway: g, changed: make(chan struct{}, 1), cancel: func() {}}
+	s := &Subscription{manager: m, changed: make(chan struct{}, 1), cancel: func() {}}
 	var sinks []*sessionSink
 	for i := range n {
 		l := &rangeSubscription{sub: s, wake: make(chan struct{}, 1), partitions: []base.Partition{base.Partition(i)}}
@@ -46,8 +46,8 @@ func next(t *testing.T, s *Subscription) int {
 
 func TestCreditReachesEveryRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 3)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 3)
 		s.Grant(1)
 		for i, l := range s.ranges {
 			if l.granted != 1 {
@@ -76,8 +76,8 @@ func TestCreditReachesEveryRange(t *testing.T) {
 // The client grants nothing more until it has received what it has asked for.
 func TestOneRangeCanUseAllCredits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 4)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 4)
 		s.Grant(8)
 		for busy, got := s.ranges[0], 0; got < 8; {
 			next(t, s) // the client waits
@@ -93,8 +93,8 @@ func TestOneRangeCanUseAllCredits(t *testing.T) {
 
 func TestCreditIsNeverExceeded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 4)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 4)
 		got, granted, maxGroups := 0, 0, 0
 		for round := range 5000 {
 			s.Grant(round % 7)
@@ -131,8 +131,8 @@ func told(l *rangeSubscription, next uint64) (granted uint64, returned []wire.Nu
 // Deliveries that were lost in transit are returned by number, and their credits are granted again.
 func TestLostDeliveriesAreReturnedToGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 1)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 1)
 		s.Grant(10)
 		l := s.ranges[0]
 		told(l, 0)
@@ -158,8 +158,8 @@ func TestLostDeliveriesAreReturnedToGroup(t *testing.T) {
 // received.
 func TestEndedSessionReturnsQueuedDeliveries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 1)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 1)
 		s.Grant(1)
 		s.ranges[0].grant(9)
 		sinks[0].Deliver(0, deliveries(4))
@@ -189,8 +189,8 @@ func TestEndedSessionReturnsQueuedDeliveries(t *testing.T) {
 
 func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, hand := newGateway(t)
-		s, sinks := subscription(g, 2)
+		m, _, hand := newManager(t)
+		s, sinks := subscription(m, 2)
 		s.Grant(1)
 		sinks[0].Deliver(0, deliveries(1))
 		sinks[1].Deliver(0, deliveries(1))
@@ -215,8 +215,8 @@ func TestDeliveryWithoutCreditIsReturnedAfterHold(t *testing.T) {
 // it has one credit again, only one range gets that.
 func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, hand := newGateway(t)
-		s, sinks := subscription(g, 2)
+		m, _, hand := newManager(t)
+		s, sinks := subscription(m, 2)
 		s.Grant(1)
 		sinks[0].Deliver(0, deliveries(1))
 		next(t, s)
@@ -239,8 +239,8 @@ func TestClientWithoutCreditGetsNoPrefetch(t *testing.T) {
 // to its own range.
 func TestTaken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, sinks := subscription(g, 2)
+		m, _, _ := newManager(t)
+		s, sinks := subscription(m, 2)
 		s.Grant(20)
 		sinks[0].Deliver(0, deliveries(3))
 		sinks[1].Deliver(0, deliveries(2))
@@ -259,24 +259,24 @@ func TestTaken(t *testing.T) {
 // The heartbeat waits for its feature level, because nodes of a released version would reject it.
 func TestHeartbeatReachesEveryRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, tap, _ := newGateway(t)
-		s, sinks := subscription(g, 2)
+		m, tap, _ := newManager(t)
+		s, sinks := subscription(m, 2)
 		s.Grant(20)
 		sinks[0].Deliver(0, deliveries(3))
 		next(t, s)
 		pulse := func() uint64 {
 			s.ranges[1].sendRefresh(time.Second, func(error) {})
-			var m wire.SessionOpen
-			if err := m.Decode(tap.calls[len(tap.calls)-1].Body); err != nil {
+			var refresh wire.SessionOpen
+			if err := refresh.Decode(tap.calls[len(tap.calls)-1].Body); err != nil {
 				t.Fatal(err)
 			}
-			return m.Heartbeat
+			return refresh.Heartbeat
 		}
 		s.Taken(2)
 		if p := pulse(); p != 0 {
 			t.Errorf("a node that may not know it is told %d", p)
 		}
-		g.store.Learn(store.Cluster{Level: command.TakenLevel})
+		m.store.Learn(store.Cluster{Level: command.TakenLevel})
 		took := pulse()
 		_, _ = s.Extend(t.Context(), nil)
 		if extended := pulse(); took == 0 || extended <= took {
@@ -289,11 +289,11 @@ func TestHeartbeatReachesEveryRange(t *testing.T) {
 // nothing until its next refresh, and then requests one delivery.
 func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		g.opts.Deliveries = admission.NewPool(1000)
+		m, _, _ := newManager(t)
+		m.opts.Deliveries = admission.NewPool(1000)
 		others := 900
-		g.opts.Deliveries.Take(others)
-		s, sinks := subscription(g, 1)
+		m.opts.Deliveries.Take(others)
+		s, sinks := subscription(m, 1)
 		s.average = firstAverage
 		s.Grant(100)
 		l := s.ranges[0]
@@ -316,7 +316,7 @@ func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 			sinks[0].Deliver(first+try, deliveries(1))
 			told(l, 0)
 		}
-		g.opts.Deliveries.Put(others)
+		m.opts.Deliveries.Put(others)
 		l.probeMemory()
 		told(l, 0)
 		sinks[0].Deliver(first+3, deliveries(1))
@@ -324,11 +324,11 @@ func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 			t.Fatalf("granted %d when there is room again", granted)
 		}
 		s.take()
-		if used := g.opts.Deliveries.Used(); used != 0 {
+		if used := m.opts.Deliveries.Used(); used != 0 {
 			t.Errorf("%d bytes are held", used)
 		}
 		// Of a batch as much is kept as there is room for.
-		g.opts.Deliveries.Take(260) // more than a quarter: less lets a batch of any size in
+		m.opts.Deliveries.Take(260) // more than a quarter: less lets a batch of any size in
 		sinks[0].Deliver(l.received, deliveries(5))
 		if n := next(t, s); n != 2 {
 			t.Errorf("%d of five fit", n)
@@ -338,16 +338,16 @@ func TestSubscriptionBacksOffWhenMemoryIsFull(t *testing.T) {
 
 func TestSlowSubscriptionLeavesMemoryToOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		g.opts.Deliveries = admission.NewPool(100 << 20)
-		s, sinks := subscription(g, 1)
+		m, _, _ := newManager(t)
+		m.opts.Deliveries = admission.NewPool(100 << 20)
+		s, sinks := subscription(m, 1)
 		s.Grant(100)
 		large := deliveries(1)
 		large[0].Event.Payload = make([]byte, 1<<20)
 		for number := range uint64(100) {
 			sinks[0].Deliver(number, large)
 		}
-		if used := g.opts.Deliveries.Used() >> 20; used != 25 {
+		if used := m.opts.Deliveries.Used() >> 20; used != 25 {
 			t.Errorf("the subscription holds %d MiB", used)
 		}
 	})
@@ -355,14 +355,14 @@ func TestSlowSubscriptionLeavesMemoryToOthers(t *testing.T) {
 
 func TestSubscriptionEndsWithItsReason(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, _, _ := newGateway(t)
-		s, _ := subscription(g, 1)
+		m, _, _ := newManager(t)
+		s, _ := subscription(m, 1)
 		s.fail(fault.New(fault.NotFound, "gone"))
 		s.fail(fault.New(fault.Cancelled, "later"))
 		if _, err := s.Next(context.Background()); fault.KindOf(err) != fault.NotFound {
 			t.Errorf("%v", err)
 		}
-		open, _ := subscription(g, 1)
+		open, _ := subscription(m, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		if _, err := open.Next(ctx); fault.KindOf(err) != fault.Cancelled {
