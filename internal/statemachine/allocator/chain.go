@@ -170,6 +170,7 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	slices.SortStableFunc(to, func(a, b base.ReplicaDescriptor) int { return rank(a) - rank(b) })
 	next := c.nextRecord(to, c.Orphans)
 	was := c.head()
+	// A head that has been fenced or has restarted is inactive, and must start a new term.
 	if head.Replica == was.Replica && was.Report.Active && was.Report.ConfigEpoch >= c.Term {
 		next.Term = c.Term
 	}
@@ -251,7 +252,8 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 	to = c.replicas()
 	for i := range c.Members {
 		if r := reason(&c.Members[i]); r != "" && to[i].Role.Writes() {
-			to[i].Role, cause = base.RoleOut, r
+			to[i].Role = base.RoleOut
+			cause = r
 		}
 	}
 	if cause == "" {
@@ -265,12 +267,15 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 // the outcomes of the writes that it accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
-	if !head.Stops && head.Leaves == "" && (!head.LowDisk || head.Fails != "") || !head.effective(c.Epoch) {
+	departs := head.Stops || head.Leaves != ""
+	onlyLacksSpace := head.LowDisk && head.Fails == ""
+	shouldYield := departs || onlyLacksSpace
+	if !shouldYield || !head.effective(c.Epoch) {
 		return nil, ""
 	}
 	i := slices.IndexFunc(c.Members, func(m Member) bool {
-		return m.Role == base.RoleServing && m.effective(c.Epoch) && m.Fails+m.Leaves == "" &&
-			!m.LowDisk && !m.diskStalled()
+		upToDate := m.Role == base.RoleServing && m.effective(c.Epoch)
+		return upToDate && m.fitForPromotion() && !m.LowDisk
 	})
 	if i < 0 {
 		return nil, ""
@@ -308,8 +313,7 @@ func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 // canSpare reports whether the chain has a healthy serving replica other than m.
 func (c *Chain) canSpare(m *Member) bool {
 	return slices.ContainsFunc(c.Members, func(o Member) bool {
-		return o.Role == base.RoleServing && o.reporting() && o.Fails == "" && !o.diskStalled() &&
-			o.Replica != m.Replica
+		return o.healthy() && !o.diskStalled() && o.Replica != m.Replica
 	})
 }
 
@@ -325,17 +329,22 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 		return m.Fails, nil
 	case m.diskStalled() && c.hasFasterDisk(m):
 		return fmt.Sprintf("the disk of node %d is stalled", m.Node), nil
-	case !m.Report.Active || m.Report.ConfigEpoch != c.Epoch:
+	case !m.activeIn(c.Epoch):
 		return "", nil
 	}
 	for i := range c.Members {
 		o := &c.Members[i]
-		switch waited := o.waited(); {
-		case !o.Role.Writes() || !o.reporting() || !o.Report.Active || o.Report.ConfigEpoch != c.Epoch ||
-			o.Report.WaitsFor != m.Replica:
-		case m.Report.WaitsFor != 0 && m.Report.WaitsFor != o.Replica && m.Report.WaitsFor != m.Replica:
-			// m is itself waiting for some other replica, so m is not the cause of the stall.
-		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
+		participates := o.Role.Writes() && o.reporting() && o.activeIn(c.Epoch)
+		if !participates || o.Report.WaitsFor != m.Replica {
+			continue
+		}
+		if m.Report.WaitsFor != 0 && m.Report.WaitsFor != o.Replica && m.Report.WaitsFor != m.Replica {
+			continue // m is itself waiting for some other replica, so m is not the cause of the stall.
+		}
+		waited := o.waited()
+		// This is how long m's node kept sending heartbeats after the wait had begun.
+		reportedFor := m.LastHeard.Sub(o.LastHeard) + waited
+		if o.Replica != m.Replica && waited >= stallTimeout && reportedFor >= stallTimeout {
 			return fmt.Sprintf("node %d cannot reach node %d", o.Node, m.Node), o
 		}
 	}
@@ -364,25 +373,37 @@ func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	commit := c.commit()
 	for i := range c.Members {
-		m, r := &c.Members[i], &to[i]
-		if !m.reporting() || m.Fails+m.Leaves != "" || m.diskStalled() {
+		m := &c.Members[i]
+		if !m.reporting() || !m.fitForPromotion() {
 			continue
 		}
-		active := m.Report.Active && m.Report.ConfigEpoch == c.Epoch
 		switch {
 		case m.Role == base.RoleOut:
-			r.Role, cause = base.RoleSyncing, fmt.Sprintf("node %d is back", m.Node)
-		case m.Role == base.RoleSyncing && active && !c.inBackoff(m) && m.Report.WaitsFor == 0 && m.Report.Commit > 0 &&
-			m.Report.Commit+maxJoinLag >= commit:
-			r.Role, cause = base.RoleJoining, fmt.Sprintf("node %d has almost caught up", m.Node)
+			to[i].Role = base.RoleSyncing
+			cause = fmt.Sprintf("node %d is back", m.Node)
+		case m.Role == base.RoleSyncing && c.mayJoin(m, commit):
+			to[i].Role = base.RoleJoining
+			cause = fmt.Sprintf("node %d has almost caught up", m.Node)
 		case m.Role == base.RoleJoining && m.effective(c.Epoch):
-			r.Role, cause = base.RoleServing, fmt.Sprintf("node %d has caught up", m.Node)
+			to[i].Role = base.RoleServing
+			cause = fmt.Sprintf("node %d has caught up", m.Node)
 		}
 	}
 	if cause == "" {
 		return nil, ""
 	}
 	return to, cause
+}
+
+// mayJoin reports whether a syncing replica may join the write path. The argument `commit` is the
+// chain's commit index.
+func (c *Chain) mayJoin(m *Member, commit uint64) bool {
+	if !m.activeIn(c.Epoch) || c.inBackoff(m) {
+		return false
+	}
+	blocked := m.Report.WaitsFor != 0
+	hasData := m.Report.Commit > 0
+	return !blocked && hasData && m.Report.Commit+maxJoinLag >= commit
 }
 
 // inBackoff reports whether a frequently evicted replica must wait before it rejoins. The delay
@@ -402,15 +423,19 @@ func (c *Chain) inBackoff(m *Member) bool {
 // too few replicas, it instead adds a replica on a spare node. The new replica starts with the role
 // `syncing`.
 func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
-	stay, serve := c.staying(), 0
+	stay := c.staying()
+	serve := 0
 	for i := range c.Members {
-		if m := &c.Members[i]; m.Lost+m.Leaves == "" && m.Role == base.RoleServing && m.reporting() {
+		if m := &c.Members[i]; m.Lost+m.Leaves == "" && m.canServe() {
 			serve++
 		}
 	}
 	for i := range c.Members {
 		m := &c.Members[i]
-		if m.Lost != "" || m.Leaves != "" && (m.Role != base.RoleServing || serve >= c.Wanted) {
+		// A serving replica that should move stays until enough others serve.
+		dispensable := m.Role != base.RoleServing || serve >= c.Wanted
+		mayLeave := m.Leaves != "" && dispensable
+		if m.Lost != "" || mayLeave {
 			return slices.Delete(c.replicas(), i, i+1), m.Lost + m.Leaves
 		}
 	}
@@ -436,13 +461,17 @@ func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 			tail = m
 		}
 	}
+	if c.RecentlyReordered || tail.Role != base.RoleServing {
+		return nil, ""
+	}
 	for _, m := range c.Members {
-		if c.RecentlyReordered || tail.Role != base.RoleServing || m.Role != base.RoleSyncing || !m.reporting() ||
-			m.Report.WaitsFor != tail.Replica || m.waited() < stallTimeout {
+		syncing := m.Role == base.RoleSyncing && m.reporting()
+		starved := syncing && m.Report.WaitsFor == tail.Replica && m.waited() >= stallTimeout
+		if !starved {
 			continue
 		}
 		for i := len(c.Members) - 1; i >= 0; i-- {
-			if o := &c.Members[i]; o.Role == base.RoleServing && o.reporting() && o.Replica != tail.Replica {
+			if o := &c.Members[i]; o.canServe() && o.Replica != tail.Replica {
 				return append(slices.Delete(c.replicas(), i, i+1),
 					o.ReplicaDescriptor), fmt.Sprintf("node %d cannot reach node %d", tail.Node, m.Node)
 			}
@@ -455,9 +484,10 @@ func (c *Chain) withNewTail() ([]base.ReplicaDescriptor, string) {
 // so only while every member is serving and reporting.
 func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == c.Head })
-	if i <= 0 || c.RecentlyReordered || slices.ContainsFunc(c.Members, func(m Member) bool {
-		return m.Role != base.RoleServing || !m.reporting()
-	}) {
+	if i <= 0 || c.RecentlyReordered {
+		return nil, ""
+	}
+	if slices.ContainsFunc(c.Members, func(m Member) bool { return !m.canServe() }) {
 		return nil, ""
 	}
 	to := slices.Insert(slices.Delete(c.replicas(), i, i+1), 0, c.Members[i].ReplicaDescriptor)
@@ -520,6 +550,20 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 // considered permanently lost.
 func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Report.Replica == m.Replica }
 
+// canServe reports whether the replica has the role `serving` and is reporting. Such a replica is
+// reachable, and has all of the chain's data.
+func (m *Member) canServe() bool { return m.Role == base.RoleServing && m.reporting() }
+
+// healthy reports whether the replica can serve, and is not marked for eviction.
+func (m *Member) healthy() bool { return m.canServe() && m.Fails == "" }
+
+// fitForPromotion reports whether the replica may get a higher role, or become the head. It must
+// not be about to leave the write path, and its disk must not be stalled.
+func (m *Member) fitForPromotion() bool { return m.Fails == "" && m.Leaves == "" && !m.diskStalled() }
+
+// activeIn reports whether the replica takes part in the chain configuration with the given epoch.
+func (m *Member) activeIn(epoch uint64) bool { return m.Report.Active && m.Report.ConfigEpoch == epoch }
+
 // waited returns how long the replica had been blocked on the replica Report.WaitsFor when it sent
 // its report.
 func (m *Member) waited() time.Duration { return time.Duration(m.Report.WaitedMS) * time.Millisecond }
@@ -533,12 +577,17 @@ func (m *Member) diskStalled() bool {
 // fenced reports whether the replica has confirmed that it takes no part in the chain configuration
 // with the given epoch, or in any earlier configuration.
 func (m *Member) fenced(epoch uint64) bool {
-	return m.Fenced || m.Report.Replica == m.Replica && !m.Report.Active && m.Report.ConfigEpoch >= epoch
+	if m.Fenced {
+		return true
+	}
+	inactive := m.Report.Replica == m.Replica && !m.Report.Active
+	// In an earlier epoch, a delayed record could still activate the replica.
+	return inactive && m.Report.ConfigEpoch >= epoch
 }
 
 // effective reports whether the chain configuration with the given epoch has taken effect on this
 // replica. The replica must be active in that configuration, and must have applied the log entry
 // that introduced it.
 func (m *Member) effective(epoch uint64) bool {
-	return m.reporting() && m.Report.Active && m.Report.Effective && m.Report.ConfigEpoch == epoch
+	return m.reporting() && m.activeIn(epoch) && m.Report.Effective
 }

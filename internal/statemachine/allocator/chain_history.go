@@ -100,7 +100,8 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 // configuration, Decided assumes that the write of that configuration will succeed.
 func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	if p.fences == nil {
-		p.fences, p.evictions = make(map[base.ReplicaID]fence), make(map[base.ReplicaID][]clock.Mono)
+		p.fences = make(map[base.ReplicaID]fence)
+		p.evictions = make(map[base.ReplicaID][]clock.Mono)
 	}
 	p.Reason = d.Reason
 	if d.Fence.Replica != 0 {
@@ -117,10 +118,10 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 		outs := append(p.evictions[m.Replica], now)
 		p.evictions[m.Replica] = slices.Clone(outs[max(0, len(outs)-flapEvictions):])
 	}
-	before, after := writePath(&replication.Configuration{Members: c.replicas()}), writePath(d.Record)
-	if len(before) == len(after) && !slices.EqualFunc(before, after, func(a, b base.ReplicaDescriptor) bool {
-		return a.Replica == b.Replica
-	}) {
+	before := writePath(&replication.Configuration{Members: c.replicas()})
+	after := writePath(d.Record)
+	sameReplica := func(a, b base.ReplicaDescriptor) bool { return a.Replica == b.Replica }
+	if len(before) == len(after) && !slices.EqualFunc(before, after, sameReplica) {
 		p.lastReorder = now
 	}
 }

@@ -77,9 +77,7 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 			d.Range, on).WithRemedy("destroy the orphan with `almanac cluster chain discard`")
 	}
 	m := &c.Members[i]
-	if !slices.ContainsFunc(c.Members, func(o Member) bool {
-		return o.Role == base.RoleServing && o.reporting() && o.Node != on
-	}) {
+	if !slices.ContainsFunc(c.Members, func(o Member) bool { return o.canServe() && o.Node != on }) {
 		return next, fault.New(fault.Invalid,
 			"cannot remove the replica: no other reachable node is known to have all data of range %d", d.Range).
 			WithRemedy("wait until another replica is serving: see `almanac cluster chains`")

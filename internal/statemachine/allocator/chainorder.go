@@ -61,7 +61,8 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 		s.Decision, loses, err = s.Chain.discarded(d, o.Nodes[0])
 	case ExtendChain:
 		_, moves := p.moves[d.Range]
-		if s.Then, err = o.position(d, moves); err == nil {
+		s.Then, err = o.position(d, moves)
+		if err == nil {
 			err = p.MayMove(catalogue.Move{Range: d.Range, From: d.Replicas[0].Node, To: o.Nodes[0]})
 		}
 		if err == nil {
@@ -77,8 +78,10 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	}
 	if s.Record != nil && s.Chain.Wanted != p.wanted(d) {
 		s.Target = uint8(s.Chain.Wanted)
+		// A count that equals the policy's is not stored, so the chain follows its policy again.
 		policy := *d
-		if policy.Target = 0; p.wanted(&policy) == s.Chain.Wanted {
+		policy.Target = 0
+		if p.wanted(&policy) == s.Chain.Wanted {
 			s.Target = 0
 		}
 	}
@@ -92,8 +95,11 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 // write path are in the same order as the list `nodes`.
 func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	to, err := c.inOrder(nodes)
-	if err != nil || slices.Equal(to, c.replicas()) {
+	if err != nil {
 		return next, err
+	}
+	if slices.Equal(to, c.replicas()) {
+		return next, nil
 	}
 	next = c.decide(to, "a user requested this chain order")
 	return next, c.Allows(next.Record)

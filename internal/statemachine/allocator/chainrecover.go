@@ -20,9 +20,7 @@ func (c *Chain) recovered(
 	if i < 0 {
 		return next, "", notOn(d, on)
 	}
-	if whole := slices.IndexFunc(c.Members, func(m Member) bool {
-		return m.Role == base.RoleServing && m.reporting()
-	}); whole >= 0 {
+	if whole := slices.IndexFunc(c.Members, func(m Member) bool { return m.canServe() }); whole >= 0 {
 		return next, "", fault.New(fault.Invalid,
 			"recovery is not needed: node %d is reachable and has all data of range %d",
 			c.Members[whole].Node, d.Range).

@@ -64,8 +64,7 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 			next.Epoch, next.Term)
 	}
 	for _, r := range path {
-		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.Role == base.RoleServing &&
-			was.reporting() {
+		if was := c.member(r.Replica); r.Role == base.RoleServing && was != nil && was.canServe() {
 			return nil
 		}
 	}

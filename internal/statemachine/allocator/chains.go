@@ -19,7 +19,9 @@ func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDes
 	}
 	for i := range ranges {
 		d := &ranges[i]
-		d.Protocol, d.ConfigEpoch, d.Term = base.ProtocolChain, base.FirstEpoch, base.FirstEpoch
+		d.Protocol = base.ProtocolChain
+		d.ConfigEpoch = base.FirstEpoch
+		d.Term = base.FirstEpoch
 		for j := range d.Replicas {
 			d.Replicas[j].Role = base.RoleServing
 		}
@@ -44,14 +46,20 @@ type ChainStep struct {
 // the chain works. Otherwise it returns 0. Any fence counts, because the chain commits nothing
 // between the fence and the next record.
 func (s *ChainStep) ReplacedHead() base.NodeID {
-	if s.Record != nil && s.Record.Term == s.Chain.Term || s.Protocol != 0 {
+	keepsTerm := s.Record != nil && s.Record.Term == s.Chain.Term
+	if keepsTerm || s.Protocol != 0 {
 		return 0
 	}
 	var head base.NodeID
 	for _, m := range s.Chain.Members {
-		if m.Role.Writes() && (!m.Alive || m.Fenced || m.Fails != "" && !m.Stops) {
+		if !m.Role.Writes() {
+			continue
+		}
+		broken := m.Fails != "" && !m.Stops // A replica works until its node has shut down.
+		if !m.Alive || m.Fenced || broken {
 			return 0
-		} else if m.Role.Writes() && head == 0 {
+		}
+		if head == 0 {
 			head = m.Node
 		}
 	}
@@ -168,9 +176,11 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 		past.followedWriter = 0
 	}
 	follows := p.hosts[past.followedWriter]
-	if follows != nil &&
-		(!follows.mayLead || p.wantedLeader(s.Range) != 0 || !follows.at.In(s.domains.LeadersIn)) {
-		follows = nil
+	if follows != nil {
+		eligible := follows.mayLead && p.wantedLeader(s.Range) == 0 && follows.at.In(s.domains.LeadersIn)
+		if !eligible {
+			follows = nil
+		}
 	}
 	if _, to := p.successor(s, from); follows != nil {
 		c.Head = follows.id
@@ -180,9 +190,13 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 	if to := p.hosts[c.Head]; to != nil && to != from && !c.RecentlyReordered {
 		p.countTransfer(s.Range, from, to)
 	}
+	head := cmp.Or(c.Head, from.id)
 	for _, m := range c.Members {
-		if h := p.hosts[m.Node]; h != nil && h.id != cmp.Or(c.Head, from.id) &&
-			(p.hosts[c.Tail] == nil || h.leaders <= p.hosts[c.Tail].leaders) {
+		h := p.hosts[m.Node]
+		if h == nil || h.id == head {
+			continue
+		}
+		if tail := p.hosts[c.Tail]; tail == nil || h.leaders <= tail.leaders {
 			c.Tail = h.id
 		}
 	}
@@ -220,15 +234,18 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	if n := p.Nodes[r.Node]; n != nil {
 		m.LowDisk = n.Capacity.LowDisk()
 		m.Disk = n.Disk
-		if m.Stops = n.Stopping; m.Stops {
+		m.Stops = n.Stopping
+		if m.Stops {
 			m.Fails = fmt.Sprintf("node %d is shutting down", r.Node)
 		}
 	}
+	// A node creates a syncing replica, or one of a new chain, only when it receives the record.
+	shouldExist := r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch
 	if p.damaged(r.Node, d.Range) {
 		// The replica does not run, and will restart as inactive.
-		m.Fails, m.Fenced = fmt.Sprintf("the replica on node %d is damaged", r.Node), true
-	} else if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
-		p.Pasts.Of(d.Range).missingTooLong(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
+		m.Fails = fmt.Sprintf("the replica on node %d is damaged", r.Node)
+		m.Fenced = true
+	} else if shouldExist && p.Pasts.Of(d.Range).missingTooLong(r.Replica, p.missingOnNode(d, &m), p.now) {
 		m.Fails = noReplica(r.Node)
 		m.Leaves = m.Fails
 	}
@@ -244,13 +261,18 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	return m
 }
 
+// missingOnNode reports whether m's node is alive, but reports no replica of range d.
+func (p *Pass) missingOnNode(d *base.RangeDescriptor, m *Member) bool {
+	return m.Alive && !p.Nodes[m.Node].holds[d.Range]
+}
+
 // failLowDisk marks a replica for eviction if its node is low on disk space. It does so only if at
 // least two other healthy replicas are serving.
 func (c *Chain) failLowDisk() {
 	for i := range c.Members {
 		others := 0
 		for j := range c.Members {
-			if o := &c.Members[j]; j != i && o.Role == base.RoleServing && o.reporting() && o.Fails == "" {
+			if j != i && c.Members[j].healthy() {
 				others++
 			}
 		}
@@ -271,7 +293,7 @@ func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	m := reported(p.View, d, r, p.now)
 	if !p.mayReturn(r) {
 		m.Lost = p.leaveReason(d, r)
-	} else if m.Alive && !p.Nodes[r.Node].holds[d.Range] {
+	} else if p.missingOnNode(d, &m) {
 		m.Lost = noReplica(r.Node)
 	}
 	return m

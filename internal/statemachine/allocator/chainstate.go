@@ -71,7 +71,8 @@ func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 		if scanned == maxRangesPerPage || len(list) == maxChainsPerPage {
 			return list, catalogue.RangeKey(d.Span)
 		}
-		if scanned++; d.Protocol == base.ProtocolChain {
+		scanned++
+		if d.Protocol == base.ProtocolChain {
 			list = append(list, p.chainState(d))
 		}
 	}
@@ -122,12 +123,13 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 		})
 	}
 	if !p.Complete(p.now) {
-		s.State, s.Waits = ChainRepairing,
-			"the cluster has a new leader, which is waiting for all nodes to report; this takes a few seconds"
+		s.State = ChainRepairing
+		s.Waits = "the cluster has a new leader, which is waiting for all nodes to report; this takes a few seconds"
 		return s
 	}
 	if to := p.reports.next(d); to != 0 {
-		s.State, s.Waits = ChainSwitching, c.protocolSwitch(d.Protocol, to, 0).Reason
+		s.State = ChainSwitching
+		s.Waits = c.protocolSwitch(d.Protocol, to, 0).Reason
 		return s
 	}
 	s.State, s.Waits = p.chainHealth(d.Range, c)
@@ -157,9 +159,10 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 		return ChainRepairing, next.Reason + "; no action is needed"
 	}
 	for i := range c.Members {
-		switch m := &c.Members[i]; {
-		case m.reporting() && m.waited() >= stallTimeout && m.Report.WaitsFor != m.Replica &&
-			c.member(m.Report.WaitsFor) != nil:
+		m := &c.Members[i]
+		stalledByPeer := m.reporting() && m.waited() >= stallTimeout && m.Report.WaitsFor != m.Replica
+		switch {
+		case stalledByPeer && c.member(m.Report.WaitsFor) != nil:
 			return ChainRepairing, fmt.Sprintf(
 				"node %d has waited %v for %s; the chain will continue automatically, without that node if necessary",
 				m.Node, m.waited().Round(time.Second/10), c.member(m.Report.WaitsFor).describe(p.now))
@@ -195,8 +198,11 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 // returns nil if none of them has committed data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
-		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 &&
-			(best == nil || m.Report.Last > best.Report.Last) {
+		m := &c.Members[i]
+		if !m.reporting() || m.Report.Commit == 0 {
+			continue
+		}
+		if best == nil || m.Report.Last > best.Report.Last {
 			best = m
 		}
 	}

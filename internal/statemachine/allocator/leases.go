@@ -94,8 +94,10 @@ func (l *Leases) Bar(replicas []base.ReplicaDescriptor) (lift func()) {
 	}
 	return func() {
 		for _, r := range replicas {
-			if l.barred[holderOf(r)]--; l.barred[holderOf(r)] == 0 {
-				delete(l.barred, holderOf(r))
+			h := holderOf(r)
+			l.barred[h]--
+			if l.barred[h] == 0 {
+				delete(l.barred, h)
 			}
 		}
 	}

@@ -48,8 +48,11 @@ const (
 // it has the old protocol's final log entry.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
-		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
-			own.Role != base.RoleOrphan {
+		sealed := r.Next != 0 && r.Next != d.Protocol
+		if !sealed {
+			continue
+		}
+		if own, _ := d.ReplicaOn(r.node); own.Replica == r.Replica.Replica && own.Role != base.RoleOrphan {
 			return r.Next
 		}
 	}
@@ -64,17 +67,14 @@ func (p *Pass) Endings() (list []Ending) {
 		return nil
 	}
 	for _, id := range slices.Sorted(maps.Keys(p.Switching)) {
-		d := p.Catalogue.Range(id)
-		if d == nil || p.reports.next(d) == 0 &&
-			(p.now.Sub(p.Switching[id].Since) > sealTimeout ||
-				d.ConfigEpoch > p.Switching[id].Epoch && p.visit(d, p.now).leader.ConfigEpoch == d.ConfigEpoch) {
+		if p.switchEnded(id) {
 			delete(p.Switching, id)
 		}
 	}
 	for s := range each(p.busy, p.steady, p.chains) {
-		d, to := s.RangeDescriptor, p.Catalogue.Protocol(s.RangeDescriptor)
-		if _, passes := p.Switching[d.Range]; to == d.Protocol || passes || len(p.Switching) >= maxProtocolChanges ||
-			p.switchBlocker(d) != "" || p.Catalogue.MergeOf(d.Range) != nil {
+		d := s.RangeDescriptor
+		to := p.Catalogue.Protocol(d)
+		if to == d.Protocol || !p.mayStartSwitch(d) {
 			continue
 		}
 		p.Switching[d.Range] = ProtocolChange{p.now, d.ConfigEpoch}
@@ -83,6 +83,31 @@ func (p *Pass) Endings() (list []Ending) {
 		})
 	}
 	return list
+}
+
+// switchEnded reports whether the protocol switch of a range in p.Switching has completed, or will
+// not take place.
+func (p *Pass) switchEnded(id base.RangeID) bool {
+	d := p.Catalogue.Range(id)
+	if d == nil {
+		return true
+	}
+	if p.reports.next(d) != 0 {
+		return false // A replica has the seal, and waits for the new record.
+	}
+	started := p.Switching[id]
+	if p.now.Sub(started.Since) > sealTimeout {
+		return true
+	}
+	return d.ConfigEpoch > started.Epoch && p.visit(d, p.now).leader.ConfigEpoch == d.ConfigEpoch
+}
+
+// mayStartSwitch reports whether a range may start to change its protocol in this pass.
+func (p *Pass) mayStartSwitch(d *base.RangeDescriptor) bool {
+	if _, started := p.Switching[d.Range]; started || len(p.Switching) >= maxProtocolChanges {
+		return false
+	}
+	return p.switchBlocker(d) == "" && p.Catalogue.MergeOf(d.Range) == nil
 }
 
 // switchBlocker returns the reason why a range cannot change its protocol now, or "" if it can. All
@@ -97,8 +122,8 @@ func (p *Pass) switchBlocker(d *base.RangeDescriptor) string {
 	}
 	for _, r := range d.Replicas {
 		is := p.replica(r.Node, d.Range)
-		if r.Role != base.RoleVoter && r.Role != base.RoleServing || is.Replica != r.Replica ||
-			is.ConfigEpoch != d.ConfigEpoch || !caughtUp(is, leader.Replica) {
+		current := is.Replica == r.Replica && is.ConfigEpoch == d.ConfigEpoch
+		if !r.Role.Settled() || !current || !caughtUp(is, leader.Replica) {
 			return fmt.Sprintf("the replica on node %d has not caught up yet", r.Node)
 		}
 	}
@@ -173,7 +198,11 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 // If a reachable replica is lagging, protocolSwitch returns a decision to wait. sealTimeout and
 // majoritySealTimeout limit that wait.
 func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
-	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
+	timeout := sealTimeout
+	if c.reached(to) <= len(c.Members)/2 {
+		timeout = majoritySealTimeout
+	}
+	patient := waited < timeout
 	if len(c.Orphans) > 0 { // orphans are former chain members that kept their data; Raft has no such role
 		return Decision{
 			Waits: c.Orphans[0].Node,
@@ -189,6 +218,9 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 		m := &c.Members[i]
 		next.Epoch = max(next.Epoch, m.Report.ConfigEpoch, m.Report.Term)
 		if m.Report.Next != to || m.Lost != "" || m.Report.Replica != m.Replica {
+			// The new record drops this replica. If it serves a chain's reads, it must stop first.
+			inWritePath := from == base.ProtocolChain && m.Role.Writes()
+			mayServeReads := inWritePath && !m.fenced(c.Epoch) && !m.Lapsed
 			switch {
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
@@ -203,14 +235,14 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 					Waits:  m.Node,
 					Reason: fmt.Sprintf("node %d has not yet applied the last entry of the old protocol's log", m.Node),
 				}
-			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed && m.reporting():
+			case mayServeReads && m.reporting():
 				return Decision{
 					Fence: m.ReplicaDescriptor,
 					Waits: m.Node,
 					Reason: fmt.Sprintf("node %d did not apply the last entry of the old protocol's log in time",
 						m.Node),
 				}
-			case from == base.ProtocolChain && m.Role.Writes() && !m.fenced(c.Epoch) && !m.Lapsed:
+			case mayServeReads:
 				return Decision{
 					Waits: m.Node,
 					Reason: fmt.Sprintf(
@@ -218,7 +250,7 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 							"for a few seconds",
 						m.Node),
 				}
-			case from == base.ProtocolChain && m.Role.Writes():
+			case inWritePath:
 				d.Lapsed = append(d.Lapsed, m.ReplicaDescriptor)
 			}
 			continue
@@ -246,7 +278,10 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	if to == base.ProtocolChain {
 		next.Term = next.Epoch
 	}
-	d.Record, d.Protocol, d.Cause, d.Reason = next, to, observe.Protocol, fmt.Sprintf("it switches to %v", to)
+	d.Record = next
+	d.Protocol = to
+	d.Cause = observe.Protocol
+	d.Reason = fmt.Sprintf("it switches to %v", to)
 	return d
 }
 
@@ -268,9 +303,11 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 //   - In a chain, they get the role RoleOut, so that they can rejoin later.
 //   - In Raft, they remain voters if they are a minority. Otherwise they are dropped.
 func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
-	here, others := base.RoleVoter, base.RoleVoter
+	here := base.RoleVoter
+	others := base.RoleVoter
 	if to == base.ProtocolChain {
-		here, others = base.RoleServing, base.RoleOut
+		here = base.RoleServing
+		others = base.RoleOut
 	} else if len(away) >= len(there) {
 		away = nil
 	}

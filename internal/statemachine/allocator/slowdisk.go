@@ -54,7 +54,7 @@ func (p *Pass) blockedMembers(d *base.RangeDescriptor) (nodes []base.NodeID) {
 // write. If all disks are slow, an eviction would only reduce the number of copies.
 func (c *Chain) hasFasterDisk(m *Member) bool {
 	return slices.ContainsFunc(c.Members, func(o Member) bool {
-		isPeer := o.Replica != m.Replica && o.Role == base.RoleServing && o.reporting()
+		isPeer := o.Replica != m.Replica && o.canServe()
 		return isPeer && SlowerFactor*o.Disk.DelayMS <= m.Report.WaitedMS
 	})
 }
@@ -72,12 +72,16 @@ func (c *Chain) failSlowDisks() {
 		}
 		faster := 0
 		for _, o := range c.Members {
-			healthy := o.Role == base.RoleServing && o.reporting() && o.Fails == "" && o.Disk.SlowForMS == 0
-			if healthy && SlowerFactor*o.Disk.DelayMS <= m.Disk.DelayMS {
+			sound := o.healthy() && o.Disk.SlowForMS == 0
+			if sound && SlowerFactor*o.Disk.DelayMS <= m.Disk.DelayMS {
 				faster++
 			}
 		}
-		if faster >= 2 || faster == 1 && m.Disk.Blocked {
+		needed := 2
+		if m.Disk.Blocked {
+			needed = 1
+		}
+		if faster >= needed {
 			m.Fails = fmt.Sprintf("the disk of node %d is too slow", m.Node)
 		}
 	}
