@@ -40,7 +40,8 @@ func leaderGap(d visitedRange, from, to *host) gap {
 	if d.siblings == nil {
 		return g
 	}
-	source, target := from.share(d.siblings), to.share(d.siblings)
+	source := from.share(d.siblings)
+	target := to.share(d.siblings)
 	g.own = int(source.leaders - target.leaders)
 	if g.own == 1 && target.leaders > 0 { // Otherwise the counts decide, or the partitions only trade places.
 		_, width := partitionsOf(d.RangeDescriptor)
@@ -58,7 +59,9 @@ func (g gap) harmless() bool { return g.own > 0 && g.partitions >= 0 }
 
 // exceeds reports whether a move evens out its owner, or the totals without harm to its owner.
 func (g gap) exceeds(tolerated gap) bool {
-	return g.own > tolerated.own || g.partitions > 0 || (g.harmless() && g.total > tolerated.total)
+	evensOwner := g.own > tolerated.own || g.partitions > 0
+	evensTotals := g.harmless() && g.total > tolerated.total
+	return evensOwner || evensTotals
 }
 
 // slack returns how much the counts of two nodes can differ without causing a rebalance. The result
@@ -159,7 +162,8 @@ func (x *targets) received(h *host, busy bool) {
 // source and target nodes. It never picks a move that reduces the range's failure-domain diversity.
 // Both results are nil if the counts are even enough.
 func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
-	in, t := d.domains.In, d.siblings
+	in := d.domains.In
+	t := d.siblings
 	all := p.targetsIn(area{in: in})
 	if all.lowest == nil {
 		return nil, nil
@@ -179,7 +183,8 @@ func (p *Pass) balanceMove(d visitedRange, hosts []*host) (from, to *host) {
 			for _, s := range slices.Compact([]*host{nearby.emptiest(t), nearby.lowest}) {
 				g := replicaGap(t, h, s)
 				if g.exceeds(tolerated) && g.widerThan(widest) && p.mayReplace(d.RangeDescriptor, hosts, h, s) {
-					from, to = h, s
+					from = h
+					to = s
 					widest = g
 				}
 			}
@@ -197,7 +202,8 @@ func (p *Pass) mayReplace(d *base.RangeDescriptor, hosts []*host, from, to *host
 // passed as `to`. The result is the voter's node, or nil if no replacement would improve
 // failure-domain diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
-	hosts, t := p.voters(d), p.siblings(d)
+	hosts := p.voters(d)
+	t := p.siblings(d)
 	now := nearness(hosts)
 	least := now
 	for _, h := range hosts {
@@ -208,7 +214,8 @@ func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 			fuller = from.emptierThan(h, t)
 		}
 		if n < least || (n == least && fuller) {
-			from, least = h, n
+			from = h
+			least = n
 		}
 	}
 	return from

@@ -68,11 +68,14 @@ func nearness(hosts []*host) (sum int64) {
 // nearness score of the picked nodes.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
 	// For each remaining node left[i], to[i] scores how near it is to the nodes picked so far.
-	left, to := slices.Clone(nodes), make([]int64, len(nodes))
+	left := slices.Clone(nodes)
+	to := make([]int64, len(nodes))
 	for len(list) < n && len(left) > 0 {
 		next := slices.Index(to, slices.Min(to))
-		list, sum = append(list, left[next]), sum+to[next]
-		left, to = slices.Delete(left, next, next+1), slices.Delete(to, next, next+1)
+		list = append(list, left[next])
+		sum += to[next]
+		left = slices.Delete(left, next, next+1)
+		to = slices.Delete(to, next, next+1)
 		for i, d := range left {
 			to[i] += near(d.Locality, list[len(list)-1].Locality)
 		}
@@ -127,11 +130,12 @@ type replicaShape struct {
 func (p *Pass) bestNearness(x replicaShape) int64 {
 	sum, known := p.minNearness[x]
 	if !known {
-		_, sum = farthest(slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
+		candidates := slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 			h := p.hosts[d.Node]
-			return !h.alive || h.leaveReason != "" || h.crowded || !h.at.In(x.in) ||
-				p.Nodes[h.id].Capacity.LowDisk()
-		}), x.replicas)
+			eligible := h.keepsReplicas() && h.at.In(x.in)
+			return !eligible || h.crowded || p.Nodes[h.id].Capacity.LowDisk()
+		})
+		_, sum = farthest(candidates, x.replicas)
 		p.minNearness[x] = sum
 	}
 	return sum
@@ -170,12 +174,15 @@ func (p *Pass) spare(d *base.RangeDescriptor, among []*host) (best *host) {
 		if !p.accepts(h, d) || p.missingRoom(h, d.Range) > 0 {
 			continue
 		}
+		// The score is doubled, so that the penalty for crowding a disk only breaks ties.
 		n := 2 * nearTo(h, others, nil)
 		if !p.fits(h, d.Range) {
 			n++
 		}
-		if best == nil || n < least || (n == least && h.emptierThan(best, t)) {
-			best, least = h, n
+		evener := best != nil && n == least && h.emptierThan(best, t)
+		if best == nil || n < least || evener {
+			best = h
+			least = n
 		}
 	}
 	return best
@@ -196,7 +203,11 @@ func (p *Pass) diversityMove(d visitedRange, hosts []*host) (from, to *host) {
 	}
 	p.searched++
 	t := d.siblings
-	now, own, its := least, make([]int64, len(hosts)), make([]int64, len(hosts))
+	// own[i] is the part of the current score that hosts[i] contributes, and its[i] is the nearness
+	// of a candidate to hosts[i]. They give the score after a move without a sum over all pairs.
+	now := least
+	own := make([]int64, len(hosts))
+	its := make([]int64, len(hosts))
 	for i, h := range hosts {
 		own[i] = nearTo(h, hosts, h)
 	}
@@ -209,8 +220,11 @@ func (p *Pass) diversityMove(d visitedRange, hosts []*host) (from, to *host) {
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
 			evener := n == least && to != nil && replicaGap(t, h, s).widerThan(replicaGap(t, from, to))
-			if (n < least || evener) && p.accepts(s, d.RangeDescriptor) && p.fits(s, d.Range) {
-				from, to, least = h, s, n
+			better := n < least || evener
+			if better && p.accepts(s, d.RangeDescriptor) && p.fits(s, d.Range) {
+				from = h
+				to = s
+				least = n
 			}
 		}
 	}

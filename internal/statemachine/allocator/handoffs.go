@@ -23,7 +23,8 @@ func (p *Pass) planHandoff() {
 		return
 	}
 	for _, second := range p.steady {
-		t, via := second.siblings, second.leader.node
+		t := second.siblings
+		via := second.leader.node
 		first, offered := offers[ownerNode{t, via}]
 		if !offered {
 			continue

@@ -81,7 +81,11 @@ func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescripto
 	var widest gap
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
-		if h == nil || h == from || !h.mayLead || !r.Role.Settled() || ordered && r.Node != wanted {
+		if h == nil || h == from {
+			continue
+		}
+		otherRequested := ordered && r.Node != wanted
+		if !h.mayLead || !r.Role.Settled() || otherRequested {
 			continue
 		}
 		if h.distrusted && !ordered && from.mayLead {
@@ -92,6 +96,7 @@ func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescripto
 			tolerated.total--
 		}
 		g := leaderGap(d, from, h)
+		// Balance decides only if both nodes are inside the preferred locality, or both outside.
 		comes := h.at.In(prefers)
 		improves := comes
 		if comes == home {
@@ -105,7 +110,8 @@ func (p *Pass) successor(d visitedRange, from *host) (next base.ReplicaDescripto
 			best = g.widerThan(widest)
 		}
 		if best && p.caughtUp(d.leader.Replica, r) {
-			next, to = r, h
+			next = r
+			to = h
 			widest = g
 		}
 	}

@@ -22,8 +22,12 @@ func (p *Pass) Hot() (list []Large) {
 }
 
 func (v *View) hot(d visitedRange) bool {
-	return v.SplitLoad != 0 && d.leader.Load > v.SplitLoad && d.leader.SpanEpoch == d.SpanEpoch && d.Topic == 0 &&
-		d.Range != base.SystemRange && v.SplitBytes(d.RangeDescriptor) != 0
+	if v.SplitLoad == 0 || d.leader.Load <= v.SplitLoad {
+		return false
+	}
+	current := d.leader.SpanEpoch == d.SpanEpoch // Otherwise the load is that of another span.
+	userKeys := d.Topic == 0 && d.Range != base.SystemRange
+	return current && userKeys && v.SplitBytes(d.RangeDescriptor) != 0
 }
 
 // HotLoad returns the load of a range that should split because of it, and 0 for any other range.
@@ -53,9 +57,14 @@ type pendingSwap struct {
 func (p *Pass) swapLeaders(transfers map[base.NodeID][]Transfer) {
 	p.planSwap()
 	for _, id := range slices.Sorted(maps.Keys(p.swaps)) {
-		s, d := p.swaps[id], p.Catalogue.Range(id)
-		from, to := p.hosts[p.Leader(id, p.now)], p.hosts[s.to]
-		if _, asked := p.Moved[id]; asked || d == nil || from == nil || to == nil || from == to || p.now >= s.until {
+		s := p.swaps[id]
+		d := p.Catalogue.Range(id)
+		from := p.hosts[p.Leader(id, p.now)]
+		to := p.hosts[s.to]
+		_, asked := p.Moved[id]
+		possible := d != nil && from != nil && to != nil
+		finished := asked || from == to || p.now >= s.until
+		if !possible || finished {
 			delete(p.swaps, id)
 		} else if r, ok := d.ReplicaOn(s.to); ok {
 			p.countTransfer(id, from, to)
@@ -66,14 +75,17 @@ func (p *Pass) swapLeaders(transfers map[base.NodeID][]Transfer) {
 
 // planSwap plans at most one swap, because the loads that it compares are outdated afterwards.
 func (p *Pass) planSwap() {
-	alive, total := p.alive(p.now), uint64(0)
+	alive := p.alive(p.now)
+	var total uint64
 	for _, id := range alive {
 		total += p.Nodes[id].load
 	}
 	for _, id := range alive {
 		n := p.Nodes[id]
+		aboveSplitLoad := p.SplitLoad != 0 && n.load > p.SplitLoad
+		farAboveAverage := 2*n.load*uint64(len(alive)) > 3*total // by more than half
 		switch {
-		case p.NoRebalance || p.SplitLoad == 0 || n.load <= p.SplitLoad || 2*n.load*uint64(len(alive)) <= 3*total:
+		case p.NoRebalance || !aboveSplitLoad || !farAboveAverage:
 			n.overloadedSince = 0
 		case n.overloadedSince == 0:
 			n.overloadedSince = p.now
@@ -148,7 +160,8 @@ func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
 				}
 				shift := s.leader.Load - q.leader.Load
 				if higher := max(load-shift, p.Nodes[r.Node].load+shift); higher < lowest {
-					busy, quiet = s, q
+					busy = s
+					quiet = q
 					lowest = higher
 				}
 			}
@@ -173,11 +186,17 @@ func (p *Pass) skewsPartitions(a, b visitedRange) bool {
 
 // maySwap reports whether a swap may move the leadership of a range to the given node.
 func (p *Pass) maySwap(d visitedRange, to base.NodeID) bool {
-	from, h := p.hosts[d.leader.node], p.hosts[to]
+	from := p.hosts[d.leader.node]
+	h := p.hosts[to]
+	if from == nil || h == nil {
+		return false
+	}
+	if _, moved := p.Moved[d.Range]; moved || d.Range == base.SystemRange {
+		return false
+	}
 	r, _ := d.ReplicaOn(to)
-	_, moved := p.Moved[d.Range]
-	if from == nil || h == nil || !h.mayLead || moved || d.Range == base.SystemRange || r.Role != base.RoleVoter ||
-		h.distrusted || p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
+	eligible := h.mayLead && !h.distrusted && r.Role == base.RoleVoter
+	if !eligible || p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
 		return false
 	}
 	prefers := d.domains.LeadersIn

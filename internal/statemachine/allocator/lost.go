@@ -42,7 +42,7 @@ func (v *View) Lost(r base.ReplicaDescriptor) bool {
 // toward the quorum size but can never vote.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
-	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
+	if i < 0 || inJointConfiguration(d) {
 		return nil, ""
 	}
 	cause := fmt.Sprintf("node %d has lost its stores", d.Replicas[i].Node)

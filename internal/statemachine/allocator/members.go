@@ -50,13 +50,15 @@ func (p *Pass) Members() []Change {
 // next returns the member list that a range should have next, and the reason for the change. The
 // list is nil if there is nothing to do now.
 func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
-	d, leader := s.RangeDescriptor, s.leader.Replica
+	d := s.RangeDescriptor
+	leader := s.leader.Replica
 	if to, cause := p.withoutLost(d); to != nil {
 		return to, cause
 	}
 	var stay, leave, learners []base.ReplicaDescriptor
 	cause := ""
-	move, moved := p.moves[d.Range], false
+	move := p.moves[d.Range]
+	moved := false // whether a replica leaves only because of that move
 	for _, r := range d.Replicas {
 		reason := p.leaveReason(d, r)
 		switch {
@@ -69,7 +71,11 @@ func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
 		case r.Role == base.RoleLearner:
 			learners = append(learners, r)
 		case reason != "" || r.Node == move.From:
-			leave, cause, moved = append(leave, r), reason, moved || reason == ""
+			leave = append(leave, r)
+			cause = reason
+			if reason == "" {
+				moved = true
+			}
 		default:
 			stay = append(stay, r)
 		}
@@ -81,7 +87,8 @@ func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
 	}
 	// A user has requested a move, but the range already has all the learners that it needs on
 	// other nodes. Remove one of them, to make room for a learner on the requested node.
-	if h, _ := p.movesTo(d); h != nil && moved && missing > 0 && len(learners) == missing {
+	enoughLearners := missing > 0 && len(learners) == missing
+	if h, _ := p.movesTo(d); h != nil && moved && enoughLearners {
 		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
 			h.id)
 	}
@@ -108,10 +115,12 @@ func (p *Pass) next(s visitedRange) ([]base.ReplicaDescriptor, string) {
 	}
 	for len(stay) > wanted {
 		i := p.surplus(d, stay, leader)
-		leave, cause = append(leave, stay[i]), fmt.Sprintf("it needs only %d replicas", wanted)
+		leave = append(leave, stay[i])
+		cause = fmt.Sprintf("it needs only %d replicas", wanted)
 		stay = slices.Delete(stay, i, i+1)
 	}
 	if missing > 0 {
+		// A voter leaves only in exchange for a learner, so the number of voters does not drop.
 		leave = leave[:min(len(leave), len(learners))]
 	}
 	if len(leave)+len(learners) == 0 || !p.caughtUp(leader, learners...) {
@@ -142,6 +151,11 @@ func without(list []base.ReplicaDescriptor, r base.ReplicaDescriptor) []base.Rep
 	return slices.DeleteFunc(slices.Clone(list), func(o base.ReplicaDescriptor) bool { return o == r })
 }
 
+// inJointConfiguration reports whether a range is in the middle of a joint-consensus change.
+func inJointConfiguration(d *base.RangeDescriptor) bool {
+	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() })
+}
+
 // joint returns the members of a Raft joint configuration. The configuration promotes the replicas
 // in `come` to voters, and removes the replicas in `leave`.
 func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base.ReplicaDescriptor {
@@ -166,10 +180,14 @@ func (p *Pass) surplus(d *base.RangeDescriptor, list []base.ReplicaDescriptor, l
 	}
 	maxNearness := int64(-1)
 	for i, h := range hosts {
+		if list[i].Replica == leader.Replica {
+			continue
+		}
 		n := nearTo(h, hosts, h)
-		if list[i].Replica != leader.Replica &&
-			(n > maxNearness || (n == maxNearness && hosts[worst].emptierThan(h, p.siblings(d)))) {
-			worst, maxNearness = i, n
+		fuller := n == maxNearness && hosts[worst].emptierThan(h, p.siblings(d))
+		if n > maxNearness || fuller {
+			worst = i
+			maxNearness = n
 		}
 	}
 	return worst
@@ -178,8 +196,11 @@ func (p *Pass) surplus(d *base.RangeDescriptor, list []base.ReplicaDescriptor, l
 // caughtUp reports whether all the given replicas are on live nodes and close behind the leader.
 func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool {
 	return !slices.ContainsFunc(replicas, func(r base.ReplicaDescriptor) bool {
-		h, is := p.hosts[r.Node], p.replica(r.Node, leader.Range)
-		return h == nil || !h.alive || is.Replica != r.Replica || !caughtUp(is, leader)
+		if h := p.hosts[r.Node]; h == nil || !h.alive {
+			return true
+		}
+		is := p.replica(r.Node, leader.Range)
+		return is.Replica != r.Replica || !caughtUp(is, leader)
 	})
 }
 

@@ -92,38 +92,57 @@ type host struct {
 	planned map[*ownerTally]share // see host.plan
 }
 
+// keepsReplicas reports whether the node is alive, and its replicas need not move off it.
+func (h *host) keepsReplicas() bool { return h.alive && h.leaveReason == "" }
+
+// changedSince reports whether the node has changed in a way that may create work for its ranges.
+func (h *host) changedSince(was *host) bool {
+	eligibilityChanged := was.leaveReason != h.leaveReason || was.mayLead != h.mayLead
+	diskChanged := was.distrusted != h.distrusted || was.blocked != h.blocked
+	return eligibilityChanged || diskChanged
+}
+
+// resumedSince reports whether the node counted as dead, and is back without having restarted.
+func (h *host) resumedSince(was *host) bool {
+	return h.alive && !was.alive && was.heardFrom == h.heardFrom
+}
+
 // Pass starts a planning pass. The pass examines all nodes, and every range that has been marked
 // dirty because it might need work. It also examines a batch of the other ranges, chosen
 // round-robin.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
-	p.targets, p.minNearness = make(map[area]*targets), make(map[replicaShape]int64)
+	p.targets = make(map[area]*targets)
+	p.minNearness = make(map[replicaShape]int64)
 	for _, m := range v.Catalogue.Moves.All() {
 		p.moves[m.Range] = *m
 	}
 	p.addAlignments()
-	nodes, total := v.Catalogue.Nodes.All(), 0
+	nodes := v.Catalogue.Nodes.All()
+	total := 0
 	for _, n := range nodes {
 		h := v.host(n, now)
 		was := v.lastHosts[n.Node]
-		if was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead ||
-			was.distrusted != h.distrusted || was.blocked != h.blocked) {
+		if was != nil && h.changedSince(was) {
 			v.markNodeDirty(n.Node)
 			v.nodesChanged = true
 		}
-		if was != nil && h.alive && !was.alive && was.heardFrom == h.heardFrom {
+		if was != nil && h.resumedSince(was) {
 			v.calmAt = now.Add(calmDelay)
 		}
-		if p.hosts[n.Node] = h; !v.drained(n.Node) && n.Peer != "" {
+		p.hosts[n.Node] = h
+		if !v.drained(n.Node) && n.Peer != "" {
 			p.stayingNodes++
 		}
 		total += h.replicas
 	}
 	v.lastHosts = p.hosts
 	p.markCrowded(nodes)
-	p.slack, p.slackLeaders = slack(total, p.stayingNodes), slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
-	if p.oracle = p.hosts[v.Leader(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
-		p.oracle.leaders--
+	p.slack = slack(total, p.stayingNodes)
+	p.slackLeaders = slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
+	p.oracle = p.hosts[v.Leader(base.SystemRange, now)]
+	if p.oracle != nil && p.oracle.leaders > 0 {
+		p.oracle.leaders-- // Balancing does not count the system range.
 	}
 	p.countTransfers()
 	ranges := v.rangesToVisit()
@@ -148,7 +167,8 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.busy = append(p.busy, s)
 		for _, r := range d.Replicas {
 			if h := p.hosts[r.Node]; h != nil && r.Role == base.RoleLearner {
-				if h.incoming += p.size(d.Range); !p.caughtUp(s.leader.Replica, r) {
+				h.incoming += p.size(d.Range)
+				if !p.caughtUp(s.leader.Replica, r) {
 					h.arriving++
 				}
 			}
@@ -158,8 +178,9 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		p.countMove(s.RangeDescriptor)
 	}
 	for _, n := range nodes {
-		h, heard := p.hosts[n.Node], v.Nodes[n.Node]
-		if !h.alive || h.leaveReason != "" || heard.Capacity.LowDisk() || heard.Stopping {
+		h := p.hosts[n.Node]
+		heard := v.Nodes[n.Node]
+		if !h.keepsReplicas() || heard.Capacity.LowDisk() || heard.Stopping {
 			continue
 		}
 		p.usable = append(p.usable, h)
@@ -319,7 +340,8 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 // that was removed from the range still counts until the node has destroyed it.
 func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
-	return !member && !p.Nodes[h.id].holds[d.Range] && !p.damaged(h.id, d.Range) && h.at.In(p.domains(d).In)
+	occupied := member || p.Nodes[h.id].holds[d.Range] || p.damaged(h.id, d.Range)
+	return !occupied && h.at.In(p.domains(d).In)
 }
 
 // arrive updates the counts of node h after the pass has planned a new replica of range d on it.

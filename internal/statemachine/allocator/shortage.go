@@ -66,7 +66,7 @@ func (p *Pass) roomiest(d *base.RangeDescriptor) (best *host) {
 	for _, n := range p.Catalogue.Nodes.All() {
 		h := p.hosts[n.Node]
 		targeted := move.From == 0 || move.To == h.id
-		if !targeted || !h.alive || h.leaveReason != "" || !p.accepts(h, d) {
+		if !targeted || !h.keepsReplicas() || !p.accepts(h, d) {
 			continue
 		}
 		if best == nil || p.missingRoom(h, d.Range) < p.missingRoom(best, d.Range) {

@@ -69,9 +69,12 @@ func (v *View) useLimit(now clock.Mono) uint64 {
 
 // markCrowded marks the nodes that should get no new replica.
 func (p *Pass) markCrowded(nodes []*catalogue.Node) {
-	p.limit, p.lowDisk, p.silent = p.useLimit(p.now), nil, nil
+	p.limit = p.useLimit(p.now)
+	p.lowDisk = nil
+	p.silent = nil
 	for _, d := range nodes {
-		h, n := p.hosts[d.Node], p.Nodes[d.Node]
+		h := p.hosts[d.Node]
+		n := p.Nodes[d.Node]
 		if !h.alive {
 			p.silent = append(p.silent, h.id)
 			continue
@@ -79,8 +82,9 @@ func (p *Pass) markCrowded(nodes []*catalogue.Node) {
 		if n.Capacity.LowDisk() {
 			p.lowDisk = append(p.lowDisk, h.id)
 		}
-		h.crowded = n.Capacity.excess(p.limit) > 0 ||
-			n.shedAt != 0 && p.now.Sub(n.shedAt) < refillDelay && n.Capacity.excess(refillPercent) > 0
+		shedRecently := n.shedAt != 0 && p.now.Sub(n.shedAt) < refillDelay
+		tooSoonToRefill := shedRecently && n.Capacity.excess(refillPercent) > 0
+		h.crowded = n.Capacity.excess(p.limit) > 0 || tooSoonToRefill
 	}
 }
 
@@ -100,10 +104,16 @@ func (p *Pass) overfills(d visitedRange, r base.ReplicaDescriptor) bool {
 
 // crowdsForBalance reports whether a learner is the target of a rebalancing move to a crowded disk.
 func (p *Pass) crowdsForBalance(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
-	return p.hosts[r.Node].crowded && p.Nodes[r.Node].Capacity.excess(relievedPercent) > 0 &&
-		d.Voters() >= p.wanted(d) && p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) == nil &&
-		p.Catalogue.MergeOf(d.Range) == nil &&
-		!slices.ContainsFunc(d.Replicas, func(o base.ReplicaDescriptor) bool { return p.leaveReason(d, o) != "" })
+	crowded := p.hosts[r.Node].crowded && p.Nodes[r.Node].Capacity.excess(relievedPercent) > 0
+	if !crowded || d.Voters() < p.wanted(d) {
+		return false
+	}
+	hasRecord := p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil || p.Catalogue.MergeOf(d.Range) != nil
+	if hasRecord {
+		return false
+	}
+	leaves := func(o base.ReplicaDescriptor) bool { return p.leaveReason(d, o) != "" }
+	return !slices.ContainsFunc(d.Replicas, leaves)
 }
 
 // fits reports whether node h can take a replica of a range without becoming crowded.
@@ -155,7 +165,8 @@ func (p *Pass) Shed() (moves []catalogue.Move) {
 	}
 	for _, id := range p.alive(p.now) {
 		n := p.Nodes[id]
-		n.shedding = n.Capacity.excess(shedPercent) > 0 || n.shedding && n.Capacity.excess(relievedPercent) > 0
+		stillShedding := n.shedding && n.Capacity.excess(relievedPercent) > 0
+		n.shedding = n.Capacity.excess(shedPercent) > 0 || stillShedding
 		if n.shedding && p.now >= n.shedAt && p.hosts[id] != nil {
 			n.shedAt = p.now.Add(shedPause)
 			moves = append(moves, p.shed(p.hosts[id])...)
@@ -175,9 +186,10 @@ func (p *Pass) shed(from *host) (moves []catalogue.Move) {
 		if excess <= 0 || len(moves) == maxShedMoves {
 			break
 		}
-		// The system range is small, and works on a full disk.
-		if _, moving := p.moves[id]; moving || d == nil || id == base.SystemRange ||
-			slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
+		if id == base.SystemRange {
+			continue // The system range is small, and works on a full disk.
+		}
+		if _, moving := p.moves[id]; moving || d == nil || inJointConfiguration(d) {
 			continue
 		}
 		to := p.relief(d, from)
@@ -185,7 +197,8 @@ func (p *Pass) shed(from *host) (moves []catalogue.Move) {
 			continue
 		}
 		if m := (catalogue.Move{Range: id, From: from.id, To: to.id}); p.MayMove(m) == nil {
-			p.moves[id], moves = m, append(moves, m)
+			p.moves[id] = m
+			moves = append(moves, m)
 			to.plan(p.siblings(d), share{replicas: 1})
 			to.incoming += p.size(id)
 			excess -= p.size(id)
@@ -214,7 +227,8 @@ func (p *Pass) relief(d *base.RangeDescriptor, from *host) (best *host) {
 		}
 		emptier := best == nil || h.emptierThan(best, t)
 		if n := nearTo(h, others, nil); n < least || (n == least && emptier) {
-			best, least = h, n
+			best = h
+			least = n
 		}
 	}
 	return best
@@ -237,8 +251,9 @@ func (v *View) withRoom(alive []*catalogue.Node, n int, now clock.Mono) (list []
 	})
 	for _, d := range crowded {
 		_, without := farthest(list, n)
-		if _, with := farthest(append(list, d), n); len(list) < n ||
-			with < without && !v.Nodes[d.Node].Capacity.LowDisk() {
+		_, with := farthest(append(list, d), n)
+		addsDomain := with < without && !v.Nodes[d.Node].Capacity.LowDisk()
+		if len(list) < n || addsDomain {
 			list = append(list, d)
 		}
 	}

@@ -13,13 +13,16 @@ import (
 // planning pass promotes the learner and removes one voter.
 func (p *Pass) spread(s visitedRange) ([]base.ReplicaDescriptor, string) {
 	d := s.RangeDescriptor
-	if len(p.spares) == 0 || !p.balances() || p.stayingNodes < 3 || p.Catalogue.MergeOf(d.Range) != nil {
+	mayRebalance := len(p.spares) > 0 && p.balances() && p.stayingNodes >= 3
+	if !mayRebalance || p.Catalogue.MergeOf(d.Range) != nil {
 		return nil, ""
 	}
-	hosts, cause := p.voters(d), "its replicas can be spread over more failure domains"
+	hosts := p.voters(d)
+	cause := "its replicas can be spread over more failure domains"
 	from, to := p.diversityMove(s, hosts)
 	if to == nil && d.Range != base.SystemRange {
-		if from, to = p.balanceMove(s, hosts); to != nil {
+		from, to = p.balanceMove(s, hosts)
+		if to != nil {
 			cause = balanceReason(s.siblings, from, to)
 		}
 	}
@@ -79,7 +82,8 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 	}
 	to := d.Replicas[i]
 	if slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-		return r != to && r.Role != base.RoleVoter || p.leaveReason(d, r) != ""
+		otherNonVoter := r != to && r.Role != base.RoleVoter
+		return otherNonVoter || p.leaveReason(d, r) != ""
 	}) {
 		return
 	}
@@ -98,7 +102,8 @@ func (p *Pass) Ended() (ended []catalogue.Move, cause []string) {
 	}
 	for _, m := range p.Catalogue.Moves.All() {
 		if over, reason := p.ended(m); over {
-			ended, cause = append(ended, *m), append(cause, reason)
+			ended = append(ended, *m)
+			cause = append(cause, reason)
 		}
 	}
 	return ended, cause
@@ -113,13 +118,18 @@ func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 	_, stays := d.ReplicaOn(m.From)
 	h := p.hosts[m.To]
 	transfers := m.From == 0 && m.Position == 0
+	transferred := transfers && p.Leader(m.Range, p.now) == m.To
+	arrived := there && to.Role.Settled()
+	relocated := m.From != 0 && !stays && arrived
+	inPosition := m.Position > 0 && to.Role == base.RoleServing && positioned(d.Replicas, *m) == nil
+	cannotLead := transfers && h != nil && !h.mayLead
+	stillCopying := m.From != 0 && !to.Role.Settled()
 	switch {
-	case transfers && p.Leader(m.Range, p.now) == m.To, m.From != 0 && !stays && there && to.Role.Settled(),
-		m.Position > 0 && to.Role == base.RoleServing && positioned(d.Replicas, *m) == nil:
+	case transferred || relocated || inPosition:
 		return true, ""
-	case h == nil || h.leaveReason != "" || transfers && !h.mayLead:
+	case h == nil || h.leaveReason != "" || cannotLead:
 		return true, fmt.Sprintf("node %d is no longer an eligible target", m.To)
-	case m.From != 0 && !to.Role.Settled() && h.alive && p.Nodes[m.To].Capacity.LowDisk():
+	case stillCopying && h.alive && p.Nodes[m.To].Capacity.LowDisk():
 		return true, noSpace(m.To)
 	case !stays && !there:
 		return true, "neither the source nor the target node has a replica of the range"
