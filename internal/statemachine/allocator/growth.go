@@ -39,7 +39,8 @@ func (p *Pass) Growing() (list []Growth) {
 	p.trackActivity()
 	nodes := make(map[hostsPolicy]int)
 	for _, id := range slices.Sorted(maps.Keys(p.activity)) {
-		topic, a := p.Catalogue.Topic(id), p.activity[id]
+		topic := p.Catalogue.Topic(id)
+		a := p.activity[id]
 		if topic == nil || a.last.Sub(a.since) < growthDelay || p.Catalogue.Deleting(catalogue.Deletion{Topic: id}) {
 			continue
 		}
@@ -101,7 +102,8 @@ func (p *Pass) growth(topic *catalogue.Topic) (Growth, bool) {
 	for _, d := range p.Catalogue.Over(keys.PartitionSpan(topic.ID, 0, base.Partition(topic.Partitions))) {
 		if first, n := partitionsOf(d); n > width {
 			widest = d
-			start, width = first, n
+			start = first
+			width = n
 		}
 	}
 	if width < 2 {

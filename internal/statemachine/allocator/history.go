@@ -34,8 +34,13 @@ type Aged struct {
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for d := range each(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
-		if k == nil || k.History == catalogue.HistoryForever || d.leader.SpanEpoch != d.SpanEpoch ||
-			d.leader.Old < max(minGarbageBytes, d.leader.Live/3) {
+		if k == nil || k.History == catalogue.HistoryForever {
+			continue
+		}
+		current := d.leader.SpanEpoch == d.SpanEpoch
+		// A third of the live data is a quarter of all data.
+		worthCollecting := d.leader.Old >= max(minGarbageBytes, d.leader.Live/3)
+		if !current || !worthCollecting {
 			continue
 		}
 		keeps := int64(k.History)

@@ -41,12 +41,18 @@ func (p *Pass) Mergeable() (list []catalogue.Merge) {
 			pair = smallPair{left.Range, left.SpanEpoch, p.now}
 			p.small[right.Range] = pair
 		}
-		if p.now.Sub(pair.since) < p.MergeAfter || taken[left.Range] || taken[right.Range] ||
-			len(list)+p.Catalogue.Merges.Len() >= MaxMerges {
+		due := p.now.Sub(pair.since) >= p.MergeAfter
+		overlaps := taken[left.Range] || taken[right.Range]
+		if !due || overlaps || len(list)+p.Catalogue.Merges.Len() >= MaxMerges {
 			continue
 		}
-		if wait, err := p.MayMerge(left, right.RangeDescriptor); wait == "" && err == nil {
-			taken[left.Range], taken[right.Range] = true, true
+		wait, err := p.MayMerge(left, right.RangeDescriptor)
+		if err != nil {
+			continue
+		}
+		if wait == "" {
+			taken[left.Range] = true
+			taken[right.Range] = true
 			list = append(list, MergeOf(left, right.RangeDescriptor))
 		}
 	}
@@ -77,10 +83,14 @@ func (p *Pass) smallNeighbour(right visitedRange) *base.RangeDescriptor {
 		if x.leader.SpanEpoch != x.SpanEpoch || x.leader.Uncounted {
 			return nil
 		}
-		data, disk, load = data+x.leader.Live+x.leader.Old, disk+x.leader.Bytes, load+x.leader.Load
+		data += x.leader.Live + x.leader.Old
+		disk += x.leader.Bytes
+		load += x.leader.Load
 	}
 	// Splits go by the size on disk, which includes deleted data until a compaction drops it.
-	if data >= limit/4 || disk >= limit || p.SplitLoad != 0 && load >= p.SplitLoad/4 {
+	large := data >= limit/4 || disk >= limit
+	busy := p.SplitLoad != 0 && load >= p.SplitLoad/4
+	if large || busy {
 		return nil
 	}
 	return d
@@ -98,7 +108,8 @@ func (p *Pass) MayMerge(left, right *base.RangeDescriptor) (wait string, err err
 			return fmt.Sprintf("range %d is part of another merge", d.Range), nil
 		}
 		leader := p.visit(d, p.now).leader
-		disk, data = disk+leader.Bytes, data+leader.Live+leader.Old
+		disk += leader.Bytes
+		data += leader.Live + leader.Old
 		wait = cmp.Or(wait, p.unsettled(d))
 	}
 	if limit := p.SplitBytes(left); limit != 0 && max(disk, data) > limit {
@@ -158,9 +169,11 @@ func (p *Pass) unsettled(d *base.RangeDescriptor) string {
 // Aligned reports whether the ranges of a merge have caught up on the same nodes, so that the right
 // one can be frozen. An error means that the merge must be given up.
 func (p *Pass) Aligned(m *catalogue.Merge) (bool, error) {
-	left, right := p.Catalogue.Range(m.Left), p.Catalogue.Range(m.Right)
-	if left == nil || right == nil || left.SpanEpoch > m.LeftEpoch || right.SpanEpoch > m.RightEpoch ||
-		p.Catalogue.LeftOf(right) != left {
+	left := p.Catalogue.Range(m.Left)
+	right := p.Catalogue.Range(m.Right)
+	exist := left != nil && right != nil
+	sameSpans := exist && left.SpanEpoch <= m.LeftEpoch && right.SpanEpoch <= m.RightEpoch
+	if !sameSpans || p.Catalogue.LeftOf(right) != left {
 		return false, fault.New(fault.Unavailable, "the boundaries of the ranges have changed")
 	}
 	if err := p.mergeObstacle(left, right); err != nil {
@@ -182,8 +195,10 @@ func (p *Pass) Aligned(m *catalogue.Merge) (bool, error) {
 func alignment(left, right *base.RangeDescriptor) (m catalogue.Move, moves bool) {
 	m.Range = right.Range
 	for _, r := range left.Replicas {
+		own, there := right.ReplicaOn(r.Node)
+		firstMissing := !there && m.To == 0
 		// A learner shows which move is in progress.
-		if own, there := right.ReplicaOn(r.Node); own.Role == base.RoleLearner || !there && m.To == 0 {
+		if own.Role == base.RoleLearner || firstMissing {
 			m.To = r.Node
 		}
 	}
@@ -201,7 +216,8 @@ func (p *Pass) addAlignments() {
 	for _, m := range p.Catalogue.Merges.All() {
 		if left, right := p.Catalogue.Range(m.Left), p.Catalogue.Range(m.Right); left != nil && right != nil {
 			if move, moves := alignment(left, right); moves {
-				p.moves[m.Right], p.dirty[m.Right] = move, true
+				p.moves[m.Right] = move
+				p.dirty[m.Right] = true
 			}
 		}
 	}
@@ -209,11 +225,14 @@ func (p *Pass) addAlignments() {
 
 func (p *Pass) mergeOperator(m *catalogue.Merge) Operator {
 	o := Operator{Range: m.Right, Kind: KindMerge, Ordered: m.Requested, Runs: true, Step: 2}
-	if o.Reason = fmt.Sprintf("it is small and quiet enough to merge into range %d", m.Left); m.Requested {
+	o.Reason = fmt.Sprintf("it is small and quiet enough to merge into range %d", m.Left)
+	if m.Requested {
 		o.Reason = fmt.Sprintf("a user requested that it merge into range %d", m.Left)
 	}
 	_, moves := p.moves[m.Right]
-	if d := p.Catalogue.Range(m.Right); moves || d != nil && !d.OnlyVoters() {
+	d := p.Catalogue.Range(m.Right)
+	changesMembers := d != nil && !d.OnlyVoters()
+	if moves || changesMembers {
 		o.Step = 1
 	}
 	return o

@@ -43,7 +43,8 @@ func (v *View) Status(now clock.Mono) map[base.NodeID]Status {
 			Ranges: uint32(t.replicas), Learners: uint32(t.learners), Heads: uint32(t.heads), Tails: uint32(t.tails),
 		}
 		if n := v.Nodes[d.Node]; n != nil {
-			s.Replicas, s.Bytes = uint32(len(n.holds)), n.bytes
+			s.Replicas = uint32(len(n.holds))
+			s.Bytes = n.bytes
 		}
 		if v.Alive(d.Node, now) {
 			s.Leaders = uint32(v.Nodes[d.Node].leaders)
@@ -56,8 +57,10 @@ func (v *View) Status(now clock.Mono) map[base.NodeID]Status {
 
 func (v *View) state(d *catalogue.Node, s Status, now clock.Mono) State {
 	drain := v.drain(d.Node)
+	leadersMustLeave := drain != nil && s.Leaders > 0
+	replicasMustLeave := drain != nil && !drain.OnlyLeaders && v.hasReplicas(d.Node, s)
 	switch {
-	case drain != nil && (s.Leaders > 0 || v.hasReplicas(d.Node, s) && !drain.OnlyLeaders):
+	case leadersMustLeave || replicasMustLeave:
 		return Draining
 	case drain != nil:
 		return Drained
@@ -74,8 +77,11 @@ func (v *View) state(d *catalogue.Node, s Status, now clock.Mono) State {
 // hasReplicas reports whether a node has any replicas, including removed ones that it has not
 // destroyed yet.
 func (v *View) hasReplicas(id base.NodeID, s Status) bool {
+	if s.Ranges > 0 {
+		return true
+	}
 	n := v.Nodes[id]
-	return s.Ranges > 0 || n != nil && len(n.holds) > 0
+	return n != nil && len(n.holds) > 0
 }
 
 // drained reports whether a user has asked to move all replicas off a node. It returns false if the
@@ -116,7 +122,11 @@ func (v *View) Replaced() base.NodeID {
 
 // mayLead reports whether a node is eligible to receive range leadership.
 func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
-	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.LowDisk() && v.drain(id) == nil
+	if !v.Alive(id, now) {
+		return false
+	}
+	n := v.Nodes[id]
+	return !n.Stopping && !n.Capacity.LowDisk() && v.drain(id) == nil
 }
 
 // MayDrain returns an error if a node cannot be drained, because the other nodes cannot take over
@@ -130,7 +140,10 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 			}
 		}
 	}
-	missing, where, in := 0, base.RangeID(0), ""
+	// Find the range that lacks the most nodes.
+	var missing int
+	var where base.RangeID
+	var in string
 	p := v.Pass(now)
 	for _, d := range v.Catalogue.Ranges.All() {
 		if r, member := d.ReplicaOn(drain.Node); !member || r.Role == base.RoleLearner {
@@ -146,7 +159,9 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 			n = min(n, 3) // three replicas are enough for the system range during a drain
 		}
 		if label := v.domains(d).In; n-others[label] > missing {
-			missing, where, in = n-others[label], d.Range, label
+			missing = n - others[label]
+			where = d.Range
+			in = label
 		}
 	}
 	if missing > 0 && in != "" && !drain.OnlyLeaders {
@@ -177,6 +192,7 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 			id, max(int(s.Ranges), len(v.Nodes[id].holds))).
 			WithRemedy("drain it first: almanac cluster drain %d", id)
 	}
+	survives := func(r base.ReplicaDescriptor) bool { return r.Node != id && v.Alive(r.Node, now) && !v.Lost(r) }
 	for _, d := range v.Catalogue.Ranges.All() {
 		own, member := d.ReplicaOn(id)
 		if !member || v.Catalogue.Deleting(catalogue.Deletion{Keyspace: d.Keyspace, Topic: d.Topic}) {
@@ -184,7 +200,7 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 		}
 		if d.Protocol == base.ProtocolChain {
 			if own.Role == base.RoleServing && !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-				return r.Role == base.RoleServing && r.Node != id && v.Alive(r.Node, now) && !v.Lost(r)
+				return r.Role == base.RoleServing && survives(r)
 			}) {
 				return fault.New(fault.Invalid,
 					"cannot remove node %d: no other live node is known to have all data of range %d", id, d.Range).
@@ -193,12 +209,13 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 			}
 			continue
 		}
-		voters, others := 0, 0
+		var voters, others int
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleLearner {
 				continue
 			}
-			if voters++; r.Node != id && v.Alive(r.Node, now) && !v.Lost(r) {
+			voters++
+			if survives(r) {
 				others++
 			}
 		}

@@ -68,13 +68,16 @@ func (p *Pass) Operators() (list []Operator) {
 // there is no such task, the result has Step 0.
 func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
-	serve, has, all := 0, uint64(0), uint64(0)
+	serve := 0
+	var has, all uint64 // the commit indexes of a syncing replica and of the chain
 	for _, r := range d.Replicas {
 		switch commit := p.replica(r.Node, d.Range).Commit; r.Role {
 		case base.RoleServing:
-			serve, all = serve+1, max(all, commit)
+			serve++
+			all = max(all, commit)
 		case base.RoleSyncing:
-			o.Step, has = 2, commit
+			o.Step = 2
+			has = commit
 		case base.RoleJoining:
 			o.Step = 3
 		}
@@ -84,7 +87,10 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	}
 	o.Reason = fmt.Sprintf("it has %d of %d replicas", serve, p.wanted(d))
 	if move, moves := p.moves[d.Range]; moves {
-		if o.Ordered, o.Reason, o.Step = true, p.moveReason(move), max(o.Step, 1); move.From != 0 {
+		o.Ordered = true
+		o.Reason = p.moveReason(move)
+		o.Step = max(o.Step, 1)
+		if move.From != 0 {
 			o.Kind = KindMove
 		}
 		if to, _ := d.ReplicaOn(move.To); to.Role == base.RoleServing {
@@ -112,7 +118,9 @@ func requestReason(move catalogue.Move) string {
 
 func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Step: 1}
-	voters, wanted, left := 0, p.wanted(d), ""
+	wanted := p.wanted(d)
+	voters := 0
+	left := "" // why a replica must leave
 	for _, r := range d.Replicas {
 		if reason := p.leaveReason(d, r); reason != "" {
 			left = reason
@@ -122,11 +130,14 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 		case r.Role == base.RoleVoter:
 			voters++
 		case r.Role.Joint():
-			o.Runs, o.Step = true, 3
+			o.Runs = true
+			o.Step = 3
 		case p.caughtUp(leader, r):
-			o.Runs, o.Step = true, max(o.Step, 3)
+			o.Runs = true
+			o.Step = max(o.Step, 3)
 		default:
-			o.Runs, o.Step = true, 2
+			o.Runs = true
+			o.Step = 2
 			if leader.Last > 0 {
 				o.Percent = int(min(p.replica(r.Node, d.Range).Last*100/leader.Last, 99))
 			}
@@ -136,19 +147,25 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 	o.Reason = fmt.Sprintf("it has %d of %d replicas", voters, wanted)
 	switch {
 	case left != "":
-		o.Kind, o.Reason = KindReplace, left
+		o.Kind = KindReplace
+		o.Reason = left
 	case moves && move.From == 0:
-		o.Kind, o.Reason, o.Ordered, o.Runs = KindTransfer, fmt.Sprintf("a user requested node %d as its leader",
-			move.To), true, true
+		o.Kind = KindTransfer
+		o.Reason = fmt.Sprintf("a user requested node %d as its leader", move.To)
+		o.Ordered = true
+		o.Runs = true
 	case moves:
-		o.Kind, o.Reason = KindMove, fmt.Sprintf(
-			"its replicas are better distributed with one on node %d instead of node %d",
+		o.Kind = KindMove
+		o.Reason = fmt.Sprintf("its replicas are better distributed with one on node %d instead of node %d",
 			move.To, move.From)
+		// A rebalancing move has no record in the catalogue; countMove has inferred it.
 		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
-			o.Ordered, o.Reason = true, p.moveReason(move)
+			o.Ordered = true
+			o.Reason = p.moveReason(move)
 		}
 	case voters > wanted:
-		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs only %d replicas", wanted)
+		o.Kind = KindReduce
+		o.Reason = fmt.Sprintf("it needs only %d replicas", wanted)
 	}
 	o.Step = min(o.Step, len(o.Steps()))
 	return o
@@ -156,7 +173,7 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 
 // MayMove returns an error if a requested replica move or leadership transfer is not possible.
 func (p *Pass) MayMove(m catalogue.Move) error {
-	d, to := p.Catalogue.Range(m.Range), p.hosts[m.To]
+	d := p.Catalogue.Range(m.Range)
 	if d == nil {
 		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see `almanac cluster ranges`")
 	}
@@ -170,6 +187,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 		return fault.New(fault.Invalid, "range %d is being merged into range %d", merge.Right, merge.Left).
 			OnRange(m.Range).WithRemedy("retry when `almanac cluster operators` no longer shows the merge")
 	}
+	to := p.hosts[m.To]
 	if to == nil {
 		return fault.New(fault.NotFound, "the cluster has no node %d", m.To).WithRemedy("see `almanac cluster nodes`")
 	}
@@ -179,6 +197,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 	}
 	problem := ""
 	r, member := d.ReplicaOn(m.To)
+	transferToDrained := m.From == 0 && p.drain(m.To) != nil
 	switch {
 	case m.From != 0 && !slices.Contains(on, m.From):
 		problem = fmt.Sprintf("range %d has no replica on node %d", m.Range, m.From)
@@ -188,7 +207,7 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 		problem = fmt.Sprintf("node %d has no voting replica of range %d, so it cannot lead the range", m.To, m.Range)
 	case !to.alive:
 		problem = fmt.Sprintf("node %d is unreachable", m.To)
-	case to.leaveReason != "" || m.From == 0 && p.drain(m.To) != nil:
+	case to.leaveReason != "" || transferToDrained:
 		problem = fmt.Sprintf("node %d is drained", m.To)
 	case m.From != 0 && !to.at.In(p.domains(d).In):
 		problem = fmt.Sprintf("node %d is not in %s, where the replicas of range %d must be placed",

@@ -103,9 +103,9 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 // it adds the range to s.Replaced if the range still has a quorum, and to s.Lost otherwise. In a
 // joint configuration, both the old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
-	some, half := false, false
+	var some, half bool
 	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
-		all, lost := 0, 0
+		var all, lost int
 		for _, r := range d.Replicas {
 			if !votes(r.Role) {
 				continue
@@ -119,7 +119,10 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 				s.lostOn(r.Node)
 			}
 		}
-		some, half = some || lost > 0, half || lost > 0 && 2*lost >= all
+		if lost > 0 {
+			some = true
+			half = half || 2*lost >= all
+		}
 	}
 	if half {
 		s.Lost.add(one(d.Range))
@@ -173,10 +176,11 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 // chain checks a range that uses chain replication. Depending on the range's problems, it adds the
 // range to s.LostChains, s.Waiting or s.Orphaned.
 func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
-	returns, responds := false, false
+	var returns, responds bool
 	for _, r := range d.Replicas {
-		if r.Role == base.RoleServing && v.Catalogue.Node(r.Node) != nil && !v.Lost(r) {
-			returns, responds = true, responds || v.Alive(r.Node, now)
+		if r.Role == base.RoleServing && v.mayReturn(r) {
+			returns = true
+			responds = responds || v.Alive(r.Node, now)
 		}
 	}
 	if !returns {

@@ -92,7 +92,8 @@ var settings = []struct {
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.ParseUint(v, 10, 64)
 			s.SplitLoad = n
-			return err == nil && (n == 0 || n >= 100 && n <= 1e9)
+			inRange := n >= 100 && n <= 1e9
+			return err == nil && (n == 0 || inRange)
 		}},
 	{"split-size", "size above which ranges of topics split automatically, in MiB",
 		"0 for never, or a number from 8 to 1024",
@@ -100,7 +101,8 @@ var settings = []struct {
 		func(s *Settings, v string) (ok bool) {
 			n, err := strconv.ParseUint(v, 10, 32)
 			s.Split = n << 20
-			return err == nil && (n == 0 || n >= 8 && n <= 1024)
+			inRange := n >= 8 && n <= 1024
+			return err == nil && (n == 0 || inRange)
 		}},
 }
 
@@ -108,7 +110,8 @@ var settings = []struct {
 func (s *Settings) Set(name, value string) error {
 	var names []string
 	for _, x := range settings {
-		if names = append(names, x.name); x.name != name {
+		names = append(names, x.name)
+		if x.name != name {
 			continue
 		}
 		changed := *s
