@@ -61,7 +61,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v.Catalogue.RangeChanged = func(was, is *base.RangeDescriptor) {
 		v.tally(was, -1)
 		v.tally(is, 1)
-		if v.usage.replace(was, is); is != nil {
+		v.usage.replace(was, is)
+		if is != nil {
 			v.usage.update(is.Range, v.reports.of(is.Range))
 		}
 		if is != nil && slices.ContainsFunc(is.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -69,7 +70,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		}) {
 			v.dirty[is.Range] = true
 		}
-		if is == nil || was != nil && was.Protocol != is.Protocol {
+		switched := is != nil && was != nil && was.Protocol != is.Protocol
+		if is == nil || switched {
 			delete(v.Pasts, was.Range)
 		}
 		if was != nil {
@@ -90,7 +92,8 @@ func (v *View) tally(d *base.RangeDescriptor, by int) {
 	head, tail := d.Ends()
 	for _, r := range d.Replicas {
 		t := v.tallies[r.Node]
-		if t.replicas += by; r.Role == base.RoleLearner {
+		t.replicas += by
+		if r.Role == base.RoleLearner {
 			t.learners += by
 		}
 		if r.Node == head {
@@ -169,8 +172,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		v.usage.update(r.Range, list)
 		v.usage.ranges[r.Range].keyspace.endRound()
 		v.nodesChanged = v.nodesChanged || r.IsLeader != was.IsLeader
-		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 ||
-			r.Asleep && !was.Asleep || r.Next != 0 || v.SplitLoad != 0 && r.Load >= v.SplitLoad/4 {
+		if v.mayNeedWork(&was, &r) {
 			v.dirty[r.Range] = true
 		}
 		if r.Load != 0 && was.Load == 0 {
@@ -181,6 +183,20 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		v.drop(n, from, id)
 	}
 	return n
+}
+
+// mayNeedWork reports whether the next planning pass should visit a range, because the report of
+// one of its replicas has changed from `was` to `is`.
+func (v *View) mayNeedWork(was, is *Replica) bool {
+	large := is.IsLeader && v.Split != 0 && is.Bytes > v.Split
+	busy := v.SplitLoad != 0 && is.Load >= v.SplitLoad/4
+	if large || busy {
+		return true
+	}
+	chainDisturbed := is.Active != was.Active || is.WaitsFor != 0
+	fellAsleep := is.Asleep && !was.Asleep
+	sealed := is.Next != 0
+	return chainDisturbed || fellAsleep || sealed
 }
 
 // Forget drops everything that a node has reported.
@@ -233,8 +249,9 @@ func (n *Node) applyChange(was, is Replica) {
 	}
 	n.bytes += is.Bytes - was.Bytes
 	n.load += is.Load - was.Load
-	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch ||
-		was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
+	roleChanged := was.IsLeader != is.IsLeader || was.Active != is.Active
+	recordChanged := was.SpanEpoch != is.SpanEpoch || was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next
+	if was.Replica != is.Replica || roleChanged || recordChanged {
 		n.needsReview[is.Range] = true
 	}
 }
@@ -281,15 +298,20 @@ func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	}
 	v.scanCursor = nil
 	if v.nodesChanged || v.catalogueChanges != v.Catalogue.Changes {
-		v.nodesChanged, v.catalogueChanges, v.fastScanLeft = false, v.Catalogue.Changes, v.Catalogue.Ranges.Len()
+		// The change may affect any range, so all of them are scanned once at the full rate.
+		v.nodesChanged = false
+		v.catalogueChanges = v.Catalogue.Changes
+		v.fastScanLeft = v.Catalogue.Ranges.Len()
 	}
-	n, atOnce := 0, v.scanLimit
+	n := 0
+	atOnce := v.scanLimit
 	if v.fastScanLeft <= 0 {
 		atOnce = min(atOnce, max(minIdleScan, v.Catalogue.Ranges.Len()/idleScanPasses))
 	}
 	defer func() { v.fastScanLeft -= n }()
 	for d := range v.Catalogue.Ranges.In(others) {
-		if n++; n > atOnce {
+		n++
+		if n > atOnce {
 			v.scanCursor = catalogue.RangeKey(d.Span)
 			break
 		}

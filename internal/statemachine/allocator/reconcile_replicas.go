@@ -34,19 +34,24 @@ const maxCreates = 32
 // Review compares the replicas that a node has reported with the catalogue. It checks only the
 // ranges in Node.needsReview.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
-	node, created := v.Nodes[from], 0
+	node := v.Nodes[from]
+	created := 0
 	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
-		held, holds := v.replica(from, id), node.holds[id]
-		d, own := v.Catalogue.Range(id), base.ReplicaDescriptor{}
+		held := v.replica(from, id)
+		holds := node.holds[id]
+		d := v.Catalogue.Range(id)
+		var own base.ReplicaDescriptor
 		if d != nil {
 			own, _ = d.ReplicaOn(from)
 		}
+		member := own.Replica != 0
+		initial := member && d.ConfigEpoch == 1
 		// A chain replica receives its range's descriptor in the heartbeat response. Do the same
 		// for a replica that is switching protocols and has reached the end of its old log, because
 		// it is waiting for the new descriptor.
-		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
-		except := held.Active &&
-			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
+		getsDescriptor := member && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
+		except := held.Active && !inCurrentChain(&held, own, d)
+		matches := !except && own.Replica == held.Replica
 		if except {
 			r.Except = append(r.Except, id)
 		}
@@ -57,25 +62,37 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		// because the range may never elect a leader. This can happen if a topic is deleted just
 		// after one of its ranges was split. Nodes that destroy their replicas before applying the
 		// split never create the new range, so it has no quorum.
-		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
+		case holds && d == nil, held.IsLeader && aheadOfCatalogue(&held, d):
 			r.Describe = append(r.Describe, id)
 		// The node creates a missing replica only if it is one of the range's initial replicas. A
 		// replica that is added later gets its state from the range's leader instead.
-		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
+		case !holds && initial && !v.Lost(own):
 			if v.Queued[id] == 0 && created < maxCreates {
-				r.Create, created = append(r.Create, *d), created+1
+				r.Create = append(r.Create, *d)
+				created++
 			}
 		// Send the chain's descriptor to the node. If the node has a replica, that replica installs
 		// the new configuration. Otherwise the node creates an empty replica.
-		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
+		case getsDescriptor && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
 			r.Create = append(r.Create, *d)
 		case holds && held.SpanEpoch < d.SpanEpoch: // MayHaveStaleReplicas must still find it
-		case !except && own.Replica == held.Replica || !holds:
+		case matches || !holds:
 			delete(node.needsReview, id)
 		}
 	}
 	v.reviewDamaged(from, now, &r)
 	return r
+}
+
+// inCurrentChain reports whether a replica is the member `own` of the chain d, and has installed
+// the configuration that the catalogue has.
+func inCurrentChain(held *Replica, own base.ReplicaDescriptor, d *base.RangeDescriptor) bool {
+	return own.Replica == held.Replica && d.Protocol == base.ProtocolChain && d.ConfigEpoch == held.ConfigEpoch
+}
+
+// aheadOfCatalogue reports whether a replica has a higher epoch than its range's record.
+func aheadOfCatalogue(held *Replica, d *base.RangeDescriptor) bool {
+	return held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch
 }
 
 // MayHaveStaleReplicas reports whether any node may have a replica of a range that no longer

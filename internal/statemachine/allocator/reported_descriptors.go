@@ -12,9 +12,10 @@ import (
 // the same keys. For a chain, Newer ignores the configuration epoch, because the catalogue is
 // authoritative for chain membership.
 func Newer(is, was *base.RangeDescriptor) bool {
-	return is.SpanEpoch > was.SpanEpoch ||
-		is.Range == was.Range && is.SpanEpoch == was.SpanEpoch && is.ConfigEpoch > was.ConfigEpoch &&
-			is.Protocol != base.ProtocolChain
+	if is.SpanEpoch != was.SpanEpoch {
+		return is.SpanEpoch > was.SpanEpoch
+	}
+	return is.Range == was.Range && is.ConfigEpoch > was.ConfigEpoch && is.Protocol != base.ProtocolChain
 }
 
 // follow returns the record to write to the catalogue after a range's leader has reported a
@@ -25,7 +26,8 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 		return reported
 	}
 	next := *was
-	next.Span, next.SpanEpoch = reported.Span, reported.SpanEpoch
+	next.Span = reported.Span
+	next.SpanEpoch = reported.SpanEpoch
 	return &next
 }
 

@@ -49,7 +49,8 @@ func (r *rangeUsage) sum() *uint64 {
 
 // replace records a change of a range's catalogue record. Either descriptor may be nil.
 func (u usage) replace(was, is *base.RangeDescriptor) {
-	if was != nil && is != nil && was.Range == is.Range && was.SpanEpoch == is.SpanEpoch {
+	sameRange := was != nil && is != nil && was.Range == is.Range
+	if sameRange && was.SpanEpoch == is.SpanEpoch {
 		return
 	}
 	if was != nil && was.Topic == 0 {
@@ -61,7 +62,8 @@ func (u usage) replace(was, is *base.RangeDescriptor) {
 	u.remove(is.Range, u.ranges[is.Range].spanEpoch) // its new record can precede the removal of the old one
 	k := cmp.Or(u.keyspaces[is.Keyspace], &keyspaceUsage{})
 	k.uncounted++
-	u.keyspaces[is.Keyspace], u.ranges[is.Range] = k, rangeUsage{keyspace: k, spanEpoch: is.SpanEpoch, round: k.round}
+	u.keyspaces[is.Keyspace] = k
+	u.ranges[is.Range] = rangeUsage{keyspace: k, spanEpoch: is.SpanEpoch, round: k.round}
 }
 
 func (u usage) remove(id base.RangeID, spanEpoch uint64) {
@@ -71,7 +73,8 @@ func (u usage) remove(id base.RangeID, spanEpoch uint64) {
 	}
 	delete(u.ranges, id)
 	k := r.keyspace
-	if *r.sum() -= r.live; r.round != k.round {
+	*r.sum() -= r.live
+	if r.round != k.round {
 		k.replaced += r.live
 	}
 	if !r.counted {
@@ -95,10 +98,13 @@ func (u usage) update(id base.RangeID, reports []report) {
 		return
 	}
 	k := r.keyspace
-	if *r.sum() += best.Live - r.live; !r.counted {
+	// If the range has shrunk, the unsigned difference wraps around, and the sum is still right.
+	*r.sum() += best.Live - r.live
+	if !r.counted {
 		k.uncounted--
 	}
-	r.live, r.counted = best.Live, true
+	r.live = best.Live
+	r.counted = true
 	u.ranges[id] = r
 }
 
@@ -113,7 +119,10 @@ func (r *report) newerThan(other *report) bool {
 // records of one split, because the sum lacks a half then.
 func (k *keyspaceUsage) endRound() {
 	if k != nil && k.uncounted == 0 {
-		k.settled, k.recounted, k.replaced, k.round = k.settled+k.recounted, 0, 0, k.round+1
+		k.settled += k.recounted
+		k.recounted = 0
+		k.replaced = 0
+		k.round++
 	}
 }
 
