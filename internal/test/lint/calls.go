@@ -8,10 +8,13 @@ import (
 )
 
 // mustBePure reports whether a package must be deterministic and free of side effects. This applies
-// to the core layer, the state machines and the timestamp oracle.
+// to the core layer, the state machines, the timestamp oracle and the machine of delivery sessions.
 func mustBePure(dir string) bool {
 	f := layerOf(dir)
-	return f == core || f == statemachine || dir == "internal/cluster/oracle"
+	if f == core || f == statemachine {
+		return true
+	}
+	return dir == "internal/cluster/oracle" || dir == "internal/route/session"
 }
 
 // impureImports are packages that pure packages may not import.
