@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/subscription"
+	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -192,7 +192,7 @@ func (s *sender) dropContents(j *job) {
 // keepExtending extends the ack deadline of a job until the returned function is called. If the
 // sender loses the event, the job stops waiting for its turn.
 func (s *sender) keepExtending(ctx context.Context, j *job) (stop func()) {
-	claim := subscription.ClaimOf(&j.delivery)
+	claim := session.ClaimOf(&j.delivery)
 	claim.ExtendMS = extension.Milliseconds()
 	ctx, cancel := context.WithCancel(ctx)
 	first := time.AfterFunc(min(time.Duration(j.delivery.DeadlineMS)*time.Millisecond/3, extendInterval), func() {

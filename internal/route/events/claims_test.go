@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/route/subscription"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -319,7 +320,7 @@ func (m *holder) next(ctx context.Context, n int) ([]wire.Delivery, error) {
 
 func (m *holder) claims() (list []wire.Claim) {
 	for i := range m.held {
-		list = append(list, subscription.ClaimOf(&m.held[i]))
+		list = append(list, session.ClaimOf(&m.held[i]))
 		list[i].ExtendMS = 0 // A client's claims do not have the deadline.
 	}
 	return list

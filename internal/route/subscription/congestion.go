@@ -1,7 +1,6 @@
 package subscription
 
 import (
-	"math"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -55,94 +54,69 @@ type throttle struct {
 	credit uint64 // the total that the session's grants have allowed
 }
 
-// limit returns the most credits that the leader may get. A nil throttle allows all.
-func (t *throttle) limit() uint64 {
-	if t == nil {
-		return math.MaxUint64
-	}
-	return t.credit
-}
-
-// throttleIfCongested prepares a new session. The caller must hold sub.mu.
-func (l *rangeSubscription) throttleIfCongested() {
-	s, m := l.sub, l.sub.manager
-	link := m.linkFrom(l.leader)
-	if !link.congested(m.store.Clock().Mono()) {
-		return
-	}
-	l.throttle = &throttle{link: link, window: 1, credit: l.sentCredit}
-	if s.identity.Polls() && s.credit == 0 { // The pollers may have moved.
-		l.unusedCredit = 0
-		l.granted = l.sentCredit
-	}
-}
-
-// nextCredit requires a throttle. The caller must hold sub.mu.
-func (l *rangeSubscription) nextCredit() uint64 {
-	return min(l.granted, l.received-uint64(l.held)+l.throttle.window)
-}
-
 // wantedLink returns the semaphore that the session must acquire to grant more credits, or nil.
-func (l *rangeSubscription) wantedLink() chan struct{} {
-	if l.throttle == nil { // Only this goroutine changes the pointer.
+func (r *rangeSubscription) wantedLink() chan struct{} {
+	if r.throttle == nil { // Only this goroutine changes the pointer.
 		return nil
 	}
-	l.sub.mu.Lock()
-	defer l.sub.mu.Unlock()
-	if l.nextCredit() <= l.throttle.credit {
+	r.sub.mu.Lock()
+	defer r.sub.mu.Unlock()
+	if r.machine.Reach(r.throttle.window) <= r.throttle.credit {
 		return nil
 	}
-	return l.throttle.link.granting
+	return r.throttle.link.granting
 }
 
 // useLink raises the session's credits, and returns a function that releases the semaphore.
-func (l *rangeSubscription) useLink() (end func()) {
-	l.sub.mu.Lock()
-	defer l.sub.mu.Unlock()
-	l.throttle.credit = l.nextCredit()
-	granting := l.throttle.link.granting
+func (r *rangeSubscription) useLink() (end func()) {
+	r.sub.mu.Lock()
+	defer r.sub.mu.Unlock()
+	r.throttle.credit = r.machine.Reach(r.throttle.window)
+	granting := r.throttle.link.granting
 	return func() { <-granting }
 }
 
 // adjustThrottle learns from the duration of a refresh.
-func (l *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
-	t := l.throttle
+func (r *rangeSubscription) adjustThrottle(sentAt clock.Mono) {
+	t := r.throttle
 	if t == nil {
 		return
 	}
-	l.sub.mu.Lock()
-	defer l.sub.mu.Unlock()
-	now := l.sub.manager.store.Clock().Mono()
-	late := l.sub.manager.store.Sessions().LateBytes(l.leader) - t.link.lateBefore.Load()
+	r.sub.mu.Lock()
+	defer r.sub.mu.Unlock()
+	now := r.sub.now()
+	late := r.sub.manager.store.Sessions().LateBytes(r.leader) - t.link.lateBefore.Load()
 	switch {
 	case now.Sub(sentAt) >= slowResponse:
 		t.link.markCongested(now)
 		t.window = max(t.window/2, 1)
 	case !t.link.congested(now) || late < minLateBytes:
-		l.throttle = nil
-		l.sub.congested = nil // No poll may have come since.
-		l.poke()
+		r.throttle = nil
+		r.sub.health.congested = nil // No poll may have come since.
+		r.poke()
 	}
 }
 
 // noteTimeout reacts if a confirmed session is ending because its leader is silent. A dead leader
 // confirms no second session, and so moves no member.
-func (l *rangeSubscription) noteTimeout() {
-	s, m := l.sub, l.sub.manager
+func (r *rangeSubscription) noteTimeout() {
+	s := r.sub
+	m := s.manager
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := m.store.Clock().Mono()
-	if l.leader == m.store.Node() || !l.unreachable(now) {
+	now := s.now()
+	if r.leader == m.store.Node() || !r.unreachable(now) {
 		return
 	}
-	link := m.linkFrom(l.leader)
+	link := m.linkFrom(r.leader)
 	if !link.congested(now) {
-		link.lateBefore.Store(m.store.Sessions().LateBytes(l.leader))
+		link.lateBefore.Store(m.store.Sessions().LateBytes(r.leader))
 	}
 	link.markCongested(now)
-	if l.throttle != nil {
-		s.congested = fault.New(fault.Unavailable, "node %d receives the events of topic %q too slowly from node %d",
-			m.store.Node(), s.topic.Name, l.leader).
+	if r.throttle != nil {
+		s.health.congested = fault.New(fault.Unavailable,
+			"node %d receives the events of topic %q too slowly from node %d",
+			m.store.Node(), s.topic.Name, r.leader).
 			WithRemedy("use another node, or check the link between these two")
 		s.poke()
 	}
@@ -151,8 +125,8 @@ func (l *rangeSubscription) noteTimeout() {
 // takeCongestion returns the error that moves a member, once for each timeout. A poller that knows
 // no other node then still gets the events of the other ranges. The caller must hold mu.
 func (s *Subscription) takeCongestion() error {
-	err := s.congested
-	s.congested = nil
+	err := s.health.congested
+	s.health.congested = nil
 	return err
 }
 
@@ -160,5 +134,5 @@ func (s *Subscription) takeCongestion() error {
 func (s *Subscription) Throttled() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool { return l.throttle != nil })
+	return slices.ContainsFunc(s.ranges, func(r *rangeSubscription) bool { return r.throttle != nil })
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/membertime"
+	"github.com/almanacdb/almanac/internal/route/session"
 )
 
 // A subscription divides its client's credits among the ranges. Those that may have events take
@@ -49,14 +50,22 @@ type turn struct {
 	timer    *time.Timer // calls checkTurn
 }
 
-func (l *rangeSubscription) asked() bool { return l.supply == supplyAsked }
+func (r *rangeSubscription) asked() bool { return r.supply == supplyAsked }
 
 // delivering reports whether the range is asked, and its buffer has room for another delivery. The
 // caller must hold sub.mu.
-func (l *rangeSubscription) delivering() bool { return l.asked() && l.allowed() > l.received }
+func (r *rangeSubscription) delivering() bool { return r.asked() && r.machine.MayReceive(r.limit()) }
 
-func (l *rangeSubscription) awaitsTurn() bool {
-	return l.supply == supplyDrained || l.supply == supplyBacklogged
+func (r *rangeSubscription) awaitsTurn() bool {
+	return r.supply == supplyDrained || r.supply == supplyBacklogged
+}
+
+// grant gives the range n more credits, if n is positive. The caller must hold sub.mu.
+func (r *rangeSubscription) grant(n int) {
+	if n > 0 {
+		r.machine.Grant(n)
+		r.poke()
+	}
 }
 
 // expectsDeliveries reports whether any range is asked. The caller must hold mu.
@@ -64,21 +73,13 @@ func (s *Subscription) expectsDeliveries() bool {
 	return slices.ContainsFunc(s.ranges, (*rangeSubscription).asked)
 }
 
-// nextTurnEnd returns a channel that is closed when any range's turn ends. The caller must hold mu.
-func (s *Subscription) nextTurnEnd() <-chan struct{} {
-	if s.turnEnded == nil {
-		s.turnEnded = make(chan struct{})
-	}
-	return s.turnEnded
-}
-
 // unreserved returns the credits for which no delivery is buffered or expected. It is negative if
 // there is a surplus. The caller must hold mu.
 func (s *Subscription) unreserved() int {
-	n := s.credit - len(s.queue)
-	for _, l := range s.ranges {
-		if l.asked() {
-			n -= l.unusedCredit
+	n := s.credit - len(s.buffer.queue)
+	for _, r := range s.ranges {
+		if r.asked() {
+			n -= r.machine.Unused()
 		}
 	}
 	return n
@@ -86,25 +87,25 @@ func (s *Subscription) unreserved() int {
 
 // divideCredits passes the client's credits on to the ranges. The caller must hold mu.
 func (s *Subscription) divideCredits() {
-	if s.credit <= len(s.queue) || s.err != nil {
+	if s.credit <= len(s.buffer.queue) || s.state != stateActive {
 		return // The events are left to other members.
 	}
-	for _, l := range s.ranges {
-		if l.supply == supplyIdle {
-			l.grant(s.evenShare() - l.unusedCredit - l.held)
+	for _, r := range s.ranges {
+		if r.supply == supplyIdle {
+			r.grant(s.evenShare() - r.machine.Unused() - r.machine.Buffered())
 		}
 	}
 	for left := s.unreserved(); left > 0; {
-		l := s.nextInTurn()
-		if l == nil {
+		r := s.nextInTurn()
+		if r == nil {
 			return
 		}
 		// One batch costs fewer messages and commits than several, and fills a poll at once.
 		share := left
-		if l.supply == supplyDrained { // It may have no more events, and credits cannot be revoked.
+		if r.supply == supplyDrained { // It may have no more events, and credits cannot be revoked.
 			share = min(share, s.evenShare())
 		}
-		l.beginTurn(share)
+		r.beginTurn(share)
 		left -= share
 	}
 }
@@ -115,85 +116,86 @@ func (s *Subscription) evenShare() int { return (s.credit + len(s.ranges) - 1) /
 // nextInTurn returns nil if no range awaits its turn. The caller must hold mu.
 func (s *Subscription) nextInTurn() (next *rangeSubscription) {
 	// A subscription may last for one job only, so its ID chooses the first range.
-	first := int((s.identity.ID * spread >> 32) % uint64(len(s.ranges)))
+	first := int((s.subscriber.Member.ID * spread >> 32) % uint64(len(s.ranges)))
 	for i := range s.ranges {
-		l := s.ranges[(first+i)%len(s.ranges)]
-		if l.awaitsTurn() && (next == nil || l.turn.next < next.turn.next) {
-			next = l
+		r := s.ranges[(first+i)%len(s.ranges)]
+		if !r.awaitsTurn() {
+			continue
+		}
+		if next == nil || r.turn.next < next.turn.next {
+			next = r
 		}
 	}
 	return next
 }
 
 // beginTurn lets the range deliver n more events. The caller must hold sub.mu.
-func (l *rangeSubscription) beginTurn(n int) {
-	l.grant(n)
-	l.supply = supplyAsked
-	now := l.sub.manager.store.Clock().Mono()
+func (r *rangeSubscription) beginTurn(n int) {
+	r.grant(n)
+	r.supply = supplyAsked
+	now := r.sub.now()
 	// The ranges of a silent node must not cost one whole timeout each.
-	contactEnds := max(l.startedAt, l.respondedAt).Add(membertime.Contact)
-	l.turn.began = now
-	l.turn.until = min(now.Add(slowResponse), contactEnds)
-	l.turn.rechecks = 0
-	l.turn.extra = false
-	if wait := l.turn.until.Sub(now); l.turn.timer == nil {
-		l.turn.timer = time.AfterFunc(wait, l.checkTurn)
+	contactEnds := max(r.startedAt, r.respondedAt).Add(membertime.Contact)
+	r.turn.began = now
+	r.turn.until = min(now.Add(slowResponse), contactEnds)
+	r.turn.rechecks = 0
+	r.turn.extra = false
+	wait := r.turn.until.Sub(now)
+	if r.turn.timer == nil {
+		r.turn.timer = time.AfterFunc(wait, r.checkTurn)
 	} else {
-		l.turn.timer.Reset(wait)
+		r.turn.timer.Reset(wait)
 	}
 }
 
 // endTurn puts the range back in line, so far behind that a slow one takes no more than an even
 // share of the client's time. The caller must hold sub.mu.
-func (l *rangeSubscription) endTurn(result supply) {
-	l.supply = result
-	l.turn.timer.Stop()
-	if s := l.sub; s.turnEnded != nil {
-		close(s.turnEnded)
-		s.turnEnded = nil
-	}
-	if l.turn.extra {
+func (r *rangeSubscription) endTurn(result supply) {
+	r.supply = result
+	r.turn.timer.Stop()
+	r.sub.polls.noteTurnEnd()
+	if r.turn.extra {
 		return
 	}
-	took := l.sub.manager.store.Clock().Mono().Sub(l.turn.began)
-	usual := min(took, l.turn.took) // One pause does not make a range slow.
-	l.turn.took = took
-	l.turn.next = l.turn.began.Add(usual * time.Duration(len(l.sub.ranges)))
+	took := r.sub.now().Sub(r.turn.began)
+	usual := min(took, r.turn.took) // One pause does not make a range slow.
+	r.turn.took = took
+	r.turn.next = r.turn.began.Add(usual * time.Duration(len(r.sub.ranges)))
 }
 
 // checkTurn ends a turn that has timed out, and otherwise asks the leader again.
-func (l *rangeSubscription) checkTurn() {
-	s := l.sub
+func (r *rangeSubscription) checkTurn() {
+	s := r.sub
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !l.asked() || s.err != nil {
+	if !r.asked() || s.state != stateActive {
 		return
 	}
-	left := l.turn.until.Sub(s.manager.store.Clock().Mono())
+	left := r.turn.until.Sub(s.now())
 	if left <= 0 {
-		l.endTurn(supplyIdle)
+		r.endTurn(supplyIdle)
 		s.divideCredits()
 		return
 	}
-	l.refreshDue = true
-	l.poke()
-	l.turn.timer.Reset(left)
+	r.refreshNow()
+	r.turn.timer.Reset(left)
 }
 
-// noteSupply handles the response of a leader that has unused credits. The caller must hold sub.mu.
-func (l *rangeSubscription) noteSupply(more bool) {
-	if !l.asked() {
+// noteForecast ends the turn of a range whose leader will not use its credits. The caller must hold
+// sub.mu.
+func (r *rangeSubscription) noteForecast(forecast session.Forecast) {
+	if !r.asked() || forecast == session.OutOfCredits {
 		return
 	}
-	s := l.sub
-	if more && l.turn.rechecks < maxRechecks {
+	s := r.sub
+	if forecast == session.MoreEvents && r.turn.rechecks < maxRechecks {
 		// The next response waits behind the deliveries.
-		l.turn.until = l.respondedAt.Add(membertime.LeaderSilence)
-		l.turn.timer.Reset(firstRecheck << (2 * l.turn.rechecks))
-		l.turn.rechecks++
+		r.turn.until = r.respondedAt.Add(membertime.LeaderSilence)
+		r.turn.timer.Reset(firstRecheck << (2 * r.turn.rechecks))
+		r.turn.rechecks++
 		return
 	}
-	l.endTurn(supplyIdle)
+	r.endTurn(supplyIdle)
 	if s.unreserved() > 0 {
 		s.askAll() // Trying the other ranges one by one could take many round trips.
 	}
@@ -202,22 +204,23 @@ func (l *rangeSubscription) noteSupply(more bool) {
 
 // askAll begins the turns of all waiting ranges. The caller must hold mu.
 func (s *Subscription) askAll() {
-	for _, l := range s.ranges {
-		if l.awaitsTurn() {
-			l.beginTurn(s.evenShare())
-			l.turn.extra = true
+	for _, r := range s.ranges {
+		if r.awaitsTurn() {
+			r.beginTurn(s.evenShare())
+			r.turn.extra = true
 		}
 	}
 }
 
-// useCredits notes that n deliveries have arrived. The caller must hold sub.mu.
-func (l *rangeSubscription) useCredits(n int) {
-	l.unusedCredit -= n
-	switch {
-	case l.unusedCredit > 0:
-	case l.asked():
-		l.endTurn(supplyBacklogged)
-	default:
-		l.supply = supplyDrained
+// noteUsedCredits changes the state of a range that has no credits left. The caller must hold
+// sub.mu.
+func (r *rangeSubscription) noteUsedCredits() {
+	if r.machine.Unused() > 0 {
+		return
+	}
+	if r.asked() {
+		r.endTurn(supplyBacklogged)
+	} else {
+		r.supply = supplyDrained
 	}
 }

@@ -10,20 +10,26 @@ import (
 // a quorum looks the same from every node. It leaves earlier if the node has also lost the system
 // range.
 
+// health has the signs, other than those of each range, that a member should move or has gone.
+type health struct {
+	pingedAt  clock.Mono // when the client last sent a ping, or 0
+	congested error      // see takeCongestion
+}
+
 // Ping notes that the client is alive, and whether its application keeps up with the events that
 // have arrived. It reports whether to respond with a pong, or returns an Unavailable error if
 // the member must continue on another stream.
 func (s *Subscription) Ping(active bool) (pong bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := s.manager.store.Clock().Mono()
-	s.pingedAt = now
+	now := s.now()
+	s.health.pingedAt = now
 	if active {
-		s.heartbeat++
+		s.subscriber.NoteActivity()
 	}
 	inContact := 0
-	for _, l := range s.ranges {
-		if l.respondedAt != 0 && now.Sub(l.respondedAt) <= membertime.Contact {
+	for _, r := range s.ranges {
+		if r.respondedAt != 0 && now.Sub(r.respondedAt) <= membertime.Contact {
 			inContact++
 		}
 	}
@@ -42,12 +48,12 @@ func (s *Subscription) Ping(active bool) (pong bool, err error) {
 // checkPrefetched returns an error if other members may get the client's prefetched events. The end
 // of its stream makes a client discard those, so its next stream lasts. The caller must hold mu.
 func (s *Subscription) checkPrefetched(now clock.Mono) error {
-	if s.stale {
+	if s.subscriber.Stale() {
 		return fault.New(fault.Unavailable, "a leader of topic %q has taken prefetched events back", s.topic.Name).
 			WithRemedy("discard the prefetched events, and open another stream")
 	}
-	for _, l := range s.ranges {
-		if l.unreachable(now) && l.prefetched() {
+	for _, r := range s.ranges {
+		if r.unreachable(now) && r.machine.HasPrefetched() {
 			return s.unreachable("the leader of prefetched events")
 		}
 	}
@@ -58,8 +64,8 @@ func (s *Subscription) checkPrefetched(now clock.Mono) error {
 // mu.
 func (s *Subscription) checkLeaders(now clock.Mono) error {
 	unreachable := 0
-	for _, l := range s.ranges {
-		if l.unreachable(now) {
+	for _, r := range s.ranges {
+		if r.unreachable(now) {
 			unreachable++
 		}
 	}
@@ -80,17 +86,10 @@ func (s *Subscription) unreachable(leader string) error {
 
 // clientSilent reports whether a client has stopped pinging. The caller must hold mu.
 func (s *Subscription) clientSilent() bool {
-	return s.pingedAt != 0 && s.manager.store.Clock().Coarse().Sub(s.pingedAt) > membertime.NodeSilence
+	return s.health.pingedAt != 0 && s.manager.store.Clock().Coarse().Sub(s.health.pingedAt) > membertime.NodeSilence
 }
 
 // unreachable reports whether no leader of the range responds. The caller must hold sub.mu.
-func (l *rangeSubscription) unreachable(now clock.Mono) bool {
-	return now.Sub(max(l.startedAt, l.respondedAt)) > membertime.LeaderSilence
-}
-
-// prefetched reports whether the client has events of the range that its application has not taken.
-// The caller must hold sub.mu.
-func (l *rangeSubscription) prefetched() bool {
-	n := len(l.unrecorded)
-	return n > 0 && l.unrecorded[n-1].index >= l.sub.taken && !l.sub.assumeTaken
+func (r *rangeSubscription) unreachable(now clock.Mono) bool {
+	return now.Sub(max(r.startedAt, r.respondedAt)) > membertime.LeaderSilence
 }

@@ -12,13 +12,35 @@ import (
 // All clients that poll a group through one node share a subscription. Its credit is the sum of the
 // events that the waiting polls ask for.
 
+// polls is the line of a subscription's polls.
+type polls struct {
+	waiting   list.List     // the wake channels of the polls, oldest first
+	turnEnded chan struct{} // see nextTurnEnd; nil if no poll waits for that
+	idleSince clock.Mono    // when the last poll ended
+}
+
+// nextTurnEnd returns a channel that is closed when any range's turn ends.
+func (p *polls) nextTurnEnd() <-chan struct{} {
+	if p.turnEnded == nil {
+		p.turnEnded = make(chan struct{})
+	}
+	return p.turnEnded
+}
+
+func (p *polls) noteTurnEnd() {
+	if p.turnEnded != nil {
+		close(p.turnEnded)
+		p.turnEnded = nil
+	}
+}
+
 // pollSource is the part of a poll that concerns one subscription. Only the poll's goroutine uses
 // it.
 type pollSource struct {
 	sub        *Subscription
 	state      sourceState
 	askedAt    clock.Mono
-	place      *list.Element // in sub.polls, while the state is sourceAsked or sourceEmpty
+	place      *list.Element // in sub.polls.waiting, while the state is sourceAsked or sourceEmpty
 	demand     int           // the poll's part of sub.credit
 	deliveries []wire.Delivery
 	receipts   []*receipt
@@ -54,22 +76,35 @@ func (x *pollSource) visit(p *poll, now clock.Mono) (_ pollPause, passed bool) {
 	}
 	s.divideCredits()
 	switch {
-	case len(s.queue) > 0:
+	case len(s.buffer.queue) > 0:
 		p.noteDelivery(now)
-		full := len(s.queue) >= min(x.demand, p.left.Events)
-		if !full && now < p.lingerUntil && slices.ContainsFunc(s.ranges, (*rangeSubscription).delivering) {
-			return pollPause{p.lingerUntil, s.nextTurnEnd()}, false
+		full := len(s.buffer.queue) >= min(x.demand, p.left.Events)
+		mayLinger := !full && now < p.lingerUntil
+		if mayLinger && slices.ContainsFunc(s.ranges, (*rangeSubscription).delivering) {
+			return pollPause{p.lingerUntil, s.polls.nextTurnEnd()}, false
 		}
 		x.take(p)
-		return pollPause{}, !full && p.left.Bytes > 0 && !s.expectsDeliveries()
-	case s.err != nil:
+		// A later source must not fill the slots for which this one still has events.
+		hasRoom := !full && p.left.Bytes > 0
+		return pollPause{}, hasRoom && !s.expectsDeliveries()
+	case s.state != stateActive:
 		x.leave(s.err)
-	case x.state == sourceAsked && s.expectsDeliveries() && (p.hasEvents || now < p.patience(x.askedAt)):
-		return pollPause{p.patience(x.askedAt), s.nextTurnEnd()}, false
+	case x.awaitsLeaders(p, now):
+		return pollPause{p.patience(x.askedAt), s.polls.nextTurnEnd()}, false
 	default:
 		x.state = sourceEmpty
 	}
 	return pollPause{}, true
+}
+
+// awaitsLeaders reports whether the poll must not pass on yet, because the source's leaders may
+// still deliver. A poll that has events ends instead, once it has lingered. The caller must hold
+// sub.mu.
+func (x *pollSource) awaitsLeaders(p *poll, now clock.Mono) bool {
+	if x.state != sourceAsked || !x.sub.expectsDeliveries() {
+		return false
+	}
+	return p.hasEvents || now < p.patience(x.askedAt)
 }
 
 // enter puts the poll in line, and adds its demand to the credits. The caller must hold sub.mu.
@@ -77,10 +112,10 @@ func (x *pollSource) enter(p *poll, now clock.Mono) {
 	s := x.sub
 	x.state = sourceAsked
 	x.askedAt = now
-	x.place = s.polls.PushBack(p.wake)
+	x.place = s.polls.waiting.PushBack(p.wake)
 	x.demand = p.left.Events
-	if s.latestSize > 0 {
-		x.demand = min(x.demand, p.left.Bytes/s.latestSize+1)
+	if s.buffer.latestSize > 0 {
+		x.demand = min(x.demand, p.left.Bytes/s.buffer.latestSize+1)
 	}
 	s.credit += x.demand
 }
@@ -89,7 +124,7 @@ func (x *pollSource) enter(p *poll, now clock.Mono) {
 func (x *pollSource) leave(err error) {
 	x.state = sourceDone
 	x.err = err
-	x.sub.polls.Remove(x.place)
+	x.sub.polls.waiting.Remove(x.place)
 	// On a slow link, receipts wait behind the rest of the demand, which the next poll can use.
 	if len(x.deliveries) > 0 {
 		x.withdraw(min(len(x.deliveries), x.demand))
@@ -104,11 +139,11 @@ func (x *pollSource) withdraw(n int) {
 	s := x.sub
 	x.demand -= n
 	s.credit -= n
-	s.idleSince = s.manager.store.Clock().Mono()
+	s.polls.idleSince = s.now()
 	if s.credit > 0 {
 		s.poke() // The signal that woke this poll was meant for the next one too.
-	} else if len(s.queue) > 0 {
-		s.giveBackSoon()
+	} else if len(s.buffer.queue) > 0 {
+		s.returnSurplusSoon()
 	}
 }
 
@@ -116,14 +151,14 @@ func (x *pollSource) withdraw(n int) {
 func (x *pollSource) take(p *poll) {
 	s := x.sub
 	n := 0
-	for ; n < min(p.left.Events, len(s.queue)) && p.left.Bytes > 0; n++ {
-		p.left.Bytes -= s.queue[n].delivery.Event.Weight()
-		x.bytes += s.queue[n].bytes
+	for ; n < min(p.left.Events, len(s.buffer.queue)) && p.left.Bytes > 0; n++ {
+		p.left.Bytes -= s.buffer.queue[n].delivery.Event.Weight()
+		x.bytes += s.buffer.queue[n].bytes
 	}
 	p.left.Events -= n
 	p.hasEvents = true
 	x.receipts = s.requestReceipts(n)
-	x.deliveries = s.dequeue(n, p.left.Name)
+	x.deliveries = s.pass(n, p.left.Name)
 	s.noteTaken(n)
 	x.leave(nil)
 }
@@ -163,5 +198,5 @@ func (x *pollSource) release() {
 	}
 	x.sub.mu.Lock()
 	defer x.sub.mu.Unlock()
-	x.sub.free(x.bytes)
+	x.sub.buffer.free(x.bytes)
 }

@@ -87,7 +87,7 @@ var siblingImports = map[string][]string{
 	"cluster/liveness":  {"store", "load"},
 
 	"route/events":       {"router", "subscription"},
-	"route/subscription": {"router"},
+	"route/subscription": {"router", "session"},
 	"route/txn":          {"router"},
 	"route/watch":        {"router"},
 	"route/upgrade":      {"router"},

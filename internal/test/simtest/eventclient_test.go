@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/subscription"
+	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
@@ -498,7 +498,7 @@ func (m *member) delivered(d *wire.Delivery, number uint64) {
 		EventID: eventID(id), Group: memberOf(m.group, d), Partition: d.Partition.Partition, Position: pos,
 		Attempt: int(d.Attempt), AtMS: w.trueMS(), At: w.rec.Now(), Joined: m.joined,
 	})
-	p := &passed{Claim: subscription.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
+	p := &passed{Claim: session.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
 	m.who.unrecorded = append(m.who.unrecorded, p)
 	if m.worker != nil {
 		m.worker.prefetch(m, d, p)
