@@ -709,6 +709,10 @@ const (
 	SuspensionMissesCancel
 	// E15: a workflow receives a resent signal again.
 	ResentSignalRepeats
+	// E15: a restart starts no new round, so earlier deliveries can write to the new run.
+	RestartKeepsRound
+	// E15: a resent rewind discards the steps that have followed its first attempt.
+	ResentRewindRepeats
 
 	bugCount // the number of bugs; must be last
 )

@@ -62,7 +62,8 @@ func (w *World) checkDead() {
 		}
 	}
 	for k, n := range found {
-		if n != 1 || !poisonous(k.id, k.group) {
+		mayBeDead := poisonous(k.id, k.group) || w.mayStayDead(k)
+		if n != 1 || !mayBeDead {
 			w.violated("invariant 12: %s is %d times in the dead letters of group %d, wrongly", k.id, n, k.group)
 		}
 	}

@@ -39,6 +39,8 @@
 //     settled.
 //   - With -working, workers replace the key clients and those members. They stream or poll, run
 //     short and long jobs, extend deadlines, and reconnect through other nodes.
+//   - With -stepping, some jobs have steps, waits and signals. Some of them restart, and an
+//     operator rewinds those, whether they are running, suspended or dead.
 //
 // Meanwhile, the simulator injects faults:
 //
@@ -86,6 +88,8 @@
 //   - E13: While a worker is alive and within its deadline, no other job with its event or its
 //     ordering key starts, and its extensions and its ack count. The events of a dead stream come
 //     back before their deadlines.
+//   - E15: A restart or a rewind takes effect at most once, and only on the history that its caller
+//     has read. It keeps all other steps and signals, and no earlier delivery can write afterwards.
 //   - S7: A backup contains every operation that finished before the backup began, and none that
 //     began after the backup ended. If it contains an operation, it also contains all that finished
 //     before that one. Its keys equal those of the cluster at the backup timestamp. The same holds

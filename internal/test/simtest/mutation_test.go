@@ -299,6 +299,10 @@ var mutations = []Mutation{
 		workflows: true, bugs: []mutation.Bug{mutation.SuspensionMissesCancel}},
 	{name: "signal stored twice", rule: "E15", where: "timeline/workflow.go", caught: `has the indexes`,
 		workflows: true, bugs: []mutation.Bug{mutation.ResentSignalRepeats}},
+	{name: "restart without a fence", rule: "E15", where: "timeline/workflow_rewrite.go",
+		caught: `from a delivery before`, workflows: true, bugs: []mutation.Bug{mutation.RestartKeepsRound}},
+	{name: "rewind applied twice", rule: "E15", where: "timeline/workflow_rewrite.go",
+		caught: `E15: the loop`, workflows: true, bugs: []mutation.Bug{mutation.ResentRewindRepeats}},
 }
 
 // jobBug returns a mutation that takes an event from a live member.

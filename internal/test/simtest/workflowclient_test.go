@@ -39,6 +39,9 @@ func TestWorkflowsUnderFaults(t *testing.T) {
 	if sum.Workflows == 0 || sum.Suspensions == 0 || sum.Cleanups == 0 {
 		t.Error("no workflow was suspended and finished, or none has cleaned up")
 	}
+	if sum.WorkflowRestarts == 0 || sum.Rewinds == 0 {
+		t.Error("no workflow has restarted, or none was rewound")
+	}
 }
 
 const chargePrefix = "way/charge of "
@@ -48,7 +51,8 @@ type workflow struct {
 	seen     map[string]string // the value or the decision of each name
 	finished bool
 
-	awaitsCancel bool // for a chat
+	awaitsCancel bool  // for a chat
+	loop         *loop // nil unless the job is a loop
 }
 
 // workflowAttempt runs the handler of one delivery from its top, as a client library does.

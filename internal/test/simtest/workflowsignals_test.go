@@ -16,8 +16,11 @@ import (
 
 const chatMessages = 3
 
-// chatHeaders returns the headers of an event, which make some events chats.
+// chatHeaders returns the headers of an event, which make some events chats, and others loops.
 func (w *World) chatHeaders(id string) []timeline.Header {
+	if w.isLoop(id) {
+		return []timeline.Header{{Name: "task", Value: []byte("almanac.workflow/loop")}}
+	}
 	if !w.cfg.Workflows || crc32.ChecksumIEEE([]byte(id))%8 != 1 {
 		return nil
 	}
@@ -26,6 +29,10 @@ func (w *World) chatHeaders(id string) []timeline.Header {
 
 func (m *member) runChat(d *wire.Delivery) {
 	w := m.w
+	if w.isLoop(d.Event.MessageID) {
+		m.runLoop(d)
+		return
+	}
 	a, first := m.newAttempt(d)
 	if first {
 		a.awaitsCancel = w.chance(0.5)
@@ -55,13 +62,7 @@ func (a *workflowAttempt) continueChat(job *timeline.JobView) {
 	}
 	switch {
 	case job.Cancelling:
-		w.load.events.cancelled(id)
-		w.rec.Cancelled(lincheck.Cancel{EventID: eventID(id), MaybeDelivered: true})
-		a.send(a.newWrite(timeline.ActionCancel, "", 0), func(o timeline.Outcome) {
-			if o == timeline.Done {
-				w.count.Cleanups++
-			}
-		})
+		a.cleanUp()
 	case len(job.Signals) < chatMessages:
 		a.suspendChat(job)
 	case a.awaitsCancel:
@@ -70,6 +71,19 @@ func (a *workflowAttempt) continueChat(job *timeline.JobView) {
 	default:
 		a.ack(id, a.delivery, false)
 	}
+}
+
+// cleanUp ends a job that was asked to cancel.
+func (a *workflowAttempt) cleanUp() {
+	w := a.w
+	id := a.delivery.Event.MessageID
+	w.load.events.cancelled(id)
+	w.rec.Cancelled(lincheck.Cancel{EventID: eventID(id), MaybeDelivered: true})
+	a.send(a.newWrite(timeline.ActionCancel, "", 0), func(o timeline.Outcome) {
+		if o == timeline.Done {
+			w.count.Cleanups++
+		}
+	})
 }
 
 func (a *workflowAttempt) suspendChat(seen *timeline.JobView) {
