@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"os/signal"
 	"regexp"
 	"slices"
 	"strings"
@@ -16,6 +17,8 @@ import (
 	"testing"
 	"text/tabwriter"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
 var (
@@ -76,6 +79,9 @@ func (s *search) runNext(ctx context.Context) {
 
 	args := t.draw(seed, rand.New(rand.NewPCG(seed, 0)))
 	cpu, problem := execute(ctx, args)
+	if ctx.Err() != nil {
+		return // An interrupted run proves nothing.
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -95,6 +101,7 @@ var problemLine = regexp.MustCompile(`(?m)VIOLATION .*|^panic: .*|^fatal error: 
 // execute runs the test binary. It returns the CPU time, and a description of the failure, if any.
 func execute(ctx context.Context, args []string) (cpu time.Duration, problem string) {
 	cmd := exec.CommandContext(ctx, os.Args[0], append([]string{"-test.timeout", runTimeout.String()}, args...)...)
+	cmd.SysProcAttr = localcluster.Attributes() // Ctrl-C must reach only the search.
 	// A run has one goroutine, so further threads would only keep the garbage collector busy.
 	cmd.Env = append(os.Environ(), "GOMAXPROCS=1")
 	output, err := cmd.CombinedOutput()
@@ -148,12 +155,14 @@ func TestSearch(t *testing.T) {
 	}
 
 	s := newSearch(os.Stdout, *first, list)
+	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt) // Ctrl-C still prints the table.
+	defer stop()
 	end := time.Now().Add(*searchTime)
 	var running sync.WaitGroup
 	for range *procs {
 		running.Go(func() {
-			for time.Now().Before(end) {
-				s.runNext(t.Context())
+			for ctx.Err() == nil && time.Now().Before(end) {
+				s.runNext(ctx)
 			}
 		})
 	}
