@@ -37,7 +37,7 @@ func TestAnswerMayExpireOnlyIfAnEarlierAttemptHasSettledTheEvent(t *testing.T) {
 		"a repeated nack":                        {kind: timeline.FailureNack, again: true},
 	} {
 		w := newWorld(Config{Seed: 1, Jobs: plannedChanges})
-		k := &jobWorker{w: w, group: orderedGroup, who: w.newIdentity(timeline.BoundMember)}
+		k := &jobWorker{w: w, group: orderedGroup, subscriber: w.newSubscriber(orderedGroup, timeline.BoundMember)}
 		held := &job{Delivery: &wire.Delivery{}, worker: k, deadline: w.mono().Add(time.Minute)}
 		w.load.jobs.received(held)
 		m := &member{w: w, group: orderedGroup}

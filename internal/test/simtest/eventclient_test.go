@@ -3,14 +3,12 @@ package simtest
 import (
 	"fmt"
 	"hash/fnv"
-	"math"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
@@ -273,204 +271,8 @@ func (p *publisher) answered(
 // clock.
 const slackMS = 20
 
-// member receives the events of a range through some gateway, as a member of a group.
-type member struct {
-	w       *World
-	id      int
-	group   base.GroupID
-	r       base.RangeID
-	leader  leaders
-	via     *node // the gateway to use; nil for any
-	holds   bool  // it acks nothing
-	gw      *node
-	life    int
-	at      base.NodeID   // node that was asked for the session
-	session uint64        // 0 if there is no session
-	joined  time.Duration // when the session was requested
-	opened  bool          // the orderer has answered
-	got     uint64        // number of the next delivery
-	missed  []wire.Numbers
-
-	who     *identity  // open sets it if it is nil
-	worker  *jobWorker // nil unless the member runs jobs
-	retired bool       // it opens no further session
-	telling bool       // a refresh awaits its response
-	told    uint64     // the last refresh's value of Taken
-	refresh int        // counts the refreshes, so that only the timer of the latest one acts
-
-	announcedID uint64 // the ID that leaders know; 0 below feature level 5
-}
-
-// memberSink receives the deliveries of a session.
-type memberSink struct {
-	m       *member
-	n       *node
-	life    int
-	session uint64
-}
-
-const credits = 25
-
-// open opens a session at the node that it believes to be the orderer.
-func (m *member) open() {
-	if m.retired {
-		return
-	}
-	if m.who == nil {
-		m.who = m.w.newIdentity(timeline.BoundMember)
-	}
-	if m.worker == nil {
-		m.who.Reconnects++ // each session may use another gateway
-	}
-	if m.gw = m.via; m.gw == nil {
-		m.gw = m.w.anyNode()
-	}
-	m.life, m.got, m.session, m.joined = m.gw.life, 0, 0, m.w.rec.Now()
-	m.opened, m.missed = false, nil
-	if !m.gw.up {
-		m.w.after(m.w.backoff(), m.open)
-		return
-	}
-	m.at = m.leader.pick(m.w, m.r)
-	m.gw.deliver(func() {
-		sink := &memberSink{m: m, n: m.gw, life: m.gw.life}
-		sink.session = m.gw.store.Sessions().Open(sink)
-		m.session = sink.session
-	})
-	if m.session == 0 { // the gateway is paused or has died
-		m.gw.dropInbox()
-		m.w.after(m.w.backoff(), m.open)
-		return
-	}
-	m.tell(m.session)
-}
-
-// tell opens the session at the orderer, or refreshes it with more credits.
-func (m *member) tell(session uint64) {
-	if !m.gw.up || m.gw.life != m.life { // the connection to the gateway is lost
-		m.reset()
-		return
-	}
-	parts := make([]base.Partition, 0, partsPerRange)
-	for _, p := range m.w.partitionsOf(m.r) {
-		parts = append(parts, p.Partition)
-	}
-	body := wire.SessionOpen{
-		Session: session, Topic: topic, Partitions: parts, Group: m.group, Refresh: m.opened, Returned: m.missed,
-	}
-	if m.identified() {
-		body.Member = m.who.Member
-		m.announcedID = m.who.ID
-	}
-	if !m.opened {
-		body.Claims = m.renumber()
-		m.got = uint64(len(body.Claims))
-	}
-	body.Granted, body.Taken = m.got+credits, m.taken()
-	m.telling, m.told = true, body.Taken
-	m.refresh++
-	told, refresh, sent := len(m.missed), m.refresh, m.w.mono()
-	m.w.ask(m.gw, m.at, wire.MethodSessionOpen, m.r, body.Append(nil), func(b []byte, err error) {
-		if m.session != session {
-			return
-		}
-		var answer wire.SessionOpened
-		if err == nil {
-			err = answer.Decode(b)
-		}
-		if err != nil {
-			if k := fault.KindOf(err); k == fault.NotFound && !m.opened || k == fault.Invalid || k == fault.Internal {
-				m.w.violated("member %d of group %d cannot open a session: %v", m.id, m.group, err)
-			}
-			m.leader.learn(m.r, err)
-			m.reset()
-			return
-		}
-		m.opened, m.missed, m.telling = true, m.missed[told:], false
-		if body.Member.ID == 0 {
-			answer.Recorded = body.Taken
-		}
-		m.forget(answer.Recorded)
-		if m.worker != nil {
-			m.worker.refreshed(m, sent)
-		}
-		m.w.after(10*time.Microsecond, func() { // first handle what arrived before the answer
-			if m.session == session {
-				m.miss(answer.Next)
-			}
-		})
-		m.w.after(m.w.between(300*time.Millisecond, 900*time.Millisecond), func() {
-			if m.session == session && m.refresh == refresh {
-				m.tell(session)
-			}
-		})
-	})
-}
-
-// reset gives up the session and opens another one.
-func (m *member) reset() {
-	m.close(true)
-	m.w.after(m.w.backoff(), m.open)
-}
-
-// close ends the session, if there is one. With keep, the member asks to keep its events.
-func (m *member) close(keep bool) {
-	gw, at, body := m.gw, m.at, wire.SessionClose{Session: m.session, Taken: m.taken()}
-	if m.session = 0; body.Session == 0 || !gw.up || gw.life != m.life {
-		return
-	}
-	if m.identified() {
-		body.Keep, body.Returned = keep, append(m.missed, wire.Numbers{From: m.got, To: math.MaxUint64})
-	}
-	gw.deliver(func() {
-		gw.store.Sessions().Close(body.Session)
-		gw.peers.Call(at, wire.MethodSessionClose, m.r, body.Append(nil), time.Second, func([]byte, error) {})
-	})
-}
-
-// Deliver implements sessions.Sink.
-func (s *memberSink) Deliver(first uint64, deliveries []wire.Delivery) {
-	s.later(func(m *member) {
-		if first < m.got {
-			return // the delivery was late and has been returned
-		}
-		m.miss(first)
-		m.got += uint64(len(deliveries))
-		for i := range deliveries {
-			m.delivered(&deliveries[i], first+uint64(i))
-		}
-	})
-}
-
-// miss returns deliveries that were sent and did not arrive.
-func (m *member) miss(next uint64) {
-	if next > m.got {
-		m.w.tracef("member %d of group %d missed deliveries", m.id, m.group)
-		m.missed = append(m.missed, wire.Numbers{From: m.got, To: next})
-		m.got = next
-	}
-}
-
-// End implements sessions.Sink.
-func (s *memberSink) End(why *fault.Error) {
-	s.later(func(m *member) {
-		if why != nil {
-			m.leader.learn(m.r, why)
-		}
-		m.reset()
-	})
-}
-
-// later continues outside of the process, if the process and the session still exist then.
-func (s *memberSink) later(f func(*member)) {
-	s.m.w.after(10*time.Microsecond, func() {
-		if s.n.up && s.n.life == s.life && s.m.session == s.session {
-			f(s.m)
-		}
-	})
-}
-
-func (m *member) delivered(d *wire.Delivery, number uint64) {
+// delivered checks a delivery that has reached the member's client.
+func (m *member) delivered(d *wire.Delivery) {
 	w := m.w
 	id, pos := d.Event.MessageID, d.Event.Position
 	w.count.Delivered++
@@ -496,15 +298,17 @@ func (m *member) delivered(d *wire.Delivery, number uint64) {
 	w.tracef("member %d of group %d gets %s, attempt %d", m.id, m.group, id, d.Attempt)
 	w.rec.Delivered(lincheck.Delivery{
 		EventID: eventID(id), Group: memberOf(m.group, d), Partition: d.Partition.Partition, Position: pos,
-		Attempt: int(d.Attempt), AtMS: w.trueMS(), At: w.rec.Now(), Joined: m.joined,
+		Attempt: int(d.Attempt), AtMS: w.trueMS(), At: w.rec.Now(), Joined: m.conn.joined,
 	})
-	p := &passed{Claim: session.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
-	m.who.unrecorded = append(m.who.unrecorded, p)
-	if m.worker != nil {
-		m.worker.prefetch(m, d, p)
-	} else if !m.holds && (w.manual || w.load.stopping || w.chance(0.85)) {
-		w.after(w.between(time.Millisecond, 100*time.Millisecond), func() { m.answer(d) })
+}
+
+// answerSoon answers most deliveries, and lets the others miss their deadlines.
+func (m *member) answerSoon(d *wire.Delivery) {
+	w := m.w
+	if m.holds || m.troubled(0.15) {
+		return
 	}
+	w.after(w.between(time.Millisecond, 100*time.Millisecond), func() { m.answer(d) })
 }
 
 // answer acks a delivery, nacks it, or gives its event up.

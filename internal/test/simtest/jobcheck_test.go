@@ -33,13 +33,10 @@ const (
 
 // job is a delivery to a worker.
 type job struct {
-	session   uint64 // the session that delivered it
-	confirmed bool   // the leader has confirmed in that session that it is taken
 	*wire.Delivery
 	worker       *jobWorker
 	member       *member
 	holder       wire.Member
-	passed       *passed
 	receivedAt   clock.Mono
 	takenAt      clock.Mono
 	refreshedAt  clock.Mono // when the last confirmed refresh of its session was sent
@@ -102,9 +99,6 @@ func (b *jobBook) guaranteed(j *job) bool {
 	if b.w.mono().Add(driftMargin) >= j.deadline || j.worker.dead && !j.holder.Polls() {
 		return false
 	}
-	if j.holder.Polls() && !j.confirmed { // a real gateway would not have answered the poll yet
-		return false
-	}
 	if b.w.cfg.Jobs == anyFaults {
 		// Any delivery of a shared group may be unrecorded, until an extension is confirmed.
 		recorded := j.worker.group == orderedGroup || j.extendedAt != 0 && !b.repeated(j)
@@ -153,12 +147,13 @@ func (b *jobBook) received(j *job) {
 }
 
 // started checks that no other worker holds the event of a new job, or its ordering key.
-func (b *jobBook) started(j *job) {
+func (b *jobBook) started(j *job, deadline clock.Mono) {
 	w := b.w
 	w.count.Jobs++
 	w.tracef("%v starts", j)
 	j.heardAtStart = b.heard(j)
-	j.takenAt, j.deadline = w.mono(), w.mono().Add(jobDeadline)
+	j.takenAt = w.mono()
+	j.deadline = deadline
 	b.jobs = slices.DeleteFunc(b.jobs, func(o *job) bool { return o.ended || o.deadline < w.mono() })
 	for _, o := range b.jobs {
 		switch {
@@ -256,7 +251,7 @@ func (b *jobBook) died(k *jobWorker, released bool) {
 	if !released {
 		b.vanishedAt = b.w.mono()
 	}
-	if k.who.Polls() || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults || b.w.cfg.Limited {
+	if k.polls() || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults || b.w.cfg.Limited {
 		return
 	}
 	for _, j := range k.running {

@@ -10,8 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -21,8 +23,8 @@ const (
 	absentTimeout = 6 * time.Second
 	// jobDeadline is the groups' ack deadline. A job without extensions can outlast an election.
 	jobDeadline = 5 * time.Second
-	// longDeadline is the ack deadline that some jobs ask for. Only it shows whether the events of a
-	// dead worker come back before their deadlines.
+	// longDeadline is the ack deadline that some jobs ask for. Only it shows whether the events of
+	// a dead worker come back before their deadlines.
 	longDeadline = 20 * time.Second
 )
 
@@ -57,23 +59,25 @@ func (w *World) eventPace() time.Duration {
 // jobWorker is a client that runs jobs, together with its subscription on a gateway. It has one
 // member for each range of the topic.
 type jobWorker struct {
-	w         *World
-	group     base.GroupID
-	who       *identity
-	gw        *node // nil while it is not connected
-	life      int   // of the gateway
-	members   []*member
-	buffer    []*job // prefetched, oldest first
-	running   []*job
-	answering []*job // finished, until the response to the ack or nack arrives
-	dead      bool
+	w          *World
+	group      base.GroupID
+	subscriber *session.Subscriber
+	gw         *node // nil while it is not connected
+	life       int   // of the gateway
+	members    []*member
+	buffer     []*job // prefetched, oldest first
+	running    []*job
+	answering  []*job // finished, until the response to the ack or nack arrives
+	dead       bool
 }
 
+func (k *jobWorker) polls() bool { return k.subscriber.Member.Polls() }
+
 func (k *jobWorker) String() string {
-	if k.who.Polls() {
-		return fmt.Sprintf("poller %d of group %d", k.who.ID, k.group)
+	if k.polls() {
+		return fmt.Sprintf("poller %d of group %d", k.subscriber.Member.ID, k.group)
 	}
-	return fmt.Sprintf("stream %d of group %d", k.who.ID, k.group)
+	return fmt.Sprintf("stream %d of group %d", k.subscriber.Member.ID, k.group)
 }
 
 // startWorkers starts a worker of each kind for each group, once all nodes keep events.
@@ -93,49 +97,71 @@ func (l *load) startWorkers() {
 }
 
 func (w *World) startWorker(g base.GroupID, kind timeline.MemberKind) {
-	k := &jobWorker{w: w, group: g, who: w.newIdentity(kind)}
+	k := &jobWorker{w: w, group: g, subscriber: w.newSubscriber(g, kind)}
 	w.load.jobs.workers = append(w.load.jobs.workers, k)
 	k.maintain()
 }
 
-// maintain keeps the worker connected to a gateway, and to every range.
+// maintain keeps the worker connected to a gateway.
 func (k *jobWorker) maintain() {
 	w := k.w
 	if k.dead {
 		return
 	}
-	if k.gw != nil && (!k.gw.up || k.gw.life != k.life || k.gw.closed) {
-		k.disconnect(true)
-	} else if n := w.anyNode(); k.gw == nil && n.up && !n.closed && n.store.Level() >= command.AssignLevel {
-		k.connect(n)
-	}
-	for _, d := range w.ranges {
-		known := slices.ContainsFunc(k.members, func(m *member) bool { return m.r == d.Range })
-		if k.gw != nil && d.Topic == topic && !known {
-			m := &member{
-				w: w, id: int(k.who.ID), group: k.group, r: d.Range, leader: make(leaders), via: k.gw, who: k.who,
-				worker: k,
-			}
-			k.members = append(k.members, m)
-			m.open()
+	if k.gw == nil {
+		n := w.anyNode()
+		if n.up && !n.closed && n.store.Level() >= command.AssignLevel {
+			k.connect(n)
 		}
+	} else if k.mustReconnect() {
+		k.disconnect(true)
 	}
 	w.after(w.between(10*time.Millisecond, 100*time.Millisecond), k.maintain)
+}
+
+func (k *jobWorker) mustReconnect() bool {
+	gatewayGone := !k.gw.up || k.gw.life != k.life || k.gw.closed
+	// A gateway ends such a stream, so that its client discards the prefetched events.
+	stale := k.subscriber.Member.Roams() && k.subscriber.Stale()
+	return gatewayGone || stale
 }
 
 // connect subscribes through a gateway. A stream claims the jobs that it has started. A poller
 // claims nothing, and becomes a new member.
 func (k *jobWorker) connect(n *node) {
-	k.gw, k.life = n, n.life
-	if k.who.Polls() {
-		k.who = k.w.newIdentity(timeline.PollingMember)
+	w := k.w
+	k.gw = n
+	k.life = n.life
+	var held []wire.Claim
+	if k.polls() {
+		k.subscriber = w.newSubscriber(k.group, timeline.PollingMember)
 	} else {
-		k.who = &identity{Member: wire.Member{ID: k.who.ID, Reconnects: k.who.Reconnects + 1, Kind: k.who.Kind}}
+		k.subscriber = &session.Subscriber{Topic: topic, Group: k.group, Member: k.subscriber.Member}
+		k.subscriber.Member.Reconnects++
 		for _, j := range slices.Concat(k.answering, k.running) {
-			k.who.unrecorded = append(k.who.unrecorded, &passed{Claim: j.passed.Claim, taken: true})
+			held = append(held, session.ClaimOf(j.Delivery))
 		}
 	}
-	k.w.tracef("%v connects to %v", k, n)
+	w.tracef("%v connects to %v", k, n)
+	for p := base.Partition(0); p < partitions; {
+		var inRange []base.Partition
+		for d := w.owner(keys.Partition(partition(p))); p < partitions; p++ {
+			if !d.Span.ContainsKey(keys.Partition(partition(p))) {
+				break
+			}
+			inRange = append(inRange, p)
+		}
+		k.startMember(k.subscriber.NewMachine(inRange, held, ""))
+	}
+}
+
+func (k *jobWorker) startMember(machine *session.Machine) {
+	m := &member{
+		w: k.w, id: int(k.subscriber.Member.ID), group: k.group, leader: make(leaders), via: k.gw, worker: k,
+		subscriber: k.subscriber, machine: machine,
+	}
+	k.members = append(k.members, m)
+	k.w.after(0, m.open)
 }
 
 // disconnect ends the subscription, and drops the prefetched deliveries.
@@ -154,60 +180,86 @@ func (k *jobWorker) die(noticed bool) {
 	w.tracef("nemesis: %v dies; its gateway notices: %v", k, noticed)
 	w.load.jobs.died(k, noticed && k.gw != nil)
 	for _, m := range k.members {
-		if !noticed {
-			m.session = 0
+		if !noticed && m.conn != nil {
+			m.abandon(true)
 		}
 	}
-	k.disconnect(k.who.Polls())
+	k.disconnect(k.polls())
 	k.dead = true
 	w.load.jobs.workers = slices.DeleteFunc(w.load.jobs.workers, func(o *jobWorker) bool { return o == k })
-	w.startWorker(k.group, k.who.Kind)
+	w.startWorker(k.group, k.subscriber.Member.Kind)
 }
 
 // refreshed notes that a leader has confirmed a refresh, which m has sent at the given time.
-func (k *jobWorker) refreshed(m *member, sent clock.Mono) {
+func (k *jobWorker) refreshed(m *member, partitions []base.Partition, sent clock.Mono) {
 	for _, j := range slices.Concat(k.answering, k.running, k.buffer) {
-		if k.w.owner(keys.Partition(j.Partition)).Range == m.r && k.w.load.jobs.heard(j) {
+		if slices.Contains(partitions, j.Partition.Partition) && k.w.load.jobs.heard(j) {
 			j.refreshedAt = sent
 		}
-		j.confirmed = j.confirmed || j.member == m && j.session == m.session && j.receivedAt < sent
 	}
 	k.w.load.jobs.refreshedAt[m] = sent
 }
 
-// prefetch buffers a delivery. A poller takes it at once, and a stream's application may be busy.
-func (k *jobWorker) prefetch(m *member, d *wire.Delivery, p *passed) {
+// receive takes a delivery that m has just passed. A stream's application may be busy, and then
+// leaves it in the prefetch buffer for a while.
+func (k *jobWorker) receive(m *member, d *wire.Delivery, number uint64) {
 	w := k.w
 	j := &job{
-		worker: k, member: m, holder: k.who.Member, Delivery: d, passed: p, receivedAt: w.mono(),
-		refreshedAt: w.load.jobs.refreshedAt[m], session: m.session,
+		worker: k, member: m, holder: k.subscriber.Member, Delivery: d, receivedAt: w.mono(),
+		refreshedAt: w.load.jobs.refreshedAt[m],
 	}
 	w.load.jobs.received(j)
-	if k.buffer = append(k.buffer, j); k.who.Polls() || w.chance(0.8) {
+	if k.polls() {
+		k.poll(j, number)
+		return
+	}
+	k.buffer = append(k.buffer, j)
+	if w.chance(0.8) {
 		k.takeUpTo(j)
 		return
 	}
 	w.after(w.between(0, 1500*time.Millisecond), func() { k.takeUpTo(j) })
 }
 
+// poll takes a job at once, but starts it only if its leader confirms that.
+func (k *jobWorker) poll(j *job, number uint64) {
+	k.subscriber.Take(1)
+	j.member.machine.RequestReceipt(number, func(confirmed bool) {
+		if confirmed {
+			k.start(j, j.receivedAt)
+		}
+	})
+}
+
 // takeUpTo starts the prefetched jobs up to and including the given one.
 func (k *jobWorker) takeUpTo(last *job) {
-	for range slices.Index(k.buffer, last) + 1 {
-		j := k.buffer[0]
-		k.buffer, j.passed.taken = k.buffer[1:], true
-		if m := j.passed.member; m != nil {
-			m.reportTakenSoon()
+	n := slices.Index(k.buffer, last) + 1
+	if n == 0 {
+		return
+	}
+	k.subscriber.Take(n)
+	k.w.after(membertime.TakenReport, k.reportTaken)
+	for _, j := range k.buffer[:n] {
+		k.start(j, k.w.mono())
+	}
+	k.buffer = k.buffer[n:]
+}
+
+func (k *jobWorker) reportTaken() {
+	for _, m := range k.members {
+		if m.machine.HasUnsentTakes() {
+			m.machine.RequestRefresh()
+			m.refreshIfNeeded()
 		}
-		k.start(j)
 	}
 }
 
-// start runs a job. Most are short. Some take almost until their deadline, some extend it, and a few
-// miss it.
-func (k *jobWorker) start(j *job) {
+// start runs a job. Most are short. Some take almost until their deadline, some extend it, and a
+// few miss it. The leader has not started that deadline before `takenAt`.
+func (k *jobWorker) start(j *job, takenAt clock.Mono) {
 	w := k.w
 	k.running = append(k.running, j)
-	w.load.jobs.started(j)
+	w.load.jobs.started(j, takenAt.Add(jobDeadline))
 	length := w.between(time.Millisecond, 100*time.Millisecond)
 	switch n := w.rng.IntN(20); {
 	case w.load.stopping || n < 11:
@@ -243,9 +295,10 @@ func (k *jobWorker) extend(j *job, by time.Duration) {
 	if k.dead || j.ended {
 		return
 	}
-	claim := j.passed.Claim
-	claim.ExtendMS = by.Milliseconds()
-	body := wire.Extend{Topic: topic, Group: k.group, Member: j.holder, Claims: []wire.Claim{claim}}
+	claims := []wire.Claim{session.ClaimOf(j.Delivery)}
+	claims[0].ExtendMS = by.Milliseconds()
+	k.subscriber.Extend(j.member.level, claims)
+	body := wire.Extend{Topic: topic, Group: k.group, Member: j.holder, Claims: claims}
 	r, sent := w.route(keys.Partition(j.Partition)).Range, w.mono()
 	w.ask(w.anyNode(), j.member.leader.pick(w, r), wire.MethodExtend, r, body.Append(nil), func(b []byte, err error) {
 		var reply wire.Extended

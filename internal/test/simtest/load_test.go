@@ -195,7 +195,7 @@ func (l *load) startMembers(r base.RangeID) {
 
 func (l *load) startMember(g base.GroupID, r base.RangeID) {
 	l.members++
-	s := &member{w: l.w, id: l.members, group: g, r: r, leader: make(leaders)}
+	s := l.w.newMember(l.members, g, r)
 	l.w.after(l.w.between(0, 200*time.Millisecond), s.open)
 }
 

@@ -571,9 +571,7 @@ func (s *script) noViolations() (string, error) {
 	for _, g := range groups {
 		for r := range 2 {
 			s.members++
-			m := &member{
-				w: w, id: s.members, group: g, r: rangeOf(base.Partition(r * partsPerRange)), leader: make(leaders),
-			}
+			m := w.newMember(s.members, g, rangeOf(base.Partition(r*partsPerRange)))
 			w.after(w.between(0, 200*time.Millisecond), m.open)
 		}
 	}

@@ -69,10 +69,9 @@ var clientCommands = map[string]func(*script, []string, args) (string, error){
 	"subscribe": func(s *script, _ []string, a args) (string, error) {
 		via, err := s.node(a.named["via"])
 		s.members++
-		m := &member{
-			w: s.w, id: s.members, group: base.GroupID(a.number("group")), r: rangeNamed(a.at(0)),
-			leader: make(leaders), via: via, holds: a.named["ack"] == "no",
-		}
+		m := s.w.newMember(s.members, base.GroupID(a.number("group")), rangeNamed(a.at(0)))
+		m.via = via
+		m.holds = a.named["ack"] == "no"
 		s.w.after(0, m.open)
 		return "", err
 	},
