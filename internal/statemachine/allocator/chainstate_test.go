@@ -211,6 +211,19 @@ func TestReorder(t *testing.T) {
 	}
 }
 
+// The chain had two of its three replicas, so the target of the move has only filled the gap.
+func TestMoveInAChainEndsIfNoNodeCanReplaceItsSource(t *testing.T) {
+	for nodes, ends := range map[int]bool{3: true, 4: false} {
+		v := view(t, nodes, []base.NodeID{1, 2, 3, 4}[:nodes]...)
+		d := catalogue.NewRange(10, keys.KeyspaceSpan(7), 7, 0, []base.NodeID{3, 2, 1})
+		v.hold(t, Replicating(base.ProtocolChain, []base.RangeDescriptor{d})[0])
+		v.move(t, catalogue.Move{Range: 10, From: 2, To: 1})
+		if ended, cause := v.Pass(minute).Ended(); (len(ended) == 1) != ends {
+			t.Errorf("with %d nodes, these moves have ended: %v, %q", nodes, ended, cause)
+		}
+	}
+}
+
 // A user moves a chain's head to another node. The move completes after the new replica has caught
 // up.
 func TestMoveInAChain(t *testing.T) {

@@ -131,8 +131,22 @@ func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 		return true, fmt.Sprintf("node %d is no longer an eligible target", m.To)
 	case stillCopying && h.alive && p.Nodes[m.To].Capacity.LowDisk():
 		return true, noSpace(m.To)
+	case stays && arrived && p.chainNeedsAllReplicas(d):
+		return true, fmt.Sprintf("no other node can replace the replica on node %d", m.From)
 	case !stays && !there:
 		return true, "neither the source nor the target node has a replica of the range"
 	}
 	return false, ""
+}
+
+// chainNeedsAllReplicas reports whether d is a chain that can neither lose a replica nor get
+// another one. That happens if the target of a move has only filled a gap.
+func (p *Pass) chainNeedsAllReplicas(d *base.RangeDescriptor) bool {
+	if d.Protocol != base.ProtocolChain || len(d.Replicas) > p.wanted(d) {
+		return false
+	}
+	return !slices.ContainsFunc(p.usable, func(h *host) bool {
+		_, member := d.ReplicaOn(h.id)
+		return !member
+	})
 }
