@@ -256,7 +256,10 @@ func (b *jobBook) died(k *jobWorker, released bool) {
 	}
 	for _, j := range k.running {
 		if all := b.history[j.event()]; b.guaranteed(j) && all[len(all)-1] == j {
-			b.orphans = append(b.orphans, orphan{j, b.w.mono(), released})
+			// A real gateway repeats its release until a leader confirms it. This one sends it
+			// once.
+			reachesLeader := released && k.hasSession(j.Partition.Partition)
+			b.orphans = append(b.orphans, orphan{j, b.w.mono(), reachesLeader})
 		}
 	}
 }

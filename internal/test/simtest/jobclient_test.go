@@ -190,6 +190,13 @@ func (k *jobWorker) die(noticed bool) {
 	w.startWorker(k.group, k.subscriber.Member.Kind)
 }
 
+// hasSession reports whether a leader has confirmed the worker's current session for a partition.
+func (k *jobWorker) hasSession(p base.Partition) bool {
+	return slices.ContainsFunc(k.members, func(m *member) bool {
+		return m.machine.Covers(p) && m.conn != nil && m.conn.respondedAt != 0
+	})
+}
+
 // refreshed notes that a leader has confirmed a refresh, which m has sent at the given time.
 func (k *jobWorker) refreshed(m *member, partitions []base.Partition, sent clock.Mono) {
 	for _, j := range slices.Concat(k.answering, k.running, k.buffer) {
