@@ -608,6 +608,16 @@ const (
 	SplitDropsClaims
 	// E13: a gateway ignores the events that a reconnecting client holds.
 	HeldEventsIgnored
+	// E13: a gateway that closes a session releases the events that its member is running.
+	ClosedSessionReleasesEvents
+	// E13: a gateway returns a delivery that it has passed to its client, beside a lost one.
+	PassedDeliveryReturned
+	// E13: a gateway gives a poll the deliveries that it returns with a closed session.
+	ReceiptOfClosedSession
+	// E13: a gateway reports prefetched deliveries as taken.
+	PrefetchedReportedAsTaken
+	// E7: a gateway grants a leader no further credits after a session has opened.
+	CreditsNeverSent
 	// E13: a gateway that shuts down releases its members' events.
 	GatewayStopReleases
 	// E13: a node opens sessions before it has learned the feature level.

@@ -176,8 +176,8 @@ func (m *nemesis) drain(n *node) {
 	})
 }
 
-// stopNode shuts a node down in the steps of package node, and restarts it. As in a rolling restart,
-// it does so only while all other nodes work.
+// stopNode shuts a node down in the steps of package node, and restarts it. As in a rolling
+// restart, it does so only while all other nodes work.
 func (m *nemesis) stopNode(n *node) {
 	w := m.w
 	if slices.ContainsFunc(w.nodes, func(o *node) bool { return !o.up || o.reporter.Stopping }) || !w.leased() {
@@ -249,7 +249,8 @@ func (m *nemesis) crashAtLimit(*node) {
 	}
 }
 
-// crashWithWorkers crashes a machine that runs a node, and the workers that use it as their gateway.
+// crashWithWorkers crashes a machine that runs a node, and the workers that use it as their
+// gateway.
 func (m *nemesis) crashWithWorkers(n *node) {
 	m.powerLoss(n)
 	for _, k := range slices.Clone(m.w.load.jobs.workers) {

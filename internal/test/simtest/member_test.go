@@ -285,6 +285,9 @@ func (c *connection) Deliver(first uint64, deliveries []wire.Delivery) {
 		} else {
 			c.passBuffered()
 		}
+		if m.troubled(0.02) { // A wrong hint about the leader ends the session at the worst moment.
+			m.reset()
+		}
 		m.refreshIfNeeded()
 	})
 }

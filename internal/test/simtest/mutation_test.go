@@ -289,6 +289,16 @@ var mutations = []Mutation{
 	jobBug("new head without yield", "allocator/chains.go", plannedChanges, mutation.NewHeadWithoutYield),
 	jobBug("limited delivery unrecorded", "dispatch/deliver.go", changesAndCrashes, mutation.LimitedDeliveryUnrecorded).
 		with(func(p *Mutation) { p.limited, p.caught = true, `too many events in flight` }),
+	jobBug("session claims nothing", "session/claims.go", plannedChanges, mutation.GatewayClaimsNothing),
+	jobBug("session drops claims early", "session/claims.go", changesAndCrashes, mutation.ClaimDroppedBeforeRecord),
+	jobBug("session drops claims at a split", "session/machine.go", plannedChanges, mutation.SplitDropsClaims),
+	jobBug("session releases at its close", "session/machine.go", plannedChanges, mutation.ClosedSessionReleasesEvents),
+	jobBug("session returns a passed delivery", "session/deliveries.go", plannedChanges,
+		mutation.PassedDeliveryReturned),
+	jobBug("session confirms at its close", "session/claims.go", plannedChanges, mutation.ReceiptOfClosedSession),
+	jobBug("session takes prefetched events", "session/claims.go", plannedChanges, mutation.PrefetchedReportedAsTaken),
+	jobBug("session sends no credits", "session/credits.go", plannedChanges, mutation.CreditsNeverSent).
+		with(func(p *Mutation) { p.rule, p.caught = "E7", `did not recover: e\d+` }),
 	{name: "step overwritten", rule: "E14", where: "timeline/jobrecord_write.go", caught: `has changed from`,
 		workflows: true, bugs: []mutation.Bug{mutation.StepOverwritten}},
 	{name: "wake-up lost", rule: "E14", where: "timeline/jobrecord_wait.go", caught: `did not recover: e\d+`,
