@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -48,5 +49,12 @@ func TestAnswerMayExpireOnlyIfAnEarlierAttemptHasSettledTheEvent(t *testing.T) {
 		if allowed := len(w.broken) == 0; allowed != c.allowed {
 			t.Errorf("%s: the checker reports %q", name, w.broken)
 		}
+	}
+}
+
+// After a rename, the default bound would apply, which only rare runs exceed.
+func TestBoundOfAckDeadlinesNamesTheirField(t *testing.T) {
+	if _, found := takeCensus(dispatch.New(dispatch.Options{}))[ackDeadlinesField]; !found {
+		t.Errorf("a dispatcher has no field %s", ackDeadlinesField)
 	}
 }

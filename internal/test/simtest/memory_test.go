@@ -103,6 +103,9 @@ func holds(t reflect.Type) bool {
 	return false
 }
 
+// ackDeadlinesField keeps outdated entries until it has 1024 of them, so it needs its own bound.
+const ackDeadlinesField = "dispatch.expiry.list"
+
 // most returns how many elements, or bytes, a field may have, for all ranges of a node
 // together. It depends on the limits and on the number of clients, but not on the length of the
 // run or on the data.
@@ -133,7 +136,7 @@ func (w *World) most(field string) int {
 	case "replica.Message.Body":
 		// of messages that a worker has not taken up; those of heartbeats and answers are short
 		return 3 * ranges * l.MaxInflightMessages * 32
-	case "dispatch.Dispatcher.expiry":
+	case ackDeadlinesField:
 		return ranges * 2 * (1024 + 8*credits)
 	case "mvcc.Garbage.Keys": // bytes of the keys that one step deletes; those of effects are long
 		return 33 * 64
