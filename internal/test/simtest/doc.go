@@ -1,14 +1,14 @@
 // Package simtest contains the deterministic simulation tests. They run whole clusters in one
 // goroutine, with simulated time, network, disks and power, and check the results that clients
 // received against the invariants of docs/internals/design.md. The store, scheduler, replicas,
-// dispatcher, oracle, Raft and the state machine are the product's code. The simulator provides the
-// clocks, transport, storage engines and clients. Two runs with the same seed are bit-for-bit
-// identical. The package contains only tests.
+// dispatcher, oracle, Raft, the state machine and the members' session machines are the product's
+// code. The simulator provides the clocks, transport, storage engines and clients. Two runs with
+// the same seed are bit-for-bit identical. The package contains only tests.
 //
 // # Running
 //
 //	go test ./internal/test/simtest                         two seeds and a few short tests
-//	go test ./internal/test/simtest -v -search 5m -procs 2  new seeds for 5 minutes, in two processes
+//	go test ./internal/test/simtest -v -search 5m -procs 2  all workloads for 5 minutes, two runs at a time
 //	go test ./internal/test/simtest -seed 17                one seed; -v prints its whole trace
 //	go test ./internal/test/simtest -run Seeds -seeds 50    50 seeds in sequence
 //	go test ./internal/test/simtest -protocol chain -seed 1 one seed with chain replication
