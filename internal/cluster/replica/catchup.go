@@ -2,7 +2,6 @@ package replica
 
 import (
 	"maps"
-	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -40,9 +39,11 @@ type followerProgress struct {
 	// unannounced is set if the follower itself has requested the snapshot, so that the replication
 	// protocol does not know of it.
 	unannounced bool
-	// newcomer is set if the snapshot's recipient did not serve in a chain. Once it does, it has
-	// caught up, although its acknowledgements may go to another predecessor.
-	newcomer bool
+	// epoch is the range's configuration epoch at the start of the snapshot. A recipient that
+	// serves in a later chain has caught up, although its acknowledgements may go to another
+	// predecessor. Its role alone proves nothing, because a damaged replica requests a snapshot
+	// while it serves.
+	epoch uint64
 }
 
 func (c *catchUp) set(id base.ReplicaID, f followerProgress) {
@@ -55,10 +56,9 @@ func (c *catchUp) set(id base.ReplicaID, f followerProgress) {
 // snapshotBegan keeps the log from its current first entry. Keeping it from the snapshot's index
 // would not be enough, because Raft may first probe the recipient at an earlier index.
 func (c *catchUp) snapshotBegan(r *Replica, to base.ReplicaID, unannounced bool) {
-	serves := slices.ContainsFunc(r.state.Descriptor.Replicas, func(d base.ReplicaDescriptor) bool {
-		return d.Replica == to && d.Role == base.RoleServing
+	c.set(to, followerProgress{
+		next: r.opts.Log.First(), receiving: true, unannounced: unannounced, epoch: r.state.Descriptor.ConfigEpoch,
 	})
-	c.set(to, followerProgress{next: r.opts.Log.First(), receiving: true, unannounced: unannounced, newcomer: !serves})
 }
 
 func (c *catchUp) snapshotEnded(now clock.Mono, to base.ReplicaID, ok bool, applied uint64) {
@@ -98,7 +98,7 @@ func (c *catchUp) limit(now clock.Mono, r *Replica, to uint64) uint64 {
 		if acked >= f.next {
 			f.next, f.advancedAt = acked+1, now
 		}
-		hasJoined := f.newcomer && member.Role == base.RoleServing
+		hasJoined := member.Role == base.RoleServing && r.state.Descriptor.ConfigEpoch > f.epoch
 		if acked >= f.goal || hasJoined {
 			f.goal = 0
 		} else {

@@ -82,6 +82,7 @@ func TestCatchUpGivesUp(t *testing.T) {
 			g := sentSnapshot(t, true)
 			g.writeFor(time.Second)
 			g.r.state.Descriptor.Replicas[1].Role = base.RoleServing
+			g.r.state.Descriptor.ConfigEpoch++
 			return g
 		},
 		"log much larger than the range": func(t *testing.T) *rig {
@@ -95,6 +96,26 @@ func TestCatchUpGivesUp(t *testing.T) {
 				t.Errorf("the log still begins at %d", first)
 			}
 		})
+	}
+}
+
+// A damaged replica gets its snapshot before placement takes it out of the chain.
+func TestCatchUpKeepsTheLogForARepairedReplicaUntilItServesAgain(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	g.fill(20)
+	r := g.r
+	r.state.Descriptor.Replicas[1].Role = base.RoleServing
+	r.catchUp.snapshotBegan(r, 102, true)
+	r.catchUp.snapshotEnded(g.now, 102, true, r.state.Applied.Index)
+	later := g.now.Add(5 * followerTimeout)
+	all := r.state.Applied.Index
+	if to := r.catchUp.limit(later, r, all); to != r.opts.Log.First()-1 {
+		t.Errorf("before the replica has returned, the log may be truncated up to %d", to)
+	}
+	r.state.Descriptor.ConfigEpoch += 4
+	if to := r.catchUp.limit(later, r, all); to != all {
+		t.Errorf("after the replica has returned, the log may be truncated only up to %d of %d", to, all)
 	}
 }
 
