@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
@@ -30,6 +31,9 @@ var (
 // runTimeout ends a run that hangs. It is far above the usual seconds, because a search often has
 // a low priority.
 const runTimeout = 30 * time.Minute
+
+// progressEvery is the number of runs between two lines of progress.
+const progressEvery = 100
 
 // tally is what a search has seen of one workload.
 type tally struct {
@@ -87,6 +91,9 @@ func (s *search) runNext(ctx context.Context) {
 	defer s.mu.Unlock()
 	t.runs++
 	t.cpu += cpu
+	if all := s.total(); all.runs%progressEvery == 0 {
+		fmt.Fprintf(s.out, "%d runs have ended\n", all.runs)
+	}
 	if problem != "" {
 		t.failures++
 		failure := fmt.Sprintf("%s: %s\n\treplay: %s", t.name, problem, goTest(args))
@@ -117,21 +124,30 @@ func execute(ctx context.Context, args []string) (cpu time.Duration, problem str
 	return cpu, ""
 }
 
+func (s *search) total() *tally {
+	all := &tally{workload: workload{name: "all"}}
+	for _, t := range s.tallies {
+		all.runs += t.runs
+		all.failures += t.failures
+		all.cpu += t.cpu
+	}
+	return all
+}
+
 func (s *search) printTable() {
 	table := tabwriter.NewWriter(s.out, 0, 0, 2, ' ', tabwriter.AlignRight)
 	row := func(t *tally) {
 		fmt.Fprintf(table, "%s\t%d\t%d\t%.1f\t\n", t.name, t.runs, t.failures, t.cpu.Seconds()/float64(max(t.runs, 1)))
 	}
 	fmt.Fprint(table, "workload\truns\tfailures\tCPU s per run\t\n")
-	all := &tally{workload: workload{name: "all"}}
 	for _, t := range s.tallies {
 		row(t)
-		all.runs += t.runs
-		all.failures += t.failures
-		all.cpu += t.cpu
 	}
-	row(all)
+	row(s.total())
 	_ = table.Flush()
+	if slices.ContainsFunc(s.tallies, func(t *tally) bool { return t.runs == 0 }) {
+		fmt.Fprintln(s.out, "The search was too short to run every workload.")
+	}
 }
 
 func TestSearch(t *testing.T) {
@@ -150,11 +166,11 @@ func TestSearch(t *testing.T) {
 		}
 		t.Fatalf("-workloads %q matches none of %s", *only, strings.Join(names, ", "))
 	}
-	if *procs < 1 {
-		t.Fatal("-procs must be at least 1")
-	}
+	checkSearchFlags(t)
 
-	s := newSearch(os.Stdout, *first, list)
+	// A search that is too short for all workloads must not always omit the same ones.
+	start := int(*first % uint64(len(list)))
+	s := newSearch(os.Stdout, *first, slices.Concat(list[start:], list[:start]))
 	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt) // Ctrl-C still prints the table.
 	defer stop()
 	end := time.Now().Add(*searchTime)
@@ -171,6 +187,22 @@ func TestSearch(t *testing.T) {
 	fmt.Printf("To continue with new seeds, pass -first %d.\n", s.nextSeed)
 	if len(s.failures) > 0 {
 		t.Errorf("these runs have failed:\n%s", strings.Join(s.failures, "\n"))
+	}
+}
+
+func checkSearchFlags(t *testing.T) {
+	if *searchTime < 0 || *procs < 1 || *first < 1 {
+		t.Fatal("-search, -procs and -first must be positive")
+	}
+	for _, arg := range tier.Flags() {
+		name, _, _ := strings.Cut(arg, "=")
+		if !slices.Contains([]string{"-search", "-procs", "-first", "-workloads"}, name) {
+			t.Fatalf("%s does not apply to a search; select its workloads with -workloads", name)
+		}
+	}
+	const lastRuns = time.Minute
+	if deadline, limited := t.Deadline(); limited && time.Until(deadline) < *searchTime+lastRuns {
+		t.Fatal("the test would time out before the search has ended; add -timeout 0")
 	}
 }
 
