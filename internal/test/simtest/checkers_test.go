@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -56,5 +58,19 @@ func TestAnswerMayExpireOnlyIfAnEarlierAttemptHasSettledTheEvent(t *testing.T) {
 func TestBoundOfAckDeadlinesNamesTheirField(t *testing.T) {
 	if _, found := takeCensus(dispatch.New(dispatch.Options{}))[ackDeadlinesField]; !found {
 		t.Errorf("a dispatcher has no field %s", ackDeadlinesField)
+	}
+}
+
+func TestSplitDoesNotEndTheWaitForLeases(t *testing.T) {
+	whole := base.RangeDescriptor{SpanEpoch: 1}
+	v := &replica.Visible{}
+	v.Serving = true
+	v.Descriptor = new(whole)
+	if !hasNoLeases(&whole, v) {
+		t.Error("a leader without leases does not end the wait")
+	}
+	v.Descriptor.SpanEpoch++
+	if hasNoLeases(&whole, v) {
+		t.Error("the left half of a split ends the wait, although the right half may have leases")
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -79,8 +80,7 @@ func (c *leaseClient) idle() bool {
 		served := false
 		for _, n := range c.w.nodes {
 			if n.up {
-				v := n.store.Replica(d.Range)
-				served = served || v != nil && v.Serving && v.KeyLeases == 0
+				served = served || hasNoLeases(&d, n.store.Replica(d.Range))
 			}
 		}
 		if !served {
@@ -88,6 +88,15 @@ func (c *leaseClient) idle() bool {
 		}
 	}
 	return true
+}
+
+// hasNoLeases reports whether a replica proves that all leases in a range's span have ended. One
+// that has just been split knows nothing about the part that it has lost.
+func hasNoLeases(d *base.RangeDescriptor, v *replica.Visible) bool {
+	if v == nil || !v.Serving {
+		return false
+	}
+	return v.Descriptor.SpanEpoch == d.SpanEpoch && v.KeyLeases == 0
 }
 
 // someKey returns one of the recent keys, between which the ranges split.
