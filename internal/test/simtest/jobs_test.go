@@ -186,6 +186,7 @@ func (m *nemesis) stopNode(n *node) {
 	w.tracef("nemesis: %v is to stop", n)
 	w.count.Stops++
 	n.reporter.Stopping = true
+	n.chainsAtStop = n.topicChains(false)
 	n.handOver(0)
 }
 
@@ -214,10 +215,32 @@ func (n *node) handOver(attempt int) {
 	})
 }
 
+// topicChains returns the topic's chains in which the node has a replica, or only those that it
+// heads.
+func (n *node) topicChains(headed bool) (list []base.RangeID) {
+	for _, v := range n.store.Replicas() {
+		isChain := v.Descriptor.Topic != 0 && v.Descriptor.Protocol == base.ProtocolChain
+		if isChain && (v.IsLeader || !headed) {
+			list = append(list, v.Descriptor.Range)
+		}
+	}
+	return list
+}
+
+// noteExit counts a graceful exit as a crash if a switch of protocols has made the node a head
+// while it was stopping. docs/reference/delivery.md allows a job to run twice then.
+func (n *node) noteExit() {
+	isNew := func(r base.RangeID) bool { return !slices.Contains(n.chainsAtStop, r) }
+	if slices.ContainsFunc(n.topicChains(true), isNew) {
+		n.w.load.jobs.crashes = append(n.w.load.jobs.crashes, n.w.mono())
+	}
+}
+
 func (n *node) exitAfter(d time.Duration) {
 	life := n.life
 	n.w.after(d, func() {
 		if n.up && n.life == life {
+			n.noteExit()
 			n.crash(all)
 			n.restartLater()
 		}

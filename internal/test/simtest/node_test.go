@@ -88,6 +88,8 @@ type node struct {
 	failed  bool          // a disk failed in this life in a step after which the node must stop
 	dying   bool          // the store said that it cannot continue
 	seen    map[base.RangeID]*progress
+
+	chainsAtStop []base.RangeID // the topic's chains on the node when it last began to stop
 }
 
 // worker says when one of the store's workers has its next turn.
