@@ -6,6 +6,7 @@ import "slices"
 // reason.
 var leaksAllowed = map[string]string{
 	"internal/disk/pebbleengine":    "crash tests abandon an open Pebble store",
+	"internal/route/session":        "it is pure, and so starts no goroutine",
 	"internal/harness/localcluster": "runs processes",
 }
 
