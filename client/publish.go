@@ -26,6 +26,8 @@ type NewEvent struct {
 	// is replaced too. If no pending event has that ID, this event is published as a new event, and
 	// is not treated as a duplicate.
 	Replace bool
+	// Unique selects how long an earlier event with the same MessageID makes this one a duplicate.
+	Unique Uniqueness
 	// ExpectLast provides optimistic concurrency control per ordering key. The event is published
 	// only if the last event with the same OrderingKey has the sequence number *ExpectLast. The
 	// value -1 requires that no event has that key. The topic must have KeyIndex enabled.
@@ -37,6 +39,19 @@ type NewEvent struct {
 
 	traceparent string // the trace context in which a Publisher queued the event
 }
+
+// Uniqueness says when an earlier event with the same message ID and ordering key makes a new one a
+// duplicate.
+type Uniqueness uint8
+
+const (
+	// UniqueInWindow is the default: the topic's deduplication window decides.
+	UniqueInWindow Uniqueness = iota
+	// UniqueWhileUnfinished ignores that window. The ID stays taken until every group has finished
+	// its event, or until that is cancelled, purged or expired. A dead event keeps its ID. The new
+	// event needs an ID, and must not set Replace.
+	UniqueWhileUnfinished
+)
 
 // Published is the result of publishing one event.
 type Published struct {
@@ -236,6 +251,8 @@ func (n *NewEvent) proto() *almanacv1.NewEvent {
 		ExpectLast:  n.ExpectLast,
 		OnlyIf:      n.OnlyIf.proto(),
 		Traceparent: n.traceparent,
+
+		UniqueWhileUnfinished: n.Unique == UniqueWhileUnfinished,
 	}
 	if !n.Due.IsZero() {
 		p.DueMs = wire.DueMillis(n.Due)

@@ -1795,9 +1795,13 @@ type NewEvent struct {
 	// The W3C trace context of the code that created the event, for a request that batches the events
 	// of several callers. It takes the place of the request's trace context in the event's header
 	// `traceparent`. A transaction ignores it.
-	Traceparent   string `protobuf:"bytes,10,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Traceparent string `protobuf:"bytes,10,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
+	// If set, the deduplication window does not apply to this publish. The event is a duplicate
+	// exactly if the newest event with its message ID is unfinished or dead in some group, however
+	// old that is. The event must have a message ID, and must not set `replace`.
+	UniqueWhileUnfinished bool `protobuf:"varint,11,opt,name=unique_while_unfinished,json=uniqueWhileUnfinished,proto3" json:"unique_while_unfinished,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *NewEvent) Reset() {
@@ -1898,6 +1902,13 @@ func (x *NewEvent) GetTraceparent() string {
 		return x.Traceparent
 	}
 	return ""
+}
+
+func (x *NewEvent) GetUniqueWhileUnfinished() bool {
+	if x != nil {
+		return x.UniqueWhileUnfinished
+	}
+	return false
 }
 
 // PublishRequest adds events to a topic.
@@ -6163,7 +6174,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"\xe4\x02\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"\xa4\x03\n" +
 	"\bNewEvent\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12,\n" +
 	"\aheaders\x18\x02 \x03(\v2\x12.almanac.v1.HeaderR\aheaders\x12\x1d\n" +
@@ -6177,7 +6188,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"expectLast\x88\x01\x01\x12*\n" +
 	"\aonly_if\x18\t \x01(\v2\x11.almanac.v1.GuardR\x06onlyIf\x12 \n" +
 	"\vtraceparent\x18\n" +
-	" \x01(\tR\vtraceparentB\x0e\n" +
+	" \x01(\tR\vtraceparent\x12>\n" +
+	"\x17unique_while_unfinished\x18\v \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\tR\x15uniqueWhileUnfinishedB\x0e\n" +
 	"\f_expect_last\"\xd3\x01\n" +
 	"\x0ePublishRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +

@@ -404,6 +404,7 @@ func (s *eventValidator) newEvents(ctx context.Context, r *almanacv1.PublishRequ
 		to.MessageID, to.OrderingKey, to.Payload = e.GetMessageId(), e.GetOrderingKey(), e.GetPayload()
 		to.DueMS, to.DelayMS = e.GetDueMs(), e.GetDelayMs()
 		to.Replace, to.Expects, to.LastSeq = e.GetReplace(), e != nil && e.ExpectLast != nil, e.GetExpectLast()
+		to.UniqueWhileUnfinished = e.GetUniqueWhileUnfinished()
 		if n := len(e.GetHeaders()); n > 0 {
 			to.Headers = make([]timeline.Header, n)
 			for j, h := range e.GetHeaders() {

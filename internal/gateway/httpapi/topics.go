@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"errors"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -68,6 +69,13 @@ func (x *exchange) publish(topic string) error {
 		"replace": func(v string) (err error) {
 			e.Replace, err = strconv.ParseBool(v)
 			return err
+		},
+		"unique": func(v string) error {
+			if v != "unfinished" {
+				return errors.New("the only value is unfinished")
+			}
+			e.UniqueWhileUnfinished = true
+			return nil
 		},
 	})
 	if err != nil {

@@ -95,6 +95,12 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
 		before, seen := latest[n]
 		switch {
 		case !seen:
+		case e.UniqueWhileUnfinished:
+			// After a plain publish, the result would depend on whether that one is a duplicate.
+			if first := items[before].Publish; first.UniqueWhileUnfinished || first.Replace {
+				redundant[i] = repeated
+				continue
+			}
 		case !e.Replace && (hasWindow(n.partition.Topic) || pending(items[before].Publish)):
 			redundant[i] = repeated
 			continue

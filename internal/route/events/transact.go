@@ -139,6 +139,9 @@ func (g *Gateway) items(
 		in := func(p base.Partition) base.PartitionID { return base.PartitionID{Topic: t.ID, Partition: p} }
 		switch {
 		case len(a.Publish) > 0:
+			if err := g.requireLevelOf(ctx, a.Publish); err != nil {
+				return nil, err
+			}
 			if t.Known == catalogue.LimitsUnknown {
 				if err := g.spreadLimits(ctx, t); err != nil {
 					return nil, err

@@ -196,6 +196,9 @@ const SpreadLevel = 8
 // ExtendedWindowLevel is the feature level from which slow commits extend the oracle's window (T3).
 const ExtendedWindowLevel = 8
 
+// UniqueLevel is the feature level that introduced timeline.NewEvent.UniqueWhileUnfinished.
+const UniqueLevel = 9
+
 // ControlLevel is the feature level that introduced the connections for signs of life and for
 // forwarded writes, and wire.MethodQueued.
 const ControlLevel = 9

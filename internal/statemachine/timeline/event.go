@@ -24,6 +24,10 @@ type NewEvent struct {
 	// this event replaces the pending one and keeps its stable ID, Event.Handle. Otherwise this
 	// event is dropped as a duplicate.
 	Replace bool
+	// UniqueWhileUnfinished makes this event a duplicate exactly if the newest event with its
+	// message ID is unfinished or dead, whatever the deduplication window. It requires
+	// command.UniqueLevel.
+	UniqueWhileUnfinished bool
 	// Expects makes the publish conditional; the API calls this expect_last. The publish succeeds
 	// only if the last event with the same ordering key has the sequence number LastSeq. If LastSeq
 	// is -1, there must be no event with that key.
@@ -75,3 +79,6 @@ func KeyHash(key []byte) uint64 {
 	_, _ = h.Write(key)
 	return max(1, h.Sum64())
 }
+
+// ignoresWindow reports whether the event can be published although its message ID is taken.
+func (e *NewEvent) ignoresWindow() bool { return e.Replace || e.UniqueWhileUnfinished }

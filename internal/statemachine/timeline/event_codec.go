@@ -138,7 +138,8 @@ func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	b = codec.AppendBytes(b, e.Payload)
 	b = binary.AppendVarint(binary.AppendVarint(b, e.DueMS), e.DelayMS)
 	flags := codec.Flag(flagReplace, e.Replace) | codec.Flag(flagExpects, e.Expects) |
-		codec.Flag(flagLimited, e.RetryAfterMS != 0) | codec.Flag(flagGuarded, len(e.OnlyIf) > 0)
+		codec.Flag(flagLimited, e.RetryAfterMS != 0) | codec.Flag(flagGuarded, len(e.OnlyIf) > 0) |
+		codec.Flag(flagUnique, e.UniqueWhileUnfinished)
 	b = append(b, flags)
 	if e.Expects {
 		b = binary.AppendVarint(b, e.LastSeq)
@@ -158,6 +159,7 @@ const (
 	flagExpects
 	flagLimited
 	flagGuarded
+	flagUnique
 )
 
 // ReadNewEvent reads an event that AppendNewEvent appended. Its byte slices alias the Reader's
@@ -170,10 +172,11 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
 	e.DueMS = r.Varint()
 	e.DelayMS = r.Varint()
 	flags := r.Byte()
-	if flags > flagReplace|flagExpects|flagLimited|flagGuarded {
+	if flags > flagReplace|flagExpects|flagLimited|flagGuarded|flagUnique {
 		r.Fail("an event has the unknown flags %x", flags)
 	}
 	e.Replace = flags&flagReplace != 0
+	e.UniqueWhileUnfinished = flags&flagUnique != 0
 	e.Expects = flags&flagExpects != 0
 	if e.Expects {
 		e.LastSeq = r.Varint()

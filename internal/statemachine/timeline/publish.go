@@ -222,12 +222,12 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	if e.MessageID != "" {
 		var ok bool
 		j.taken, ok = a.taken[e.MessageID]
-		if ok && !e.Replace {
+		if ok && !e.ignoresWindow() {
 			j.result = Published{Outcome: OutcomeDuplicate, Position: j.taken.now, Handle: j.taken.handle}
 			return j, nil
 		}
-		if a.startsWorkflow(e) {
-			j.result, err = a.checkWorkflowID(e, expects)
+		if a.yieldsToUnfinished(e) {
+			j.result, err = a.checkUnfinishedID(e, expects)
 			if err != nil {
 				return j, err
 			}
@@ -281,11 +281,15 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		Payload:     e.Payload,
 		OnlyIf:      e.OnlyIf,
 	}
-	if j.taken.freeMS != 0 {
+	switch {
+	case j.taken.freeMS == 0:
+	case e.Replace:
 		ev.Handle, err = a.removeReplaced(e.MessageID, &j.taken)
-		if err != nil {
-			return err
-		}
+	default:
+		err = a.free(e.MessageID) // The earlier event has ended, and keeps its own handle.
+	}
+	if err != nil {
+		return err
 	}
 	outcome := OutcomePublished
 	if ev.Handle != (base.Position{}) {
@@ -299,7 +303,7 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return nil
 	}
 	free := max(j.dueMS, a.clockMS+a.policy.Window())
-	if free <= a.clockMS && a.startsWorkflow(e) {
+	if free <= a.clockMS && a.yieldsToUnfinished(e) {
 		free = a.clockMS + 1 // The rest of this command would not find an expired ID.
 	}
 	a.take(e.MessageID, free, located{ev.Position, ev.Handle})

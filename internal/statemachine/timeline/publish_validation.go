@@ -64,6 +64,12 @@ func (e *NewEvent) Check() *fault.Error {
 	case e.Replace && e.MessageID == "":
 		return fault.New(fault.Invalid, "replace requires a message ID").
 			WithRemedy("set message_id to the ID of the event to replace")
+	case e.UniqueWhileUnfinished && e.MessageID == "":
+		return fault.New(fault.Invalid, "an event that is unique while unfinished requires a message ID").
+			WithRemedy("set the ID that the event should keep until it is finished")
+	case e.UniqueWhileUnfinished && e.Replace:
+		return fault.New(fault.Invalid, "an event cannot both replace another and be unique while unfinished").
+			WithRemedy("set only one of the two options")
 	case !e.Expects:
 	case e.Replace:
 		return fault.New(fault.Invalid, "replace and expect_last are mutually exclusive").

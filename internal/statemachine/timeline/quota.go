@@ -30,7 +30,8 @@ func (a *publisher) openQuota() error {
 // the size of the old event is subtracted. `taken` is the deduplication entry for e's message ID.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
-	if !a.rules.creditReplaced || taken.replaced || taken.now.DueMS <= a.clockMS {
+	replacesPending := e.Replace && !taken.replaced && taken.now.DueMS > a.clockMS
+	if !a.rules.creditReplaced || !replacesPending {
 		return n, nil
 	}
 	value, _, err := a.v.Get(a.p.eventKey(taken.now))

@@ -220,7 +220,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		it := &items[i]
 		ev := &old[i]
 		if it.Publish != nil {
-			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.Replace {
+			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.ignoresWindow() {
 				continue // a duplicate of an event that is already published
 			}
 		}

@@ -216,8 +216,8 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item = items[i]
 			marks = append(marks, targets[i].lockKeys...)
-			if e := items[i].Publish; e != nil && targets[i].duplicate && t.rules.workflows && IsWorkflow(e.Headers) {
-				in.items[i].dropPublish() // The commit does not search for expired IDs.
+			if e := items[i].Publish; e != nil && targets[i].duplicate && t.yieldsToUnfinished(e) {
+				in.items[i].dropPublish() // The commit does not search for unfinished jobs.
 			}
 			if handle := targets[i].signalled; handle != (base.Position{}) { // The event may move meanwhile.
 				in.items[i].Record = new(*items[i].Record)

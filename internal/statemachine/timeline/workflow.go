@@ -6,10 +6,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
-	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// This file has the rules for the signals, suspensions and IDs of workflows. RECORDS.md explains
+// This file has the rules for the signals and suspensions of workflows. RECORDS.md explains
 // them.
 
 const (
@@ -79,61 +78,4 @@ func (s *groupWriter) workflowSuspensionMS(r *jobRecord, seen *Suspension) (int6
 		return MaxWaitMS, nil
 	}
 	return min(max(seen.UntilMS-s.clockMS, 0), MaxWaitMS), nil
-}
-
-// startsWorkflow reports whether the rules of workflows apply to a new event.
-func (e *editor) startsWorkflow(ev *NewEvent) bool {
-	return e.rules.workflows && IsWorkflow(ev.Headers)
-}
-
-// checkWorkflowID returns the result of publishing a workflow whose ID belongs to an unfinished or
-// dead job, even if the ID has expired. The result is zero if no such job is in the way.
-//
-// An atomic request cannot be rejected once it has written an event, so it then clears mayReject.
-func (a *publisher) checkWorkflowID(e *NewEvent, mayReject bool) (Published, error) {
-	holder, err := a.unfinishedJob(e.MessageID)
-	if err != nil {
-		return Published{}, err
-	}
-	switch {
-	case holder == nil, e.Replace && holder.mutable(a.clockMS):
-		return Published{}, nil
-	case e.Replace && mayReject:
-		// The outbox relays of earlier releases would retry any other kind of error forever.
-		f := fault.New(fault.Invalid, "cannot replace the job %q with a workflow, because it is already due",
-			e.MessageID).WithRemedy("cancel the job and wait for its end, or use another ID")
-		return Published{Outcome: OutcomeRejected, Rejection: f}, nil
-	}
-	return Published{Outcome: OutcomeDuplicate, Position: holder.Position, Handle: holder.Handle}, nil
-}
-
-// unfinishedJob returns the event with a message ID if it is unfinished or dead, and otherwise nil.
-func (a *publisher) unfinishedJob(id string) (*Event, error) {
-	groups, err := a.p.liveGroups(a.v)
-	if err != nil {
-		return nil, err
-	}
-	taken, ok := a.taken[id]
-	if !ok {
-		search := jobSearch{r: a.v, p: a.p, groups: groups}
-		if err := search.byID(id); err != nil {
-			return nil, err
-		}
-		return search.newest, nil
-	}
-	e, err := a.p.findEvent(a.v, a.clockMS, &Ref{Position: taken.now})
-	if err != nil {
-		return nil, err
-	}
-	if e == nil {
-		return nil, nil
-	}
-	mayRun, err := a.p.mayRun(a.v, groups, e)
-	if err != nil {
-		return nil, err
-	}
-	if !mayRun {
-		return nil, nil
-	}
-	return e, nil
 }

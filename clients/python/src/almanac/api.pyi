@@ -572,7 +572,8 @@ class NewEvent(Message):
     expect_last: b.int
     only_if: Guard
     traceparent: b.str
-    def __init__(self, *, payload: b.bytes | None = ..., headers: Iterable[Header] | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., due_ms: b.int | None = ..., delay_ms: b.int | None = ..., replace: b.bool | None = ..., expect_last: b.int | None = ..., only_if: Guard | None = ..., traceparent: b.str | None = ...) -> None: ...
+    unique_while_unfinished: b.bool
+    def __init__(self, *, payload: b.bytes | None = ..., headers: Iterable[Header] | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., due_ms: b.int | None = ..., delay_ms: b.int | None = ..., replace: b.bool | None = ..., expect_last: b.int | None = ..., only_if: Guard | None = ..., traceparent: b.str | None = ..., unique_while_unfinished: b.bool | None = ...) -> None: ...
 
 class PublishRequest(Message):
     topic: b.str
