@@ -122,11 +122,15 @@ func TestPublish(t *testing.T) {
 			t.Errorf("%s: published %v", in, f.published)
 		}
 	}
+	do(t, s, "POST", "/v1/topics/t/events?id=i&unique=unfinished", "").wants(t, 200, "published")
+	if !f.published.UniqueWhileUnfinished {
+		t.Errorf("unique=unfinished has published %v", f.published)
+	}
 	do(t, s, "POST", "/v1/topics/bad/events", "").
 		wants(t, 429, `{"error":"the topic is full","reason":"quota_exceeded","remedy":"wait"}`)
 	do(t, s, "GET", "/v1/topics/t/events", "").wants(t, 405, "use POST")
 	do(t, s, "POST", "/v1/topics/%ff/events", "").wants(t, 404, "/v1/topics/TOPIC/")
-	for _, bad := range []string{"in=-1h", "in=soon", "in=-3d", "at=tomorrow", "id=%ff", "replace=x", "else=1"} {
+	for _, bad := range []string{"in=-1h", "in=soon", "in=-3d", "at=tomorrow", "id=%ff", "replace=x", "unique=yes", "else=1"} {
 		do(t, s, "POST", "/v1/topics/t/events?"+bad, "").wants(t, 400, "invalid_argument")
 	}
 }

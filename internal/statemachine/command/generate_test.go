@@ -138,7 +138,7 @@ func drawEvent(t *rapid.T) timeline.NewEvent {
 		Payload: drawBytes(t, "payload"),
 		DueMS:   rapid.Int64().Draw(t, "due"),
 		DelayMS: rapid.Int64().Draw(t, "delay"),
-		Replace: rapid.Bool().Draw(t, "replace"),
+		Replace: rapid.Bool().Draw(t, "replace"), UniqueWhileUnfinished: rapid.Bool().Draw(t, "unique"),
 		Expects: rapid.Bool().Draw(t, "expects"),
 	}
 	if rapid.Bool().Draw(t, "limited") {

@@ -464,6 +464,7 @@ func runModel(t *rapid.T, e engine.Engine, topic base.TopicID, check string) {
 	cursors := map[string]base.Position{}
 	steps := map[string]func(*rapid.T){
 		"publish": m.Publish,
+		"unique":  m.PublishUnique,
 		"advance": m.Advance,
 		"create":  m.CreateGroup,
 		"alter":   m.AlterGroup,
