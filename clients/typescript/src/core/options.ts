@@ -4,7 +4,7 @@ import { warnOnce } from "./warnings.js";
 // Plain JavaScript has no compiler that would reject a misspelled or misplaced option.
 
 const call = "signal timeout";
-const event = "delay at key headers replace onlyIf keyspace";
+const event = "delay at key headers replace unique onlyIf keyspace";
 const write = `ifAbsent ifRevision onlyIf keyspace ${call}`;
 const limits = "maxInFlight rateEvents keyInFlight";
 const group = `ordered ackDeadline maxAttempts maxDeliveries backoff maxBackoff ${limits} start deadRetention`;

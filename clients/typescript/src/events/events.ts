@@ -1,3 +1,4 @@
+import { inspect } from "node:util";
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "../core/errors.js";
 import {
@@ -38,6 +39,11 @@ export type EventOptions = Timing &
     headers: EventHeaders;
     /** Replaces the pending event with the same ID. */
     replace: boolean;
+    /**
+     * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished or dead,
+     * however old that is. It needs `id`, and excludes `replace`.
+     */
+    unique: "unfinished";
     /**
      * A guard, such as "orders/17 value = open". If it is false at the due time, the event is
      * skipped.
@@ -149,8 +155,16 @@ export class StoredEvent<T = unknown> extends EventData<T> implements Handle {
 /** The state of an event in one consumer group. */
 export type Standing = "unsettled" | "in_flight" | "retrying" | "acked" | "dead";
 
+export function checkUnique({ unique, id, replace }: EventOptions): void {
+  if (unique === undefined) return;
+  if (unique !== "unfinished") throw invalid(`unique cannot be ${inspect(unique)}`, 'use "unfinished", or omit it');
+  if (!id) throw invalid("unique needs an id", 'pass one that names the work, such as "sync-user-17"');
+  if (replace) throw invalid("unique and replace must not both be set", "remove one of them");
+}
+
 export function encodeEvent(payload: Value, options: EventOptions, keyspace: string): api.NewEvent {
-  const { id, key, headers, replace, onlyIf } = options;
+  checkUnique(options);
+  const { id, key, headers, replace, unique, onlyIf } = options;
   const guardKeyspace = checkText("keyspace", options.keyspace ?? keyspace);
   return create(api.NewEventSchema, {
     payload: encodeValue(payload),
@@ -158,6 +172,7 @@ export function encodeEvent(payload: Value, options: EventOptions, keyspace: str
     orderingKey: key === undefined ? noBytes : encodeKey(key),
     headers: encodeHeaders(headers),
     replace: Boolean(replace),
+    uniqueWhileUnfinished: unique === "unfinished",
     onlyIf: onlyIf === undefined ? undefined : { text: conditionText(onlyIf), keyspace: guardKeyspace },
     ...encodeTiming(options),
   });
@@ -167,8 +182,8 @@ export function encodeEvent(payload: Value, options: EventOptions, keyspace: str
 export function withDefaults(event: NewEvent, defaults: EventOptions): EventOptions {
   const { delay, at } = event.delay === undefined && event.at === undefined ? defaults : event;
   const { key = defaults.key, headers = defaults.headers, replace = defaults.replace } = event;
-  const { onlyIf = defaults.onlyIf, keyspace = defaults.keyspace } = event;
-  return { id: event.id, delay, at, key, headers, replace, onlyIf, keyspace };
+  const { unique = defaults.unique, onlyIf = defaults.onlyIf, keyspace = defaults.keyspace } = event;
+  return { id: event.id, delay, at, key, headers, replace, unique, onlyIf, keyspace };
 }
 
 function encodeTiming({ delay, at }: Timing): { delayMs: bigint; dueMs: bigint } {

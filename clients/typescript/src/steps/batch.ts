@@ -12,7 +12,7 @@ import { markPermanent } from "./permanent.js";
 // Publishes and reads a batch of child jobs. Tasks and workflows store it in different formats.
 
 /** A job that `runAll` publishes. It gets a generated ID. */
-export type Child = Omit<NewEvent, "id" | "replace">;
+export type Child = Omit<NewEvent, "id" | "replace" | "unique">;
 
 export interface Children {
   readonly topic: string;
@@ -45,6 +45,9 @@ export function checkDelay(age: number): number {
 export function checkBatch(events: NewEvent[]): void {
   if (events.length > maxChildren) {
     throw markPermanent(invalid(`runAll takes ${maxChildren} children, but got ${events.length}`));
+  }
+  if (events.some(({ unique }) => unique !== undefined)) {
+    throw invalid("a child of runAll cannot be unique, because runAll generates its id", "remove the option unique");
   }
   if (events.some(({ id }) => id !== undefined)) {
     throw invalid("a child of runAll must have no id, because runAll generates one");

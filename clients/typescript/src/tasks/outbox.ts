@@ -6,7 +6,7 @@ import { encodeEvent, type NewEvent } from "../events/events.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { adapt, type DatabaseTransaction, sqlState } from "./database.js";
 
-/** The transaction with which a change commits. Set at most one of the two. `database` excludes `onlyIf`. */
+/** The transaction with which a change commits. Set at most one of the two. `database` excludes `onlyIf` and `unique`. */
 export type InTransaction = Optional<{ tx: Transaction; database: DatabaseTransaction }>;
 
 /** An option that is present but undefined is usually a transaction that the caller has lost. */
@@ -74,6 +74,10 @@ export async function signalInDatabase(
 
 function toRow(options: NewEvent): object {
   if (options.onlyIf !== undefined) throw invalid("the outbox does not support onlyIf", "check in the handler");
+  if (options.unique !== undefined) {
+    const remedy = "enqueue the job after the commit, without the option database";
+    throw invalid("the outbox does not support unique, because its replay would merge successive jobs", remedy);
+  }
   const event = encodeEvent(options.payload, options, "");
   return {
     payload: decodeText(event.payload),

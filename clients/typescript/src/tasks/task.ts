@@ -5,6 +5,7 @@ import { rejectUnknown } from "../core/options.js";
 import type { Stored } from "../core/stored.js";
 import { checkText, type Optional } from "../core/values.js";
 import {
+  checkUnique,
   decodeHeaders,
   type EventHeaders,
   type EventOptions,
@@ -155,11 +156,14 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   }
 
   #headers(): EventHeaders {
-    const { id, replace, key = "", headers = {} } = this.#event;
-    return id === undefined || replace ? headers : withSeed(headers, key, id);
+    const { id, replace, unique, key = "", headers = {} } = this.#event;
+    // Successive jobs with one ID must not share their idempotency keys.
+    const reusesId = replace || unique !== undefined;
+    return id === undefined || reusesId ? headers : withSeed(headers, key, id);
   }
 
   #nextId(): string {
+    checkUnique(this.#event); // A later check would take a generated ID for the caller's.
     if (this.#event.replace && this.#event.id === undefined) throw invalid("replace needs an id");
     return this.#event.id ?? newId();
   }

@@ -12,6 +12,7 @@ export const jobRecords: Feature = { name: "the steps and results of jobs", leve
 export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
 export const workflows: Feature = { name: "workflows", level: 7 };
 export const restarts: Feature = { name: "restarts of workflows", level: 8 };
+export const uniqueEvents: Feature = { name: "events with the option unique", level: 9 };
 
 /** Throws unless the cluster has a feature, whose fields an older node might silently ignore. */
 export async function requireFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<void> {
