@@ -53,6 +53,11 @@ export async function checkWorkflowTypes(queue: Queue): Promise<string> {
   (await (await counter.enqueue(0)).result()) satisfies number;
   // @ts-expect-error: the argument has the wrong type
   await parent.enqueue(1);
+  (await (await counter.using({ id: "c" }).signalOrStart("add", 1, [0])).result()) satisfies number;
+  // @ts-expect-error: the argument has the wrong type
+  await counter.signalOrStart("add", 1, ["0"]);
+  // @ts-expect-error: only a workflow has this call
+  await task.signalOrStart("add", 1, [0]);
   // @ts-expect-error: a rule passes no arguments
   queue.workflow("d", (_flow, id: number) => id, { cron: "@daily" });
   return (await parent.enqueue([1])).result();

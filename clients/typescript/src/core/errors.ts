@@ -37,6 +37,8 @@ export type Reason =
   | "unknown_outcome"
   | "unknown_task"
   | "worker_stuck"
+  | "workflow_cancelling"
+  | "workflow_dead"
   | "workflow_stalled"
   | (string & {});
 

@@ -34,6 +34,7 @@ const optionNames = {
   result: call,
   getJob: call,
   sendSignal: call,
+  signalOrStart: call,
   stop: "timeout",
   call: `idempotent ${call}`,
   cancel: `force ${call}`,

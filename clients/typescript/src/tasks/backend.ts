@@ -9,7 +9,7 @@ import type { Connection } from "../transport/connection.js";
 export interface Backend {
   readonly connection: Connection;
 
-  publish(topic: string, payload: Value, options: EventOptions): Promise<Published>;
+  publish(topic: string, payload: Value, options: EventOptions & CallOptions): Promise<Published>;
   publishMany(topic: string, events: NewEvent[]): Promise<Published[]>;
   cancel(topic: string, event: EventRef, options: CancelOptions & CallOptions): Promise<CancelOutcome>;
 

@@ -19,6 +19,7 @@ import { withSeed } from "../steps/lineage.js";
 import { noteEnqueue } from "../steps/nesting.js";
 import { checkUsage } from "../steps/permanent.js";
 import { TransactionRun } from "../transactions/transaction.js";
+import type { CallOptions } from "../transport/call.js";
 import type { Job } from "../worker/job.js";
 import type { ChildList } from "../workflows/calls.js";
 import type { Flow } from "../workflows/flow.js";
@@ -28,6 +29,7 @@ import { checkTransaction, type InTransaction, publishInDatabase } from "./outbo
 // biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
 import type { Queue } from "./queue.js";
 import type { Definition, TaskHandler } from "./settings.js";
+import { SignalDelivery } from "./signal-or-start.js";
 
 export type EnqueueOptions = Omit<EventOptions, "key"> & Optional<{ key: string }> & InTransaction;
 
@@ -117,6 +119,49 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   }
 
   /**
+   * Sends a signal to the workflow with the ID from `using`. If none is unfinished, it first starts one
+   * with `args`. It fails with "workflow_dead" or "workflow_cancelling" if such a workflow has the ID.
+   * A signal that arrives just as the function returns stays unread, which the worker usually reports.
+   */
+  async signalOrStart(
+    this: Workflow<Args, Result>,
+    name: string,
+    value: unknown,
+    args: Sendable<Args>,
+    options: CallOptions = {},
+  ): Promise<TaskHandle<Stored<Result>>> {
+    rejectUnknown("signalOrStart", options);
+    const id = this.#checkSignalOrStart();
+    if (!Array.isArray(args)) throw invalid("signalOrStart needs an array of arguments", "pass [] if there are none");
+    noteEnqueue(this.name);
+    const delivery = new SignalDelivery(this.queue, { ...this.#event, id }, name, value, options);
+    return this.#handle(id, await delivery.run(encodeArgs(args)));
+  }
+
+  /** Returns the workflow's ID. */
+  #checkSignalOrStart(): string {
+    const { id, replace, onlyIf } = this.#event;
+    const { tx, database } = this.#transaction;
+    if (!this.#isWorkflow) throw invalid("signalOrStart needs a workflow", "declare it with queue.workflow");
+    if (id === undefined) throw invalid("signalOrStart needs an id", "call using({ id }) first");
+    if (tx || database) {
+      throw invalid(
+        "signalOrStart cannot be part of a transaction",
+        "call it after the commit, without tx or database",
+      );
+    }
+    if (replace) throw invalid("signalOrStart does not support replace", "remove that option");
+    // A false guard would skip the new job, and its signal with it.
+    if (onlyIf !== undefined) throw invalid("signalOrStart does not support onlyIf", "check in the workflow");
+    checkUnique(this.#event);
+    return id;
+  }
+
+  get #isWorkflow(): boolean {
+    return this.#definition.header.startsWith(workflowPrefix);
+  }
+
+  /**
    * Runs one child of `parent` for each array of arguments, like `job.runAll`.
    *
    * @deprecated Use `flow.runAll` in a workflow.
@@ -142,7 +187,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
       group,
       events: this.#encode(calls),
       ordered: queue.options.ordered ?? false,
-      areWorkflows: this.#definition.header.startsWith(workflowPrefix),
+      areWorkflows: this.#isWorkflow,
       prepare: () => queue.create(),
       noteFailure: queue.noteFailure,
     };
