@@ -96,6 +96,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     },
     applyRules: (stopping) => syncRules(queue, false, stopping),
     timeout: (job) => jobTimeout(optionsOf(job).timeout),
+    attempts: (job) => attemptsOf(queue, optionsOf(job)),
     retry: (job, failures) => retry(queue, optionsOf(job), failures),
   };
 }
@@ -136,7 +137,6 @@ function meanBackoff(queue: Queue, task: TaskOptions, failures: number): number 
 }
 
 function retry(queue: Queue, task: TaskOptions, failures: number): Update {
-  if (failures >= attemptsOf(queue, task)) return { action: DeliveryAction.GIVE_UP };
   if (task.backoff === undefined && task.maxBackoff === undefined) return { action: DeliveryAction.NACK };
   const delay = meanBackoff(queue, task, failures);
   const jitter = 1 + maxJitter * (2 * Math.random() - 1);

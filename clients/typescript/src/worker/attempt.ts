@@ -7,6 +7,7 @@ import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { describeFailure, givesUp } from "./failures.js";
 import { isWorkflow, type Job } from "./job.js";
 import type { Lease } from "./lease.js";
+import { reportNotice } from "./notices.js";
 import type { Run } from "./runners.js";
 import type { Slots } from "./slots.js";
 import type { Source } from "./source.js";
@@ -35,6 +36,7 @@ export class JobAttempt<T> implements Run {
   /** The handler or the steps that have ignored their time limits. They count as one. */
   #abandoned: Promise<unknown> | undefined;
   #slotLent = false;
+  readonly #errorHook: (error: unknown) => void;
 
   constructor(
     readonly source: Source<T>,
@@ -42,8 +44,12 @@ export class JobAttempt<T> implements Run {
     readonly lease: Lease,
     readonly slots: Slots,
     readonly stopping: AbortSignal,
-    readonly onError: (error: unknown) => void,
-  ) {}
+    errorHook: (error: unknown) => void,
+  ) {
+    this.#errorHook = errorHook;
+  }
+
+  readonly onError = (error: unknown): void => reportNotice(this.job, () => this.#errorHook(error));
 
   /** Returns undefined if a transaction or a restart has already answered. It never throws. */
   async run(workerTimeout: number | undefined, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
@@ -108,12 +114,17 @@ export class JobAttempt<T> implements Run {
     const text = describeFailure(error.message, this.job.steps?.originOf(error));
     this.timeoutError = error;
     this.lease.abort.abort(error);
-    this.onError(error);
+    // A step that is stored during the following wait restores the attempts, so the report of a failure
+    // that may be final must wait for the decision.
+    const mayBeFinal = this.job.outOfAttempts;
+    if (!mayBeFinal) this.onError(error);
     // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
     // A workflow first gives that time to a hung step, and must then store its failure.
     const patience = isWorkflow(this.job) ? 2 * abandonDelay : abandonDelay;
     if (!(await settlesWithin(handler, patience))) this.abandon(handler);
-    return this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
+    const answer = this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text, false);
+    if (mayBeFinal) this.#report(error, answer);
+    return answer;
   }
 
   #answerTo(error: unknown): Update {
@@ -125,13 +136,20 @@ export class JobAttempt<T> implements Run {
     const interrupted = job.signal.aborted && !lease.blocked;
     const permanent = givesUp(job, error);
     if (interrupted && !permanent) return release; // The job itself has not failed.
-    this.onError(error);
-    const text = describeFailure(error, job.steps?.originOf(error));
-    return permanent ? { action: DeliveryAction.GIVE_UP, error: text } : this.#fail(text);
+    const answer = this.#fail(describeFailure(error, job.steps?.originOf(error)), permanent);
+    this.#report(error, answer);
+    return answer;
   }
 
-  #fail(error: string): Update {
+  #fail(error: string, permanent: boolean): Update {
+    if (permanent || this.job.outOfAttempts) return { action: DeliveryAction.GIVE_UP, error };
     return { action: DeliveryAction.NACK, ...this.source.retry?.(this.job, this.lease.failures + 1), error };
+  }
+
+  /** Reports the error that has ended the attempt. */
+  #report(error: unknown, answer: Update): void {
+    this.job.noteFailure(answer.action === DeliveryAction.GIVE_UP);
+    this.#errorHook(error);
   }
 
   #releaseLost(): Update {

@@ -10,6 +10,7 @@ import { markHandled } from "../steps/rejections.js";
 import type { Steps } from "../steps/steps.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { Lease } from "./lease.js";
+import { inNoticeAbout } from "./notices.js";
 
 /** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
 export class Job<T = unknown> extends EventData<T> implements Handle {
@@ -24,21 +25,47 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /** The number of earlier deliveries whose worker went away or missed the deadline. */
   readonly unanswered: number;
   readonly #lease: Lease;
+  readonly #attemptsOf: ((job: Job) => number) | undefined;
+  /** It is undefined until this delivery has failed. */
+  #failureWasFinal: boolean | undefined;
   #steps: Steps | undefined;
 
   /** @internal */
-  constructor(delivery: Delivery, lease: Lease) {
+  constructor(delivery: Delivery, lease: Lease, attemptsOf: ((job: Job) => number) | undefined) {
     super(delivery);
     this.partition = delivery.partition;
     this.handle = formatHandle(delivery.position);
     this.attempt = delivery.attempt;
     this.unanswered = delivery.unanswered;
     this.#lease = lease;
+    this.#attemptsOf = attemptsOf;
   }
 
   /** The number of deliveries that have failed or missed their deadline since the last new step. */
   get failures(): number {
     return this.#lease.failures;
+  }
+
+  /**
+   * Whether a failure now would make the job dead. A new step restores the attempts, and so can make it
+   * false again. In `onError`, it tells whether that error has made the job dead, as a GiveUp always does.
+   *
+   * Only tasks and workflows know their attempts. With `work`, the group counts them, so this is true
+   * only after an error that is never retried.
+   */
+  get lastAttempt(): boolean {
+    if (inNoticeAbout(this)) return false;
+    return this.#failureWasFinal ?? this.outOfAttempts;
+  }
+
+  /** @internal Whether a failure now would use up the job's attempts. */
+  get outOfAttempts(): boolean {
+    return this.failures + 1 >= (this.#attemptsOf?.(this) ?? Infinity);
+  }
+
+  /** @internal Fixes `lastAttempt`, so that an asynchronous error hook sees the worker's decision. */
+  noteFailure(final: boolean): void {
+    this.#failureWasFinal = final;
   }
 
   /**

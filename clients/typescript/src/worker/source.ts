@@ -20,7 +20,9 @@ export interface Source<T> {
   applyRules?(stopping: AbortSignal): Promise<void>;
   /** Overrides the worker's time limit. */
   timeout?(job: Job<T>): number | undefined;
-  /** Overrides the group's retry policy. `failures` includes the current one. */
+  /** Returns the number of failures after which the worker gives up. Without it, only the group does so. */
+  readonly attempts?: (job: Job) => number;
+  /** Overrides the group's backoff. `failures` includes the current one. */
   retry?(job: Job<T>, failures: number): Update;
 }
 

@@ -34,7 +34,10 @@ export type WorkerOptions<T = unknown> = Optional<{
   name: string;
   /** Stores the value that the handler returns, for `result`. Only `work` supports this. */
   results: boolean;
-  /** Receives the errors of handlers, and those that the worker survives. The default logs them. */
+  /**
+   * Receives the errors of handlers, and those that the worker survives. The default logs them.
+   * `job.lastAttempt` tells whether the error has made its job dead.
+   */
   onError: (error: unknown, job?: Job<T>) => unknown;
 }>;
 
@@ -207,7 +210,7 @@ export class PollingWorker<T> implements Worker {
 
   #arrival(feed: Feed<T>, delivery: Delivery, deliveredAt: number): Arrival {
     const lease = new Lease(feed.updater, delivery, deliveredAt);
-    const job = new Job<T>(delivery, lease);
+    const job = new Job<T>(delivery, lease, feed.source.attempts);
     const onError = (error: unknown): void => this.#reportError(feed, error, job);
     const attempt = new JobAttempt(feed.source, job, lease, this.#slots, this.#stopping.signal, onError);
     return {
