@@ -27,6 +27,7 @@ export type { Child } from "./steps/batch.js";
 export { Suspension } from "./steps/suspension.js";
 export type { Database, DatabaseTransaction } from "./tasks/database.js";
 export type { TaskHandle } from "./tasks/handle.js";
+export { type JobSelector, type Jobs, type JobsChanged, JobsChangeError, type ListedJob } from "./tasks/jobs.js";
 export type { Queue } from "./tasks/queue.js";
 export type { Middleware, ServeOptions, TaskCall } from "./tasks/serve.js";
 export type { QueueOptions, TaskHandler, TaskOptions } from "./tasks/settings.js";

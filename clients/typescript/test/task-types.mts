@@ -28,6 +28,15 @@ export async function checkTypes(queue: Queue, job: Job): Promise<string[]> {
   return [at, await job.step("date", async () => new Date())];
 }
 
+export async function checkJobsTypes({ jobs }: Queue): Promise<number> {
+  for await (const job of jobs.list({ state: "succeeded" })) job.args() satisfies unknown[];
+  // @ts-expect-error: the state is required
+  await jobs.retry({ task: "a" });
+  // @ts-expect-error: only dead jobs can be deleted
+  await jobs.delete({ state: "ready" });
+  return jobs.count({ state: ["pending", "ready"], task: "a", timeout: "1m" });
+}
+
 export async function checkWorkflowTypes(queue: Queue): Promise<string> {
   const task = queue.task("a", (_job, id: number) => ({ id, at: new Date() }));
   const child = queue.workflow<[name: string], boolean>("b").implement((flow, name) => flow.changed(name));

@@ -54,6 +54,7 @@ const optionNames = {
   using: `id ${event} tx database`,
   serve: "concurrency timeout name onError middleware",
   sync: "prune",
+  "a call on jobs": `state task ${call}`,
   "a cancel in a transaction": "tx database",
   "a signal in a transaction": "tx database",
   startDevNode: "at binary",

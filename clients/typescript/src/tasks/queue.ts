@@ -5,6 +5,7 @@ import type { Optional } from "../core/values.js";
 import { workflowPrefix } from "../events/events.js";
 import type { Flow } from "../workflows/flow.js";
 import type { Backend } from "./backend.js";
+import { Jobs } from "./jobs.js";
 import {
   checkQueueOptions,
   checkTaskOptions,
@@ -21,6 +22,8 @@ import { Task, type Workflow } from "./task.js";
 /** A topic with the group "workers", and the tasks and workflows that this program has declared for it. */
 export class Queue {
   readonly name: string;
+  /** Counts, lists, retries and deletes the queue's jobs. */
+  readonly jobs: Jobs;
   /** @internal */
   readonly client: Backend;
   /** @internal */
@@ -36,6 +39,7 @@ export class Queue {
     checkQueueOptions(options);
     this.client = client;
     this.name = checkName(name);
+    this.jobs = new Jobs(client, name);
     this.options = { ...options };
   }
 

@@ -9,6 +9,7 @@ interface Feature {
 }
 
 export const jobRecords: Feature = { name: "the steps and results of jobs", level: 6 };
+export const jobSelectors: Feature = { name: "the selectors of jobs", level: 6 };
 export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
 export const workflows: Feature = { name: "workflows", level: 7 };
 export const restarts: Feature = { name: "restarts of workflows", level: 8 };

@@ -1,0 +1,211 @@
+import { inspect } from "node:util";
+import { create } from "@bufbuild/protobuf";
+import { decodeArgs } from "../core/arguments.js";
+import { shareAcrossCopies } from "../core/copies.js";
+import { AlmanacError, invalid } from "../core/errors.js";
+import { rejectUnknown } from "../core/options.js";
+import { checkText, enumName, type Optional } from "../core/values.js";
+import { EventData, encodeHeaders, formatHandle, type Handle, taskHeader, workflowPrefix } from "../events/events.js";
+import { StoredEventSchema } from "../gen/almanac/v1/events_pb.js";
+import * as api from "../gen/almanac/v1/jobs_pb.js";
+import { type CallOptions, type Policy, policyOf } from "../transport/call.js";
+import { jobSelectors, requireFeature } from "../transport/level.js";
+import type { Backend } from "./backend.js";
+import { group } from "./format.js";
+import { TaskHandle } from "./handle.js";
+
+const retriableStates = ["dead", "backoff", "snoozed"] as const;
+const countableStates = ["pending", "ready", "running", ...retriableStates] as const;
+const listableStates = [...countableStates, "succeeded"] as const;
+
+type ListableState = (typeof listableStates)[number];
+
+/** Selects jobs of a queue. The state is required, so that a mistake never selects all jobs. */
+export type JobSelector<State extends ListableState = (typeof countableStates)[number]> = {
+  /** One or more states. Only `list` takes "succeeded", and only alone. */
+  readonly state: State | readonly State[];
+} & Optional<{
+  /** The name of a task or a workflow. The default is all of them. */
+  task: string;
+}>;
+
+/** The result of a bulk change. It omits a batch whose response was lost. */
+export interface JobsChanged {
+  readonly changed: number;
+  /** The jobs that matched but were left alone, by a reason such as "gone" or "retry_list_full". */
+  readonly left: Readonly<Record<string, number>>;
+}
+
+/** A bulk change has stopped at a failed request, whose reason it has. Another call changes the remaining jobs. */
+export class JobsChangeError extends AlmanacError {
+  override name = "JobsChangeError";
+
+  constructor(
+    cause: AlmanacError,
+    /** The result of the batches that were completed. */
+    readonly completed: JobsChanged,
+  ) {
+    const { reason, message, remedy, retryAfter } = cause;
+    super(reason, `the change has stopped after ${completed.changed} jobs: ${message}`, { remedy, retryAfter, cause });
+  }
+}
+shareAcrossCopies(JobsChangeError, "JobsChangeError");
+
+/** A job as `queue.jobs.list` has found it. */
+export class ListedJob extends EventData implements Handle {
+  readonly partition: number;
+  readonly handle: string;
+  /** The name of the task or workflow; empty if the job lacks one. */
+  readonly task: string;
+  readonly workflow: boolean;
+  readonly state: ListableState;
+  readonly failures: number;
+  /** The last error; may be empty. */
+  readonly error: string;
+  readonly #client: Backend;
+  readonly #queue: string;
+
+  /** @internal */
+  constructor(client: Backend, queue: string, job: api.Job) {
+    const event = job.event ?? create(StoredEventSchema);
+    super(event);
+    // Invalid text in one job's header must not end the whole list.
+    const header = Buffer.from(this.headers[taskHeader] ?? []).toString();
+    this.partition = event.partition;
+    this.handle = formatHandle(event.handle);
+    this.workflow = header.startsWith(workflowPrefix);
+    this.task = this.workflow ? header.slice(workflowPrefix.length) : header;
+    this.state = enumName(api.JobState, job.state);
+    this.failures = job.failures;
+    this.error = job.error;
+    this.#client = client;
+    this.#queue = queue;
+  }
+
+  /** Returns the arguments of the enqueue. It throws if the payload is invalid. */
+  args(): unknown[] {
+    return decodeArgs(this.payload);
+  }
+
+  /** Follows the newest job with this ID and key. It is undefined for a job without an ID, such as a cron run. */
+  get taskHandle(): TaskHandle | undefined {
+    return this.id === "" ? undefined : new TaskHandle(this.#client, this.#queue, this.id, this.key || undefined);
+  }
+}
+
+/**
+ * Counts, lists and changes the jobs of a queue. A call makes as many requests as it needs, and its
+ * `timeout` limits each of them. It needs the permission to subscribe, and does not create the queue.
+ */
+export class Jobs {
+  readonly #client: Backend;
+  readonly #topic: string;
+
+  /** @internal */
+  constructor(client: Backend, topic: string) {
+    this.#client = client;
+    this.#topic = topic;
+  }
+
+  async count(options: JobSelector & CallOptions): Promise<number> {
+    const request = await this.#request("count", countableStates, options);
+    let count = 0;
+    do {
+      const page = await this.#client.connection.call(api.Jobs.method.count, request, policy("read", request, options));
+      count += Number(page.count);
+      request.token = page.token;
+    } while (request.token.length > 0);
+    return count;
+  }
+
+  /** Streams the jobs. One that changes its state meanwhile may appear twice, or not at all. */
+  async *list(options: JobSelector<ListableState> & CallOptions): AsyncGenerator<ListedJob, void> {
+    const request = await this.#request("list", listableStates, options);
+    do {
+      const page = await this.#client.connection.call(api.Jobs.method.list, request, policy("read", request, options));
+      for (const job of page.jobs) yield new ListedJob(this.#client, this.#topic, job);
+      request.token = page.token;
+    } while (request.token.length > 0);
+  }
+
+  /** Makes the jobs ready now. A dead one gets all its attempts again. It can throw a JobsChangeError. */
+  async retry(options: JobSelector<(typeof retriableStates)[number]> & CallOptions): Promise<JobsChanged> {
+    return this.#change(api.JobAction.RETRY, await this.#request("retry", retriableStates, options), options);
+  }
+
+  /** Deletes dead jobs, like `almanac dlq purge`. Cancel the others instead. It can throw a JobsChangeError. */
+  async delete(options: JobSelector<"dead"> & CallOptions): Promise<JobsChanged> {
+    return this.#change(api.JobAction.PURGE, await this.#request("delete", ["dead"], options), options);
+  }
+
+  async #change(action: api.JobAction, first: Request, options: CallOptions): Promise<JobsChanged> {
+    const { connection } = this.#client;
+    const request = { ...first, action };
+    const total = { changed: 0, left: {} as Record<string, number> };
+    try {
+      do {
+        const batch = await connection.call(api.Jobs.method.change, request, policy("idempotent", request, options));
+        total.changed += Number(batch.changed);
+        for (const { reason, count } of batch.left) total.left[reason] = (total.left[reason] ?? 0) + Number(count);
+        request.token = batch.token;
+      } while (request.token.length > 0);
+    } catch (error) {
+      throw error instanceof AlmanacError ? new JobsChangeError(error, total) : error;
+    }
+    return total;
+  }
+
+  /** Checks a call, and returns its first request. */
+  async #request(
+    method: Method,
+    allowed: readonly ListableState[],
+    options: JobSelector<ListableState> & CallOptions,
+  ): Promise<Request> {
+    rejectUnknown("a call on jobs", options);
+    const states = encodeStates(method, allowed, options.state);
+    const selector = create(api.JobSelectorSchema, { states, headers: encodeTask(method, options) });
+    await requireFeature(this.#client.connection, jobSelectors, options);
+    return { topic: this.#topic, group, selector, token: new Uint8Array() };
+  }
+}
+
+type Method = "count" | "list" | "retry" | "delete";
+
+/** The fields that all requests of the service Jobs share. */
+interface Request {
+  readonly topic: string;
+  readonly group: string;
+  readonly selector: api.JobSelector;
+  token: Uint8Array;
+}
+
+/** A later request waits for a rate limit, because giving up would lose the earlier ones. */
+function policy(kind: Policy["kind"], { token }: Request, options: CallOptions): Policy {
+  return { ...policyOf(kind, options), patient: token.length > 0 };
+}
+
+function encodeStates(
+  method: Method,
+  allowed: readonly ListableState[],
+  stated: ListableState | readonly ListableState[],
+): api.JobState[] {
+  const states = [stated].flat();
+  if (states.length === 0 || states.some((state) => !allowed.includes(state))) {
+    const alternative = method === "delete" ? ', or cancel unfinished jobs, as "almanac event cancel" does' : "";
+    const remedy = `set state to one or more of: ${allowed.join(", ")}${alternative}`;
+    throw invalid(`jobs.${method} cannot select the state ${inspect(stated)}`, remedy);
+  }
+  return states.map((state) => api.JobState[state.toUpperCase() as Uppercase<ListableState>]);
+}
+
+/** The cluster matches the header with a workflow of that name too. */
+function encodeTask(method: Method, selector: JobSelector<ListableState>): ReturnType<typeof encodeHeaders> {
+  const { task } = selector;
+  // A name that the caller has lost must not extend a change to all tasks.
+  const changesJobs = method === "retry" || method === "delete";
+  const lostName = changesJobs && "task" in selector && task === undefined;
+  if (task === "" || lostName) {
+    throw invalid(`jobs.${method} cannot select the task ${inspect(task)}`, "name a task, or omit it to select all");
+  }
+  return task === undefined ? [] : encodeHeaders({ [taskHeader]: checkText("task", task) });
+}
