@@ -79,6 +79,9 @@ func featuresByLevel(t *testing.T) map[int][][]string {
 		8: {
 			{"event", "retry", "other", "--group", "snoozed", "--state", "dead", "--from-step", "ship"},
 		},
+		9: {
+			{"event", "publish", "other", "sync", "--id", "user-17", "--unique", "unfinished"},
+		},
 	}
 }
 
