@@ -733,6 +733,7 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
         task = mail.using(transaction=tx, key="ada")
         task.using(id=f"{prefix} own", headers={"almanac-seed": "own"}).enqueue()
         task.using(id=f"{prefix} replace", replace=True).enqueue()
+        task.using(id=f"{prefix} unique", unique="unfinished").enqueue()
         task.using(id=f"{prefix} full", headers={str(index): "" for index in range(1023)}).enqueue()
         task.using(id=f"{prefix} id").enqueue()
         return client.current_job().step_key, task.enqueue().id
@@ -744,8 +745,8 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
 
     order = start(lambda flow: [flow.step("a", enqueue, "a"), flow.transaction("b", partial(enqueue, "b"))])
     for prefix, (key, generated_id) in zip("ab", order.result(TIMEOUT), strict=True):
-        ids = [f"{prefix} id", f"{prefix} own", f"{prefix} replace", generated_id]
-        assert [ids_with(f"{key}/ada/{id}") for id in ids] == [[f"{prefix} id"], [], [], []]
+        ids = [f"{prefix} id", f"{prefix} own", f"{prefix} replace", f"{prefix} unique", generated_id]
+        assert [ids_with(f"{key}/ada/{id}") for id in ids] == [[f"{prefix} id"], [], [], [], []]
     assert ids_with("own") == ["a own", "b own"]
     task = queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c"))
     key, _ = task.enqueue().result(TIMEOUT)

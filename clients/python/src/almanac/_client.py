@@ -397,6 +397,8 @@ class AsyncAlmanac:
         Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
         """
         encoded = [encode_event(event, self._keyspace) for event in events]
+        if any(event.unique_while_unfinished for event in encoded):
+            await self._session.require_unique()
         results = await publisher.publish(self._session, topic, encoded) if encoded else []
         if errors := [result for result in results if isinstance(result, AlmanacError)]:
             error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))
@@ -688,6 +690,8 @@ class AsyncAlmanac:
 
     async def _publish(self, topic: str, new: NewEvent) -> Published:
         event, state = encode_event(new, self._keyspace), self._state
+        if event.unique_while_unfinished:  # In the batch, this check would fail other callers too.
+            await state.session.require_unique()
         if topic not in state.publishers:
             send = partial(publisher.publish, state.session, topic)
             state.publishers[topic] = Batcher(send, state.session.timeout, state.session.writes.batch_bytes)

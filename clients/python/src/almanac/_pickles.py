@@ -44,6 +44,14 @@ def accept_released_pickles() -> None:
             setattr(module, cls.__name__, cls)
     for grown in _CLASSES_WITH_NEW_FIELDS:
         grown.__setstate__ = _set_state
+    NewEvent.__setstate__ = _set_named_state  # type: ignore[attr-defined]
+
+
+def _set_named_state(instance: Any, state: tuple[dict[str, object] | None, dict[str, object]]) -> None:
+    """A mutable dataclass with slots is pickled by name, without the fields added since then."""
+    subclass_attributes, slots = state
+    for name, value in {"unique": None, **slots, **(subclass_attributes or {})}.items():
+        setattr(instance, name, value)
 
 
 def _set_state(instance: Any, values: Sequence[object]) -> None:

@@ -26,6 +26,7 @@ from almanac._core.values import (
 CancelOutcome = Literal["cancelled", "withdrawn", "handed_out", "already_cancelled", "not_found"]
 RescheduleOutcome = Literal["moved", "already_due", "already_cancelled", "not_found"]
 EventState = Literal["pending", "due", "cancelled", "skipped"]
+Uniqueness = Literal["unfinished"]
 
 
 def enum_names(prefix: str) -> dict[int, Any]:
@@ -48,6 +49,7 @@ class EventOptions(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
     replace: bool
+    unique: Uniqueness | None
     only_if: str | None
     keyspace: str | None
 
@@ -72,6 +74,9 @@ class NewEvent:
     """A guard that must hold at the due time, such as `orders/17 value = open`."""
     keyspace: str | None = None
     """The keyspace of the guard's keys, if it is not the client's."""
+    unique: Uniqueness | None = None
+    """With "unfinished", the event is a duplicate exactly if the newest one with its ID and key is
+    unfinished or dead, however old that is. It needs `id`, and excludes `replace`."""
 
 
 class HasPayload:
@@ -118,7 +123,19 @@ class Schedule(HasPayload):
     overlap: bool = True
 
 
+def check_unique(event: NewEvent) -> None:
+    if event.unique is None:
+        return
+    if event.unique != "unfinished":
+        raise ValueError(f"`unique` must be 'unfinished' or None, but is {event.unique!r}")
+    if not encode_id(event.id):
+        raise ValueError("`unique` needs an `id`; pass the same one for all jobs that must not overlap")
+    if event.replace:
+        raise ValueError("`unique` keeps an unfinished job, and `replace` does not; pass only one of them")
+
+
 def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
+    check_unique(event)
     due_ms, delay_ms = due_and_delay_ms(event.at, event.delay)
     guard = None
     if event.only_if is not None:
@@ -133,6 +150,7 @@ def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
         due_ms=due_ms,
         delay_ms=delay_ms,
         replace=event.replace,
+        unique_while_unfinished=event.unique is not None,
         only_if=guard,
         traceparent=tracing.traceparent(),
     )

@@ -51,6 +51,8 @@ def check_events(events: Sequence[NewEvent]) -> None:
     for event in events:
         if not isinstance(event, NewEvent):
             raise TypeError(f"a child must be a NewEvent, but is {event!r}")
+        if event.unique is not None:
+            raise ValueError("a child must not have `unique`, because run_all chooses its ID; enqueue it in a step")
         if event.id is not None or event.replace:
             raise ValueError("a child must not have `id` or `replace`, because run_all chooses its ID")
 

@@ -16,6 +16,11 @@ MISSING_JOB_REMEDY = "a job that is still in the outbox can only be reached thro
 
 
 def publish(queue: str, new: NewEvent) -> Statement:
+    if new.unique is not None:
+        raise ValueError(
+            "`unique` does not work with `database`, because a replay of the outbox would merge successive jobs; "
+            "enqueue the job without `database` after the commit"
+        )
     event = encode_event(new, "")
     sql = (
         "SELECT almanac.publish({}, {}, id => {}, key => {},"

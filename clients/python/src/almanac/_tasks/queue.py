@@ -5,7 +5,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
+from almanac._core.errors import AlmanacError
+from almanac._core.published import Published
 from almanac._core.signatures import without_flow
+from almanac._events.events import NewEvent
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
@@ -71,7 +74,8 @@ class AsyncQueue:
         jobs = [assign_id(self._spec, event) for event in events]
         if len(set(jobs)) < len(jobs):
             raise ValueError("several jobs cannot share one id")
-        results = await self._spec.use(lambda: self._spec.client.publish_many(self.name, events))
+        publish = partial(self._spec.client.publish_many, self.name, events)
+        results = await self._spec.use(publish, may_repeat=lambda error: not _has_accepted_unique(events, error))
         return [
             AsyncHandle(self._spec.client, job, result.outcome == "duplicate", call._converter)
             for call, job, result in zip(calls, jobs, results, strict=True)
@@ -92,6 +96,12 @@ class AsyncQueue:
     async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[Any]:
         with self._spec.noting_failure():
             return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
+
+
+def _has_accepted_unique(events: list[NewEvent], error: AlmanacError) -> bool:
+    """Such a job may have ended already, so a new request would start it again."""
+    results = zip(events, error.results, strict=False)
+    return any(event.unique and isinstance(result, Published) for event, result in results)
 
 
 def _check_async(kind: str, function: Callable[..., object]) -> None:

@@ -186,15 +186,21 @@ class QueueSpec:
             self.note_failure(error)
             raise
 
-    async def use(self, action: Callable[[], Awaitable[T]]) -> T:
-        """Run an action that needs the queue to exist. Create a deleted queue again."""
+    async def use(
+        self, action: Callable[[], Awaitable[T]], may_repeat: Callable[[AlmanacError], bool] = lambda _: True
+    ) -> T:
+        """Run an action that needs the queue to exist. Create a deleted queue again.
+
+        The repetition has a new request ID. It never follows an attempt whose outcome is unknown,
+        because the call then fails with `unknown_outcome` instead of `not_found`.
+        """
         await self.create()
         try:
             return await action()
         except AlmanacError as error:
-            if error.reason != "not_found":
+            self.note_failure(error)
+            if error.reason != "not_found" or not may_repeat(error):
                 raise
-        self._created = False
         await self.create()
         with self.noting_failure():
             return await action()

@@ -12,7 +12,7 @@ from almanac._core.options import check_options
 from almanac._core.signatures import check_arguments
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
 from almanac._events.address import Address
-from almanac._events.events import NewEvent
+from almanac._events.events import NewEvent, Uniqueness, check_unique
 from almanac._events.job import WORKFLOW_PREFIX, workflow_step_key
 from almanac._events.records import JobError
 from almanac._tasks import outbox
@@ -45,6 +45,7 @@ class JobOptions(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
     replace: bool
+    unique: Uniqueness | None
 
 
 class _UsingOptions(JobOptions, DatabaseOption):
@@ -88,6 +89,10 @@ class BaseTask(Generic[P, R, Tx]):
 
         An asynchronous `database` needs `AsyncAlmanac`. A pool or an engine is refused. The job
         waits in the outbox until a worker or `sync` has created the queue.
+
+        With `unique="unfinished"`, the `id` is taken only while its job is unfinished or dead. A
+        running job can miss the change for which a duplicate was enqueued. The option does not work
+        with `database`, or for children.
         """
         check_options(options, _UsingOptions)
         if "task" in (options.get("headers") or ()):
@@ -131,6 +136,7 @@ class BaseTask(Generic[P, R, Tx]):
         event = NewEvent(payload, **self._options)
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
+        check_unique(event)  # Later, a generated ID would hide that the caller has given none.
         headers = {**(event.headers or {}), "task": self._header}
         event.headers = add_unset(headers, self.name, payload, dumped.unset)
         return event
@@ -143,7 +149,8 @@ def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
     chosen_id = encode_id(event.id)
     event.id = chosen_id or new_id()
     job = Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
-    if chosen_id and not event.replace:  # Otherwise, equal enqueues can be different jobs.
+    reuses_id = event.replace or event.unique is not None
+    if chosen_id and not reuses_id:  # Otherwise, equal enqueues can be different jobs.
         _add_seed(event, job)
     return job
 

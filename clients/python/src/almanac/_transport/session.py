@@ -33,6 +33,7 @@ _RECORDS_LEVEL = 6
 _NO_OVERLAP_LEVEL = 7
 _WORKFLOWS_LEVEL = 7
 _RESTARTS_LEVEL = 8
+_UNIQUE_LEVEL = 9
 _FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
@@ -308,6 +309,10 @@ class Session:
     async def require_no_overlap(self) -> None:
         """Raise an error if a node could ignore `no_overlap`."""
         await self._require_level(_NO_OVERLAP_LEVEL, "schedules with overlap=False")
+
+    async def require_unique(self) -> None:
+        """Raise an error if a node could ignore `unique_while_unfinished`."""
+        await self._require_level(_UNIQUE_LEVEL, "jobs and events with unique='unfinished'")
 
     async def supports_workflows(self) -> bool:
         return await self._has_level(_WORKFLOWS_LEVEL)
