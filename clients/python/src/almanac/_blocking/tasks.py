@@ -114,6 +114,17 @@ class Task(BaseTask[P, R, Transaction]):
             duplicate = run(publish(self._queue, event, transaction))
         return Handle(AsyncHandle(self._queue.client, job, duplicate, self._converter))
 
+    def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
+
+        Only a new job gets the arguments, and its handle has `duplicate` false. A workflow that is
+        dead or cancelling gets no signal, and the call fails with `workflow_dead` or
+        `workflow_cancelling`. A signal that arrives after the function's last `receive`, but before
+        the job's end, stays unread.
+        """
+        warn_if_enqueue_repeats()
+        return Handle(run(self._prepare_signal_or_start(name, value, args, kwargs)))
+
 
 class Queue(Wrapper[AsyncQueue]):
     """A topic with the group `workers`, whose events are calls of tasks."""

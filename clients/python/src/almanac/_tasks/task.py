@@ -1,16 +1,18 @@
 """The task of the asyncio client, and the base class that it shares with the blocking one."""
 
 import copy
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
+from almanac import api
 from almanac._core.misuse import mark_misuse
 from almanac._core.options import check_options
 from almanac._core.signatures import check_arguments
 from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, encode_key
+from almanac._events import records
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, Uniqueness, check_unique
 from almanac._events.job import WORKFLOW_PREFIX, workflow_step_key
@@ -21,6 +23,7 @@ from almanac._tasks.database import Connection, DatabaseOption, check_destinatio
 from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
+from almanac._tasks.signal_or_start import deliver
 from almanac._tasks.unset import add_unset
 from almanac._transactions.transaction import AsyncTransaction
 
@@ -141,6 +144,30 @@ class BaseTask(Generic[P, R, Tx]):
         event.headers = add_unset(headers, self.name, payload, dumped.unset)
         return event
 
+    def _prepare_signal_or_start(
+        self, name: str, value: object, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> Coroutine[Any, Any, AsyncHandle[R]]:
+        """Check and encode everything on the caller's thread, so that a mistake starts no job."""
+        if self._header == self.name:
+            raise TypeError(f"`signal_or_start` needs a workflow, but {self.name} is a task; use `enqueue`")
+        if self._transaction or self._database:
+            raise ValueError(
+                "`signal_or_start` cannot have a transaction or a database, because it needs the signal's outcome; "
+                "call it after the commit"
+            )
+        if self._options.get("replace") or not encode_id(self._options.get("id")):
+            raise ValueError("`signal_or_start` needs `using(id=...)` without `replace`, to find the running workflow")
+        event = self._event(args, kwargs)
+        event.unique = "unfinished"
+        job = assign_id(self._queue, event)
+        signal = records.encode_signal(job.queue, api.EventRef(), name, value)
+
+        async def send() -> AsyncHandle[R]:
+            duplicate = await deliver(self._queue, job, event, signal)
+            return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+
+        return send()
+
     def __repr__(self) -> str:
         return f"<Task {self.name} of {self._queue.name}>"
 
@@ -200,6 +227,16 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
         else:
             duplicate = await publish(self._queue, event, self._transaction)
         return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+
+    async def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
+        """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
+
+        Only a new job gets the arguments, and its handle has `duplicate` false. A workflow that is
+        dead or cancelling gets no signal, and the call fails with `workflow_dead` or
+        `workflow_cancelling`. A signal that arrives after the function's last `receive`, but before
+        the job's end, stays unread.
+        """
+        return await self._prepare_signal_or_start(name, value, args, kwargs)
 
 
 async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:

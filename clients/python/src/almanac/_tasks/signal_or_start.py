@@ -1,0 +1,74 @@
+"""Delivers a signal to a workflow that may be new, waiting or ended."""
+
+import asyncio
+import copy
+import itertools
+import time
+
+from almanac import api
+from almanac._core.errors import AlmanacError
+from almanac._events import records
+from almanac._events.address import Address
+from almanac._events.events import NewEvent, encode_ref
+from almanac._tasks.format import GROUP
+from almanac._tasks.settings import QueueSpec
+from almanac._transport.retry import backoff
+
+
+async def deliver(queue: QueueSpec, job: Address, event: NewEvent, signal: api.RecordsSignalRequest) -> bool:
+    """Enqueue a unique event, and signal its ID's holder. Report whether that existed already.
+
+    Only the answer `late` causes a repetition, because it proves that no signal was stored.
+    """
+    client = queue.client
+    deadline = time.monotonic() + client._session.timeout
+    for repeats in itertools.count():
+        published = await queue.use(lambda: client._publish(queue.name, event))
+        existed = published.outcome == "duplicate"
+        # With the ID instead, a retry after a lost response could signal the next job too.
+        holder = encode_ref(published.ref, None, None)
+        if existed:
+            await _check_can_receive(queue, job, holder)
+        outcome = await _send(queue, signal, holder)
+        if outcome == "sent":
+            return existed
+        if outcome == "duplicate":  # Only a workflow accepts several signals with one name.
+            raise _refusal("already_exists", job, "is not a workflow", "give the workflow another ID")
+        pause = backoff(repeats) if repeats else 0
+        if time.monotonic() + pause >= deadline:
+            break
+        await asyncio.sleep(pause)
+    message = f"the signal was not stored, because the workflow {job} has ended each time before it arrived"
+    raise AlmanacError("deadline_exceeded", message, "make the workflow wait for the signal with flow.receive")
+
+
+async def _check_can_receive(queue: QueueSpec, job: Address, holder: api.EventRef) -> None:
+    """The cluster would store a signal for a dead or cancelling job, which may never read it."""
+    request = api.RecordsDescribeRequest(topic=queue.name, group=GROUP, event=holder)
+    try:
+        record = (await queue.client._session.call(api.Records.Describe, request)).record
+    except AlmanacError as error:
+        if error.reason != "not_found":
+            raise
+        return  # If this client may not create the group, the first worker will.
+    if record.status == api.JOB_STATUS_DEAD:
+        remedy = "retry it with `almanac event retry`, or free its ID with the handle's cancel(force=True)"
+        raise _refusal("workflow_dead", job, "is dead", remedy)
+    if record.cancelling:
+        raise _refusal("workflow_cancelling", job, "is cancelling", "repeat the call when its cleanup has ended")
+
+
+async def _send(queue: QueueSpec, signal: api.RecordsSignalRequest, holder: api.EventRef) -> records.SignalOutcome:
+    request = copy.deepcopy(signal)  # The signal for each job needs a request ID of its own.
+    request.event.CopyFrom(holder)
+    try:
+        response = await queue.client._write(api.Records.Signal, request)
+    except AlmanacError as error:
+        if error.reason != "not_found":
+            raise
+        return "late"  # The job has expired, or its queue was deleted.
+    return records.SIGNAL_OUTCOMES[response.outcome]
+
+
+def _refusal(reason: str, job: Address, cause: str, remedy: str) -> AlmanacError:
+    return AlmanacError(reason, f"the signal was not stored, because the job {job} {cause}", remedy)
