@@ -71,6 +71,13 @@ def test_retries_send_signals_and_keep_the_last_error(tasks):
     assert finished(tasks.fail_until.enqueue()).errors[0].exception_class is GiveUp
 
 
+def test_receivers_know_whether_a_failure_is_the_last(tasks):
+    exhausted = finished(tasks.fail_until.enqueue(3))
+    invalid = finished(tasks.fail_until.enqueue())
+    assert finished(tasks.last_attempts_of.enqueue(exhausted.id)).return_value == [False, True]
+    assert finished(tasks.last_attempts_of.enqueue(invalid.id)).return_value == [True]
+
+
 def test_task_and_receivers_may_refresh_and_change_their_result(tasks):
     result = finished(tasks.refresh.enqueue())
     assert (result.return_value, result.attempts) == (["RUNNING"], 1)

@@ -15,11 +15,22 @@ if TYPE_CHECKING:
     from numbers import Number
 
 signals = {}
+last_attempts = {}
 
 
 @receiver([task_enqueued, task_started, task_finished])
 def record(task_result, **_):
     signals.setdefault(task_result.id, []).append([task_result.status, sys.exception() is not None])
+
+
+@receiver(task_finished)
+def record_last_attempt(task_result, **_):
+    last_attempts.setdefault(task_result.id, []).append(default_task_backend.client.current_job().last_attempt)
+
+
+@task
+def last_attempts_of(result_id):
+    return last_attempts[result_id]
 
 
 @task

@@ -55,6 +55,7 @@ class Job(HasPayload):
         self._timeout_error = ""  # set once the job has exceeded its time limit
         self._continues_after_timeout = False  # A workflow has stored the outcome of the step.
         self._step_timeouts: dict[str, str] = {}  # the errors of the steps that are over time, by key
+        self._error_is_final: bool | None = None  # set once an error is on its way to the worker
         self._error_note = ""  # follows the first line of its stored error
 
     @property
@@ -69,6 +70,22 @@ class Job(HasPayload):
     @property
     def _task_header(self) -> str:
         return self.headers.get("task", b"").decode(errors="replace")
+
+    @property
+    def last_attempt(self) -> bool:
+        """Whether a failure now would make the job dead, because its task has no attempts left.
+
+        Once middleware has caught an error, it says whether that error makes the job dead. It is
+        then true after `GiveUp`, and false after `Snooze`. A job that dies of crashes reaches no
+        handler. In a workflow, catch `StepError` instead. A worker without tasks does not know its
+        group's limit, so the value is always false there.
+        """
+        return self._is_out_of_attempts if self._error_is_final is None else self._error_is_final
+
+    @property
+    def _is_out_of_attempts(self) -> bool:
+        """Whether one more failure exhausts the job's attempts."""
+        return self._limits.exhausted(self.failures + 1)
 
     @property
     def due(self) -> datetime:

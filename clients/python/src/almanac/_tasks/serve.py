@@ -15,7 +15,7 @@ from almanac._tasks.codec import Codec
 from almanac._tasks.conversion import Converter
 from almanac._tasks.format import GROUP
 from almanac._tasks.settings import QueueSpec
-from almanac._worker.answer import storing_result
+from almanac._worker.answer import is_final, storing_result
 from almanac._worker.source import Source
 
 J = TypeVar("J", bound=Job)
@@ -59,26 +59,58 @@ def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -
 
 
 async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
-    with _prepared(queue, job, partial(_call_async_task, queue, job), call_async) as call:
+    with _prepared(queue, job, partial(_call_async_task, queue, job), _call_async_middleware) as call:
         return await call()
 
 
 def run_blocking(queue: QueueSpec, job: Job) -> object:
-    with _prepared(queue, job, partial(_call_blocking_task, queue, job), call_blocking) as call:
+    with _prepared(queue, job, partial(_call_blocking_task, queue, job), _call_blocking_middleware) as call:
         return call()
 
 
 @contextmanager
 def _prepared(
-    queue: QueueSpec, job: Job, call: Callable[[], Any], invoke: Callable[[Any, Any], Any]
+    queue: QueueSpec, job: Job, call: Callable[[], Any], invoke: Callable[[Any, Job, Any], Any]
 ) -> Iterator[Callable[[], Any]]:
     for middleware in reversed(queue.client._middleware):
-        call = partial(invoke, partial(middleware, job), call)
+        call = partial(invoke, middleware, job, call)
     token = _current_job.set(job)
     try:
         yield call
     finally:
         _current_job.reset(token)
+
+
+async def _call_async_middleware(
+    middleware: Callable[[Job, Any], Awaitable[object]], job: Job, inner: Callable[[], Awaitable[object]]
+) -> object:
+    async def call_next() -> object:
+        with _classifying_error(job):
+            return await inner()
+
+    return await call_async(partial(middleware, job), call_next)
+
+
+def _call_blocking_middleware(
+    middleware: Callable[[Job, Any], object], job: Job, inner: Callable[[], object]
+) -> object:
+    def call_next() -> object:
+        with _classifying_error(job):
+            return inner()
+
+    return call_blocking(partial(middleware, job), call_next)
+
+
+@contextmanager
+def _classifying_error(job: Job) -> Iterator[None]:
+    """Make `last_attempt` describe the error that a middleware receives."""
+    job._error_is_final = None  # Middleware may call the task again.
+    try:
+        yield
+    except BaseException as error:
+        job._error_is_final = is_final(job, error)
+        raise
+    job._error_is_final = None  # An inner middleware may have handled an error.
 
 
 async def _call_async_task(queue: QueueSpec, job: Job) -> object:

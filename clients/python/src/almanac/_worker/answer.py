@@ -25,7 +25,7 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     if job._continues_after_timeout:
         return answer_error(job, Snooze(0))
     if job._timeout_error:
-        return _failure(job, api.DELIVERY_ACTION_NACK, job._timeout_error)
+        return _failure(job, job._timeout_error, hopeless=False)
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     attempt = job._attempt
     if attempt and attempt.suspension:
@@ -50,18 +50,39 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     update = partial(api.DeliveryUpdate, id=job._delivery.id)
     if is_snooze(error):
         return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
-    if job._blocked:  # That is a failure, or it could repeat forever.
-        if isinstance(error, JobLost | asyncio.CancelledError):
-            error = JobLost("the event loop was blocked, so the worker could not extend the job's deadline")
-    elif isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
+    if _reports_loss(job, error):
         if job.lost and not job._acked:
             logger.warning("%r was lost before its handler finished", job)
         return update(action=api.DELIVERY_ACTION_RELEASE)
+    if job._blocked and isinstance(error, JobLost | asyncio.CancelledError):
+        error = JobLost("the event loop was blocked, so the worker could not extend the job's deadline")
     failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
-    interrupted = job.lost and not job._blocked
-    if interrupted and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
+    if _is_interrupted(job) and not failure.hopeless:  # The job itself has not failed.
         return update(action=api.DELIVERY_ACTION_RELEASE)
-    return _failure(job, failure.action, failure.summary)
+    return _failure(job, failure.summary, hopeless=failure.hopeless)
+
+
+def is_final(job: Job, error: BaseException) -> bool:
+    """Report whether the worker makes the job dead if its handler ends with this error."""
+    if job._continues_after_timeout:
+        return False
+    if job._timeout_error:
+        return job._is_out_of_attempts
+    error = unwrap(error)
+    if is_snooze(error) or isinstance(error, Suspended) or _reports_loss(job, error):
+        return False
+    return gives_up(job, error) or (job._is_out_of_attempts and not _is_interrupted(job))
+
+
+def _is_interrupted(job: Job) -> bool:
+    """A blocked event loop is a failure instead, or it could repeat forever."""
+    return job.lost and not job._blocked
+
+
+def _reports_loss(job: Job, error: BaseException) -> bool:
+    if isinstance(error, JobLost):
+        return not job._blocked
+    return isinstance(error, asyncio.CancelledError) and _is_interrupted(job)
 
 
 def encode_result(job: Job, value: object) -> bytes:
@@ -98,13 +119,11 @@ def leaves(error: BaseException | None) -> list[BaseException]:
     return [] if error is None else [error]
 
 
-def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:
-    failures = job.failures + 1
-    if action == api.DELIVERY_ACTION_GIVE_UP or job._limits.exhausted(failures):
+def _failure(job: Job, error: str, *, hopeless: bool) -> api.DeliveryUpdate:
+    if hopeless or job._is_out_of_attempts:
         return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
-    return api.DeliveryUpdate(
-        id=job._delivery.id, action=action, error=error, duration_ms=job._limits.delay_ms(failures)
-    )
+    delay_ms = job._limits.delay_ms(job.failures + 1)
+    return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=error, duration_ms=delay_ms)
 
 
 class HandlerFailure(Exception):
@@ -113,5 +132,5 @@ class HandlerFailure(Exception):
     def __init__(self, job: Job, error: BaseException) -> None:
         self.place = place_of(job, error) + job._error_note
         logger.error("%r failed%s", job, self.place, exc_info=error)
-        self.action = api.DELIVERY_ACTION_GIVE_UP if gives_up(job, error) else api.DELIVERY_ACTION_NACK
+        self.hopeless = gives_up(job, error)
         self.summary = describe(error, self.place)

@@ -21,8 +21,7 @@ from almanac._tasks.codec import Codec, reading_arguments
 from almanac._tasks.conversion import PLAIN
 from almanac._tasks.format import decode_arguments
 from almanac._tasks.settings import CRON_OPTIONS
-from almanac._worker.answer import HandlerFailure, storing_result, unwrap
-from almanac._worker.failures import gives_up
+from almanac._worker.answer import HandlerFailure, is_final, storing_result, unwrap
 from almanac._worker.worker import default_name
 from almanac.django import _results
 from almanac.django._backend import AlmanacBackend, _DjangoValues
@@ -138,6 +137,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
             outcome = _results.encode_outcome(result, value)
     except BaseException as error:
         _results.update(result, status=TaskResultStatus.READY)
+        job._error_is_final = is_final(job, error)  # The receivers of `task_finished` may read it.
         if job._timeout_error or not is_interruption(error):
             _record_error(job, result, error)
             # Its receivers read the exception from `sys.exc_info`.
@@ -180,7 +180,5 @@ def _parameters_of(task: Task) -> Callable[..., object]:
 
 def _record_error(job: Job, result: TaskResult, error: BaseException) -> None:
     result.errors.append(_results.describe(error))
-    if job._continues_after_timeout:
-        return
-    if gives_up(job, error) or job._limits.exhausted(job.failures + 1):
+    if job.last_attempt:
         _results.update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
