@@ -43,6 +43,12 @@ def public_samples() -> list[object]:
             almanac.Signal("name", [1]),
             almanac.StepError("step", "ValueError", "message"),
         ]
+    if hasattr(almanac, "Jobs"):  # since 0.5.0
+        samples += [
+            almanac.JobsChanged(2, {"running": 1}),
+            almanac.ListedJob("id", b"", "t", "dead", b"{}", {}, time, ref, "q/id", 1, 1, "no", None, time, False),
+            almanac.NewEvent(id="id", unique="unfinished"),
+        ]
     return samples
 
 

@@ -2,7 +2,7 @@
 
 from typing_extensions import assert_type
 
-from almanac import Almanac, AsyncAlmanac, AsyncFlow, Flow, JobError, JobInfo, Signal, Task
+from almanac import Almanac, AsyncAlmanac, AsyncFlow, Flow, JobError, JobInfo, JobsChanged, ListedJob, Signal, Task
 
 
 def blocking(almanac: Almanac) -> None:
@@ -33,6 +33,15 @@ def blocking(almanac: Almanac) -> None:
 
     assert_type(onboard.enqueue(17).result(), str)
     onboard.enqueue("17")  # type: ignore[arg-type]
+    assert_type(onboard.using(id="a", unique="unfinished").signal_or_start("m", None, 17).result(), str)
+    onboard.signal_or_start("m", None, "17")  # type: ignore[arg-type]
+    onboard.using(unique=True)  # type: ignore[arg-type]
+
+    assert_type(mail.jobs.count(state=["dead", "backoff"], task="welcome"), int)
+    assert_type(next(mail.jobs.list(state="dead")), ListedJob)
+    assert_type(mail.jobs.retry(state="dead"), JobsChanged)
+    mail.jobs.delete(task="welcome")  # type: ignore[call-arg]
+    mail.jobs.delete(state="failed")  # type: ignore[arg-type]
 
 
 async def asynchronous(almanac: AsyncAlmanac) -> None:

@@ -3,8 +3,10 @@
 from almanac._blocking.client import Almanac, Worker
 from almanac._blocking.flow import Flow
 from almanac._blocking.job import BlockingJob, Transaction
+from almanac._blocking.jobs import Jobs
 from almanac._blocking.tasks import Handle, Queue, Task
 from almanac._client import AsyncAlmanac
+from almanac._core.changed import JobsChanged
 from almanac._core.errors import AlmanacError, Refusal, UnknownOutcomeError
 from almanac._core.published import EventRef, Published
 from almanac._core.values import quote
@@ -17,6 +19,7 @@ from almanac._pickles import accept_released_pickles as _accept_released_pickles
 from almanac._pickles import use_public_module as _use_public_module
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.jobs import AsyncJobs, ListedJob
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.task import AsyncTask, Call
 from almanac._transactions.transaction import AsyncTransaction, PendingPublish
@@ -31,6 +34,7 @@ __all__ = [
     "AsyncFlow",
     "AsyncHandle",
     "AsyncJob",
+    "AsyncJobs",
     "AsyncQueue",
     "AsyncTask",
     "AsyncTransaction",
@@ -49,6 +53,9 @@ __all__ = [
     "JobError",
     "JobInfo",
     "JobLost",
+    "Jobs",
+    "JobsChanged",
+    "ListedJob",
     "NewEvent",
     "PendingPublish",
     "Published",

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 from almanac._blocking.bridge import Wrapper, blocking, run
 from almanac._blocking.flow import Flow, run_workflow, warn_if_enqueue_repeats
 from almanac._blocking.job import BlockingJob, Transaction
+from almanac._blocking.jobs import Jobs
 from almanac._core.callbacks import check_handler
 from almanac._core.signatures import without_flow
 from almanac._core.values import Duration
@@ -135,6 +136,11 @@ class Queue(Wrapper[AsyncQueue]):
         self._spec = queue._spec
 
     sync = blocking(AsyncQueue.sync)
+
+    @property
+    def jobs(self) -> Jobs:
+        """Counts, lists, retries and deletes the queue's jobs."""
+        return Jobs(self._async.jobs)
 
     def task(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from almanac import api
+from almanac._core.changed import JobsChanged
 from almanac._core.published import Published
 
 
@@ -30,6 +31,8 @@ class AlmanacError(Exception):
     """The rejected operation, if the reason is `item_refused`."""
     results: Sequence["Published | AlmanacError"] = ()
     """The result of each event, if the events of a `publish_many` had results of their own."""
+    changed: JobsChanged | None = None
+    """What a failed `retry` or `delete` of a queue's jobs is known to have done."""
 
     def __init__(self, reason: str, message: str, remedy: str = "") -> None:
         super().__init__(reason, message, remedy)

@@ -15,6 +15,7 @@ from almanac._tasks import serve
 from almanac._tasks.codec import Codec
 from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
+from almanac._tasks.jobs import AsyncJobs
 from almanac._tasks.settings import QueueSpec, TaskOptions
 from almanac._tasks.task import AsyncTask, Call, assign_id, events_of, load_outcomes
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
@@ -33,6 +34,11 @@ class AsyncQueue:
     def __init__(self, spec: QueueSpec) -> None:
         self.name = spec.name
         self._spec = spec
+
+    @property
+    def jobs(self) -> AsyncJobs:
+        """Counts, lists, retries and deletes the queue's jobs."""
+        return AsyncJobs(self._spec.client, self.name)
 
     def task(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"

@@ -1,0 +1,16 @@
+"""The jobs of a queue in the blocking client."""
+
+from almanac._blocking.bridge import Wrapper, blocking, iterating
+from almanac._tasks.jobs import AsyncJobs
+
+
+class Jobs(Wrapper[AsyncJobs]):
+    """The jobs of a queue, with the methods of `AsyncJobs`."""
+
+    def __init__(self, jobs: AsyncJobs) -> None:
+        self._async = jobs
+
+    count = blocking(AsyncJobs.count)
+    list = iterating(AsyncJobs.list, step=32)
+    retry = blocking(AsyncJobs.retry)
+    delete = blocking(AsyncJobs.delete)
