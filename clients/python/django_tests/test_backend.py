@@ -381,3 +381,13 @@ def test_large_result_outlives_its_event(tasks, monkeypatch):
     monkeypatch.setattr(default_task_backend.client, "get_event", lambda *_, **__: None)
     found = tasks.add.get_result(result.id)
     assert (found.args, found.return_value) == ([], half + half)
+
+
+def test_reference_signals_or_starts_a_workflow_but_not_through_the_outbox():
+    order = default_task_backend.reference(importlib.import_module("shop.workflows").order).using(id="order-17")
+    for number in 1, 2:
+        assert order.signal_or_start("reply", "yes", number).result(TIMEOUT) == ["ValueError", "yes", number + 1]
+    with pytest.raises(ValueError, match="cannot have a transaction or a database"):
+        order.using(database=connection).signal_or_start("reply", "yes", 3)
+    with pytest.raises(ValueError, match="`unique` does not work with `database`"):
+        order.using(database=connection, unique="unfinished").enqueue(3)
