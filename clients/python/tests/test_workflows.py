@@ -251,6 +251,25 @@ def test_misuse_cannot_be_caught(start, message):
     assert len(attempts) == 1
 
 
+def has_timeout(url, timeout):
+    fail(TypeError("got an unexpected keyword argument 'timeout'"))
+
+
+OTHER_TYPE_ERRORS = {
+    "missing 1 required positional argument: 'url'": lambda flow: flow.step("a", has_timeout, timeout=30),
+    "missing 1 required positional argument: 'a'": lambda flow: flow.step("a", lambda a, **_: a, timeout=30),
+    "unexpected keyword argument 'retries'": lambda flow: flow.step("a", fail, retries=3),
+    "failed: TypeError: got an unexpected": lambda flow: flow.step("a", has_timeout, "url", timeout=30, attempts=1),
+}
+
+
+@pytest.mark.parametrize("message", OTHER_TYPE_ERRORS)
+def test_only_a_missing_timeout_parameter_suggests_using(start, message):
+    error = error_of(start(OTHER_TYPE_ERRORS[message]))
+    assert message in error
+    assert "flow.using" not in error
+
+
 def test_deploy_fails_without_a_guard_and_changes_only_the_future_with_one(client, start, asleep):
     release = "old"
     receipts = []

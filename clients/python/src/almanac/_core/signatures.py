@@ -31,6 +31,15 @@ def rejects_arguments(function: Callable[..., object], args: Sequence[object], k
     return False
 
 
+def accepts_keyword(function: Callable[..., object], name: str) -> bool:
+    """Report whether a function with a signature has this parameter, or takes any keyword."""
+    try:
+        _signature(function, follow_wrapped=False).bind_partial(**{name: None})
+    except TypeError:
+        return False
+    return True
+
+
 def without_flow(workflow: Callable[..., object]) -> Callable[..., object]:
     """Return a view of a workflow's function with only the parameters that its jobs supply."""
     try:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from almanac._core.signatures import rejects_arguments
+from almanac._core.signatures import accepts_keyword, rejects_arguments
 from almanac._core.values import Duration, delay_ms, encode_key, time_limit, time_ms
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._events import records
@@ -160,7 +160,7 @@ class BaseFlow:
         except TypeError as error:
             if rejects_arguments(function, args, kwargs):
                 misuse = f"the arguments of the step {name!r} do not fit its function: {error}"
-                if "timeout" in kwargs:
+                if "timeout" in kwargs and not accepts_keyword(function, "timeout"):
                     misuse += "; to limit a step's time, call flow.using(timeout=...).step(...)"
                 self._note_misuse(misuse)
             raise
