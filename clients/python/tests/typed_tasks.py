@@ -41,7 +41,23 @@ def blocking(almanac: Almanac) -> None:
     assert_type(next(mail.jobs.list(state="dead")), ListedJob)
     assert_type(mail.jobs.retry(state="dead"), JobsChanged)
     mail.jobs.delete(task="welcome")  # type: ignore[call-arg]
-    mail.jobs.delete(state="failed")  # type: ignore[arg-type]
+    mail.jobs.delete(state="pending")  # type: ignore[arg-type]
+
+    @mail.task
+    def bare_task(user: int) -> str:
+        return hex(user)
+
+    @mail.workflow
+    def bare_workflow(flow: Flow, user: int) -> bytes:
+        return b""
+
+    assert_type(bare_task.enqueue(user=17).result(), str)
+    assert_type(bare_workflow.enqueue(user=17).result(), bytes)
+    bare_task.enqueue("17")  # type: ignore[arg-type]
+    bare_workflow.enqueue("17")  # type: ignore[arg-type]
+    mail.task("welcome")  # type: ignore[call-overload]
+    mail.task(atempts=3)  # type: ignore[call-overload]
+    mail.workflow(hex)  # type: ignore[arg-type]
 
 
 async def asynchronous(almanac: AsyncAlmanac) -> None:
@@ -57,3 +73,18 @@ async def asynchronous(almanac: AsyncAlmanac) -> None:
         return await flow.step("greet", welcome, user, cancellable=False)
 
     assert_type(await (await onboard.enqueue(17)).result(), str)
+    assert_type(await (await onboard.signal_or_start("m", None, user=17)).result(), str)
+
+    @almanac.queue("mail").task
+    async def bare_task(user: int) -> str:
+        return hex(user)
+
+    @almanac.queue("mail").workflow
+    async def bare_workflow(flow: AsyncFlow, user: int) -> bytes:
+        return b""
+
+    assert_type(await (await bare_task.enqueue(user=17)).result(), str)
+    assert_type(await (await bare_workflow.enqueue(user=17)).result(), bytes)
+    await bare_task.enqueue("17")  # type: ignore[arg-type]
+    await bare_workflow.enqueue("17")  # type: ignore[arg-type]
+    almanac.queue("mail").task(hex)  # type: ignore[arg-type]

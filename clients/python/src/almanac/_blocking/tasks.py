@@ -23,7 +23,7 @@ from almanac._tasks.database import DatabaseOption, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
-from almanac._tasks.task import BaseTask, Call, assign_id, load_outcomes, publish
+from almanac._tasks.task import BaseTask, Call, assign_id, check_decorated, load_outcomes, publish
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -142,22 +142,46 @@ class Queue(Wrapper[AsyncQueue]):
         """Counts, lists, retries and deletes the queue's jobs."""
         return Jobs(self._async.jobs)
 
+    @overload
+    def task(
+        self, function: Callable[P, R], *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Task[P, R]: ...
+    @overload
     def task(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
-    ) -> Callable[[Callable[P, R]], Task[P, R]]:
-        """Return a decorator that declares a task. By default, it has the function's name."""
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+    def task(
+        self, function: Callable[P, R] | None = None, *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> Task[P, R] | Callable[[Callable[P, R]], Task[P, R]]:
+        """Declare a task, with or without parentheses. By default, it has the function's name."""
 
         def declare(function: Callable[P, R]) -> Task[P, R]:
             check_handler(function, blocking=True)
             task: Task[P, R] = Task(self._spec, function.__name__ if name is None else name, function)
             return task._register(function, options)
 
-        return declare
+        return declare if function is None else declare(check_decorated(function))
 
+    @overload
+    def workflow(
+        self,
+        function: Callable[Concatenate[Flow, P], R],
+        *,
+        name: str | None = None,
+        **options: "Unpack[TaskOptions]",
+    ) -> Task[P, R]: ...
+    @overload
     def workflow(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
-    ) -> Callable[[Callable[Concatenate[Flow, P], R]], Task[P, R]]:
-        """Return a decorator that declares a workflow, whose function takes a flow first.
+    ) -> Callable[[Callable[Concatenate[Flow, P], R]], Task[P, R]]: ...
+    def workflow(
+        self,
+        function: Callable[Concatenate[Flow, P], R] | None = None,
+        *,
+        name: str | None = None,
+        **options: "Unpack[TaskOptions]",
+    ) -> Task[P, R] | Callable[[Callable[Concatenate[Flow, P], R]], Task[P, R]]:
+        """Declare a workflow, with or without parentheses. Its function takes a flow first.
 
         `attempts` applies to each step, and `timeout` to each step that has no limit of its own.
         """
@@ -169,7 +193,7 @@ class Queue(Wrapper[AsyncQueue]):
             codec = Codec(own_name, without_flow(function), task._converter)
             return task._register(partial(run_workflow, function, codec), options)
 
-        return declare
+        return declare if function is None else declare(check_decorated(function))
 
     def reference(self, name: str, *, workflow: bool = False) -> Task[..., Any]:
         """Return a task whose code is in another program. Annotate the variable with its types."""

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._core.errors import AlmanacError
 from almanac._core.published import Published
@@ -17,7 +17,7 @@ from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.jobs import AsyncJobs
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.task import AsyncTask, Call, assign_id, events_of, load_outcomes
+from almanac._tasks.task import AsyncTask, Call, assign_id, check_decorated, events_of, load_outcomes
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
 
 if TYPE_CHECKING:
@@ -40,22 +40,50 @@ class AsyncQueue:
         """Counts, lists, retries and deletes the queue's jobs."""
         return AsyncJobs(self._spec.client, self.name)
 
+    @overload
+    def task(
+        self, function: Callable[P, Awaitable[R]], *, name: str | None = None, **options: "Unpack[TaskOptions]"
+    ) -> AsyncTask[P, R]: ...
+    @overload
     def task(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
-    ) -> Callable[[Callable[P, Awaitable[R]]], AsyncTask[P, R]]:
-        """Return a decorator that declares a task. By default, it has the function's name."""
+    ) -> Callable[[Callable[P, Awaitable[R]]], AsyncTask[P, R]]: ...
+    def task(
+        self,
+        function: Callable[P, Awaitable[R]] | None = None,
+        *,
+        name: str | None = None,
+        **options: "Unpack[TaskOptions]",
+    ) -> AsyncTask[P, R] | Callable[[Callable[P, Awaitable[R]]], AsyncTask[P, R]]:
+        """Declare a task, with or without parentheses. By default, it has the function's name."""
 
         def declare(function: Callable[P, Awaitable[R]]) -> AsyncTask[P, R]:
             _check_async("task", function)
             task: AsyncTask[P, R] = AsyncTask(self._spec, function.__name__ if name is None else name, function)
             return task._register(function, options)
 
-        return declare
+        return declare if function is None else declare(check_decorated(function))
 
+    @overload
+    def workflow(
+        self,
+        function: Callable[Concatenate[AsyncFlow, P], Awaitable[R]],
+        *,
+        name: str | None = None,
+        **options: "Unpack[TaskOptions]",
+    ) -> AsyncTask[P, R]: ...
+    @overload
     def workflow(
         self, *, name: str | None = None, **options: "Unpack[TaskOptions]"
-    ) -> Callable[[Callable[Concatenate[AsyncFlow, P], Awaitable[R]]], AsyncTask[P, R]]:
-        """Return a decorator that declares a workflow, whose function takes a flow first.
+    ) -> Callable[[Callable[Concatenate[AsyncFlow, P], Awaitable[R]]], AsyncTask[P, R]]: ...
+    def workflow(
+        self,
+        function: Callable[Concatenate[AsyncFlow, P], Awaitable[R]] | None = None,
+        *,
+        name: str | None = None,
+        **options: "Unpack[TaskOptions]",
+    ) -> AsyncTask[P, R] | Callable[[Callable[Concatenate[AsyncFlow, P], Awaitable[R]]], AsyncTask[P, R]]:
+        """Declare a workflow, with or without parentheses. Its function takes a flow first.
 
         `attempts` applies to each step, and `timeout` to each step that has no limit of its own.
         """
@@ -67,7 +95,7 @@ class AsyncQueue:
             codec = Codec(own_name, without_flow(function), task._converter)
             return task._register(partial(_run_workflow, function, codec), options)
 
-        return declare
+        return declare if function is None else declare(check_decorated(function))
 
     def reference(self, name: str, *, workflow: bool = False) -> AsyncTask[..., Any]:
         """Return a task whose code is in another program. Annotate the variable with its types."""

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 Tx = TypeVar("Tx")
+F = TypeVar("F")
 
 _SEED_HEADER = "almanac-seed"
 _MAX_HEADERS = 1024
@@ -170,6 +171,13 @@ class BaseTask(Generic[P, R, Tx]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name} of {self._queue.name}>"
+
+
+def check_decorated(function: F) -> F:
+    """Explain `@queue.task("name")`, which other libraries accept."""
+    if not callable(function):
+        raise TypeError(f"the first argument must be a function, but is {function!r}; pass a name as name=")
+    return function
 
 
 def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
