@@ -40,19 +40,6 @@ type NewEvent struct {
 	traceparent string // the trace context in which a Publisher queued the event
 }
 
-// Uniqueness says when an earlier event with the same message ID and ordering key makes a new one a
-// duplicate.
-type Uniqueness uint8
-
-const (
-	// UniqueInWindow is the default: the topic's deduplication window decides.
-	UniqueInWindow Uniqueness = iota
-	// UniqueWhileUnfinished ignores that window. The ID stays taken until every group has finished
-	// its event, or until that is cancelled, purged or expired. A dead event keeps its ID. The new
-	// event needs an ID, and must not set Replace.
-	UniqueWhileUnfinished
-)
-
 // Published is the result of publishing one event.
 type Published struct {
 	Partition uint32
@@ -119,7 +106,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		request.Events[i] = events[i].proto()
 		results[i].Err = errPending
 	}
-	if e := checkEvents(request); e != nil {
+	if e := checkEvents(request, events); e != nil {
 		return results, failRest(results, e)
 	}
 	deadline, _ := ctx.Deadline()
@@ -190,9 +177,14 @@ func firstError(results []Published) error {
 	return nil
 }
 
-// checkEvents rejects events that no server would accept, before the client sends anything.
-func checkEvents(r *almanacv1.PublishRequest) *Error {
+// checkEvents rejects events that no server would accept, before the client sends anything. The
+// request r must hold the encoded events.
+func checkEvents(r *almanacv1.PublishRequest, events []NewEvent) *Error {
 	for i, e := range r.GetEvents() {
+		if invalid := events[i].Unique.check(e.GetMessageId(), e.GetReplace()); invalid != nil {
+			invalid.Message = fmt.Sprintf("event %d: %s", i, invalid.Message)
+			return invalid
+		}
 		if e.GetDelayMs() > 0 && e.GetDueMs() > 0 {
 			return &Error{
 				Reason:  ReasonInvalid,

@@ -113,8 +113,14 @@ func checkChildren(children []NewEvent) error {
 		return steps.Unstorable(rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest))
 	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
 		return rpcerr.Invalid("a child must not set an ID or Replace, because its parent assigns the IDs")
+	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.Unique != UniqueInWindow }):
+		return errUniqueChild()
 	}
 	return nil
+}
+
+func errUniqueChild() *Error {
+	return rpcerr.Invalid("a child must not set Unique, because its parent assigns the IDs")
 }
 
 // childBatch is the value of the step that publishes children. Later attempts find them by it.

@@ -40,7 +40,8 @@ const (
 // step. It skips the jobs that deduplication does not treat as one, which must not share keys.
 func addSeed(e *NewEvent, stepKey string) {
 	isSeed := func(h Header) bool { return h.Name == history.HeaderSeed }
-	if e.MessageID == "" || e.Replace || slices.ContainsFunc(e.Headers, isSeed) {
+	reusesID := e.Replace || e.Unique == UniqueWhileUnfinished
+	if e.MessageID == "" || reusesID || slices.ContainsFunc(e.Headers, isSeed) {
 		return
 	}
 	seed := Header{history.HeaderSeed, fmt.Appendf(nil, "%s/%s/%s", stepKey, e.OrderingKey, e.MessageID)}

@@ -20,6 +20,10 @@ type EnqueueOptions struct {
 	Delay   time.Duration
 	Replace bool
 	Headers []Header
+	// Unique, if it is [UniqueWhileUnfinished], keeps the ID taken only while its job is unfinished
+	// or dead. Handles follow the newest job with the ID. A running job can miss a change whose
+	// enqueue was its duplicate. Unique needs an ID, and excludes Replace, Database and children.
+	Unique Uniqueness
 
 	Tx       *Tx      // enqueue when this Almanac transaction commits
 	Database Database // enqueue when this PostgreSQL transaction commits
@@ -33,7 +37,7 @@ func (t Task[A, R]) Using(o EnqueueOptions) Task[A, R] {
 
 // Enqueue adds a job. After an error with ReasonUnknownOutcome, the handle tells whether it exists.
 //
-// If ctx is that of a workflow's step, a job with an ID and without Replace gets the same
+// If ctx is that of a workflow's step, a job with an ID and without Replace or Unique gets the same
 // idempotency keys when the step runs again, even after a restore from a backup.
 func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[R], error) {
 	handles, err := t.EnqueueAll(ctx, c, []A{argument})
@@ -87,6 +91,9 @@ func (t Task[A, R]) childEvents(c *Client, arguments []A) ([]NewEvent, error) {
 	if t.using.Tx != nil || t.using.Database != nil {
 		return nil, rpcerr.Invalid("children must not set Tx or Database, because they have their own transaction")
 	}
+	if t.using.Unique != UniqueInWindow { // The later checks would ask for an ID, which is no remedy here.
+		return nil, errUniqueChild()
+	}
 	return t.events(c, arguments)
 }
 
@@ -109,13 +116,16 @@ func (t Task[A, R]) events(c *Client, arguments []A) ([]NewEvent, error) {
 		}
 		events[i] = NewEvent{
 			Payload: payload, Headers: headers, MessageID: o.ID, OrderingKey: []byte(o.Key),
-			Due: o.Due, Delay: o.Delay, Replace: o.Replace,
+			Due: o.Due, Delay: o.Delay, Replace: o.Replace, Unique: o.Unique,
 		}
 	}
 	return events, nil
 }
 
 func (o *EnqueueOptions) check(jobs int) error {
+	if e := o.Unique.check(o.ID, o.Replace); e != nil {
+		return e
+	}
 	switch {
 	case o.ID != "" && jobs > 1:
 		return rpcerr.Invalid("%d jobs must not share the ID %q", jobs, o.ID)
@@ -123,6 +133,12 @@ func (o *EnqueueOptions) check(jobs int) error {
 		return rpcerr.Invalid("a job that replaces another needs an ID")
 	case o.Tx != nil && o.Database != nil:
 		return rpcerr.Invalid("a job must not set both Tx and Database")
+	case o.Unique != UniqueInWindow && o.Database != nil:
+		return &Error{
+			Reason:  ReasonInvalid,
+			Message: "a job must not set both Unique and Database, because a replay of the outbox would merge jobs",
+			Remedy:  "enqueue the job after the PostgreSQL transaction has committed, or leave Unique unset",
+		}
 	case headerValue(o.Headers, headerTask) != "":
 		return rpcerr.Invalid("the header %q is reserved for the task's name", headerTask)
 	}
@@ -141,7 +157,9 @@ func (o *EnqueueOptions) publish(ctx context.Context, c *Client, q *Queue, event
 		return nil, o.Tx.Publish(q.name, events...)
 	}
 	published, err := q.publish(ctx, c, events)
-	if ReasonOf(err) == ReasonNotFound { // The queue was deleted, and this call creates it again.
+	// The queue was deleted, and the second call creates it again. That call has a new request ID,
+	// which is safe: if any attempt may have added a job, the reason is ReasonUnknownOutcome.
+	if ReasonOf(err) == ReasonNotFound {
 		return q.publish(ctx, c, events)
 	}
 	return published, err

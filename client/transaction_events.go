@@ -32,7 +32,7 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 			g.Keyspace = tx.keyspace
 		}
 	}
-	return tx.addEventOp(len(events), checkEvents(r),
+	return tx.addEventOp(len(events), checkEvents(r, events),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 

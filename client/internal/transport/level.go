@@ -69,15 +69,25 @@ func (p *Pool) HasLevel(ctx context.Context, needed uint32) (reached bool, err e
 	return reached, err
 }
 
+// CheckLevel returns the error with which the client would refuse to send a message, because the
+// cluster lacks the feature level of one of its fields. It retries until ctx ends.
+func (p *Pool) CheckLevel(ctx context.Context, m proto.Message) error {
+	return p.Persist(ctx, 0, func(ctx context.Context, s *Server) *rpcerr.Error { return s.checkLevel(ctx, m) })
+}
+
 // needsNoLevel recognizes the most frequent requests without reflection, which is slow.
 func needsNoLevel(request proto.Message) bool {
 	switch r := request.(type) {
 	case *almanacv1.StreamCall:
 		return r.GetTxn() == nil && r.GetCommit() == nil && needsNoLevel(r.GetPublish())
 	case *almanacv1.PublishRequest:
-		return !slices.ContainsFunc(r.GetEvents(), func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil })
+		return !slices.ContainsFunc(r.GetEvents(), mayNeedLevel)
 	}
 	return false
+}
+
+func mayNeedLevel(e *almanacv1.NewEvent) bool {
+	return e.GetOnlyIf() != nil || e.GetUniqueWhileUnfinished()
 }
 
 // levelStream checks the level of each message that it sends, and ends at the first that fails.
