@@ -532,3 +532,23 @@ func TestChildOfATaskNamesItsParent(t *testing.T) {
 	}))
 	k.wantResult(k.enqueue(parent.Using(client.EnqueueOptions{ID: "p", Key: "k"}), 0), 1)
 }
+
+func TestQueueGetsItsPartitionsOnlyAtItsCreation(t *testing.T) {
+	w := startWorkflows(t)
+	declare := func(partitions uint32) client.Task[int, int] {
+		queue := client.NewQueue("wide", client.QueueOptions{Partitions: partitions})
+		return client.NewTask[int, int](queue, "zero", client.TaskOptions{})
+	}
+	run := func(partitions uint32) {
+		h := w.enqueue(declare(partitions), 0)
+		stop := w.serve(declare(partitions).Handler(zero))
+		w.wantResult(h, 0)
+		stop()
+		equal(t, must(w.c.Events.DescribeTopic(w.ctx, "wide"))(t).Partitions, 3)
+	}
+	run(3)
+	run(0)
+	w.wantWarnings()
+	run(5)
+	w.wantWarnings("exists with 3 partitions instead of 5")
+}

@@ -56,6 +56,10 @@ type QueueOptions struct {
 	Rate        float64 // maximum number of jobs that start per second, over all workers
 	MaxInFlight uint32  // maximum number of running jobs, over all workers
 	KeyInFlight uint32  // maximum number of running jobs with the same key
+
+	// Partitions is the number of partitions with which the client creates the queue; 0 selects the
+	// cluster's default. It cannot change later, so a worker only warns if the queue has another.
+	Partitions uint32
 }
 
 // Queue is the declaration of a topic whose jobs are tasks, and whose group is [QueueGroup].
@@ -122,7 +126,7 @@ func (q *Queue) open(ctx context.Context, c *Client) (Topic, *almanacv1.GroupPol
 	topic, err := c.Events.DescribeTopic(ctx, q.name)
 	if ReasonOf(err) == ReasonNotFound {
 		ms := statedRetention(cmp.Or(q.options.Retention, defaultQueueRetention))
-		o := TopicOptions{Retention: wire.Duration(*ms), IfNotExists: true}
+		o := TopicOptions{Partitions: q.options.Partitions, Retention: wire.Duration(*ms), IfNotExists: true}
 		topic, err = c.Events.CreateTopic(ctx, q.name, o)
 	}
 	if err != nil {
@@ -166,6 +170,10 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	topic, current, err := q.open(ctx, c)
 	if err != nil {
 		return nil, err
+	}
+	if stated := q.options.Partitions; stated != 0 && stated != topic.Partitions {
+		c.warnOnce(fmt.Sprintf("queue %q exists with %d partitions instead of %d, which cannot change; "+
+			"state the existing value, or use another name", q.name, topic.Partitions, stated))
 	}
 	if err := q.applyRetention(ctx, c, &topic); err != nil {
 		return nil, err
