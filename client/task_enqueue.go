@@ -50,9 +50,15 @@ func (t Task[A, R]) Enqueue(ctx context.Context, c *Client, argument A) (Handle[
 // EnqueueAll adds one job for each argument, within the limits of [Events.Publish]. Outside a
 // transaction, some jobs may exist despite an error, and so it returns the handles with the error.
 func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([]Handle[R], error) {
+	handles, _, err := t.enqueue(ctx, c, arguments)
+	return handles, err
+}
+
+// enqueue is like EnqueueAll, but also returns the results of a publish outside a transaction.
+func (t Task[A, R]) enqueue(ctx context.Context, c *Client, arguments []A) ([]Handle[R], []Published, error) {
 	events, err := t.events(cmp.Or(c, noClient), arguments)
 	if err != nil || len(events) == 0 {
-		return nil, err
+		return nil, nil, err
 	}
 	if step, ok := ctx.Value(stepKey{}).(flowStep); ok {
 		addSeed(&events[0], step.key) // Only a single job can have an ID.
@@ -68,7 +74,7 @@ func (t Task[A, R]) EnqueueAll(ctx context.Context, c *Client, arguments []A) ([
 	for i := range published {
 		handles[i].duplicate = published[i].Duplicate
 	}
-	return handles, err
+	return handles, published, err
 }
 
 // RunAll runs one child job of this task for each argument, as the function [RunAll] does.
