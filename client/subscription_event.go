@@ -40,6 +40,7 @@ type Event struct {
 	groupID    uint64 // 0 if the node did not report it
 	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
 	taken      uint64 // how many events the application received from the subscription before this one
+	job        *job   // nil unless a worker runs the event
 }
 
 // Lateness returns the time between the event's due time and its arrival at the client. It is

@@ -21,7 +21,8 @@ type ServeOptions struct {
 
 // Middleware wraps each attempt of a job, even if its task is unknown. It should return the error
 // of `next`, and should not report [ErrSuspended] or [ErrCancelled] as a failure. Each replay of a
-// workflow is an attempt, whose error middleware cannot turn into a success.
+// workflow is an attempt, whose error middleware cannot turn into a success. After `next` has
+// failed, [Event.LastAttempt] tells whether that failure is final.
 type Middleware func(ctx context.Context, e *Event, next func(context.Context) error) error
 
 // Serve runs the jobs of tasks until ctx ends, and then stops as [Events.Work] does. It first
@@ -168,7 +169,7 @@ func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, e
 		return err
 	}
 	for _, m := range slices.Backward(middleware) {
-		next := call
+		next := j.notingError(call)
 		call = func(ctx context.Context) error { return m(ctx, j.event, next) }
 	}
 	err = call(j)

@@ -78,7 +78,8 @@ func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler 
 	if err := o.check(); err != nil {
 		return err
 	}
-	w := newWorker(&o, results, func(*Event) jobPlan { return jobPlan{run: handler, timeout: o.Timeout} })
+	plan := jobPlan{run: handler, timeout: o.Timeout, maxAttempts: o.Policy.GetMaxAttempts()}
+	w := newWorker(&o, results, func(*Event) jobPlan { return plan })
 	return w.serve(ctx, e.c, o.SubscribeOptions)
 }
 

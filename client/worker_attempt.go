@@ -36,6 +36,8 @@ type job struct {
 	progress steps.ProgressWriter
 	failures atomic.Uint32 // number of failures since the job last stored a new name
 	skipped  atomic.Bool   // the suspension has kept a new step from running
+	// returned is the error that the handler, or an inner middleware, has last returned, if any.
+	returned atomic.Pointer[error]
 }
 
 // startJob holds an event until job.answer is called.
@@ -45,6 +47,7 @@ func startJob(ctx context.Context, s *Subscription, e *Event, plan jobPlan) *job
 	j.Context = j.held
 	j.record = steps.Record{Job: j, Pool: s.c.pool, Topic: e.Topic, Group: e.group, Event: e.id()}
 	j.failures.Store(e.Failures)
+	e.job = j
 	j.release = s.hold([]*Event{e}, &holds.Holder{Lost: func() { j.cancel(ErrEventLost) }})
 	return j
 }
@@ -95,10 +98,7 @@ func (j *job) answer(result []byte, handlerErr error) {
 	j.progress.Flush()
 	hasProgress := j.progress.Used()
 	hasSteps := j.calls.Used()
-	err := handlerErr
-	if !errors.Is(err, ErrJobTimeout) {
-		err = j.calls.Outcome(err)
-	}
+	err := j.outcome(handlerErr)
 	if s, ok := errors.AsType[*steps.Suspension](err); ok {
 		err = j.suspend(s.Write, handlerErr)
 	} else if _, ok := errors.AsType[*workflow.Cancellation](err); ok {
@@ -106,16 +106,36 @@ func (j *job) answer(result []byte, handlerErr error) {
 	} else if err == nil && (result != nil || hasSteps || hasProgress) {
 		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
 	}
-	if j.isPermanent(err) {
-		err = GiveUp(err)
-	}
 	interrupted := j.held.Err() != nil
-	if err != nil && !interrupted && !nackFor(err).Snooze {
+	failed, err := j.classify(err, interrupted)
+	if failed {
 		err = j.noteFailure(err)
 	}
 	j.release()
 	j.cancel(nil)
 	j.report(err, interrupted)
+}
+
+// outcome returns the error that ends the attempt. The job's calls can override the handler's.
+func (j *job) outcome(handlerErr error) error {
+	if errors.Is(handlerErr, ErrJobTimeout) {
+		return handlerErr
+	}
+	return j.calls.Outcome(handlerErr)
+}
+
+// classify applies the rules for retries to the error that ends the attempt, which may be nil. It
+// reports whether the job has failed, and returns the error with which to answer. It has no
+// side effects.
+func (j *job) classify(err error, interrupted bool) (failed bool, _ error) {
+	if j.isPermanent(err) {
+		err = GiveUp(err)
+	}
+	failed = err != nil && !interrupted && !nackFor(err).Snooze
+	if failed && j.plan.afterFailure != nil {
+		err = j.plan.afterFailure(j.failures.Load()+1, err)
+	}
+	return failed, err
 }
 
 // isPermanent reports whether no retry can cure the error that ends the attempt.
@@ -126,15 +146,13 @@ func (j *job) isPermanent(err error) bool {
 
 // noteFailure logs the failure of the attempt, and returns the error with which to nack the event.
 func (j *job) noteFailure(err error) error {
-	if j.plan.afterFailure != nil {
-		err = j.plan.afterFailure(j.failures.Load()+1, err)
-	}
 	log := j.failureLogger(err)
 	if step := j.calls.FailedStep(); step != "" {
 		log = log.With("step", step)
 		err = &stepError{err, step}
 	}
-	log.ErrorContext(j, "almanac: a job has failed", "job", j.event.name(), "attempt", j.event.Attempt)
+	log.ErrorContext(j, "almanac: a job has failed", "job", j.event.name(), "attempt", j.event.Attempt,
+		"last_attempt", j.isFinal(true, err))
 	return err
 }
 

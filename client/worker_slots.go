@@ -51,6 +51,8 @@ type jobPlan struct {
 	timeout time.Duration
 	// afterFailure, if set, replaces the error of the job's n-th failure.
 	afterFailure func(n uint32, err error) error
+	// maxAttempts is the number of failures at which the group makes a job dead; 0 if unknown.
+	maxAttempts uint32
 
 	// Only workflows need the remaining fields.
 	workflow bool
@@ -302,7 +304,7 @@ func (w *worker) callWithTimeout(j *job) (abandoned *abandonedCode) {
 	}
 	select {
 	case <-returned:
-		if !j.limit.Exceeded() || j.yielded() {
+		if !j.timedOut() {
 			return w.finish(j, result, failure)
 		}
 	case <-time.After(patience):
@@ -310,6 +312,9 @@ func (w *worker) callWithTimeout(j *job) (abandoned *abandonedCode) {
 	}
 	return w.finish(j, nil, &verdict{error: j.limit.Err()})
 }
+
+// timedOut reports whether the time limit fails the attempt, whatever its handler returns.
+func (j *job) timedOut() bool { return j.limit != nil && j.limit.Exceeded() && !j.yielded() }
 
 // A suspect is an event that may be crashing its workers. The events of a crashed process return
 // together, so a process runs one suspect at a time. The next crash then counts against no other.
