@@ -154,7 +154,7 @@ func TestSignalOrStartReportsADeadWorkflow(t *testing.T) {
 	w.awaitChat(almanacv1.JobStatus_JOB_STATUS_DEAD)
 	h, err := w.say(1)
 	wantError(t, err, "mail/chat-17/user-17 is dead")
-	equal(t, client.ReasonOf(err), client.ReasonAlreadyExists)
+	equal(t, client.ReasonOf(err), client.ReasonWorkflowDead)
 	equal(t, w.countSignals(), 1)
 
 	must(h.ForceCancel(w.ctx))(t) // This is the error's remedy.
@@ -168,7 +168,7 @@ func TestSignalOrStartReportsACancellingWorkflow(t *testing.T) {
 	h := must(w.say(1))(t)
 	w.awaitChat(almanacv1.JobStatus_JOB_STATUS_SNOOZED)
 	must(h.Cancel(w.ctx))(t)
-	wantError(t, errorOf(w.say(2)), "is cancelling")
+	equal(t, client.ReasonOf(errorOf(w.say(2))), client.ReasonWorkflowCancelling)
 	equal(t, w.countSignals(), 1)
 
 	w.AdvanceHandle(h)

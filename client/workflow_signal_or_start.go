@@ -10,6 +10,12 @@ import (
 	"github.com/almanacdb/almanac/client/internal/steps"
 )
 
+// These are the reasons for which [Workflow.SignalOrStart] stores no signal.
+const (
+	ReasonWorkflowDead       Reason = "workflow_dead"
+	ReasonWorkflowCancelling Reason = "workflow_cancelling"
+)
+
 // SignalOrStart sends a signal to the unfinished job with the ID of [Workflow.Using]. If there is
 // none, it first starts one with the argument, as [UniqueWhileUnfinished] does. Concurrent callers
 // start one job, and each signal is stored once. The handle's Duplicate tells whether the job
@@ -19,8 +25,9 @@ import (
 // Options.Timeout has passed. However, a signal that arrives after the function's last receive and
 // before the job's end is stored, and is never read.
 //
-// If the job is dead or cancelling, the call stores no signal, and fails with ReasonAlreadyExists.
-// After an error with ReasonUnknownOutcome, the job may have started, and may have the signal.
+// If the job is dead or cancelling, the call stores no signal, and fails with [ReasonWorkflowDead]
+// or [ReasonWorkflowCancelling]. After an error with ReasonUnknownOutcome, the job may have
+// started, and may have the signal.
 func (w Workflow[A, R]) SignalOrStart(
 	ctx context.Context, c *Client, name string, value any, argument A,
 ) (Handle[R], error) {
@@ -88,9 +95,11 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 		case err != nil:
 			return false, err
 		case record.Status == almanacv1.JobStatus_JOB_STATUS_DEAD:
-			return false, h.errTaken("is dead", "retry the job, or end it with ForceCancel so that a new one can start")
+			return false, h.errTaken(ReasonWorkflowDead, "is dead",
+				"retry the job, or end it with ForceCancel so that a new one can start")
 		case record.Cancelling:
-			return false, h.errTaken("is cancelling", "wait for the job's end, and then call SignalOrStart again")
+			return false, h.errTaken(ReasonWorkflowCancelling, "is cancelling",
+				"wait for the job's end, and then call SignalOrStart again")
 		case hasFinished(record.Status): // Another group of the topic may still hold the ID.
 			return true, nil
 		}
@@ -102,7 +111,8 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 	case err != nil:
 		return false, err
 	case signalOutcomes[outcome] == SignalDuplicate: // A workflow accepts any number of signals with one name.
-		return false, h.errTaken("is not a workflow", "give the workflow an ID that no task of its queue uses")
+		return false, h.errTaken(ReasonAlreadyExists, "is not a workflow",
+			"give the workflow an ID that no task of its queue uses")
 	}
 	return signalOutcomes[outcome] == SignalLate, nil
 }
@@ -114,9 +124,9 @@ func hasFinished(status almanacv1.JobStatus) bool {
 		status == almanacv1.JobStatus_JOB_STATUS_FINISHED
 }
 
-func (h Handle[R]) errTaken(problem, remedy string) *Error {
+func (h Handle[R]) errTaken(reason Reason, problem, remedy string) *Error {
 	return &Error{
-		Reason:  ReasonAlreadyExists,
+		Reason:  reason,
 		Message: fmt.Sprintf("the signal was not sent, because the job %s %s", h, problem),
 		Remedy:  remedy,
 	}
