@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from workflows import TIMEOUT, error_of, fail, retry
 
-from almanac import AlmanacError, AsyncAlmanac, UnknownOutcomeError, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, UnknownOutcomeError, api
 
 
 def declare_chat(queue):
@@ -44,6 +44,19 @@ def test_signal_reaches_a_new_a_waiting_and_an_ended_chat(almanac, name, until):
         ended.send_signal("message", "bye")
         assert ended.result(TIMEOUT) == ["second", "ended"]
     assert [handle.duplicate for handle in (new, waiting, ended)] == [False, True, False]
+
+
+def test_finished_chat_whose_id_another_group_holds_gets_no_signal(node, almanac, name):
+    queue = almanac.queue(name)
+    chat = declare_chat(queue)
+    with almanac.start_serving([queue]):
+        queue.sync()
+        almanac.create_group(name, "audit")
+        chat.signal_or_start("message", "bye").result(TIMEOUT)
+    with Almanac(node.endpoint, timeout=3) as impatient, pytest.raises(AlmanacError) as caught:
+        declare_chat(impatient.queue(name)).signal_or_start("message", "lost")
+    assert caught.value.reason == "deadline_exceeded"
+    assert signals_of(almanac, name) == [b'"bye"']
 
 
 def test_concurrent_callers_start_one_run_and_store_each_signal_once(node, almanac, name):

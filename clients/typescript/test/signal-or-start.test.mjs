@@ -46,6 +46,17 @@ test("signalOrStart reaches a workflow that is new, waiting or ended", async (t)
   assert.deepEqual([first.duplicate, same.duplicate, next.duplicate], [false, true, false]);
 });
 
+test("a finished workflow whose ID another group still holds gets no signal", async (t) => {
+  const { queue, chat, serve } = chatFixture(t);
+  await queue.sync();
+  await node.client.createGroup(queue.name, "audit");
+  serve();
+  await (await chat.signalOrStart("message", "bye", [])).result();
+  const { reason } = await rejection(chat.signalOrStart("message", "lost", [], { timeout: "5s" }));
+  assert.equal(reason, "deadline_exceeded");
+  assert.deepEqual(await signalsOf(queue), ["bye"]);
+});
+
 test("twenty concurrent callers start one run, and each signal is stored once", async (t) => {
   const { queue, through } = chatFixture(t);
   const numbers = [...Array(20).keys()];

@@ -63,7 +63,7 @@ export class SignalDelivery {
     try {
       await this.#createQueue();
       const job = await client.publish(name, payload, { ...this.#start, unique: "unfinished", ...this.#limits() });
-      if (job.outcome === "duplicate") await this.#checkListening(job);
+      if (job.outcome === "duplicate" && !(await this.#isListening(job))) return undefined;
       const outcome = await this.#signal(job);
       if (outcome === "duplicate") throw this.#notStored("already_exists", "has the ID of a task", "use another ID");
       return outcome === "sent" ? job : undefined;
@@ -91,7 +91,7 @@ export class SignalDelivery {
   }
 
   /** The cluster would store a signal for a dead or cancelling workflow, which might never read it. */
-  async #checkListening(job: Published): Promise<void> {
+  async #isListening(job: Published): Promise<boolean> {
     const { client, name } = this.#queue;
     const state = await client.getJob(name, group, job, this.#limits()).catch((error) => {
       // The group is missing until a worker starts, if the producer may not create it.
@@ -104,6 +104,8 @@ export class SignalDelivery {
     if (state?.cancelling) {
       throw this.#notStored("workflow_cancelling", "is being cancelled", "repeat the call once it has cleaned up");
     }
+    // Another group of the topic can hold the ID of a job that the workers have finished.
+    return state?.status !== "succeeded" && state?.status !== "finished";
   }
 
   /**

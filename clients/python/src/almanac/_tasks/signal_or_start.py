@@ -27,9 +27,8 @@ async def deliver(queue: QueueSpec, job: Address, event: NewEvent, signal: api.R
         existed = published.outcome == "duplicate"
         # With the ID instead, a retry after a lost response could signal the next job too.
         holder = encode_ref(published.ref, None, None)
-        if existed:
-            await _check_can_receive(queue, job, holder)
-        outcome = await _send(queue, signal, holder)
+        listens = not existed or await _can_receive(queue, job, holder)
+        outcome = await _send(queue, signal, holder) if listens else "late"
         if outcome == "sent":
             return existed
         if outcome == "duplicate":  # Only a workflow accepts several signals with one name.
@@ -42,7 +41,7 @@ async def deliver(queue: QueueSpec, job: Address, event: NewEvent, signal: api.R
     raise AlmanacError("deadline_exceeded", message, "make the workflow wait for the signal with flow.receive")
 
 
-async def _check_can_receive(queue: QueueSpec, job: Address, holder: api.EventRef) -> None:
+async def _can_receive(queue: QueueSpec, job: Address, holder: api.EventRef) -> bool:
     """The cluster would store a signal for a dead or cancelling job, which may never read it."""
     request = api.RecordsDescribeRequest(topic=queue.name, group=GROUP, event=holder)
     try:
@@ -50,12 +49,14 @@ async def _check_can_receive(queue: QueueSpec, job: Address, holder: api.EventRe
     except AlmanacError as error:
         if error.reason != "not_found":
             raise
-        return  # If this client may not create the group, the first worker will.
+        return True  # If this client may not create the group, the first worker will.
     if record.status == api.JOB_STATUS_DEAD:
         remedy = "retry it with `almanac event retry`, or free its ID with the handle's cancel(force=True)"
         raise _refusal("workflow_dead", job, "is dead", remedy)
     if record.cancelling:
         raise _refusal("workflow_cancelling", job, "is cancelling", "repeat the call when its cleanup has ended")
+    # Another group of the topic can hold the ID of a job that the workers have finished.
+    return record.status not in (api.JOB_STATUS_SUCCEEDED, api.JOB_STATUS_FINISHED)
 
 
 async def _send(queue: QueueSpec, signal: api.RecordsSignalRequest, holder: api.EventRef) -> records.SignalOutcome:
