@@ -25,22 +25,9 @@ func debounce(ctx context.Context, c *client.Client, id string) error {
 }
 
 func enqueueUnique(ctx context.Context, c *client.Client, id string) error {
-	marker := []byte("unique/" + id)
-	_, err := c.Update(ctx, func(tx *client.Tx) error {
-		if queued, err := tx.Get(ctx, marker); queued != nil || err != nil {
-			return err
-		}
-		tx.Put(marker, nil)
-		_, err := reindex.Using(client.EnqueueOptions{Tx: tx}).Enqueue(ctx, c, id)
-		return err
-	})
+	o := client.EnqueueOptions{ID: "reindex/" + id, Unique: client.UniqueWhileUnfinished}
+	_, err := reindex.Using(o).Enqueue(ctx, c, id)
 	return err
-}
-
-func finishUnique(ctx context.Context, id string) (any, error) {
-	return client.TxStep(ctx, "finish", func(ctx context.Context, tx *client.Tx) (any, error) {
-		return nil, tx.Delete(ctx, client.Key([]byte("unique/"+id)))
-	})
 }
 
 func runImport(flow *client.Flow, ids []string) (any, error) {
@@ -107,9 +94,9 @@ func (f *flow) wantNothingMore(sub *client.Subscription, topic string) {
 
 // runReindex runs all jobs of reindex, and logs their arguments.
 func (w *workflows) runReindex() {
-	defer w.serve(reindex.Handler(func(ctx context.Context, id string) (any, error) {
+	defer w.serve(reindex.Handler(func(_ context.Context, id string) (any, error) {
 		w.log(id)
-		return finishUnique(ctx, id)
+		return nil, nil
 	}))()
 	for e, err := range w.c.Events.List(w.ctx, "mail", client.EventFilter{All: true}, 0) {
 		equal(w.t, err, nil)
