@@ -120,6 +120,7 @@ type eventLine struct {
 	In            *string           `json:"in"`
 	Headers       map[string]string `json:"headers"`
 	Replace       bool              `json:"replace"`
+	Unique        *string           `json:"unique"`
 	ExpectLast    *int64            `json:"expect_last"`
 	OnlyIf        *string           `json:"only_if"`
 }
@@ -173,7 +174,7 @@ func decodeLine(line []byte) (l eventLine, err error) {
 		cause := strings.TrimPrefix(err.Error(), "json: ")
 		return l, cli.Usage(fmt.Errorf("the line is not a valid event: %s", cause),
 			"use a JSON object with these fields: payload or payload_base64, id, key, at or in, headers, replace, "+
-				"expect_last, only_if")
+				"unique, expect_last, only_if")
 	}
 	if rest := bytes.TrimSpace(line[d.InputOffset():]); len(rest) > 0 {
 		return l, cli.Usage(fmt.Errorf("unexpected %q after the event", beginning(rest)),
@@ -245,6 +246,12 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 		e.Headers = append(e.Headers, client.Header{Name: name, Value: []byte(l.Headers[name])})
 	}
 	e.Replace = e.Replace || l.Replace
+	if l.Unique != nil {
+		e.Unique, err = cli.ParseUnique(*l.Unique)
+		if err != nil {
+			return e, err
+		}
+	}
 	if l.ExpectLast != nil {
 		e.ExpectLast = l.ExpectLast
 	}
@@ -259,5 +266,5 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 			return e, fmt.Errorf("only_if: %w", err)
 		}
 	}
-	return e, nil
+	return e, cli.CheckUnique(&e)
 }

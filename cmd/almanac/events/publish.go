@@ -31,7 +31,7 @@ const (
 type publishFlags struct {
 	whenFlags
 	id, key, file   string
-	onlyIf          string
+	onlyIf, unique  string
 	headers         []string
 	count, fromLine int
 	expect          int64
@@ -56,6 +56,9 @@ make the event due immediately:
   - an RFC 3339 time that is at most one day old
   - a Unix time in milliseconds; a value so small that it looks like seconds is rejected
 
+Unique jobs: with --unique unfinished, the event is a duplicate only while the newest event with
+its ID and key is unfinished or dead in some consumer group, however old that event is.
+
 Conditional delivery: --only-if attaches a condition on keys to the event. The condition is
 checked at the due time, and the event is delivered only if the condition holds. Until the due
 time, you can still cancel or reschedule the event. The keys are read from the keyspace given by
@@ -75,6 +78,7 @@ Files: --file reads one event per line, as a JSON object with these fields:
   id, key         same as --id and --key
   at, in          same as --at and --in
   replace         same as --replace
+  unique          same as --unique
   expect_last     same as --expect
   only_if         same as --only-if
 
@@ -137,6 +141,11 @@ almanac event publish reminders --file events.jsonl`,
 	flags.IntVar(&f.count, "count", 1, "number of events to publish")
 	flags.BoolVar(&f.replace, "replace", false,
 		"if a pending (not yet due) event has the same message ID, replace it with the new event")
+	flags.StringVar(&f.unique, "unique", "",
+		"pass \"unfinished\" to keep the message ID taken until its event is finished, instead of for the "+
+			"deduplication window")
+	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("unique",
+		cobra.FixedCompletions([]string{cli.UniqueUnfinished}, cobra.ShellCompDirectiveNoFileComp)))
 	flags.Int64Var(&f.expect, "expect", 0,
 		"publish only if the latest event with the same ordering key has this sequence number. Pass -1 to require "+
 			"that no event has that key")
@@ -170,6 +179,12 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 				"use a condition such as 'orders/17 value = open and carts/17 absent'")
 		}
 	}
+	if cmd.Flags().Changed("unique") {
+		e.Unique, err = cli.ParseUnique(f.unique)
+		if err != nil {
+			return e, nil, err
+		}
+	}
 	many := cmd.Flags().Changed("count")
 	switch {
 	case f.file != "" && (!e.Due.IsZero() || cmd.Flags().Changed("in") || many || f.id != "" ||
@@ -181,6 +196,8 @@ func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.New
 		err = cli.Usagef("--from-line requires --file and must be at least 1")
 	case many && f.count < 1:
 		err = cli.Usagef("--count must be at least 1")
+	case f.file == "": // The events of a file get their IDs from its lines.
+		err = cli.CheckUnique(&e)
 	}
 	return e, zone, err
 }
@@ -329,6 +346,9 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 	for i, r := range results {
 		if r.Outcome != client.PublishDuplicate {
 			continue
+		}
+		if p.batch[i].Unique == client.UniqueWhileUnfinished {
+			continue // A cancelled event does not keep its ID from such a publish.
 		}
 		lookups.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}

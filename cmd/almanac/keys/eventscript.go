@@ -26,7 +26,7 @@ func (p *parser) publish() error {
 	if err != nil {
 		return err
 	}
-	o, err := p.options("at", "in", "id", "key", "only if")
+	o, err := p.options("at", "in", "id", "key", "unique", "only if")
 	if err != nil {
 		return err
 	}
@@ -38,6 +38,15 @@ func (p *parser) publish() error {
 		return err
 	}
 	e.Payload, e.MessageID, e.OrderingKey = payload, o["id"].Text, []byte(o["key"].Text)
+	if unique, ok := o["unique"]; ok {
+		e.Unique, err = cli.ParseUnique(strings.ToLower(unique.Text))
+		if err == nil {
+			err = cli.CheckUnique(&e)
+		}
+		if err != nil {
+			return fmt.Errorf("column %d: %w", unique.Column, err)
+		}
+	}
 	p.addEvent(func(tx *client.Tx) error { return tx.Publish(topic.Text, e) })
 	return p.checkEventUnchanged(topic.Text, o)
 }
