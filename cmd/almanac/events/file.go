@@ -31,6 +31,8 @@ type eventFile struct {
 	raw  *bufio.Reader // the file's raw bytes
 	text *bufio.Reader // the file's content decoded to UTF-8
 	line int           // number of the line that was last read, even if the read failed
+
+	rewind func() error // returns to the first line; nil unless this is a regular file
 }
 
 // openEvents opens a file of events. The name - means stdin.
@@ -48,7 +50,27 @@ func openEvents(name string, stdin io.Reader) (*eventFile, io.Closer, error) {
 		return nil, nil, cli.Usage(err, "specify a readable file, or - for stdin")
 	}
 	f, err := readEvents(from)
-	return f, from, err
+	if err != nil {
+		return nil, from, err
+	}
+	if info, err := from.Stat(); err == nil && info.Mode().IsRegular() {
+		f.rewind = func() error { return f.restart(from) }
+	}
+	return f, from, nil
+}
+
+// restart reads the file again from its beginning.
+func (f *eventFile) restart(from io.ReadSeeker) error {
+	if _, err := from.Seek(0, io.SeekStart); err != nil {
+		return err
+	}
+	again, err := readEvents(from)
+	if err != nil {
+		return err
+	}
+	again.rewind = f.rewind
+	*f = *again
+	return nil
 }
 
 // compressedFormats lists the magic bytes of common compression formats, so that the error for such
@@ -156,7 +178,7 @@ func decodeLine(line []byte) (l eventLine, err error) {
 			"write one JSON object per line; to convert the array, run `jq -c '.[]' FILE`")
 	case line[0] != '{':
 		return l, cli.Usage(fmt.Errorf("expected a JSON object, but the line begins with %q", beginning(line)),
-			`write events like {"payload":"call back","at":"tomorrow 9:00"}`)
+			`write events like {"payload":"call back","at":"tomorrow 9:00"}, or list them with -o json`)
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
 	d.DisallowUnknownFields()
@@ -176,11 +198,17 @@ func decodeLine(line []byte) (l eventLine, err error) {
 			"use a JSON object with these fields: payload or payload_base64, id, key, at or in, headers, replace, "+
 				"unique, expect_last, only_if")
 	}
-	if rest := bytes.TrimSpace(line[d.InputOffset():]); len(rest) > 0 {
-		return l, cli.Usage(fmt.Errorf("unexpected %q after the event", beginning(rest)),
-			"write exactly one JSON object per line")
+	return l, checkLineEnd(line[d.InputOffset():])
+}
+
+// checkLineEnd rejects anything that follows the JSON object on its line.
+func checkLineEnd(rest []byte) error {
+	rest = bytes.TrimSpace(rest)
+	if len(rest) == 0 {
+		return nil
 	}
-	return l, nil
+	return cli.Usage(fmt.Errorf("unexpected %q after the event", beginning(rest)),
+		"write exactly one JSON object per line")
 }
 
 // wrongType returns the error for a JSON value whose type does not match its field.
@@ -220,6 +248,9 @@ func beginning(text []byte) string {
 
 // parseEvent parses one line as an event. Fields that the line omits are taken from template.
 func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, keyspace string) (client.NewEvent, error) {
+	if parseKind(line) != kindNewEvent {
+		return parseCopy(line, template)
+	}
 	e := *template
 	l, err := decodeLine(line)
 	switch {

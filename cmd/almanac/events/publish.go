@@ -27,6 +27,9 @@ const (
 	maxPublishBytes  = 4 << 20
 )
 
+// parallelLookups is the number of events that a command looks up at a time.
+const parallelLookups = 64
+
 // publishFlags are the flags of `almanac event publish`.
 type publishFlags struct {
 	whenFlags
@@ -86,6 +89,13 @@ If the cluster rejects an event from the file, the command publishes the other e
 with code 1. If a line cannot be parsed, the command publishes the earlier lines and stops. Fix
 that line, and resume with --from-line.
 
+Copies: --file also reads the output of "almanac event list -o json", and recognizes its lines by
+their field "position". A copy keeps the ID, key, headers, payload, condition and due time, or is
+due now if that time has passed. It gets new idempotency keys, and no steps or signals. A line is
+rejected if its event is cancelled or skipped, or its condition is hidden or was already checked.
+Unless it comes from stdin or a pipe, the whole listing is checked for that before anything is
+published. A copy is also rejected if a different or cancelled event has its ID in the topic.
+
 If the topic has a rate limit, the command slows down to stay within the limit.`,
 		Example: `almanac event publish reminders 'call back' --in 5s
 almanac event publish reminders 'call back' --at 'tomorrow 9:00'
@@ -110,6 +120,13 @@ almanac event publish reminders --file events.jsonl`,
 					return err
 				}
 				defer opened.Close()
+				err = file.checkListing(f.fromLine, func(line []byte) error {
+					_, err := parseEvent(line, &template, zone, a.Keyspace)
+					return err
+				})
+				if err != nil {
+					return err
+				}
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				p := &publisher{
@@ -228,6 +245,7 @@ type publisher struct {
 	published       int       // number of events that the topic has accepted so far
 	firstRejection  error     // error of the first rejected event
 	rateNotice      sync.Once // prints the notice about the topic's rate limit
+	copying         bool      // the file is a listing
 	cancelledNotice sync.Once // warns once that an event reuses the message ID of a cancelled event
 }
 
@@ -259,6 +277,9 @@ func (p *publisher) send(ctx context.Context) error {
 		return nil
 	}
 	results := p.publish(ctx)
+	if p.copying {
+		p.rejectFalseDuplicates(ctx, results)
+	}
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
@@ -341,7 +362,7 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 // event of the batch.
 func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
 	var lookups errgroup.Group
-	lookups.SetLimit(64)
+	lookups.SetLimit(parallelLookups)
 	cancelled := make([]bool, len(results))
 	for i, r := range results {
 		if r.Outcome != client.PublishDuplicate {
@@ -441,6 +462,7 @@ func (p *publisher) lines(ctx context.Context, file *eventFile, from int, templa
 		if err != nil {
 			return p.stopAtBadLine(ctx, err, file.line)
 		}
+		p.noteCopy(line)
 		if err := p.add(ctx, e, file.line); err != nil {
 			return err
 		}
