@@ -345,8 +345,9 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	if it == nil {
 		it = l.track(e.Position, e.KeyHash)
 		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
-		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
+	// The item may be left on disk before a read reaches its event, which must not count as new then.
+	l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	it.round = e.Round
 	l.setCursorRole(it, inRetryList)
 	it.recorded = e.Deliveries

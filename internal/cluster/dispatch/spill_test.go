@@ -323,3 +323,28 @@ func TestInheritedRetryListIsIndexedAtItsNextEntry(t *testing.T) {
 		t.Errorf("%d events came back", n)
 	}
 }
+
+// The new leader has not read up to the event when its holder snoozes it, and then leaves it on disk.
+func TestResumedEventIsNotReadAgainAfterItJoinsALongRetryList(t *testing.T) {
+	w := &worker{fixture: newFixture(t, Options{}, timeline.Policy{Window: smallWindow, AckDeadlineMS: 3_600_000})}
+	member := wire.Member{ID: 5, Kind: timeline.PollingMember}
+	w.d.LongLists = true
+	w.due(0, smallWindow)
+	w.openAs(1, member, 0)
+	deliveries := w.ask(smallWindow)
+	held := deliveries[smallWindow-2:]
+	for i := range deliveries[:smallWindow-2] {
+		w.answer(&deliveries[i], time.Hour)
+	}
+	w.d.Yield(w.now)
+	w.commitAssignments(w.nowMS)
+
+	w.d = New(w.d.opts)
+	w.d.LongLists = true
+	must(t, w.d.Resume(w.times(), w.e, modelParts))
+	w.answer(&held[1], time.Hour)
+	w.join()
+	if got := w.ask(smallWindow); len(got) > 0 {
+		t.Errorf("attempt %d of %v was delivered an hour early", got[0].Attempt, got[0].Event.Position)
+	}
+}
