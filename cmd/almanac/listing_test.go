@@ -121,10 +121,11 @@ func TestPublishFileRejectsCopyWhoseIDIsTaken(t *testing.T) {
 		holder, want string
 		cancelled    bool
 	}{
-		"same":      {holder: "x"},
-		"payload":   {holder: "y", want: "a different event"},
-		"key":       {holder: "x --key k", want: "a different event"},
-		"task":      {holder: "x --header task=other", want: "a different event"},
+		"same":      {holder: "x --in 1h"},
+		"earlier":   {holder: "x", want: "a different event"},
+		"payload":   {holder: "y --in 1h", want: "a different event"},
+		"key":       {holder: "x --key k --in 1h", want: "a different event"},
+		"task":      {holder: "x --header task=other --in 1h", want: "a different event"},
 		"withdrawn": {holder: "x", want: "a cancelled event", cancelled: true},
 		"deleted":   {holder: "x --in 1h", want: "a cancelled or expired event", cancelled: true},
 	} {

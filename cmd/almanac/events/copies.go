@@ -66,8 +66,11 @@ func (p *publisher) checkDuplicate(ctx context.Context, e *client.NewEvent, r *c
 	return rejection
 }
 
-// isSameJob ignores due times and other headers, which a publish can change or add.
+// isSameJob ignores other headers and a later due time, which a publish can add or cause.
 func isSameJob(stored *client.StoredEvent, e *client.NewEvent) bool {
+	if stored.Position.DueMS < e.Due.UnixMilli() {
+		return false // It is an earlier run with the same arguments, and may have finished.
+	}
 	return bytes.Equal(stored.OrderingKey, e.OrderingKey) && bytes.Equal(stored.Payload, e.Payload) &&
 		taskText(stored.Headers) == taskText(e.Headers)
 }
