@@ -105,15 +105,17 @@ func TestManualMovesEachJobOfOutgrownQueueOnce(t *testing.T) {
 	}
 	recipe := regexp.MustCompile("(?s)## Outgrow a queue.*?```sh\n(.*?)```").FindStringSubmatch(string(page))[1]
 	commands := strings.Split(recipe, "&&\n")
-	repeated := ""
-	for _, command := range commands {
+	// Only the creation refuses to run twice, because an existing queue may have too few partitions.
+	repeatable := strings.Join(commands[1:], "&&\n")
+	repeated := commands[0] + "\n"
+	for _, command := range commands[1:] {
 		repeated += command + "\n" + command + "\n"
 	}
 	for name, script := range map[string]string{
 		"uninterrupted":                   recipe,
 		"each command repeated":           strings.ReplaceAll(repeated, "\n\n", "\n"),
-		"started again after the publish": strings.Join(commands[:4], "&&") + "\n" + recipe,
-		"started again after the cancel":  strings.Join(commands[:5], "&&") + "\n" + recipe,
+		"started again after the publish": strings.Join(commands[:4], "&&") + "\n" + repeatable,
+		"started again after the cancel":  strings.Join(commands[:5], "&&") + "\n" + repeatable,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Chdir(t.TempDir())
