@@ -54,6 +54,30 @@ func TestAnswerMayExpireOnlyIfAnEarlierAttemptHasSettledTheEvent(t *testing.T) {
 	}
 }
 
+func TestLostJobMayWaitOnlyForItsKeyInASharedGroup(t *testing.T) {
+	for name, c := range map[string]struct {
+		group   base.GroupID
+		nextKey string
+		excused bool
+	}{
+		"the same key":     {group: groups[0], nextKey: "a", excused: true},
+		"another key":      {group: groups[0], nextKey: "b"},
+		"an ordered group": {group: orderedGroup, nextKey: "a"},
+	} {
+		w := newWorld(Config{Seed: 1, Jobs: plannedChanges, Keyed: true})
+		newJob := func(id, key string) *job {
+			event := timeline.Event{MessageID: id, OrderingKey: []byte(key)}
+			return &job{Delivery: &wire.Delivery{Event: event}, worker: &jobWorker{w: w, group: c.group}}
+		}
+		book := &w.load.jobs
+		book.orphans = []orphan{{job: newJob("lost", "a")}}
+		book.received(newJob("next", c.nextKey))
+		if excused := len(book.orphans) == 0; excused != c.excused {
+			t.Errorf("%s: the lost job is excused: %v", name, excused)
+		}
+	}
+}
+
 // After a rename, the default bound would apply, which only rare runs exceed.
 func TestBoundOfAckDeadlinesNamesTheirField(t *testing.T) {
 	if _, found := takeCensus(dispatch.New(dispatch.Options{}))[ackDeadlinesField]; !found {

@@ -59,6 +59,15 @@ func (j *job) blocksKey() bool {
 	return (j.worker.group == orderedGroup || j.worker.w.cfg.Keyed) && len(j.Event.OrderingKey) > 0
 }
 
+// overtakes reports whether j has the slot of a lost job's key. In a shared group, the lost job has
+// freed that slot for its backoff, and must now wait for as long as j runs.
+func (j *job) overtakes(lost *job) bool {
+	if j.worker.group == orderedGroup || j.worker.group != lost.worker.group || !j.blocksKey() {
+		return false
+	}
+	return j.Partition == lost.Partition && bytes.Equal(j.Event.OrderingKey, lost.Event.OrderingKey)
+}
+
 // jobBook checks that a member keeps its event (E13).
 type jobBook struct {
 	w           *World
@@ -142,7 +151,7 @@ func (b *jobBook) received(j *job) {
 		if o.event() == j.event() {
 			b.w.count.Orphans++
 		}
-		return o.event() == j.event()
+		return o.event() == j.event() || j.overtakes(o.job)
 	})
 }
 
