@@ -1,8 +1,10 @@
 package dispatch
 
 import (
+	"slices"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -48,10 +50,9 @@ func TestLowMemoryDeliversOneEventAtATime(t *testing.T) {
 	}
 }
 
-// While memory is low, an ordered group waits until its whole retry list has been read, because any
-// event in that list may have to be delivered first.
-func TestOrderedGroupWaitsUntilRetryListIsRead(t *testing.T) {
-	memory := admission.NewPool(2 * itemBytes)
+// newFixtureWithUnreadRetries opens an ordered group with two retries, while others hold the memory
+// of two items.
+func newFixtureWithUnreadRetries(t *testing.T, memory *admission.Pool) (*fixture, []base.Position) {
 	f := newFixture(t, Options{Memory: memory}, timeline.Policy{Mode: timeline.Ordered})
 	events := f.due(0, 2)
 	f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{Partition: modelParts[0], Group: 1,
@@ -62,13 +63,29 @@ func TestOrderedGroupWaitsUntilRetryListIsRead(t *testing.T) {
 	memory.Hold(2 * itemBytes)
 	f.open(1, 100, modelParts[0])
 	f.openGroup()
-	must(t, f.d.Changed(f.e, &command.GroupChange{Partition: modelParts[0], Group: 1, Retrying: events[1:]}))
+	return f, events
+}
+
+// While memory is low, an ordered group waits until its whole retry list has been read, because any
+// event in that list may have to be delivered first.
+func TestOrderedGroupWaitsUntilRetryListIsRead(t *testing.T) {
+	memory := admission.NewPool(2 * itemBytes)
+	f, events := newFixtureWithUnreadRetries(t, memory)
 	if got := f.pump(); len(got) > 0 {
-		t.Fatalf("with a part of the retry list came %+v", got)
+		t.Fatalf("without the retry list came %+v", got)
 	}
 	memory.Put(2 * itemBytes)
-	if got := f.pump()[1]; len(got) != 1 || len(got[0].Deliveries) != 2 ||
-		got[0].Deliveries[0].Event.Position != events[0] {
-		t.Fatalf("with all of it came %+v", got)
+	if got := positions(f.pump()[1]); !slices.Equal(got, events) {
+		t.Fatalf("the member has received %v, want %v", got, events)
+	}
+}
+
+func TestOrderedGroupDoesNotWaitForMemoryThatItHolds(t *testing.T) {
+	memory := admission.NewPool(itemBytes)
+	f, events := newFixtureWithUnreadRetries(t, memory)
+	must(t, f.d.Changed(f.e, &command.GroupChange{Partition: modelParts[0], Group: 1, Retrying: events[1:]}))
+	memory.Put(2 * itemBytes) // Only the item of that retry fills the pool now.
+	if got := positions(f.pump()[1]); !slices.Equal(got, events) {
+		t.Fatalf("the member has received %v, want %v", got, events)
 	}
 }

@@ -80,8 +80,8 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	return l.readRetries(r)
 }
 
-// readRetries loads the group's retry list, unless it is already loaded or indexed, or memory is
-// low.
+// readRetries loads the group's retry list, unless it is already loaded or indexed, or must wait
+// for memory.
 func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 	if l.group.Indexed {
 		l.retriesUnread = false
@@ -96,9 +96,11 @@ func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 	})
 }
 
-// mayReadRetries reports whether the retry list is still unread, and there is memory for it.
+// mayReadRetries reports whether the retry list is still unread, and can be read now. An ordered
+// group frees no item before that, so it must not wait for memory that its own items may fill.
 func (l *partitionDispatcher) mayReadRetries() bool {
-	return l.retriesUnread && !l.parent.opts.Memory.Full()
+	holdsMemory := l.ordered() && len(l.items) > 0
+	return l.retriesUnread && (holdsMemory || !l.parent.opts.Memory.Full())
 }
 
 func (l *partitionDispatcher) credit() int {
@@ -147,7 +149,7 @@ func (l *partitionDispatcher) mayReadNew(nowMS int64) bool {
 // ordered group gets no deliveries until its whole retry list is loaded. The list could hold an
 // earlier event with the same ordering key as a new event.
 func (l *partitionDispatcher) canDeliver() bool {
-	unknown := l.ordered() && l.retriesUnread && l.parent.opts.Memory.Full()
+	unknown := l.ordered() && l.retriesUnread && !l.mayReadRetries()
 	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
