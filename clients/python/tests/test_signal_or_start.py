@@ -21,8 +21,8 @@ def declare_chat(queue):
     return chat.using(id="chat-17", key="user-17")
 
 
-def signals_of(almanac, queue):
-    event = api.EventRef(message_id="chat-17")
+def signals_of(almanac, queue, key=b""):
+    event = api.EventRef(message_id="chat-17", ordering_key=key)
     request = api.RecordsDescribeRequest(topic=queue, group="workers", event=event, steps=True)
     return [signal.value for signal in almanac.call(api.Records.Describe, request).record.signals]
 
@@ -56,7 +56,7 @@ def test_finished_chat_whose_id_another_group_holds_gets_no_signal(node, almanac
     with Almanac(node.endpoint, timeout=3) as impatient, pytest.raises(AlmanacError) as caught:
         declare_chat(impatient.queue(name)).signal_or_start("message", "lost")
     assert caught.value.reason == "deadline_exceeded"
-    assert signals_of(almanac, name) == [b'"bye"']
+    assert signals_of(almanac, name, b"user-17") == [b'"bye"']
 
 
 def test_concurrent_callers_start_one_run_and_store_each_signal_once(node, almanac, name):

@@ -52,8 +52,7 @@ test("a finished workflow whose ID another group still holds gets no signal", as
   await node.client.createGroup(queue.name, "audit");
   serve();
   await (await chat.signalOrStart("message", "bye", [])).result();
-  const { reason } = await rejection(chat.signalOrStart("message", "lost", [], { timeout: "5s" }));
-  assert.equal(reason, "deadline_exceeded");
+  await assert.rejects(chat.signalOrStart("message", "lost", [], { timeout: "5s" }), { reason: "deadline_exceeded" });
   assert.deepEqual(await signalsOf(queue), ["bye"]);
 });
 
