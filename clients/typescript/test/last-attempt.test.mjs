@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
-import { GiveUp } from "@almanacdb/client";
+import { GiveUp, Snooze } from "@almanacdb/client";
 import { aborted, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
@@ -48,6 +48,41 @@ test("an error that is never retried is final in the error hook", async (t) => {
     const context = fixture(t, node.client);
     assert.deepEqual(await reportsOf(context, context.queue.task("t", handler), "dead"), [true]);
   }
+});
+
+/** Returns a middleware that adds `lastAttempt` to a list whenever it catches an error. */
+function catching(seen) {
+  return ({ job }, next) =>
+    next().catch((error) => {
+      seen.push(job.lastAttempt);
+      throw error;
+    });
+}
+
+test("middleware sees that a GiveUp or an uncaught error of a workflow is final", async (t) => {
+  for (const declare of [
+    (queue) => queue.task("t", () => raise(new GiveUp("no"))),
+    (queue) => queue.workflow("w", fail),
+  ]) {
+    const context = fixture(t, node.client, { attempts: 9 });
+    const seen = [];
+    await reportsOf(context, declare(context.queue), "dead", { middleware: [catching(seen), catching(seen)] });
+    assert.deepEqual(seen, [true, true]);
+  }
+});
+
+test("middleware sees that a snooze, a wait or a cancel in the last attempt is not final", async (t) => {
+  const { queue, serve } = fixture(t, node.client, { attempts: 1 });
+  const seen = [];
+  const task = queue.task("t", (job) => job.attempt > 1 || raise(new Snooze(1)));
+  const workflow = queue.workflow("w", (flow) => flow.sleep("s", "1h"));
+  serve({ middleware: [catching(seen)] });
+  await awaitStatus(await task.enqueue(), "succeeded");
+  const handle = await workflow.enqueue();
+  await awaitStatus(handle, "snoozed");
+  await handle.cancel();
+  await awaitStatus(handle, "cancelled");
+  assert.deepEqual(seen, [false, false, false]);
 });
 
 test("an error that does not fail the job is not final, even in the last attempt", async (t) => {

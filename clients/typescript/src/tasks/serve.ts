@@ -9,7 +9,7 @@ import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { jobTimeout } from "../worker/attempt.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import { type Job, taskName } from "../worker/job.js";
-import { runHandler } from "../worker/runners.js";
+import { type Run, runHandler } from "../worker/runners.js";
 import type { Source } from "../worker/source.js";
 import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
@@ -68,9 +68,10 @@ export function taskSources(
 }
 
 function taskSource(queue: Queue, keyspace: string, middleware: readonly Middleware[]): Source<unknown> {
-  const wrap = async (call: TaskCall, attempt: () => Promise<unknown>, depth = 0): Promise<unknown> => {
+  const wrap = async (call: TaskCall, run: Run, attempt: () => Promise<unknown>, depth = 0): Promise<unknown> => {
     const outer = middleware[depth];
-    return outer ? outer(call, () => wrap(call, attempt, depth + 1)) : attempt();
+    if (!outer) return attempt();
+    return outer(call, () => run.notingError(() => wrap(call, run, attempt, depth + 1)));
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
   return {
@@ -80,7 +81,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       const header = taskName(job);
       const workflow = header.startsWith(workflowPrefix);
       const call = { queue: queue.name, task: workflow ? header.slice(workflowPrefix.length) : header, workflow, job };
-      const around = (attempt: Attempt): Promise<unknown> => wrap(call, () => invoke(queue, header, job, attempt));
+      const around = (attempt: Attempt): Promise<unknown> => wrap(call, run, () => invoke(queue, header, job, attempt));
       if (workflow) {
         const options = optionsOf(job);
         const shortestBackoff = (failures: number): number => (1 - maxJitter) * meanBackoff(queue, options, failures);

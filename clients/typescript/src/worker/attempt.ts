@@ -4,6 +4,7 @@ import { AlmanacError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import { Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
+import { isSuspension } from "../steps/suspension.js";
 import { describeFailure, givesUp } from "./failures.js";
 import { isWorkflow, type Job } from "./job.js";
 import type { Lease } from "./lease.js";
@@ -31,6 +32,7 @@ export class JobAttempt<T> implements Run {
   running = true;
   timeoutError?: AlmanacError;
   timeoutExcused?: boolean;
+  errorExcused?: boolean;
   timeout: number | undefined;
   limitStart?: () => number;
   /** The handler or the steps that have ignored their time limits. They count as one. */
@@ -94,6 +96,32 @@ export class JobAttempt<T> implements Run {
     await this.slots.reclaim([this.stopping, this.job.signal]);
   }
 
+  async notingError<Result>(next: () => Promise<Result>): Promise<Result> {
+    if (this.running) this.job.noteFailure(undefined); // The middleware may be calling it for a second time.
+    let final: boolean | undefined;
+    try {
+      return await next();
+    } catch (error) {
+      final = this.#isFinal(error);
+      throw error;
+    } finally {
+      if (this.running) this.job.noteFailure(final);
+    }
+  }
+
+  /** Reports whether the job becomes dead if its handler ends with this error. */
+  #isFinal(error: unknown): boolean {
+    const { job } = this;
+    if (this.timeoutError) return !this.timeoutExcused && job.outOfAttempts;
+    if (this.errorExcused || error instanceof Snooze || isSuspension(error)) return false;
+    return givesUp(job, error) || (job.outOfAttempts && !this.#interrupted);
+  }
+
+  /** A blocked event loop is a failure instead, or it could repeat forever. */
+  get #interrupted(): boolean {
+    return this.job.signal.aborted && !this.lease.blocked;
+  }
+
   #leaveSlot(): void {
     if (this.#abandoned) void this.slots.abandon(this.#abandoned, isWorkflow(this.job));
     if (this.#slotLent) this.slots.endLoan();
@@ -128,14 +156,13 @@ export class JobAttempt<T> implements Run {
   }
 
   #answerTo(error: unknown): Update {
-    const { job, lease } = this;
+    const { job } = this;
     if (error instanceof Snooze) {
       if (error.cause) this.onError(error.cause);
       return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
     }
-    const interrupted = job.signal.aborted && !lease.blocked;
     const permanent = givesUp(job, error);
-    if (interrupted && !permanent) return release; // The job itself has not failed.
+    if (this.#interrupted && !permanent) return release; // The job itself has not failed.
     const answer = this.#fail(describeFailure(error, job.steps?.originOf(error)), permanent);
     this.#report(error, answer);
     return answer;

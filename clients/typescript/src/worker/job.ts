@@ -48,7 +48,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
 
   /**
    * Whether a failure now would make the job dead. A new step restores the attempts, and so can make it
-   * false again. In `onError`, it tells whether that error has made the job dead, as a GiveUp always does.
+   * false again. In `onError`, or where middleware catches an error, it tells whether that error makes
+   * the job dead, as a GiveUp always does.
    *
    * Only tasks and workflows know their attempts. With `work`, the group counts them, so this is true
    * only after an error that is never retried.
@@ -63,8 +64,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     return this.failures + 1 >= (this.#attemptsOf?.(this) ?? Infinity);
   }
 
-  /** @internal Fixes `lastAttempt`, so that an asynchronous error hook sees the worker's decision. */
-  noteFailure(final: boolean): void {
+  /** @internal Fixes `lastAttempt`, so that middleware and error hooks see the worker's decision. */
+  noteFailure(final: boolean | undefined): void {
     this.#failureWasFinal = final;
   }
 

@@ -17,6 +17,8 @@ import type { Answer } from "./updater.js";
 export interface Run {
   /** A workflow sets this if it has stored the timeout as the failure of a step. The job then continues. */
   timeoutExcused?: boolean;
+  /** A workflow sets this if its error stands for a wait, a restart or a cancel. */
+  errorExcused?: boolean;
   /** The job's time limit in milliseconds, if it has one. */
   timeout: number | undefined;
   /** A workflow sets this, because its steps move the time from which the job's limit counts. */
@@ -26,6 +28,8 @@ export interface Run {
   /** Lets other jobs use this one's slot, until the job ends or calls `reclaimSlot`. */
   lendSlot(): void;
   reclaimSlot(): Promise<void>;
+  /** Runs what a middleware calls, so that `job.lastAttempt` describes the error that it receives. */
+  notingError<Result>(next: () => Promise<Result>): Promise<Result>;
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;
