@@ -120,6 +120,7 @@ func TestUniqueJobIsRefusedAsAChild(t *testing.T) {
 		return errorOf(child.RunChildren(flow, "children", []int{1}))
 	}, parent.Handler(func(ctx context.Context, _ int) (int, error) {
 		events := []client.NewEvent{{Unique: client.UniqueWhileUnfinished}}
+		//lint:ignore SA1019 The deprecated children of tasks must refuse the option too.
 		return 0, errorOf(client.RunAll[int](ctx, "children", "mail", client.QueueGroup, events))
 	}))
 	for _, h := range []client.Handle[int]{ofWorkflow, w.enqueue(parent, 0)} {
