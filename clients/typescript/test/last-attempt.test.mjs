@@ -71,6 +71,14 @@ test("middleware sees that a GiveUp or an uncaught error of a workflow is final"
   }
 });
 
+test("middleware sees that the error of a workflow is final, although an inner one has wrapped it", async (t) => {
+  const context = fixture(t, node.client, { attempts: 9 });
+  const seen = [];
+  const wrapping = (_call, next) => next().catch((cause) => raise(new Error("wrapped", { cause })));
+  await reportsOf(context, context.queue.workflow("w", fail), "dead", { middleware: [catching(seen), wrapping] });
+  assert.deepEqual(seen, [true]);
+});
+
 test("middleware sees that a snooze, a wait or a cancel in the last attempt is not final", async (t) => {
   const { queue, serve } = fixture(t, node.client, { attempts: 1 });
   const seen = [];

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { now, settlesWithin } from "../core/clock.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
-import { Snooze } from "../core/verdicts.js";
+import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { isSuspension } from "../steps/suspension.js";
 import { describeFailure, givesUp } from "./failures.js";
@@ -32,7 +32,7 @@ export class JobAttempt<T> implements Run {
   running = true;
   timeoutError?: AlmanacError;
   timeoutExcused?: boolean;
-  errorExcused?: boolean;
+  workflowError?: Run["workflowError"];
   timeout: number | undefined;
   limitStart?: () => number;
   /** The handler or the steps that have ignored their time limits. They count as one. */
@@ -110,10 +110,14 @@ export class JobAttempt<T> implements Run {
   }
 
   /** Reports whether the job becomes dead if its handler ends with this error. */
-  #isFinal(error: unknown): boolean {
-    const { job } = this;
+  #isFinal(thrown: unknown): boolean {
+    const { job, workflowError } = this;
     if (this.timeoutError) return !this.timeoutExcused && job.outOfAttempts;
-    if (this.errorExcused || error instanceof Snooze || isSuspension(error)) return false;
+    if (workflowError?.excused) return false;
+    // Middleware can replace the error of a workflow only with a Snooze or a GiveUp.
+    const deliberate = thrown instanceof Snooze || thrown instanceof GiveUp;
+    const error = workflowError && !deliberate ? workflowError.error : thrown;
+    if (error instanceof Snooze || isSuspension(error)) return false;
     return givesUp(job, error) || (job.outOfAttempts && !this.#interrupted);
   }
 

@@ -17,8 +17,8 @@ import type { Answer } from "./updater.js";
 export interface Run {
   /** A workflow sets this if it has stored the timeout as the failure of a step. The job then continues. */
   timeoutExcused?: boolean;
-  /** A workflow sets this if its error stands for a wait, a restart or a cancel. */
-  errorExcused?: boolean;
+  /** A workflow sets this to its own error. An excused one stands for a wait, a restart or a cancel. */
+  workflowError?: { error: unknown; excused: boolean } | undefined;
   /** The job's time limit in milliseconds, if it has one. */
   timeout: number | undefined;
   /** A workflow sets this, because its steps move the time from which the job's limit counts. */

@@ -42,7 +42,7 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
       error: hasReason(error, "unimplemented") ? snoozeUnsupported(workflow.job, error) : error,
     }));
     unfinished = "error" in verdict ? verdict : undefined;
-    run.errorExcused = unfinished?.record !== undefined;
+    run.workflowError = unfinished && { error: unfinished.error, excused: unfinished.record !== undefined };
     if ("error" in verdict) throw verdict.error;
     return verdict.value;
   };
