@@ -114,8 +114,8 @@ func TestManualMovesEachJobOfOutgrownQueueOnce(t *testing.T) {
 	for name, script := range map[string]string{
 		"uninterrupted":                   recipe,
 		"each command repeated":           strings.ReplaceAll(repeated, "\n\n", "\n"),
-		"started again after the publish": strings.Join(commands[:4], "&&") + "\n" + repeatable,
-		"started again after the cancel":  strings.Join(commands[:5], "&&") + "\n" + repeatable,
+		"started again after the publish": strings.Join(commands[:5], "&&") + "\n" + repeatable,
+		"started again after the cancel":  strings.Join(commands[:6], "&&") + "\n" + repeatable,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Chdir(t.TempDir())
@@ -126,7 +126,8 @@ func TestManualMovesEachJobOfOutgrownQueueOnce(t *testing.T) {
 
 			s.script(script)
 
-			s.ok("group", "create", "mail2", "--group", client.QueueGroup, "--ordered", "--ack-deadline", "1h")
+			// The group must exist already, or retention could delete the copies before a worker starts.
+			s.ok("group", "alter", "mail2", "--group", client.QueueGroup, "--ordered", "--ack-deadline", "1h")
 			if got := s.unfinished("mail"); !slices.Equal(got, staying) {
 				t.Errorf("the old queue has %q, want %q", got, staying)
 			}
