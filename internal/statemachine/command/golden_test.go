@@ -41,7 +41,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
-				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension")...)
+				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension",
+				"NewEvent.UniqueWhileUnfinished")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
 			w.Parts = []twophase.Part{{First: []byte("W"), Last: []byte("Y")}}
@@ -108,6 +109,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Action:  timeline.ActionRewrite,
 		Rewrite: &timeline.Rewrite{Seen: 3, LastMS: 300, Keep: 2, Entries: [][]byte{{7}}, Signals: []uint32{4}},
 	})
+	encodings["publish of a unique job"] = timeline.AppendItem(nil,
+		&timeline.Item{Publish: &timeline.NewEvent{MessageID: "a", UniqueWhileUnfinished: true}})
 	fuzztest.Golden(t, "testdata/commands.txt",
 		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",
 		*rewrite, encodings)
