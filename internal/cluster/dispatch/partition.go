@@ -348,7 +348,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 		it = l.track(e.Position, e.KeyHash)
 		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
 	}
-	// The item may be left on disk before a read reaches its event, which must not count as new then.
+	// The item may be left on disk before a read reaches its event, which must not seem new then.
 	l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	it.round = e.Round
 	l.setCursorRole(it, inRetryList)
