@@ -92,7 +92,8 @@ func runGrowth(ctx context.Context, args []string, out, errOut io.Writer) error 
 	if err := localcluster.CheckNetworkSupport(); err != nil {
 		return fmt.Errorf("cannot cap the links of the nodes: %w", err)
 	}
-	b := &bench{settings: s.settings, dir: os.Getenv(growthDirVar), log: errOut}
+	b := newBench(s.settings, errOut)
+	b.dir = os.Getenv(growthDirVar)
 	if b.dir == "" {
 		return b.growthParent(ctx, args, out)
 	}
@@ -101,29 +102,19 @@ func runGrowth(ctx context.Context, args []string, out, errOut io.Writer) error 
 }
 
 func (b *bench) growthParent(ctx context.Context, args []string, out io.Writer) error {
-	dir, err := os.MkdirTemp("", "almanac-bench-")
-	if err != nil {
+	defer b.cleanUp()
+	if err := b.prepare(ctx); err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
-	root, err := sourceRoot(ctx)
-	if err != nil {
-		return err
-	}
-	b.logf("building")
-	built, err := build(ctx, root, dir)
-	if err != nil {
-		return err
-	}
-	o, err := describeOrigin(ctx, root)
-	if err != nil {
-		return err
-	}
-	fmt.Fprint(out, growthHeading(o, b.settings))
+	fmt.Fprint(out, growthHeading(b.origin, b.settings))
+	return b.runInNamespace(ctx, args, out)
+}
 
+// runInNamespace runs one of cappedCommands as a child process, with the programs that b has built.
+func (b *bench) runInNamespace(ctx context.Context, args []string, out io.Writer) error {
 	child := exec.CommandContext(ctx, "/proc/self/exe", args...)
 	child.Env = append(os.Environ(),
-		growthDirVar+"="+dir, growthAlmanacVar+"="+built.almanac, growthEtcdVar+"="+built.etcd,
+		growthDirVar+"="+b.dir, growthAlmanacVar+"="+b.programs.almanac, growthEtcdVar+"="+b.programs.etcd,
 		"NO_PROXY=*") // no proxy is reachable from the namespace
 	child.Stdout, child.Stderr = out, b.log
 	child.SysProcAttr = localcluster.Attributes()

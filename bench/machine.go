@@ -31,6 +31,19 @@ type origin struct {
 	Peers      []string `json:"peers"`
 }
 
+// String describes the source in one line, and the machine in another.
+func (o origin) String() string {
+	state := "a clean tree"
+	if o.Dirty {
+		state = "a tree with uncommitted changes"
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "Commit %s, %s, %s.\n", o.Commit, state, o.Date.Format(time.RFC3339))
+	fmt.Fprintf(&b, "%d cores (%s), %.1f GiB of memory, %s, %s; fdatasync of 4 KiB: %s, measured before each round.\n",
+		o.Cores, o.CPU, float64(o.Memory)/(1<<30), o.Kernel, o.Go, o.Fdatasyncs.write(perSecond))
+	return b.String()
+}
+
 // describeOrigin collects information about the machine and the source tree.
 func describeOrigin(ctx context.Context, root string) (origin, error) {
 	o := origin{

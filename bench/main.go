@@ -135,46 +135,18 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	if p, err = p.only(s.only); err != nil {
 		return err
 	}
-	dir, err := os.MkdirTemp(s.dir, "almanac-bench-")
-	if err != nil {
+	b := newBench(*s, errOut)
+	defer b.cleanUp()
+	if err := b.prepare(ctx); err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
-	if err := os.Chmod(dir, 0o755); err != nil { // PostgreSQL may run as another user
-		return err
-	}
-	root, err := sourceRoot(ctx)
-	if err != nil {
-		return err
-	}
-	b := &bench{settings: *s, dir: dir, log: errOut, samples: make(map[ref]sample), failed: make(map[*measure]error)}
-	b.logf("building")
-	if s.against != "" {
-		b.programs, err = buildAgainst(ctx, root, s.against, dir)
-	} else {
-		b.programs, err = build(ctx, root, dir)
-	}
-	if err != nil {
+	if err := b.runPhases(ctx, p.phases); err != nil {
 		return err
 	}
 	r := report{
-		Repeat: s.repeat, Duration: s.duration.String(), Warmup: s.warmup.String(),
+		Origin: b.origin, Repeat: s.repeat, Duration: s.duration.String(), Warmup: s.warmup.String(),
 		Kills: s.kills, Pending: s.pending, Schedules: s.schedules, Idle: s.idle.String(),
 	}
-	if r.Origin, err = describeOrigin(ctx, root); err != nil {
-		return err
-	}
-	if s.against != "" {
-		r.Origin.Peers = []string{"commit " + s.against}
-	} else if r.Origin.Peers, err = b.programs.versions(ctx); err != nil {
-		return err
-	}
-	for _, ph := range p.phases {
-		if err := b.phase(ctx, ph); err != nil {
-			return err
-		}
-	}
-	r.Origin.Fdatasyncs = newValue(b.syncs)
 	for _, row := range p.rows {
 		r.Rows = append(r.Rows, b.evaluate(row))
 	}
@@ -185,22 +157,78 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	if err := write(out); err != nil {
 		return err
 	}
-	if len(b.failed) > 0 {
-		return fmt.Errorf("%d measurements failed", len(b.failed))
-	}
-	return nil
+	return b.failure()
 }
 
 // bench holds the settings and the collected results of one benchmark run.
 type bench struct {
 	together bool // see phase.together
 	settings
-	dir      string
+	root     string // the top folder of the repository
+	dir      string // a temporary directory for the programs and their data
 	log      io.Writer
 	programs programs
+	origin   origin
 	syncs    sample // fdatasyncs per second, measured before each round
 	samples  map[ref]sample
 	failed   map[*measure]error
+}
+
+func newBench(s settings, log io.Writer) *bench {
+	return &bench{settings: s, log: log, samples: make(map[ref]sample), failed: make(map[*measure]error)}
+}
+
+// prepare builds the programs, and records their origin. The caller must call cleanUp even if it
+// fails.
+func (b *bench) prepare(ctx context.Context) (err error) {
+	b.dir, err = os.MkdirTemp(b.settings.dir, "almanac-bench-")
+	if err != nil {
+		return err
+	}
+	if err := os.Chmod(b.dir, 0o755); err != nil { // PostgreSQL may run as another user
+		return err
+	}
+	b.root, err = sourceRoot(ctx)
+	if err != nil {
+		return err
+	}
+	b.origin, err = describeOrigin(ctx, b.root)
+	if err != nil {
+		return err
+	}
+	b.logf("building")
+	if b.against != "" {
+		b.origin.Peers = []string{"commit " + b.against}
+		b.programs, err = buildAgainst(ctx, b.root, b.against, b.dir)
+		return err
+	}
+	b.programs, err = build(ctx, b.root, b.dir)
+	if err != nil {
+		return err
+	}
+	b.origin.Peers, err = b.programs.versions(ctx)
+	return err
+}
+
+func (b *bench) cleanUp() { _ = os.RemoveAll(b.dir) }
+
+// runPhases records failed measurements, and continues after them.
+func (b *bench) runPhases(ctx context.Context, phases []phase) error {
+	for _, ph := range phases {
+		if err := b.phase(ctx, ph); err != nil {
+			return err
+		}
+	}
+	b.origin.Fdatasyncs = newValue(b.syncs)
+	return nil
+}
+
+// failure returns an error if any measurement has failed.
+func (b *bench) failure() error {
+	if len(b.failed) > 0 {
+		return fmt.Errorf("%d measurements failed", len(b.failed))
+	}
+	return nil
 }
 
 func (b *bench) logf(format string, args ...any) {

@@ -6,7 +6,6 @@ import (
 	"io"
 	"math"
 	"strings"
-	"time"
 )
 
 // unit determines how a figure is formatted.
@@ -189,16 +188,9 @@ func (r *report) json(w io.Writer) error {
 
 func (r *report) markdown(w io.Writer) error {
 	var b strings.Builder
-	o := r.Origin
-	state := "a clean tree"
-	if o.Dirty {
-		state = "a tree with uncommitted changes"
-	}
-	fmt.Fprintf(&b, "Commit %s, %s, %s.\n", o.Commit, state, o.Date.Format(time.RFC3339))
-	fmt.Fprintf(&b, "%d cores (%s), %.1f GiB of memory, %s, %s; fdatasync of 4 KiB: %s, measured before each round.\n",
-		o.Cores, o.CPU, float64(o.Memory)/(1<<30), o.Kernel, o.Go, o.Fdatasyncs.write(perSecond))
+	b.WriteString(r.Origin.String())
 	fmt.Fprintf(&b, "Compared with %s. Values and payloads of %d bytes, three nodes each.\n",
-		strings.Join(o.Peers, ", "), valueSize)
+		strings.Join(r.Origin.Peers, ", "), valueSize)
 	fmt.Fprintf(&b,
 		"Median of %d, smallest and largest in parentheses; each load measured for %s after %s of warm-up. ",
 		r.Repeat, r.Duration, r.Warmup)
