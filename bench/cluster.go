@@ -26,12 +26,16 @@ const (
 	deadCollector system = "Almanac, unresponsive collector"
 	withAccess    system = "Almanac, access control"
 	withLimits    system = "Almanac, limits not reached"
+	oneNode       system = "Almanac, 1 node"
 	fiveNodes     system = "Almanac, 5 nodes"
 	hundredNodes  system = "Almanac, 100 nodes"
 	earlier       system = "before" // Almanac, built from the commit of -against
 	etcd          system = "etcd"
 	nats          system = "NATS"
 	river         system = "River" // on PostgreSQL
+	cronosDB      system = "CronosDB"
+	oneCronosDB   system = "CronosDB, 1 node"
+	external      system = "another program" // which starts its own servers
 )
 
 // nodes is the number of nodes in a cluster, unless the name of its system has another.
@@ -45,6 +49,7 @@ const maxFounders = 5
 type programs struct {
 	almanac, earlier, etcd, nats string
 	postgres                     string // a directory; empty if PostgreSQL is not installed
+	cronosDB                     string // a directory; empty unless the flag -cronosdb names it
 }
 
 // sourceRoot returns the top folder of the repository.
@@ -125,7 +130,7 @@ type cluster struct {
 	local     *localcluster.Cluster // nil for other systems than Almanac
 	nodes     []*localcluster.Process
 	endpoints []string     // client addresses, one for each node
-	http      []string     // HTTP addresses of Almanac nodes, for /readyz and /metrics
+	http      []string     // HTTP addresses of the nodes of Almanac or CronosDB
 	dataDirs  []string     // of Almanac nodes
 	collector net.Listener // receives traces; nil if tracing is off
 }
@@ -137,6 +142,10 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	switch s {
 	case earlier:
 		p.almanac = p.earlier
+	case external:
+		return c, nil
+	case oneNode:
+		c.size = 1
 	case fiveNodes:
 		c.size = 5
 	case hundredNodes:
@@ -153,6 +162,11 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		lay, ready = c.layOutEtcd, c.awaitEtcd
 	case nats:
 		lay, ready = c.layOutNATS, c.awaitNATS
+	case oneCronosDB:
+		c.size = 1
+		fallthrough
+	case cronosDB:
+		lay, ready = c.layOutCronosDB, c.awaitCronosDB
 	case river:
 		lay, ready = func(p programs) error { return c.layOutPostgres(ctx, p) }, c.awaitPostgres
 	}

@@ -36,7 +36,11 @@ var cappedCommands = map[string]cappedCommand{
 	},
 	saturationCommand: {
 		workloads: saturationWorkloads, repeat: 1, warmup: saturationWarmup, duration: saturationDuration,
-		run: (*growth).saturate, table: (*growthResults).saturationTable, chart: (*growthResults).saturationChart,
+		run: allSaturationLoads.run, table: (*growthResults).saturationTable, chart: (*growthResults).saturationChart,
+	},
+	headlineOverloadCommand: {
+		workloads: []string{"puts", "etcd"}, repeat: 1, warmup: saturationWarmup, duration: saturationDuration,
+		run: headlineOverloadLoads.run, table: (*growthResults).overloadFigures,
 	},
 }
 
@@ -62,7 +66,9 @@ func parseGrowth(args []string, w io.Writer) (*growthSettings, error) {
 	flags := flag.NewFlagSet("bench "+args[0], flag.ContinueOnError)
 	flags.SetOutput(w)
 	only := flags.String("only", all, "comma-separated workloads to run")
-	flags.StringVar(&s.chart, "chart", "", "draw the results into this SVG file")
+	if command.chart != nil {
+		flags.StringVar(&s.chart, "chart", "", "draw the results into this SVG file")
+	}
 	flags.IntVar(&s.repeat, "repeat", command.repeat, "number of runs with each number of clients; the tables show medians")
 	flags.DurationVar(&s.duration, "duration", command.duration, "how long each load is measured")
 	flags.DurationVar(&s.warmup, "warmup", command.warmup, "how long each load runs before it is measured")

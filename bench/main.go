@@ -6,6 +6,7 @@
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
 //	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
+//	cd bench && go run . headline                 # the README's table; needs root
 //	cd bench && go run . growth                   # 3 to 7 nodes with capped links; needs root
 //	cd bench && go run . saturation               # ever more callers on capped links; needs root
 //
@@ -71,8 +72,9 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(w)
 	flags.Usage = func() {
-		fmt.Fprintf(w, "Usage: bench [flags], or bench %s|%s [flags] for a cluster with capped links\n",
-			growthCommand, saturationCommand)
+		fmt.Fprintln(w, "Usage: bench [flags]")
+		fmt.Fprintf(w, "       bench %s [flags], for the README's table\n", headlineCommand)
+		fmt.Fprintf(w, "       bench %s|%s [flags], for a cluster with capped links\n", growthCommand, saturationCommand)
 		flags.PrintDefaults()
 	}
 	only := flags.String("only", "", "comma-separated workloads to run: "+strings.Join(p.workloads(), ", "))
@@ -123,6 +125,9 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	if len(args) > 0 && cappedCommands[args[0]].run != nil {
 		return runGrowth(ctx, args, out, errOut)
+	}
+	if len(args) > 0 && args[0] == headlineCommand {
+		return runHeadline(ctx, args[1:], out, errOut)
 	}
 	p := newPlan()
 	s, err := parse(args, p, errOut)

@@ -143,8 +143,9 @@ func (p *plan) againstEarlier() *plan {
 func (ph phase) systems() []system {
 	var list []system
 	for _, s := range []system{
-		etcd, nats, river, byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits,
-		fiveNodes, hundredNodes, earlier, almanac,
+		etcd, nats, river, oneCronosDB, cronosDB, external,
+		byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits,
+		oneNode, fiveNodes, hundredNodes, earlier, almanac,
 	} {
 		if len(ph.of(s)) > 0 {
 			list = append(list, s)

@@ -21,10 +21,11 @@ const (
 	saturationDuration = 15 * time.Second
 
 	separateClients = 30
+	maxCallerFactor = 30
 )
 
 var (
-	callerFactors       = []int{1, 3, 10, 30}
+	callerFactors       = []int{1, 3, 10, maxCallerFactor}
 	saturationWorkloads = []string{"puts", "jobs", "reads", "etcd"}
 
 	// The only number of clients of each series just fills the links.
@@ -52,35 +53,50 @@ type keyLoad struct {
 	clients  int
 }
 
+// saturationLoads are the loads of one run, and the factors by which it multiplies their callers.
+type saturationLoads struct {
+	almanac, etcd []keyLoad
+	factors       []int
+}
+
 var (
 	oneChain = policy{protocol: "chain", replicas: nodes, keys: 1}
 
-	almanacKeyLoads = []keyLoad{
-		{"puts", oneClientPuts, ownAPI, asShared, sharded, workload.Put, 1},
-		{"puts", manyClientsPuts, ownAPI, asShared, sharded, workload.Put, separateClients},
-		{"reads", oneClientReads, ownAPI, asShared, oneChain, workload.Get, 1},
-		// This load comes last, because it can leave a follower that must catch up.
-		{"puts", etcdAPIPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1},
-	}
-	etcdKeyLoads = []keyLoad{
-		{"etcd", etcdOwnReads, etcdAPI, everywhere, policy{keys: 1}, workload.Get, 1},
-		{"etcd", etcdOwnPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1},
+	oneClientPutsLoad = keyLoad{"puts", oneClientPuts, ownAPI, asShared, sharded, workload.Put, 1}
+	etcdOwnPutsLoad   = keyLoad{"etcd", etcdOwnPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1}
+
+	allSaturationLoads = saturationLoads{
+		almanac: []keyLoad{
+			oneClientPutsLoad,
+			{"puts", manyClientsPuts, ownAPI, asShared, sharded, workload.Put, separateClients},
+			{"reads", oneClientReads, ownAPI, asShared, oneChain, workload.Get, 1},
+			// This load comes last, because it can leave a follower that must catch up.
+			{"puts", etcdAPIPuts, etcdAPI, atLeader, policy{keys: sharded.keys}, workload.Put, 1},
+		},
+		etcd: []keyLoad{
+			{"etcd", etcdOwnReads, etcdAPI, everywhere, policy{keys: 1}, workload.Get, 1},
+			etcdOwnPutsLoad,
+		},
+		factors: callerFactors,
 	}
 )
 
-func (g *growth) saturate(ctx context.Context) error {
-	if err := g.saturateAlmanac(ctx); err != nil || !g.selected("etcd") {
+func (l saturationLoads) run(g *growth, ctx context.Context) error {
+	if err := g.saturateAlmanac(ctx, l); err != nil {
 		return err
+	}
+	if !g.selected("etcd") {
+		return nil
 	}
 	c, err := g.startEtcd(ctx, nodes)
 	if err != nil {
 		return err
 	}
 	defer c.stop()
-	return g.saturateKeys(ctx, c, etcdKeyLoads)
+	return g.saturateKeys(ctx, c, l.etcd, l.factors)
 }
 
-func (g *growth) saturateAlmanac(ctx context.Context) error {
+func (g *growth) saturateAlmanac(ctx context.Context, l saturationLoads) error {
 	c := &growingCluster{}
 	defer c.stop()
 	if err := c.start(ctx, g.programs, g.dir, g.network); err != nil {
@@ -90,30 +106,30 @@ func (g *growth) saturateAlmanac(ctx context.Context) error {
 		return err
 	}
 	if g.selected("jobs") {
-		if err := g.saturateJobs(ctx, &c.cluster); err != nil {
+		if err := g.saturateJobs(ctx, &c.cluster, l.factors); err != nil {
 			return err
 		}
 	}
-	return g.saturateKeys(ctx, &c.cluster, almanacKeyLoads)
+	return g.saturateKeys(ctx, &c.cluster, l.almanac, l.factors)
 }
 
-func (g *growth) saturateJobs(ctx context.Context, c *cluster) error {
+func (g *growth) saturateJobs(ctx context.Context, c *cluster, factors []int) error {
 	queue, err := openAckedQueue(ctx, c.endpoints)
 	if err != nil {
 		return err
 	}
 	defer queue.close()
-	return g.multiplyCallers(ctx, c, oneClientJobs, queue.request)
+	return g.multiplyCallers(ctx, c, oneClientJobs, factors, queue.request)
 }
 
-func (g *growth) saturateKeys(ctx context.Context, c *cluster, loads []keyLoad) error {
+func (g *growth) saturateKeys(ctx context.Context, c *cluster, loads []keyLoad, factors []int) error {
 	for _, l := range loads {
 		if !g.selected(l.workload) {
 			continue
 		}
 		keys, err := l.open(ctx, c)
 		if err == nil {
-			err = g.multiplyCallers(ctx, c, l.series, keys.Request)
+			err = g.multiplyCallers(ctx, c, l.series, factors, keys.Request)
 		}
 		closeAll(keys.Stores)
 		if err != nil {
@@ -141,9 +157,9 @@ func (l keyLoad) open(ctx context.Context, c *cluster) (keys workload.Keys, err 
 	return keys, err
 }
 
-func (g *growth) multiplyCallers(ctx context.Context, c *cluster, s *series, r requests) error {
+func (g *growth) multiplyCallers(ctx context.Context, c *cluster, s *series, factors []int, r requests) error {
 	g.logf("  %s", s)
-	for _, factor := range callerFactors {
+	for _, factor := range factors {
 		levels, err := g.repeatLoads(ctx, c, []int{factor * s.clients[0]}, g.load(r))
 		if err != nil {
 			return err

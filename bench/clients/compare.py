@@ -141,8 +141,12 @@ def measure(driver: list[str], system: str, phase: str, seconds: int) -> Any:
     return json.loads(output.splitlines()[-1])
 
 
+def per_second(result: Any) -> float:
+    return float(result["jobs"] / result["seconds"])
+
+
 def rate(result: Any) -> str:
-    return f"{result['jobs'] / result['seconds']:,.0f}"
+    return f"{per_second(result):,.0f}"
 
 
 def print_jobs(rows: list[Row]) -> None:
@@ -222,6 +226,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=5, help="the length of each phase")
     parser.add_argument("--only", type=lambda text: text.split(","), default=names, help=f"some of {','.join(names)}")
     parser.add_argument("--table", choices=TABLES, help="print only this table")
+    parser.add_argument("--rate", metavar="PHASE", help="print only the rate of this phase, for the first system")
     options = parser.parse_args()
     if unknown := set(options.only) - set(names):
         parser.error(f"unknown systems: {', '.join(sorted(unknown))}")
@@ -234,6 +239,10 @@ def main() -> None:
         for name, title, language, system in ROWS
         if name in options.only
     ]
+    if options.rate:
+        _, _, run = rows[0]
+        print(per_second(run(options.rate)))
+        return
     for table in [options.table] if options.table else DEFAULT_TABLES:
         TABLES[table](rows)
 

@@ -1,0 +1,78 @@
+package main
+
+import (
+	"io"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func TestParseHeadlineRejectsBadFlags(t *testing.T) {
+	for _, bad := range []string{"-repeat 0", "-duration 0s", "-warmup -1s", "put", "-cronosdb " + t.TempDir()} {
+		if _, err := parseHeadline(strings.Fields(bad), io.Discard); err == nil {
+			t.Errorf("%s is no error", bad)
+		}
+	}
+}
+
+// A phase skips the measures of a system that it does not know.
+func TestHeadlineRunsEveryMeasureOfItsRows(t *testing.T) {
+	h := newHeadline(true)
+	var run []*measure
+	for _, ph := range h.phases {
+		for _, s := range ph.systems() {
+			run = append(run, ph.of(s)...)
+		}
+	}
+	for _, r := range h.rows {
+		for _, m := range []*measure{r.ours.m, r.theirs.m} {
+			if m != nil && !slices.Contains(run, m) {
+				t.Errorf("the row %q needs %s, which does not run", r.title, m)
+			}
+		}
+	}
+}
+
+func TestHeadlineTableShowsMediansAndFailures(t *testing.T) {
+	h := newHeadline(false)
+	table := h.table(map[ref]sample{
+		h.rows[0].ours:   {14_949, 9_000, 20_000},
+		h.rows[0].theirs: {7_474.5},
+		h.rows[1].ours:   {920},
+	})
+	for _, want := range []string{
+		"| puts through Almanac's Go client | 64 | 3 | 14,900/s | etcd: 7,470/s | 2.00 |\n",
+		"| puts through etcd's client | 64 | 3 | 920/s | etcd: failed |  |\n",
+	} {
+		if !strings.Contains(table, want) {
+			t.Errorf("the table lacks %q:%s", want, table)
+		}
+	}
+	if strings.Contains(table, "CronosDB") {
+		t.Errorf("the table has CronosDB without its programs:%s", table)
+	}
+}
+
+func TestCronosReportMustCountAllEvents(t *testing.T) {
+	const report = "Total Published:    900\nTotal Errors: 0\nThroughput:         450 events/sec\n"
+	if rate, err := parseCronosReport(report, 900); err != nil || rate != 450 {
+		t.Errorf("got %v, %v", rate, err)
+	}
+	if _, err := parseCronosReport(report, 1000); err == nil {
+		t.Error("lost events are no error")
+	}
+	if _, err := parseCronosReport("", 900); err == nil {
+		t.Error("an empty report is no error")
+	}
+}
+
+func TestOverloadFiguresCompareHighestLoadWithLowest(t *testing.T) {
+	r := &growthResults{points: []point{
+		{series: oneClientPuts, size: 1, levels: []level{levelWithRates(16, 100)}},
+		{series: oneClientPuts, size: 30, levels: []level{levelWithRates(480, 75)}},
+		{series: etcdOwnPuts, size: 1, levels: []level{levelWithRates(8, 60)}}, // the run has failed here
+	}}
+	if got := r.overloadFigures(); got != `{"Almanac":0.75}` {
+		t.Errorf("got %s", got)
+	}
+}
