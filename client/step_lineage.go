@@ -63,7 +63,7 @@ func parentName(e *Event) string {
 	return Handle[any]{queue: e.Topic, id: e.MessageID, key: string(e.OrderingKey)}.String()
 }
 
-// hashChildren identifies each child within its batch, as docs/internals/workflow-history.md
+// hashChildren identifies each child within its batch, as clients/workflow-history.md
 // specifies. It omits times and most headers, because those may differ in each attempt. Two of
 // 1,000 hashes collide once in 500 million batches.
 func hashChildren(children []NewEvent) []string {

@@ -42,7 +42,7 @@ type rule struct {
 	conclusive bool
 }
 
-// rules is the table in docs/internals/writing-a-client.md, which clients in other
+// rules is the table in clients/writing-a-client.md, which clients in other
 // languages implement too. A reason that it does not list has the zero rule.
 var rules = map[rpcerr.Reason]rule{
 	rpcerr.ReasonNotLeader:     {retry: always},

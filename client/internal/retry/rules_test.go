@@ -11,7 +11,7 @@ import (
 
 // Clients in other languages are written from the manual.
 func TestManualListsTheRetryRules(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/internals/writing-a-client.md")
+	page, err := os.ReadFile("../../../clients/writing-a-client.md")
 	if err != nil {
 		t.Fatal(err)
 	}

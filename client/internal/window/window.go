@@ -2,7 +2,7 @@
 // call that waits here costs the cluster nothing, starts none of its timeouts, and is never sent if
 // its caller gives up. The package knows neither servers nor requests.
 //
-// docs/internals/writing-a-client.md describes the algorithm, which the clients in other languages
+// clients/writing-a-client.md describes the algorithm, which the clients in other languages
 // implement too.
 package window
 

@@ -1,4 +1,4 @@
-// Package workflow runs one attempt of a workflow, as docs/internals/workflow-history.md specifies.
+// Package workflow runs one attempt of a workflow, as clients/workflow-history.md specifies.
 // Values are JSON here; package client gives them types.
 //
 // The workflow's function drives its [Attempt]: [Attempt.Await] first replays the history, and then

@@ -1,5 +1,5 @@
 // Package history defines the entries of a workflow's history, as specified in
-// docs/internals/workflow-history.md. It does not know how they are stored or replayed. All times
+// clients/workflow-history.md. It does not know how they are stored or replayed. All times
 // are the cluster's, in milliseconds since 1970.
 package history
 

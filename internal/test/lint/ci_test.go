@@ -17,7 +17,7 @@ import (
 )
 
 func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
-	text := section(t, document(t, "docs/internals/testing.md"), "Check a change")
+	text := section(t, document(t, "internal/test/README.md"), "Check a change")
 	var steps []string
 	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
 		steps = append(steps, strings.Fields(m[1])...)
@@ -27,7 +27,7 @@ func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
 	}
 	for _, step := range steps {
 		if !strings.Contains(text, "`"+step+"`") {
-			t.Errorf("docs/internals/testing.md does not describe the step %s", step)
+			t.Errorf("internal/test/README.md does not describe the step %s", step)
 		}
 	}
 }

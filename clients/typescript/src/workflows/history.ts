@@ -3,7 +3,7 @@ import { decodeStored, encodeStored } from "../core/stored.js";
 import type { FailedStatus } from "../events/records.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 
-// The format of histories, which all clients share. docs/internals/workflow-history.md specifies it,
+// The format of histories, which all clients share. clients/workflow-history.md specifies it,
 // and the algorithm that this folder implements. Times are the cluster's, in milliseconds.
 
 const version = 1;

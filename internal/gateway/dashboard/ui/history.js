@@ -1,4 +1,4 @@
-// Decodes the history of a workflow, which docs/internals/workflow-history.md specifies, into one row
+// Decodes the history of a workflow, which clients/workflow-history.md specifies, into one row
 // for each call. record.js describes the rows.
 import { decodeBytes, parseJSON, printable } from './words.js';
 

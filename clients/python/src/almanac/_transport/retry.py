@@ -1,4 +1,4 @@
-"""The retry rules of docs/internals/writing-a-client.md."""
+"""The retry rules of clients/writing-a-client.md."""
 
 import asyncio
 import enum

@@ -1,4 +1,4 @@
-"""Limits the calls in flight by their delay, as in docs/internals/writing-a-client.md."""
+"""Limits the calls in flight by their delay, as in clients/writing-a-client.md."""
 
 import asyncio
 import time
