@@ -43,6 +43,9 @@ func settingOf(value string) allocator.Setting {
 	}
 }
 
+// DefaultDelay returns the setting DelaySetting of a cluster that has never changed it.
+func DefaultDelay() allocator.Setting { return settingOf("") }
+
 // Delay returns the setting DelaySetting.
 func (u *Upgrades) Delay(ctx context.Context) (allocator.Setting, error) {
 	reply, err := u.opts.Router.Read(ctx,

@@ -1,13 +1,17 @@
 package config
 
 import (
+	"cmp"
 	"flag"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/almanacdb/almanac/internal/cluster/placement"
+	"github.com/almanacdb/almanac/internal/route/upgrade"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/test/lint"
 )
@@ -44,7 +48,9 @@ func clusterSettings(t *testing.T) string {
 	}
 	defaults := placement.DefaultSettings(downAfter, catalogue.DefaultSplitBytes)
 	table := "| name | default | meaning |\n|---|---|---|\n"
-	for _, s := range defaults.List(defaults) {
+	settings := append(defaults.List(defaults), upgrade.DefaultDelay())
+	slices.SortFunc(settings, func(a, b allocator.Setting) int { return cmp.Compare(a.Name, b.Name) })
+	for _, s := range settings {
 		table += lint.Row("`"+s.Name+"`", "`"+s.Default+"`", s.Meaning)
 	}
 	return table
