@@ -19,10 +19,13 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
+// manual returns the outbox's pages for developers and for operators.
 func manual(t *testing.T) string {
-	page, err := os.ReadFile("../../../docs/developing/postgresql.md")
+	developing, err := os.ReadFile("../../../docs/developing/postgresql.md")
 	check(t, err)
-	return string(page)
+	operating, err := os.ReadFile("../../../docs/operating/outbox.md")
+	check(t, err)
+	return string(developing) + string(operating)
 }
 
 // example returns the manual's first code block in a language that contains a text.

@@ -87,7 +87,7 @@ func (r *Relay) warnOfHistory(ctx context.Context) {
 	r.opts.Log.Warn("the keyspace keeps its history forever, so it grows by up to 600 bytes with each relayed row",
 		"keyspace", name,
 		"remedy", fmt.Sprintf("if no application needs that history, run `almanac keyspace alter %s --history auto`; "+
-			"otherwise move the receipts, as docs/developing/postgresql.md describes", fault.ShellQuote(name)))
+			"otherwise move the receipts, as docs/operating/outbox.md describes", fault.ShellQuote(name)))
 }
 
 // Handler serves /healthz and /metrics.

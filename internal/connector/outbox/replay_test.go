@@ -108,7 +108,7 @@ func TestReplayPassesBatchWhoseRowsHaveFailed(t *testing.T) {
 	f.exec("SELECT almanac.signal('jobs', 'late', 'resubmitted', key => 'k')")
 	f.drain("jobs")
 	f.exec("SELECT almanac.publish('jobs', '', 'late', 'k')")
-	f.exec(strings.ReplaceAll(example(t, "sql", "operation = 'signal'"), "reminders", "jobs"))
+	f.exec(example(t, "sql", "operation = 'signal'"))
 	f.exec("SELECT almanac.signal('jobs', 'missing', 'failed')")
 	f.drain("jobs")
 

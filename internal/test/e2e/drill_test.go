@@ -163,7 +163,10 @@ func newDrill(t *testing.T) *drill {
 	for _, block := range tutorialStep.FindAllStringSubmatch(text, -1) {
 		d.commands = slices.AppendSeq(d.commands, strings.Lines(block[1]))
 	}
-	d.resubmitSignals = sqlBlock.FindStringSubmatch(text)[1]
+	page, err = os.ReadFile("../../../docs/operating/outbox.md")
+	d.check(err)
+	_, section, _ := strings.Cut(string(page), "### Submit failed signals again")
+	d.resubmitSignals = sqlBlock.FindStringSubmatch(section)[1]
 	return d
 }
 

@@ -32,7 +32,7 @@ func alertsTable(t *testing.T) string {
 // The reference of metrics is generated from the code, so it lists exactly the metrics that exist.
 func TestAlertsAreCompleteAndNameExistingMetrics(t *testing.T) {
 	metrics, tests := document(t, "docs/reference/metrics.md"), document(t, "ops/prometheus/alerts_test.yaml")
-	metrics += document(t, "docs/developing/postgresql.md") // the relay's tests check its table
+	metrics += document(t, "docs/operating/outbox.md") // the relay's tests check its table
 	for _, r := range alertRules(t) {
 		if r.For == "" || r.Labels["severity"] == "" || r.Annotations["summary"] == "" || r.Annotations["description"] == "" {
 			t.Errorf("%s lacks a duration, a severity or an annotation", r.Alert)

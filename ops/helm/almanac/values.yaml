@@ -93,7 +93,7 @@ backup:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
-# Relays the outbox of a PostgreSQL database: see docs/developing/postgresql.md.
+# Relays the outbox of a PostgreSQL database: see docs/operating/outbox.md.
 outbox:
   enabled: false
   replicas: 1
