@@ -70,6 +70,19 @@ func TestEveryPackageIsOnTheMap(t *testing.T) {
 	}
 }
 
+func TestEveryDesignNoteIsOnTheMap(t *testing.T) {
+	text := document(t, "ARCHITECTURE.md")
+	notes, err := fs.Glob(os.DirFS("../../.."), "internal/*/*/DESIGN.md")
+	if err != nil || len(notes) == 0 {
+		t.Fatalf("found %d design notes: %v", len(notes), err)
+	}
+	for _, note := range notes {
+		if !strings.Contains(text, "("+note+")") {
+			t.Errorf("ARCHITECTURE.md does not link to %s", note)
+		}
+	}
+}
+
 func TestEveryFailureIsListed(t *testing.T) {
 	text := section(t, document(t, "docs/developing/errors-and-retries.md"), "How errors travel")
 	for k := fault.Kind(1); !strings.HasPrefix(k.String(), "kind_"); k++ {
