@@ -93,17 +93,16 @@ func TestEveryFailureIsListed(t *testing.T) {
 }
 
 func TestEveryMethodAndFamilyIsListed(t *testing.T) {
-	text := document(t, "docs/internals/formats.md")
-	for _, list := range []struct{ dir, prefix, section string }{
-		{"internal/network/wire", "Method", "On the network"},
-		{"internal/core/keys", "Family", "On disk"},
+	for _, list := range []struct{ dir, prefix, page string }{
+		{"internal/network/wire", "Method", "internal/network/wire/README.md"},
+		{"internal/core/keys", "Family", "docs/internals/formats.md"},
 	} {
-		body := section(t, text, list.section)
+		body := document(t, list.page)
 		found := 0
 		for _, name := range constants(source(t), list.dir, list.prefix) {
 			found++
 			if !strings.Contains(body, "`"+name+"`") {
-				t.Errorf("docs/internals/formats.md, %q, lacks %s", list.section, name)
+				t.Errorf("%s lacks %s", list.page, name)
 			}
 		}
 		if found < 10 {
