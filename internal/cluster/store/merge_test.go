@@ -2,7 +2,9 @@ package store
 
 import (
 	"testing"
+	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -30,12 +32,18 @@ func (c *cluster) order(k string, h command.Header, body any) (res command.Resul
 	return res
 }
 
+// freeze prepares the range that owns the key "z" for a merge into the range that owns "a".
+func (c *cluster) freeze() {
+	c.t.Helper()
+	c.order("z", command.Header{Kind: command.KindFreeze},
+		&command.Freeze{LeftEpoch: c.owner("a").SpanEpoch, ConfigEpoch: c.owner("z").ConfigEpoch})
+}
+
 // merge merges the range that owns the key "z" into the range that owns "a".
 func (c *cluster) merge() {
 	c.t.Helper()
 	left, right := c.owner("a"), c.owner("z")
-	c.order("z", command.Header{Kind: command.KindFreeze},
-		&command.Freeze{LeftEpoch: left.SpanEpoch, ConfigEpoch: right.ConfigEpoch})
+	c.freeze()
 	confirm := wire.ConfirmFreeze{Left: left.Range, SpanEpoch: left.SpanEpoch, ConfigEpoch: left.ConfigEpoch}
 	for _, m := range c.members {
 		if _, err := await(c.t, func(done func([]byte, error)) {
@@ -86,6 +94,38 @@ func TestMergeKeepsLeaseTimersOfRightRange(t *testing.T) {
 	c.merge()
 	if n := c.members[0].store.Replica(base.DefaultRange).KeyLeases; n != 1 {
 		t.Errorf("the merged range has %d lease timers, want 1", n)
+	}
+}
+
+// The leader of a frozen range may have missed the merge, after which the left range writes its
+// keys (R3).
+func TestFrozenRangeServesNoReads(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, nil)
+	c.found()
+	c.split("m", base.DefaultRange+9)
+	m, right := c.members[0], c.owner("z").Range
+	reads := map[string]replica.ReadIndex{
+		"of the newest versions": {Newest: true},
+		"at a timestamp":         {At: c.put("z", "1")},
+		"at a fresh timestamp":   {},
+	}
+	serves := func(read replica.ReadIndex) bool {
+		_, err := await(t, func(done func(wire.ReadIndexReply, error)) {
+			read.Until = m.Mono().Add(200 * time.Millisecond)
+			read.Done = done
+			m.store.Submit(right, &read)
+		})
+		return err == nil
+	}
+	for name, read := range reads {
+		poll.True(t, "a read "+name, func() bool { return serves(read) })
+	}
+	c.freeze()
+	for name, read := range reads {
+		if serves(read) {
+			t.Errorf("the frozen range has served a read %s", name)
+		}
 	}
 }
 

@@ -38,6 +38,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{LateFreezeAccepted, "statemachine/command", "TestAbortMergeRejectsLateCommands"},
 		{MergeKeepsRequestLog, "cluster/store", "TestWriteRetriedAfterMergeIsAppliedOnce"},
 		{MergeForgetsLeases, "cluster/store", "TestMergeKeepsLeaseTimersOfRightRange"},
+		{FrozenRangeReads, "cluster/store", "TestFrozenRangeServesNoReads"},
 		{SplitServed, "cluster/replica", "TestNothingIsDeliveredDuringSplit"},
 		{MembersEarly, "cluster/replica", "TestMembershipChangeWaitsForDurableCommitIndex"},
 		{MovedForgetsID, "statemachine/timeline", "TestModel"},

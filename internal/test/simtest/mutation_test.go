@@ -259,8 +259,6 @@ var mutations = []Mutation{
 	mergeBug("deletes the right log before a flush", `did not recover|broken|invariant|lag behind`,
 		mutation.MergeNotFlushed),
 	mergeBug("does not flush the freeze", `did not recover|lag behind|belong nowhere`, mutation.FreezeNotFlushed),
-	mergeBug("lets a frozen range serve reads", stale+`|K4`, mutation.FrozenRangeReads).
-		with(func(p *Mutation) { p.focus = missedMerges }),
 	mergeBug("forgets the locks of the right range", `lock|did not recover|watch`, mutation.MergeForgetsLocks).
 		with(func(p *Mutation) { p.moves, p.watches = true, true }),
 	mergeBug("keeps the buffer of recent changes", `watch`, mutation.BufferSurvivesMerge).
