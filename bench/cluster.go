@@ -139,6 +139,7 @@ type cluster struct {
 func (p programs) start(ctx context.Context, s system, dir string) (*cluster, error) {
 	c := &cluster{system: s, dir: dir, size: nodes}
 	lay, ready := c.layOutAlmanac, c.formAlmanac
+	founders := maxFounders // the function `ready` starts the other nodes
 	switch s {
 	case earlier:
 		p.almanac = p.earlier
@@ -166,14 +167,15 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		c.size = 1
 		fallthrough
 	case cronosDB:
-		lay, ready = c.layOutCronosDB, c.awaitCronosDB
+		lay, ready = c.layOutCronosDB, c.formCronosDB
+		founders = 1
 	case river:
 		lay, ready = func(p programs) error { return c.layOutPostgres(ctx, p) }, c.awaitPostgres
 	}
 	if err := lay(p); err != nil {
 		return nil, err
 	}
-	for _, n := range c.nodes[:min(len(c.nodes), maxFounders)] {
+	for _, n := range c.nodes[:min(len(c.nodes), founders)] {
 		if err := n.Start(); err != nil {
 			c.stop()
 			return nil, err

@@ -65,8 +65,13 @@ func (c *cluster) layOutCronosDB(p programs) error {
 	return nil
 }
 
-func (c *cluster) awaitCronosDB(ctx context.Context) error {
-	for _, address := range c.http {
+// formCronosDB starts one node after the other, because a node that cannot reach its seed at once
+// runs alone.
+func (c *cluster) formCronosDB(ctx context.Context) error {
+	for i, address := range c.http {
+		if err := c.nodes[i].Start(); err != nil {
+			return err
+		}
 		err := until(ctx, func(ctx context.Context) error {
 			_, err := get(ctx, "http://"+address+"/health")
 			return err
