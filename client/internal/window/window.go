@@ -62,6 +62,7 @@ type Window struct {
 type sample struct {
 	ahead int
 	delay time.Duration
+	ended time.Time
 }
 
 func (s sample) rate() float64 { return float64(s.ahead) / s.delay.Seconds() }
@@ -163,10 +164,13 @@ func measuresQueue(e *rpcerr.Error) bool {
 // learn moves the limit towards the size at which the average delay equals the target. Without a
 // queue, the limit doubles with each round trip.
 func (w *Window) learn(p *Place, now time.Time) {
-	s := sample{p.ahead, now.Sub(p.entered)}
+	s := sample{p.ahead, now.Sub(p.entered), now}
 	others := max(p.ahead, w.inFlight-p.bytes) // Later calls may have shared a batch with this one.
-	// If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
 	before := w.congestion
+	if before != nil && p.entered.Before(before.ended) { // It has shared the queue of that call.
+		others = max(others, before.ahead)
+	}
+	// If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
 	slow := before != nil && others <= max(before.ahead/2, minLimit) && s.delay > before.delay/4*3
 	if slow || others < minLimit || s.delay < w.base {
 		w.base = s.delay

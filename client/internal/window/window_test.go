@@ -3,6 +3,7 @@ package window
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -111,6 +112,32 @@ func TestWindowKeepsTheQueueShortForLong(t *testing.T) {
 			if rate := l.rate(10 * time.Second); rate < 98 || c.backlog() > time.Second {
 				l.Fatalf("%.0f calls per second, and %s of work is queued", rate, c.backlog())
 			}
+		}
+	})
+}
+
+// Connections share a full link unevenly, so the first calls of a burst can end last. They then
+// have few calls ahead of them and beside them, but their delay is that of the queue.
+func TestWindowDoesNotTakeStragglersForSlowCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := New()
+		fill := func() (places []Place) {
+			for {
+				place, e := w.Enter(t.Context(), time.Now().Add(time.Millisecond), requestBytes)
+				if e != nil {
+					return places
+				}
+				place.deadline = time.Time{}
+				places = append(places, place)
+			}
+		}
+		burst := fill()
+		time.Sleep(time.Second)
+		for _, place := range slices.Concat(burst[25:], burst[:25]) {
+			place.Leave(nil)
+		}
+		if next := fill(); len(next) > len(burst)/4 {
+			t.Errorf("after %d calls have seen a queue, the window admits %d", len(burst), len(next))
 		}
 	})
 }

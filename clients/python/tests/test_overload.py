@@ -92,6 +92,19 @@ def test_window_grows_while_its_calls_wait_for_an_unavailable_range_although_oth
     asyncio.run(main())
 
 
+def test_window_does_not_take_the_stragglers_of_a_burst_for_a_slow_cluster():
+    window, deadline = Window(), time.monotonic() + 600
+
+    def fill():
+        return list(iter(lambda: window.try_enter(10_000, deadline), None))
+
+    burst = fill()
+    time.sleep(0.5)
+    for place in burst[25:] + burst[:25]:  # Connections share a full link unevenly.
+        window.leave(place)
+    assert len(fill()) <= len(burst) / 4
+
+
 def test_new_call_does_not_overtake_one_that_has_just_been_admitted():
     async def main():
         window, deadline, order = Window(), time.monotonic() + 10, []

@@ -66,6 +66,19 @@ test("the window grows while its calls wait for an unavailable range, although o
   await unavailable.finally(() => clearInterval(completing));
 });
 
+test("the window does not take the stragglers of a burst for a slow cluster", async () => {
+  const window = new Window();
+  const fill = () => {
+    const places = Array.from({ length: 1000 }, () => window.tryEnter(10_000, now() + 600_000));
+    return places.filter(Boolean);
+  };
+  const burst = fill();
+  await sleep(500);
+  // Connections share a full link unevenly.
+  for (const place of [...burst.slice(25), ...burst.slice(0, 25)]) window.leave(place);
+  assert.ok(fill().length <= burst.length / 4);
+});
+
 test("a signal that many waiting publishes share aborts them all", async (t) => {
   const client = new Almanac({ endpoints: [node.endpoint] });
   t.after(() => client.close());

@@ -49,7 +49,7 @@ export class Window {
    * It is unset unless the last call exceeded the target. Of the calls in a row that did so, it is
    * the one that showed the highest rate.
    */
-  #congestion: { ahead: number; delay: number } | undefined;
+  #congestion: { ahead: number; delay: number; ended: number } | undefined;
   /** Before this time, the queue that the last call saw can explain a stall. */
   #congestedUntil = 0;
   /** Since when calls have waited although none has completed. */
@@ -123,9 +123,10 @@ export class Window {
   #learn({ bytes, deadline, entered, ahead }: Place): void {
     const at = now();
     const delay = at - entered;
-    const others = Math.max(ahead, this.#inFlight - bytes); // Later calls may have shared a batch with this one.
-    // If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
+    let others = Math.max(ahead, this.#inFlight - bytes); // Later calls may have shared a batch with this one.
     const before = this.#congestion;
+    if (before && entered < before.ended) others = Math.max(others, before.ahead); // It has shared that call's queue.
+    // If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
     const slow = before && others <= Math.max(before.ahead / 2, minLimit) && delay > before.delay * 0.75;
     if (slow || others < minLimit || delay < this.#base) this.#base = delay;
     this.#stalledSince = this.#first ? at : undefined;
@@ -136,7 +137,7 @@ export class Window {
 
     if (delay > target) {
       this.#congestedUntil = at + delay;
-      if (!before || ahead / delay > before.ahead / before.delay) this.#congestion = { ahead, delay };
+      if (!before || ahead / delay > before.ahead / before.delay) this.#congestion = { ahead, delay, ended: at };
       // The unused part of the limit has never been tested.
       this.#limit = Math.max(Math.min(this.#limit, this.#inFlight) + change, minLimit);
       return;

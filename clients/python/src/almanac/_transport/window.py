@@ -34,6 +34,7 @@ Place = tuple[int, float, float, int]
 class _Sample(NamedTuple):
     ahead: int
     delay: float
+    ended: float
 
 
 class Window:
@@ -107,7 +108,7 @@ class Window:
 
     def leave(self, place: Place, error: BaseException | None = None) -> None:
         """Free the place of a call that has ended."""
-        size, deadline, entered, ahead = place
+        size, _, entered, ahead = place
         delay = time.monotonic() - entered
         if error is None and delay < _QUEUE_DELAY and self._at_rest:  # A shortcut for nearly all calls.
             if delay < self._base or (ahead < _MIN_LIMIT and self._in_flight - size < _MIN_LIMIT):
@@ -115,7 +116,7 @@ class Window:
             self._in_flight -= size
             return
         if error is None or _measures_queue(error):
-            self._learn(size, ahead, delay, deadline - entered)
+            self._learn(place, delay)
         self._in_flight -= size
         self._admit_waiting()
         if not self._in_flight:
@@ -125,25 +126,28 @@ class Window:
     def _target(self) -> float:
         return min(2 * self._base + _QUEUE_DELAY, _MAX_TARGET)
 
-    def _learn(self, size: int, ahead: int, delay: float, time_left: float) -> None:
+    def _learn(self, place: Place, delay: float) -> None:
         """Move the limit towards the size at which the average delay equals the target."""
+        size, deadline, entered, ahead = place
         # Later calls may have shared a batch with this one.
         others = max(ahead, self._in_flight - size)
-        # If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
         before = self._congestion
+        if before and entered < before.ended:  # It has shared the queue of that call.
+            others = max(others, before.ahead)
+        # If halving the calls in flight has not helped, the cluster is slow rather than overloaded.
         slow = before and others <= max(before.ahead / 2, _MIN_LIMIT) and delay > 0.75 * before.delay
         if slow or others < _MIN_LIMIT or delay < self._base:
             self._base = delay
         self._stalled_since = time.monotonic() if self._waiting else None
         # The queues of other clients can look like a base delay.
-        target = min(self._target(), max(_QUEUE_DELAY, time_left / 2))
+        target = min(self._target(), max(_QUEUE_DELAY, (deadline - entered) / 2))
         change = size * (1 - delay / target)
         self._excess += size / 2 - change
 
         if delay > target:
             self._congested_until = time.monotonic() + delay
             if not before or ahead / delay > before.ahead / before.delay:
-                self._congestion = _Sample(ahead, delay)
+                self._congestion = _Sample(ahead, delay, entered + delay)
             # The unused part of the limit has never been tested.
             self._limit = max(min(self._limit, self._in_flight) + change, _MIN_LIMIT)
             return
