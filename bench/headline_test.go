@@ -2,6 +2,7 @@ package main
 
 import (
 	"io"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -74,5 +75,33 @@ func TestOverloadFiguresCompareHighestLoadWithLowest(t *testing.T) {
 	}}
 	if got := r.overloadFigures(); got != `{"Almanac":0.75}` {
 		t.Errorf("got %s", got)
+	}
+}
+
+// tableIn returns the lines of the README's table in a text.
+func tableIn(text string) []string {
+	_, rest, _ := strings.Cut(text, "\n| workload | callers | nodes |")
+	table, _, _ := strings.Cut(rest, "\n\n")
+	return strings.Split(strings.TrimSpace(table), "\n")
+}
+
+func TestPagesShowTheRowsOfTheHeadline(t *testing.T) {
+	var pages [][]string
+	for _, name := range []string{"../README.md", "../docs/reference/benchmarks.md"} {
+		page, err := os.ReadFile(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		pages = append(pages, tableIn(string(page)))
+	}
+	if !slices.Equal(pages[0], pages[1]) {
+		t.Error("the README and the benchmarks page have different tables")
+	}
+	sameLoad := func(a, b string) bool {
+		return slices.Equal(strings.Split(a, "|")[:4], strings.Split(b, "|")[:4])
+	}
+	want := tableIn(newHeadline(true).table(nil))
+	if len(pages[0]) != len(want) || !slices.EqualFunc(pages[0][2:], want[2:], sameLoad) {
+		t.Errorf("the README's table must have the workloads, callers and nodes of:\n%s", strings.Join(want, "\n"))
 	}
 }
