@@ -132,7 +132,7 @@ func TestWindowDoesNotTakeStragglersForSlowCluster(t *testing.T) {
 			}
 		}
 		burst := fill()
-		time.Sleep(time.Second)
+		<-time.After(time.Second)
 		for _, place := range slices.Concat(burst[25:], burst[:25]) {
 			place.Leave(nil)
 		}
