@@ -93,15 +93,15 @@ func TestEveryFailureIsListed(t *testing.T) {
 }
 
 func TestEveryMethodAndFamilyIsListed(t *testing.T) {
-	for _, list := range []struct{ dir, prefix, page string }{
-		{"internal/network/wire", "Method", "internal/network/wire/README.md"},
-		{"internal/core/keys", "Family", "docs/internals/formats.md"},
+	const methods, formats = "internal/network/wire/README.md", "docs/internals/formats.md"
+	for _, list := range []struct{ dir, prefix, page, text string }{
+		{"internal/network/wire", "Method", methods, document(t, methods)},
+		{"internal/core/keys", "Family", formats, section(t, document(t, formats), "On disk")},
 	} {
-		body := document(t, list.page)
 		found := 0
 		for _, name := range constants(source(t), list.dir, list.prefix) {
 			found++
-			if !strings.Contains(body, "`"+name+"`") {
+			if !strings.Contains(list.text, "`"+name+"`") {
 				t.Errorf("%s lacks %s", list.page, name)
 			}
 		}
