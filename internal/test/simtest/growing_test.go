@@ -270,14 +270,15 @@ func (w *World) order(ask *wire.PlacementRequest, done func(*wire.PlacementReply
 func TestClusterGrowsUnderAllFaults(t *testing.T) {
 	tier.Long(t)
 	var sum found
-	for seed := uint64(601); seed <= 610; seed++ {
+	for seed := uint64(601); seed <= 620; seed++ {
 		cfg := Config{Seed: seed, Grow: true}
 		res := simulate(t, cfg)
 		sum.add(&res)
 		report(t, cfg, res)
 	}
 	t.Logf("%v: %+v", &sum.Counts, sum.Counts)
-	if c := &sum.Counts; c.Splits < 100 || c.Changes < 200 || c.replaced() < 10 || c.Destroyed < 50 || c.Confined < 10 {
+	c := &sum.Counts
+	if c.Splits < 200 || c.Changes < 400 || c.replaced() < 20 || c.Destroyed < 100 || c.Confined < 20 {
 		t.Errorf("too little happened")
 	}
 }
