@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"strconv"
@@ -75,7 +76,7 @@ func (h *headline) events() {
 	const publishers, batch = 30, 100
 	ph := phase{name: "events"}
 	// Lateness comes first, because the compactions after the other load would disturb it.
-	late := ph.add(latenessMeasure(almanac, "raft"))
+	late := ph.add(failIfEarlyOrMissing(latenessMeasure(almanac, "raft")))
 	ours := ph.add(deliverMeasure(almanac, publishers, batch))
 	theirs := ph.add(deliverMeasure(nats, publishers, batch))
 	title := fmt.Sprintf("events published in batches of %d, delivered and acked", batch)
@@ -89,6 +90,19 @@ func (h *headline) events() {
 		})
 	}
 	h.phases = append(h.phases, ph)
+}
+
+// failIfEarlyOrMissing checks two figures of a lateness measure that the table does not show.
+func failIfEarlyOrMissing(m measure) measure {
+	run := m.run
+	m.run = func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+		found, err := run(ctx, b, c)
+		if err == nil && (found["early"] > 0 || found["missing"] > 0) {
+			return nil, fmt.Errorf("%.0f events were early, and %.0f are missing", found["early"], found["missing"])
+		}
+		return found, err
+	}
+	return m
 }
 
 func (h *headline) cronosDB() {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"io"
 	"os"
 	"slices"
@@ -51,6 +52,17 @@ func TestHeadlineTableShowsMediansAndFailures(t *testing.T) {
 	}
 	if strings.Contains(table, "CronosDB") {
 		t.Errorf("the table has CronosDB without its programs:%s", table)
+	}
+}
+
+func TestEarlyOrMissingEventsFailTheHeadline(t *testing.T) {
+	for name, wantError := range map[string]bool{"p99": false, "early": true, "missing": true} {
+		m := failIfEarlyOrMissing(measure{run: func(context.Context, *bench, *cluster) (figures, error) {
+			return figures{name: 1}, nil
+		}})
+		if _, err := m.run(t.Context(), nil, nil); (err != nil) != wantError {
+			t.Errorf("with the figure %q, the error is %v", name, err)
+		}
 	}
 }
 
