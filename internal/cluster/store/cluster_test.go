@@ -177,13 +177,19 @@ func (m *member) open() error {
 	return err
 }
 
+// unplug takes the node off the network until it starts again. A power cut must do that before it
+// copies the disks, or the node would acknowledge entries that the copies lack.
+func (m *member) unplug() {
+	m.c.mesh.mu.Lock()
+	defer m.c.mesh.mu.Unlock()
+	delete(m.c.mesh.ports, m.id)
+}
+
 func (m *member) stop() {
 	if m.store == nil {
 		return
 	}
-	m.c.mesh.mu.Lock()
-	delete(m.c.mesh.ports, m.id)
-	m.c.mesh.mu.Unlock()
+	m.unplug()
 	close(m.port.in)
 	<-m.port.done
 	m.peers.Close()
@@ -195,6 +201,7 @@ func (m *member) stop() {
 
 // crash cuts the node's power: what was not durable is gone.
 func (m *member) crash() {
+	m.unplug()
 	log, state := m.log.CrashClone(nil), m.state.CrashClone(nil)
 	m.stop()
 	m.log, m.state = log, state

@@ -34,6 +34,7 @@ func (p *powerCut) step() {
 		return
 	}
 	if p.left--; p.left == 0 {
+		p.m.unplug()
 		p.log, p.state = p.m.log.CrashClone(p.survive), p.m.state.CrashClone(nil)
 	}
 }
