@@ -26,6 +26,11 @@ func TestMain(m *testing.M) { leaktest.Main(m) }
 
 func start(t *testing.T, o Options) (*Node, *client.Client, context.Context) {
 	t.Parallel()
+	return startAlone(t, o)
+}
+
+// startAlone is start for a test that must not run in parallel with others.
+func startAlone(t *testing.T, o Options) (*Node, *client.Client, context.Context) {
 	ctx := poll.Context(t, time.Minute)
 	n, err := Start(ctx, o)
 	if err != nil {
@@ -114,14 +119,15 @@ func TestFullStoresRejectWrites(t *testing.T) {
 	}
 }
 
-// Each part fills the node's memory for writes, so the second must wait for the first.
+// Each part fills the node's memory for writes, so the second must wait for the first. The node is
+// small and runs alone, so that a commit fits into its timeout under the race detector too.
 func TestLargeCommitOverTwoRangesSucceeds(t *testing.T) {
-	_, c, ctx := start(t, Options{})
+	_, c, ctx := startAlone(t, Options{Memory: 256 << 20})
 	if _, err := c.Cluster.Split(ctx, &almanacv1.SplitRequest{Key: []byte("m")}); err != nil {
 		t.Fatal(err)
 	}
 	commit := &almanacv1.CommitRequest{}
-	for i := range 100 {
+	for i := range 50 {
 		put := &almanacv1.PutRequest{Key: fmt.Appendf(nil, "%c%d", "az"[i%2], i), Value: make([]byte, 100_000)}
 		commit.Items = append(commit.Items, &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Put{Put: put}})
 	}
