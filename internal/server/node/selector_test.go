@@ -247,10 +247,11 @@ func TestSelectorMatchesPlainFilter(t *testing.T) {
 			t.Fatalf("the time of the failure is wrong: %v", listed)
 		}
 	}
-	for round := range 60 {
+	rounds := tier.Size(t, 20, 60)
+	for round := range rounds {
 		s := m.randomSelector()
 		m.compare(s, false)
-		if round >= 42 {
+		if round >= rounds*7/10 {
 			m.change(s, almanacv1.JobAction(1+round%3))
 		}
 		s.States = []almanacv1.JobState{jobDead}
