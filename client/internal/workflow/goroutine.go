@@ -17,9 +17,11 @@ func goroutineID() string {
 
 // Panic is the error of a function that has panicked. Its stack is for the log, and is not stored.
 type Panic struct {
-	error
+	text  string
 	Stack string
 }
+
+func (p *Panic) Error() string { return p.text }
 
 // spawn runs the application's code in a new goroutine, and calls `done` there, however it ends.
 func spawn(what string, f func() error, done func(error)) {
@@ -28,7 +30,7 @@ func spawn(what string, f func() error, done func(error)) {
 		returned := false
 		defer func() {
 			if p := recover(); p != nil {
-				err = &Panic{fmt.Errorf("%s panicked: %v", what, p), string(debug.Stack())}
+				err = &Panic{fmt.Sprintf("%s panicked: %v", what, p), string(debug.Stack())}
 			} else if !returned {
 				err = fmt.Errorf("%s ended its goroutine", what)
 			}
