@@ -2,7 +2,7 @@
 // dependencies do not affect the product's.
 module github.com/almanacdb/almanac/tools/peers
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/fullstorydev/grpcurl v1.9.3
