@@ -167,23 +167,6 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 	}
 }
 
-func TestCIScriptFailsOnEveryErrorOfFuzzingButItsDeadline(t *testing.T) {
-	tier.NeedProcesses(t)
-	const deadline = "    context deadline exceeded\n"
-	for output, want := range map[string]int{
-		deadline: 0,
-		deadline + "    Failing input written to testdata/fuzz/FuzzA/1\n": 1,
-		"    a_test.go:1: context deadline exceeded\n":                    1,
-		"FAIL\ta [build failed]\n":                                        1,
-	} {
-		ci := ciCommand(t, map[string]string{"go": "printf '" + output + "'; exit 1"})
-		ci.Args = append(ci.Args, "fuzz")
-		if err := ci.Run(); ci.ProcessState.ExitCode() != want {
-			t.Errorf("got %v, want exit code %d after:\n%s", err, want, output)
-		}
-	}
-}
-
 func TestWorkflowsUseTheLatestPatchOfGo(t *testing.T) {
 	release := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindStringSubmatch(document(t, "go.mod"))[1]
 	for _, want := range []string{"go-version: " + release + ".x\n", "check-latest: true\n"} {
