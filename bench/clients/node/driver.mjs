@@ -134,7 +134,7 @@ const systems = {
   },
 
   async "pg-boss"() {
-    const [{ default: PgBoss }, { default: pg }] = await Promise.all([import("pg-boss"), import("pg")]);
+    const [{ PgBoss }, { default: pg }] = await Promise.all([import("pg-boss"), import("pg")]);
     const pool = new pg.Pool({ connectionString: `postgres://bench@${address}/postgres`, max: 20 });
     const through = (connection) => ({ db: { executeSql: (text, values) => connection.query(text, values) } });
     const boss = await new PgBoss(through(pool)).start();
@@ -177,12 +177,6 @@ const systems = {
 };
 
 async function restate(kind, pathOf) {
-  // The SDK needs this function, which Node 20 lacks.
-  Promise.withResolvers ??= () => {
-    const result = {};
-    result.promise = new Promise((resolve, reject) => Object.assign(result, { resolve, reject }));
-    return result;
-  };
   process.env.RESTATE_LOGGING = "ERROR";
   const sdk = await import("@restatedev/restate-sdk");
   const [ingress, admin] = address.split(",");
