@@ -6,12 +6,12 @@ runs:
     - uses: actions/setup-go@v6
       with:
         # go.mod names the oldest version that works, which lacks the later security fixes.
-        go-version: 1.26.x
+        go-version: 1.27.x
         check-latest: true
         cache-dependency-path: "**/go.sum"
     - uses: actions/setup-node@v6
       with:
-        node-version: 22
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

@@ -57,10 +57,8 @@ export class ResultPoller {
   async wait(ref: EventRef, { signal, timeout = this.#connection.timeout }: CallOptions): Promise<JobRecord> {
     const event = encodeRef(ref);
     const ms = millis(timeout);
-    let waiter!: Waiter;
-    const ended = new Promise<JobRecord>((resolve, reject) => {
-      waiter = { event, resolve, reject };
-    });
+    const { promise: ended, resolve, reject } = Promise.withResolvers<JobRecord>();
+    const waiter: Waiter = { event, resolve, reject };
     const timer = startTimer(ms, () => {
       waiter.reject(new AlmanacError("deadline_exceeded", "the job has not ended in time", { cause: this.#outage }));
     });

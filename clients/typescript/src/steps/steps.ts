@@ -183,10 +183,8 @@ export class Steps {
 
   /** Returns the value of a wait that ends while other calls are in flight, or suspends the job. */
   async #block<V>(name: string, { until, check }: Waiting<V>): Promise<V> {
-    const blocked = { until, wake: () => {} };
-    const halted = new Promise<void>((resolve) => {
-      blocked.wake = resolve;
-    });
+    const { promise: halted, resolve: wake } = Promise.withResolvers<void>();
+    const blocked = { until, wake };
     this.#blocked.add(blocked);
     void this.#whenIdle(() => this.#blocked.has(blocked) && this.#haltFor({ kind: "suspension" }));
     while (!this.#halt) {
