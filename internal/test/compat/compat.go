@@ -80,7 +80,8 @@ func (now List) Missing(before List) (missing []string) {
 var (
 	subcommands = regexp.MustCompile(`(?ms)^(?:Available Commands|Commands [^\n]*):\n(.*?)\n\n`)
 	usage       = regexp.MustCompile(`(?m)^Usage:\n  almanac (.*)$`)
-	flag        = regexp.MustCompile(`(?m)^ +(?:-(\w), )?--([a-z-]+)(?: (\S+))?   .*?(?:\(default ([^()]*)\))?$`)
+	flag        = regexp.MustCompile(
+		`(?m)^ +(?:-(\w), )?--([a-z-]+)(?:\[=true\|false\]| (\S+))?   .*?(?:\(default ([^()]*)\))?$`)
 )
 
 // Commands lists a command and all its subcommands, with the arguments and flags that their help
