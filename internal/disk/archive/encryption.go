@@ -36,6 +36,7 @@ type Key struct{ identity *age.X25519Identity }
 
 // GenerateKey returns a new key in the text form that ParseKey accepts.
 func GenerateKey() (string, error) {
+	//lint:ignore SA1019 Earlier releases accept only this kind of key, and must read the backups after a rollback.
 	identity, err := age.GenerateX25519Identity()
 	if err != nil {
 		return "", err

@@ -70,7 +70,10 @@ func Records(b []byte) ([]Record, error) {
 
 // Pack compresses records for a Load command. The caller must encode them with AppendRecord, in key
 // order.
-func Pack(records []byte) []byte { return s2.Encode(nil, records) }
+func Pack(records []byte) []byte {
+	//lint:ignore SA1019 S2 is part of the log's format.
+	return s2.Encode(nil, records)
+}
 
 // maxUnpacked limits the decompressed size of the records in a Load, in bytes, so that a corrupt
 // command cannot exhaust memory.
