@@ -3,6 +3,7 @@ package httpapi
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -163,27 +164,38 @@ func syntaxError(text []byte) error {
 // elements of a top-level array are passed one by one. Parsing stops when the callback returns
 // false.
 func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
-	decoder := json.NewDecoder(bytes.NewReader(text))
-	var value json.RawMessage
-	for inArray := false; ; {
-		var err error
-		switch rest := bytes.TrimLeft(text[decoder.InputOffset():], " \t\r\n"); {
-		case !inArray && len(rest) == 0:
-			return nil
-		case !inArray && rest[0] == '[', inArray && !decoder.More():
-			_, err = decoder.Token() // the opening or closing bracket
-			inArray = !inArray
-		default:
-			if err = decoder.Decode(&value); err == nil && !visit(int(decoder.InputOffset())-len(value), value) {
-				return nil
+	decoder := jsontext.NewDecoder(bytes.NewBuffer(text), json.DefaultOptionsV1())
+	for {
+		kind := decoder.PeekKind()
+		opens := kind == jsontext.KindBeginArray && decoder.StackDepth() == 0
+		if opens || kind == jsontext.KindEndArray {
+			if _, err := decoder.ReadToken(); err != nil {
+				return syntaxCause(err)
 			}
+			continue
 		}
-		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-			return errors.New("the JSON value is incomplete")
-		} else if err != nil {
-			return err
+		value, err := decoder.ReadValue()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return syntaxCause(err)
+		}
+		if !visit(int(decoder.InputOffset())-len(value), value) {
+			return nil
 		}
 	}
+}
+
+// syntaxCause removes the package's name and the offset from an error of the decoder.
+func syntaxCause(err error) error {
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		return errors.New("the JSON value is incomplete")
+	}
+	if syntax, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
+		return syntax.Err
+	}
+	return err
 }
 
 // parseSettlement parses one ack or nack. A nack differs from an ack only by having the field
@@ -200,9 +212,9 @@ func parseSettlement(value []byte) (s settlement, err error) {
 		return s, errors.New(strings.TrimPrefix(err.Error(), "json: "))
 	case wrongType.Field == "":
 		return s, errors.New("an ack must be a JSON object")
-	case wrongType.Field == "delay_ms":
+	case strings.EqualFold(wrongType.Field, "delay_ms"):
 		return s, errors.New("delay_ms must be an integer")
-	case wrongType.Field == "sequence":
+	case strings.EqualFold(wrongType.Field, "sequence"):
 		return s, errors.New("sequence must be an integer of at least 0")
 	}
 	return s, fmt.Errorf("%s must be a string", wrongType.Field)

@@ -54,6 +54,10 @@ func TestAcksFailIfEveryItemFails(t *testing.T) {
 		`{"id":"x1","delay_ms":"5"}`:   "delay_ms must be an integer",
 		`{"id":"x1","sequence":-1}`:    "sequence must be an integer of at least 0",
 		`{"id":"x1","deadline_ms":5}`:  "jq '{id}'",
+		`{"id":"x1","Delay_MS":"5"}`:   "delay_ms must be an integer",
+		`]`:                            "line 1 is not a valid ack: invalid character ']'",
+		`[`:                            "incomplete",
+		`[{"id":"x1"},`:                "incomplete",
 		`[{"id":"x1"}`:                 "incomplete",
 		"{\n\"id\":\"x1\",\n\"error\"": "incomplete",
 	} {
