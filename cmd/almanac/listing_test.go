@@ -97,6 +97,7 @@ func TestPublishFileChecksWholeListingFirst(t *testing.T) {
 		edited(`"due_ms":`, `"due_ms":-`):        "field due_ms",
 		edited(`{}`, `{"a":1}`):                  "field headers must be an object of strings",
 		edited(`"id":""`, `"id":7`):              "field id has the wrong type",
+		with(`"key_base64":"&"`):                 "not valid base64",
 		with(`"headers_base64":{"a":"&"}`):       "not valid base64",
 		with(`"priority":1`):                     `unknown field "priority"`,
 		with(`"only_if_hidden":true`):            "hides the event's condition",

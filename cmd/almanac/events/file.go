@@ -5,6 +5,8 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
@@ -151,13 +153,18 @@ type eventLine struct {
 // milliseconds since 1970.
 type dueText string
 
-// UnmarshalJSON implements json.Unmarshaler.
-func (t *dueText) UnmarshalJSON(b []byte) error {
-	ms, err := strconv.ParseFloat(string(b), 64)
-	if err != nil {
-		return json.Unmarshal(b, (*string)(t))
+// UnmarshalJSONFrom implements jsonv2.UnmarshalerFrom. It reads from the caller's decoder, so that
+// an error names the field.
+func (t *dueText) UnmarshalJSONFrom(d *jsontext.Decoder) error {
+	if d.PeekKind() != jsontext.KindNumber {
+		return jsonv2.UnmarshalDecode(d, (*string)(t))
 	}
-	*t = dueText(b)
+	number, err := d.ReadValue()
+	if err != nil {
+		return err
+	}
+	*t = dueText(number)
+	ms, _ := strconv.ParseFloat(string(number), 64)   // A number that is too large becomes infinite.
 	if ms == math.Trunc(ms) && math.Abs(ms) < 1<<53 { // some programs write whole numbers like 1797518888444.0
 		*t = dueText(strconv.FormatInt(int64(ms), 10))
 	}
@@ -185,13 +192,13 @@ func decodeLine(line []byte) (l eventLine, err error) {
 	err = d.Decode(&l)
 	var other *json.UnmarshalTypeError
 	switch {
+	case errors.As(err, new(base64.CorruptInputError)): // This is an UnmarshalTypeError too.
+		return l, errors.New("payload_base64 is not valid base64")
 	case errors.As(err, &other):
 		return l, wrongType(other)
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return l, cli.Usage(errors.New("the JSON object is incomplete at the end of the line"),
 			"write each event on a single line; to reformat the file, run `jq -c . FILE`")
-	case errors.As(err, new(base64.CorruptInputError)):
-		return l, errors.New("payload_base64 is not valid base64")
 	case err != nil:
 		cause := strings.TrimPrefix(err.Error(), "json: ")
 		return l, cli.Usage(fmt.Errorf("the line is not a valid event: %s", cause),
@@ -213,7 +220,7 @@ func checkLineEnd(rest []byte) error {
 
 // wrongType returns the error for a JSON value whose type does not match its field.
 func wrongType(e *json.UnmarshalTypeError) error {
-	field, _, _ := strings.Cut(e.Field, ".")
+	field, _, _ := strings.Cut(strings.ToLower(e.Field), ".")
 	value, _, _ := strings.Cut(e.Value, " ") // e.Value can be "number 1.5"; keep only the type
 	is := map[string]string{
 		"number": "a number", "object": "an object", "array": "an array", "bool": "a boolean", "string": "a string",

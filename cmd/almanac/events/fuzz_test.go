@@ -88,6 +88,8 @@ func TestBadEventLines(t *testing.T) {
 		`{"id":17}`:               "field id must be a string in quotes, but is a number",
 		`{"headers":{"a":1}}`:     `{"name":"value"}`,
 		`{"replace":"yes"}`:       "field replace must be true or false without quotes, but is a string",
+		`{"Replace":"yes"}`:       "field replace must be true or false without quotes, but is a string",
+		`{"at":1e999}`:            "1e999",
 		`{"expect_last":"1"}`:     "expect_last must be an integer without quotes, but is a string",
 		`{"at":{"$date":5}}`:      "field at must be a string in quotes, but is an object",
 		`{"paylod":"x"}`:          "paylod",
@@ -162,7 +164,7 @@ func FuzzDecodeLine(f *testing.F) {
 			t.Fatal(err)
 		}
 		var again dueText
-		if err := again.UnmarshalJSON(text); err != nil || again != *l.At {
+		if err := json.Unmarshal(text, &again); err != nil || again != *l.At {
 			t.Errorf("%q has the due time %q, then %q, %v", s, *l.At, again, err)
 		}
 	})

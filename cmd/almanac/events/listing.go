@@ -86,10 +86,10 @@ func decodeListed(line []byte) (l listedLine, err error) {
 	err = d.Decode(&l)
 	var other *json.UnmarshalTypeError
 	switch {
+	case errors.As(err, new(base64.CorruptInputError)): // This is an UnmarshalTypeError too.
+		err = errors.New("payload_base64 or key_base64 is not valid base64")
 	case errors.As(err, &other):
 		err = fmt.Errorf("field %s has the wrong type", other.Field)
-	case errors.As(err, new(base64.CorruptInputError)):
-		err = errors.New("payload_base64 or key_base64 is not valid base64")
 	}
 	if err != nil {
 		cause := strings.TrimPrefix(err.Error(), "json: ")
