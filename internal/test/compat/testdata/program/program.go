@@ -14,7 +14,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/client/clienttest"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 // InMemory tests an application as users would, with an in-memory server that loses a response and

@@ -1,9 +1,7 @@
-// Package clienttest provides an in-memory fake server for testing programs that use the client.
-// The fake models keys and events, and supports fault injection. It responds like a cluster, but
-// does not simulate individual nodes.
-//
-// The package is frozen: it keeps working, but gains no features. For new tests, use package
-// github.com/almanacdb/almanac/almanactest, which runs a real node.
+// Package clienttest provides an in-memory fake server, through which the tests of the Go client
+// and of the commands inject faults. The fake models keys and events. It responds like a cluster,
+// but does not simulate individual nodes. Tests that need no fault use package almanactest, which
+// runs a real node.
 //
 // It differs from a real cluster in these ways:
 //   - Every keyspace exists.
