@@ -35,9 +35,6 @@ type Keys interface {
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// GuardKeyspace is like Keyspace, but looks up the keyspace for a new event's delivery
-	// condition (guard). It fails if any node in the cluster does not support guards.
-	GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
 	// Compact discards a keyspace's older history by raising its GC threshold to the timestamp

@@ -231,10 +231,6 @@ func (r *routes) Keyspaces(context.Context) ([]catalogue.Keyspace, error) {
 	}, r.broken
 }
 
-func (r *routes) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
-	return r.Keyspace(ctx, name)
-}
-
 func (r *routes) KeyspaceName(id base.KeyspaceID) string {
 	return map[base.KeyspaceID]string{base.DefaultKeyspace: "default"}[id]
 }

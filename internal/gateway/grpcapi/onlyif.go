@@ -35,7 +35,7 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 			WithRemedy(
 				"use fewer compares: compare a whole span of keys at once, or a single key that summarizes the others")
 	}
-	id, err := s.keys.GuardKeyspace(ctx, r.GetKeyspace())
+	id, err := s.keys.Keyspace(ctx, r.GetKeyspace())
 	if err != nil {
 		return nil, fault.As(err)
 	}

@@ -113,22 +113,3 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 		t.Errorf("done is %v", got)
 	}
 }
-
-// Transactions with events are rejected while some node may not support them. Plain writes still
-// work.
-func TestCommitRejectsEventsBelowFeatureLevel(t *testing.T) {
-	c := routertest.NewAt(t, command.TwophaseLevel-1, "m")
-	u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}
-	publish := []timeline.Item{{Partition: partition(0), Publish: &timeline.NewEvent{MessageID: "pay"}}}
-	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u,
-		publish); fault.KindOf(err) != fault.Unimplemented || fault.As(err).Remedy == "" {
-		t.Errorf("a transaction with an event is answered %v", err)
-	}
-	if _, got := read(t, c, 0, 0, "a"); got[0] != 0 || find(t, c, 0, timeline.Ref{MessageID: "pay"}) != nil {
-		t.Errorf("half of it was done: a is %v", got)
-	}
-	one := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: point("a"), Value: []byte("1")})
-	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, one); err != nil {
-		t.Error(err)
-	}
-}

@@ -2,7 +2,6 @@ package txn_test
 
 import (
 	"context"
-	"strconv"
 	"testing"
 	"time"
 
@@ -11,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -150,32 +148,6 @@ func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 	again, when, err := c.Txns[1].Txn(t.Context(), by, move)
 	if err != nil || when != at || !again.Succeeded || string(again.Ops[2].Range.KVs[0].Value) != "2" {
 		t.Errorf("the later try: %+v at %v, %v; the first one was at %v", again, when, err, at)
-	}
-}
-
-// Until an upgrade is finalized, a delete of too many keys has no effect, and its error suggests a
-// remedy.
-func TestOneShotRejectsOversizedDelete(t *testing.T) {
-	c := routertest.NewAt(t, command.SpanLockLevel-1, "m")
-	for from := 0; from <= mvcc.MaxOps; from += mvcc.MaxOps / 2 {
-		fill := &mvcc.Txn{}
-		for i := range mvcc.MaxOps / 2 {
-			fill.Then = append(fill.Then, set("k"+strconv.Itoa(from+i), ""))
-		}
-		if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, fill); err != nil {
-			t.Fatal(err)
-		}
-	}
-	all := base.Span{Start: logical("k"), End: logical("q")}
-	_, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: all}))
-	if f := fault.As(err); f == nil || f.Kind != fault.TooLarge || f.Remedy == "" {
-		t.Errorf("deleted: %v", err)
-	}
-	part := base.Span{Start: logical("k9"), End: logical("q")}
-	res, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{},
-		mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: part}))
-	if err != nil || res.Ops[0].Deleted == 0 {
-		t.Errorf("a part: %+v, %v", res, err)
 	}
 }
 

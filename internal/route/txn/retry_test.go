@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/routertest"
 )
@@ -79,24 +78,14 @@ func TestUpdateRetriesOnGatewayWithoutRoutes(t *testing.T) {
 	}
 }
 
-// Nodes of the previous release do not understand the search for tombstones or a trace.
-func TestTransactionsDuringRollingUpgrade(t *testing.T) {
-	c := routertest.NewAt(t, command.ChangedLevel-1, "m")
+func TestUpdateConflictsWithDeleteInAnotherRange(t *testing.T) {
+	c := routertest.New(t, "m")
 	do(t, c, set("a", "1"), set("y", "1"))
 	snapshot, _ := read(t, c, 0, 0, "a", "y")
 	do(t, c, del("y"))
 	u := &mvcc.Update{Snapshot: snapshot, Reads: []base.Span{point("y")}, Writes: []mvcc.Write{put("a", "2")}}
 	if _, err := c.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, nil); fault.KindOf(err) != fault.Conflict {
 		t.Errorf("an update that read a deleted key returned %v", err)
-	}
-	both := &mvcc.Txn{Then: []mvcc.Op{set("b", "1"), set("z", "1")}}
-	first, retry := newRequest(t, c)
-	if _, _, err := c.Txns[0].Txn(t.Context(), retry, both); fault.KindOf(err) != fault.UnknownOutcome {
-		t.Errorf("the retry of a lost request returned %v", err)
-	}
-	_, at, err := c.Txns[0].Txn(t.Context(), first, both)
-	if _, again, retryErr := c.Txns[1].Txn(t.Context(), retry, both); err != nil || retryErr != nil || again != at {
-		t.Errorf("the attempts returned %v, %v and %v, %v", at, err, again, retryErr)
 	}
 }
 
