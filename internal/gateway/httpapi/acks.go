@@ -2,8 +2,8 @@ package httpapi
 
 import (
 	"bytes"
-	"encoding/json"
 	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
@@ -60,7 +60,8 @@ const ackItemBytes = 512
 
 // settle serves a request with a list of acks and nacks, and responds with one line per item. An
 // item that fails does not affect the other items. If all items fail, the response has the HTTP
-// status of the first error.
+// status of the first error. A syntax error fails the whole request, because it hides where the
+// later items start.
 func (x *exchange) settle(topic, group string) error {
 	if err := x.allow(http.MethodPost); err != nil {
 		return err
@@ -78,7 +79,10 @@ func (x *exchange) settle(topic, group string) error {
 	}
 	q := &almanacv1.UpdateDeliveriesRequest{Topic: topic, Group: group}
 	var items []ackItem
-	for item := range parseAcks(body) {
+	for item, err := range parseAcks(body) {
+		if err != nil {
+			return invalidAck(item.line, err)
+		}
 		if err := x.memory.Hold(ackItemBytes); err != nil {
 			return err
 		}
@@ -97,9 +101,7 @@ func (x *exchange) settle(topic, group string) error {
 	for i, item := range items {
 		var result *almanacv1.Settled
 		if item.err != nil {
-			item.err = fault.Wrap(fault.Invalid, item.err, "line %d is not a valid ack", item.line).
-				WithRemedy(`send JSON in UTF-8, like {"id":"…"} or {"id":"…","error":"…","delay_ms":5000}; ` +
-					`jq '{id}' turns received events into acks`)
+			item.err = invalidAck(item.line, item.err)
 		} else if result, results = results[0], results[1:]; result.GetError() != nil {
 			item.err = statusOf(result.GetError())
 		}
@@ -123,99 +125,67 @@ func (x *exchange) settle(topic, group string) error {
 	return nil
 }
 
+// invalidAck shortens the decoder's error, which can quote a name that is as large as the request.
+func invalidAck(line int, cause error) error {
+	return fault.New(fault.Invalid, "line %d is not a valid ack: %.200s", line, cause.Error()).
+		WithRemedy(`send JSON like {"id":"…"} or {"id":"…","error":"…","delay_ms":5000}; ` +
+			`jq '{id}' turns received events into acks; ` + plainUTF8)
+}
+
 // parseAcks returns the acks and nacks in a request body. The body is a sequence of JSON values,
-// separated by whitespace. Each value is an object or an array of objects.
-//
-// If the body has a syntax error, parseAcks parses each line separately, so that only the broken
-// lines fail.
-func parseAcks(body []byte) iter.Seq[ackItem] {
-	return func(yield func(ackItem) bool) {
-		pieces := bytes.Lines(body)
-		if syntaxError(bytes.TrimPrefix(body, byteOrderMark)) == nil {
-			pieces = func(yield func([]byte) bool) { yield(body) }
-		}
-		line, more := 1, true
-		for piece := range pieces {
-			piece = bytes.TrimPrefix(piece, byteOrderMark)
-			counted := 0
-			err := syntaxError(piece)
-			if err == nil {
-				err = parseValues(piece, func(offset int, value []byte) bool {
-					line, counted = line+bytes.Count(piece[counted:offset], []byte("\n")), offset
-					s, err := parseSettlement(value)
-					more = yield(ackItem{s, line, err})
-					return more
-				})
-			}
-			if !more || err != nil && !yield(ackItem{line: line, err: err}) {
+// separated by whitespace. Each value is an object or an array of objects. A syntax error ends the
+// sequence, and comes with the line on which the broken value starts.
+func parseAcks(body []byte) iter.Seq2[ackItem, error] {
+	return func(yield func(ackItem, error) bool) {
+		// A repeated name fails only its own item, in parseSettlement.
+		decoder := jsontext.NewDecoder(bytes.NewBuffer(body), ackOptions, jsontext.AllowDuplicateNames(true))
+		line := 1
+		counted := 0
+		for {
+			value, start, err := nextAck(decoder, body)
+			if errors.Is(err, io.EOF) {
 				return
 			}
-			line += bytes.Count(piece[counted:], []byte("\n"))
+			line += bytes.Count(body[counted:start], []byte("\n"))
+			counted = start
+			item := ackItem{line: line}
+			if err != nil {
+				yield(item, err)
+				return
+			}
+			item.settlement, item.err = parseSettlement(value)
+			if !yield(item, nil) {
+				return
+			}
 		}
 	}
 }
 
-// syntaxError returns nil if text is a sequence of JSON values.
-func syntaxError(text []byte) error {
-	return parseValues(text, func(int, []byte) bool { return true })
-}
-
-// parseValues passes each JSON value in the input, with its offset, to the callback `visit`. The
-// elements of a top-level array are passed one by one. Parsing stops when the callback returns
-// false.
-func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
-	decoder := jsontext.NewDecoder(bytes.NewBuffer(text), json.DefaultOptionsV1())
+// nextAck returns the decoder's next value, and its offset in the body. It enters and leaves
+// top-level arrays.
+func nextAck(decoder *jsontext.Decoder, body []byte) (value []byte, start int, err error) {
 	for {
+		start = len(body) - len(bytes.TrimLeft(body[decoder.InputOffset():], ", \t\r\n"))
 		kind := decoder.PeekKind()
 		opens := kind == jsontext.KindBeginArray && decoder.StackDepth() == 0
-		if opens || kind == jsontext.KindEndArray {
-			if _, err := decoder.ReadToken(); err != nil {
-				return syntaxCause(err)
-			}
-			continue
+		if !opens && kind != jsontext.KindEndArray {
+			value, err = decoder.ReadValue()
+			return value, start, err
 		}
-		value, err := decoder.ReadValue()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return syntaxCause(err)
-		}
-		if !visit(int(decoder.InputOffset())-len(value), value) {
-			return nil
+		if _, err := decoder.ReadToken(); err != nil {
+			return nil, start, err
 		}
 	}
 }
 
-// syntaxCause removes the package's name and the offset from an error of the decoder.
-func syntaxCause(err error) error {
-	if errors.Is(err, io.ErrUnexpectedEOF) {
-		return errors.New("the JSON value is incomplete")
-	}
-	if syntax, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
-		return syntax.Err
-	}
-	return err
-}
+// ackOptions reject unknown fields, so that a typo in "error" or "delay_ms" cannot turn a nack into
+// an ack. They accept invalid UTF-8, because the text of an error is often a program's truncated
+// output, and the nack matters more than that text.
+var ackOptions = json.JoinOptions(
+	json.RejectUnknownMembers(true), json.MatchCaseInsensitiveNames(true), jsontext.AllowInvalidUTF8(true))
 
-// parseSettlement parses one ack or nack. A nack differs from an ack only by having the field
-// "error" or "delay_ms". Unknown fields are therefore rejected, so that a typo cannot turn a nack
-// into an ack.
+// parseSettlement parses one ack or nack.
 func parseSettlement(value []byte) (s settlement, err error) {
-	decoder := json.NewDecoder(bytes.NewReader(value))
-	decoder.DisallowUnknownFields()
-	var wrongType *json.UnmarshalTypeError
-	switch err = decoder.Decode(&s); {
-	case err == nil:
-		return s, nil
-	case !errors.As(err, &wrongType):
-		return s, errors.New(strings.TrimPrefix(err.Error(), "json: "))
-	case wrongType.Field == "":
-		return s, errors.New("an ack must be a JSON object")
-	case strings.EqualFold(wrongType.Field, "delay_ms"):
-		return s, errors.New("delay_ms must be an integer")
-	case strings.EqualFold(wrongType.Field, "sequence"):
-		return s, errors.New("sequence must be an integer of at least 0")
-	}
-	return s, fmt.Errorf("%s must be a string", wrongType.Field)
+	err = json.Unmarshal(value, &s, ackOptions)
+	return s, err
 }

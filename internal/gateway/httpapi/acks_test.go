@@ -31,9 +31,8 @@ func TestAcksAcceptAnyJSONLayout(t *testing.T) {
 		"[" + ack + "," + nack + "]":                   {1, 1},
 		"[" + ack + "]\n[]\n[" + nack + "]":            {1, 3},
 		"[\n" + prettyAck + ",\n" + prettyNack + "\n]": {2, 5},
-		"\ufeff" + ack + "\r\n\r\n" + nack + "\r\n":    {1, 3},
-		"\ufeff" + prettyAck + nack:                    {1, 3},
-		"\ufeff" + ack + "\n\ufeff" + nack:             {1, 2},
+		ack + "\r\n\r\n" + nack + "\r\n":               {1, 3},
+		`{"ID":"x1"} {"Id":"x1","Error":"no"}`:         {1, 1},
 	} {
 		s, f := eventsServer(Options{})
 		const result = `{"line":%d,"id":"x1","outcome":"done"}` + "\n"
@@ -47,19 +46,15 @@ func TestAcksAcceptAnyJSONLayout(t *testing.T) {
 func TestAcksFailIfEveryItemFails(t *testing.T) {
 	s, _ := eventsServer(Options{})
 	for body, want := range map[string]string{
-		`{"id":"y"}`:                   "no such id",
-		`id=x1`:                        "line 1 is not a valid ack",
-		`["x1"]`:                       "must be a JSON object",
-		`{"id":1}`:                     "id must be a string",
-		`{"id":"x1","delay_ms":"5"}`:   "delay_ms must be an integer",
-		`{"id":"x1","sequence":-1}`:    "sequence must be an integer of at least 0",
-		`{"id":"x1","deadline_ms":5}`:  "jq '{id}'",
-		`{"id":"x1","Delay_MS":"5"}`:   "delay_ms must be an integer",
-		`]`:                            "line 1 is not a valid ack: invalid character ']'",
-		`[`:                            "incomplete",
-		`[{"id":"x1"},`:                "incomplete",
-		`[{"id":"x1"}`:                 "incomplete",
-		"{\n\"id\":\"x1\",\n\"error\"": "incomplete",
+		`{"id":"y"}`:                  "no such id",
+		`id=x1`:                       "line 1 is not a valid ack",
+		`["x1"]`:                      "JSON string",
+		`{"id":1}`:                    `string within \"/id\"`,
+		`{"id":"x1","delay_ms":"5"}`:  `within \"/delay_ms\"`,
+		`{"id":"x1","sequence":-1}`:   `within \"/sequence\"`,
+		`{"id":"x1","deadline_ms":5}`: "jq '{id}'",
+		`{"id":"x1","Delay_MS":"5"}`:  `within \"/Delay_MS\"`,
+		`{"id":"x2","id":"x1"}`:       "duplicate",
 	} {
 		do(t, s, "POST", acksPath, body).wants(t, 400, want)
 	}
@@ -69,9 +64,39 @@ func TestAcksFailIfEveryItemFails(t *testing.T) {
 	}
 }
 
+func TestAcksWithSyntaxErrorChangeNothing(t *testing.T) {
+	const ack = `{"id":"x1"}`
+	for body, line := range map[string]int{
+		"]":                            1,
+		"[":                            1,
+		"[" + ack + ",":                1,
+		"[" + ack:                      1,
+		"\ufeff" + ack:                 1,
+		"{\n\"id\":\"x1\",\n\"error\"": 1,
+		ack + "\n" + ack + " x":        2,
+		ack + "\n\xff\n" + ack:         2,
+		ack + "\n\n" + `{"id":` + "\n" + ack + "\n" + ack: 3,
+		"[" + ack + ",\n{]\n" + ack:                       2,
+	} {
+		s, f := eventsServer(Options{})
+		do(t, s, "POST", acksPath, body).wants(t, 400, fmt.Sprintf("line %d is not a valid ack", line))
+		if f.settled != nil {
+			t.Errorf("%q settles %v", body, f.settled)
+		}
+	}
+}
+
+func TestAcksAcceptTruncatedErrorText(t *testing.T) {
+	s, f := eventsServer(Options{})
+	do(t, s, "POST", acksPath, `{"id":"x1","error":"a`+"\xc3"+`"}`).wants(t, 200, "done")
+	if got := f.settled.GetUpdates()[0].GetError(); got != "a\ufffd" {
+		t.Errorf("the error is %q", got)
+	}
+}
+
 func TestAcksCountItemsAgainstMemoryBudget(t *testing.T) {
 	s, _ := eventsServer(Options{MemoryLimiter: &admission.MemoryLimiter{Bytes: admission.NewPool(1 << 20)}})
-	if a := do(t, s, "POST", acksPath, strings.Repeat("x\n", 10_000)); a.StatusCode != 413 {
+	if a := do(t, s, "POST", acksPath, strings.Repeat("1\n", 10_000)); a.StatusCode != 413 {
 		t.Errorf("status %d with a response of %d bytes", a.StatusCode, len(a.body))
 	}
 }

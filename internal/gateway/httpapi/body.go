@@ -21,9 +21,6 @@ const (
 	chunkBytes = 64 << 10
 )
 
-// byteOrderMark is the prefix that some Windows editors write at the start of a UTF-8 file.
-var byteOrderMark = []byte("\ufeff")
-
 // body reads an HTTP body that contains an encoded request message. The body may be larger than the
 // request size limit, because the encoding adds overhead.
 func (x *exchange) body() ([]byte, error) {
@@ -32,6 +29,9 @@ func (x *exchange) body() ([]byte, error) {
 			WithRemedy("split the request")
 	})
 }
+
+// plainUTF8 ends the remedy for a body that cannot be decoded.
+const plainUTF8 = "use UTF-8 without a byte order mark"
 
 // invalidBody shortens a decoder's error, which can quote a value that is as large as the request.
 func invalidBody(expected string, cause error) *fault.Error {

@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"bytes"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -25,7 +24,7 @@ var codecs = map[string]struct {
 	admit     func(*admission.Call, []byte, proto.Message, func() bool) error
 	unmarshal func([]byte, proto.Message) error
 }{
-	"application/json":  {marshalLine, admitJSON, unmarshalJSON},
+	"application/json":  {marshalLine, admitJSON, protojson.Unmarshal},
 	"application/proto": {proto.Marshal, (*admission.Call).AdmitBody, protodecode.Unmarshal},
 }
 
@@ -42,11 +41,6 @@ func admitJSON(c *admission.Call, b []byte, _ proto.Message, trusted func() bool
 
 // trusted reports whether the request may take more memory than one without credentials.
 func (x *exchange) trusted() bool { return x.opts.Admitted != nil && x.opts.Admitted(x.r.Context()) }
-
-// unmarshalJSON decodes a message, and ignores a byte-order mark before it.
-func unmarshalJSON(b []byte, m proto.Message) error {
-	return protojson.Unmarshal(bytes.TrimPrefix(b, byteOrderMark), m)
-}
 
 // connect serves a call in the Connect protocol (https://connectrpc.com/docs/protocol). Streaming
 // responses use a simpler format than Connect specifies, so that programs without a Connect client
@@ -100,7 +94,7 @@ func (x *exchange) connect() error {
 		}
 		if err := codec.unmarshal(body, to); err != nil {
 			return invalidBody(string(to.ProtoReflect().Descriptor().FullName()), err).
-				WithRemedy("see the .proto files in api/almanac/v1; in JSON, bytes are in base64")
+				WithRemedy("see the .proto files in api/almanac/v1; in JSON, bytes are in base64; " + plainUTF8)
 		}
 		return nil
 	}

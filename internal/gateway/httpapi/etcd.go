@@ -222,19 +222,19 @@ func (x *exchange) receiveEtcd(to proto.Message) error {
 	return unmarshalEtcd(body, to)
 }
 
-// etcdBody reads a whole body, without a byte-order mark and surrounding white space.
+// etcdBody reads a whole body, without surrounding white space.
 func (x *exchange) etcdBody() ([]byte, error) {
 	// The limit leaves room for base64 and for field names.
 	body, err := x.bodyUpTo(int64(2*x.opts.RequestBytes+chunkBytes), func() error {
 		return fault.New(fault.TooLarge, "the request is above the limit of %d bytes", x.opts.RequestBytes)
 	})
-	return bytes.TrimSpace(bytes.TrimPrefix(body, byteOrderMark)), err
+	return bytes.TrimSpace(body), err
 }
 
 func unmarshalEtcd(b []byte, to proto.Message) error {
 	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, to); err != nil {
 		return invalidBody(string(to.ProtoReflect().Descriptor().Name()), err).
-			WithRemedy("send one JSON object, with keys and values in base64")
+			WithRemedy("send one JSON object, with keys and values in base64; " + plainUTF8)
 	}
 	return nil
 }

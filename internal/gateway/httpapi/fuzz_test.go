@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"bytes"
-	"encoding/json"
 	"strconv"
 	"testing"
 
@@ -23,13 +22,6 @@ func FuzzParseAcks(f *testing.F) {
 			}
 			last = item.line
 		}
-		_ = parseValues(body, func(offset int, value []byte) bool {
-			if !json.Valid(value) || !bytes.HasPrefix(body[offset:], value) {
-				t.Errorf("%q has the value %q at offset %d", body, value, offset)
-			}
-			return true
-		})
-		_ = unmarshalJSON(body, &almanacv1.SettleRequest{})
 	})
 }
 

@@ -69,9 +69,9 @@ func TestParametersAcceptTheFormatsOfFlags(t *testing.T) {
 	do(t, s, "GET", "/v1/topics/t/groups/g/events?wait=PT5S", "").wants(t, 429, "streams are open")
 }
 
-func TestConnectIgnoresByteOrderMark(t *testing.T) {
+func TestConnectRejectsByteOrderMark(t *testing.T) {
 	do(t, newServer(&store{}, Options{}), "POST", "/almanac.v1.KV/Get", "\ufeff"+`{"key":"YQ=="}`, isJSON).
-		wants(t, 200, "")
+		wants(t, 400, "without a byte order mark")
 }
 
 // quietTopic sends two heartbeats and an event.

@@ -179,9 +179,9 @@ func TestGroups(t *testing.T) {
 		f.received, want) {
 		t.Errorf("it asks for %v, want %v", f.received, want)
 	}
-	// A broken line costs only itself, and its answer names it.
-	lines := `{"id":"x1"}` + "\n\n" + `{"id":` + "\n" + `{"id":"x1","error":"no","delay_ms":5}` +
-		"\n" + `{"id":"x1","dely_ms":5}` + "\n" + `{"id":"x1"} x` + "\n\xff\n" + `{"id":"y"}`
+	// An invalid item costs only itself, and its answer names it.
+	lines := `{"id":"x1"}` + "\n\n" + `{"id":3}` + "\n" + `{"id":"x1","error":"no","delay_ms":5}` +
+		"\n" + `{"id":"x1","dely_ms":5}` + "\n" + `{"id":"x1","id":"x1"}` + "\n7\n" + `{"id":"y"}`
 	a := do(t, s, "POST", "/v1/topics/t/groups/g/acks", lines)
 	for i, want := range []string{
 		`{"line":1,"id":"x1","outcome":"done"}`, `{"line":3,"error":"line 3 is not a valid ack`,

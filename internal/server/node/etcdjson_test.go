@@ -105,7 +105,7 @@ func TestJSONGatewayServesCalls(t *testing.T) {
 	put(t, connect(t, n), "a", "b")
 	c.want("GET /version", "", `^200 {"etcdserver":"3.6.0","etcdcluster":"3.6.0"}$`)
 	c.want("GET /health", "", `^200 {"health":"true"}$`)
-	c.want("POST /v3beta/kv/range", "\ufeff"+`{"key":"YQ","rangeEnd":"Yg==","limit":"5","unknown":[1]}`+"\r\n",
+	c.want("POST /v3beta/kv/range", `{"key":"YQ","rangeEnd":"Yg==","limit":"5","unknown":[1]}`+"\r\n",
 		`^200 {"header":{.*},"kvs":\[{"key":"YQ==","create_revision":"\d+","mod_revision":"\d+","version":"1","value":"Yg=="}\],"count":"1"}$`)
 	c.want("POST /v3/cluster/member/list", "", `"clientURLs":\["`+c.url+`"\]`)
 	c.want("POST /v3/lease/grant", `{"ID":7,"TTL":"600"}`, `^200 .*"ID":"7","TTL":"600"}$`)
