@@ -33,11 +33,8 @@ func TestEventFileAcceptsCommonEncodings(t *testing.T) {
 		"Windows' line ends":    windows,
 		"blank lines":           "\n \t\r\n" + strings.ReplaceAll(clean, "\n", "\n\n\u00a0\n"),
 		"byte-order mark":       "\ufeff" + windows,
-		"files put together":    strings.ReplaceAll("\n"+clean, "\n{", "\n\ufeff{"),
 		"PowerShell's >":        utf16(t, windows, unicode.LittleEndian, unicode.UseBOM),
 		"UTF-16, big end first": utf16(t, windows, unicode.BigEndian, unicode.UseBOM),
-		"UTF-16 without a mark": utf16(t, clean, unicode.LittleEndian, unicode.IgnoreBOM),
-		"the same, big end":     utf16(t, clean, unicode.BigEndian, unicode.IgnoreBOM),
 		".NET's escapes":        strings.ReplaceAll(clean, "+00:00", `\u002B00:00`),
 		".NET's nulls": strings.ReplaceAll(clean, `"id":`,
 			`"key":null,"in":null,"headers":null,"replace":null,"expect_last":null,"id":`),
@@ -60,6 +57,26 @@ func TestEventFileAcceptsCommonEncodings(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestEventFileNamesUnsupportedEncoding(t *testing.T) {
+	const line = `{"payload":"für Ada"}` + "\n"
+	s := newShell(t)
+	s.ok("topic", "create", "t")
+	marked := utf16(t, line, unicode.LittleEndian, unicode.UseBOM)
+	for text, want := range map[string]string{
+		utf16(t, line, unicode.LittleEndian, unicode.IgnoreBOM): "line 1: the text contains zero bytes",
+		utf16(t, line, unicode.BigEndian, unicode.IgnoreBOM):    "UTF-16 without a byte order mark",
+		strings.Replace(line, "ü", "\xfc", 1):                   "line 1: the text is not valid UTF-8",
+		strings.Replace(marked, "\xfc\x00", "\x3d\xd8", 1):      "line 1: the text is not valid UTF-16",
+		"\ufeff" + line + "\ufeff" + line:                       "line 2: the text contains a stray byte order mark",
+	} {
+		r := s.input(text, "event", "publish", "t", "--atomic", "--file", "-")
+		if r.code != cli.ExitUsage || !strings.Contains(r.err, want) {
+			t.Errorf("%q: got %+v, want %q", text, r, want)
+		}
+	}
+	s.want(s.ok("event", "list", "t"), "")
 }
 
 func TestFilesWithoutEvents(t *testing.T) {
@@ -90,8 +107,7 @@ func TestPublishFileResumesAfterBadLine(t *testing.T) {
 	}
 	broken := strings.Replace(file.String(), `{"payload":"1800"`, `{"payload":1800`, 1)
 	r := s.input(broken, "event", "publish", "t", "--file", "-", "-o", "json")
-	if r.code != cli.ExitError || !strings.Contains(r.err,
-		"line 1800: field payload must be a string in quotes, but is a number") ||
+	if r.code != cli.ExitError || !strings.Contains(r.err, "line 1800: ") || !strings.Contains(r.err, "/payload") ||
 		!strings.Contains(r.err, "published so far: 1799 events of the file") ||
 		!strings.Contains(r.err, "--from-line 1800") {
 		t.Errorf("exit %d, %s", r.code, r.err)

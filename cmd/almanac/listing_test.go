@@ -87,7 +87,7 @@ func TestPublishFileChecksWholeListingFirst(t *testing.T) {
 	with := func(fields string) string { return edited("{", "{"+fields+",") }
 	jobs := s.ok("event", "list", "t", "--group", "g", "--state", "pending", "-o", "json")
 	for bad, want := range map[string]string{
-		good[:len(good)-9]:                       "incomplete",
+		good[:len(good)-9]:                       "unexpected EOF",
 		edited(",", ",\n"):                       "jq -c",
 		edited("\n", "\r") + good:                "exactly one JSON object per line",
 		jobs:                                     "--movable",
@@ -95,11 +95,11 @@ func TestPublishFileChecksWholeListingFirst(t *testing.T) {
 		edited("pending", "skipped"):             "is skipped, but its copy would be delivered",
 		edited(`,"payload":"x"`, ""):             "either payload or payload_base64",
 		edited(`"due_ms":`, `"due_ms":-`):        "field due_ms",
-		edited(`{}`, `{"a":1}`):                  "field headers must be an object of strings",
-		edited(`"id":""`, `"id":7`):              "field id has the wrong type",
-		with(`"key_base64":"&"`):                 "not valid base64",
+		edited(`{}`, `{"a":1}`):                  "headers must be an object of strings",
+		edited(`"id":""`, `"id":7`):              `string within "/id"`,
+		with(`"key_base64":"&"`):                 `"/key_base64": illegal base64`,
 		with(`"headers_base64":{"a":"&"}`):       "not valid base64",
-		with(`"priority":1`):                     `unknown field "priority"`,
+		with(`"priority":1`):                     `unknown object member name "priority"`,
 		with(`"only_if_hidden":true`):            "hides the event's condition",
 		with(`"only_if":"a absent","decided":7`): "has already held",
 		with(`"only_if":"a to b absent"`):        "cannot copy the condition",

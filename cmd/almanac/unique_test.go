@@ -51,7 +51,7 @@ func TestPublishUniqueRejectsMisuse(t *testing.T) {
 		{"event publish t x --id j --unique unfinished --replace", ""}: "unique and replace cannot be combined",
 		{file + " --unique unfinished", `{}`}:                          "line 1: unique requires a message ID",
 		{file + " --replace", `{"id":"j","unique":"unfinished"}`}:      "line 1: unique and replace cannot",
-		{file, `{"id":"j","unique":true}`}:                             "line 1: field unique must be a string",
+		{file, `{"id":"j","unique":true}`}:                             `string within "/unique"`,
 		{file, `{"id":"j","unique":""}`}:                               `line 1: unique must be "unfinished"`,
 		{"txn", "publish t x unique unfinished"}:                       "column 20: unique requires a message ID",
 		{"txn", "publish t x id j unique yes"}:                         `column 25: unique must be "unfinished"`,

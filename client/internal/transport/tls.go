@@ -1,23 +1,22 @@
 package transport
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"syscall"
-	"unicode"
 
 	"google.golang.org/grpc/credentials"
 
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 )
 
 // These are the names of the files in the directory Options.Certs.
@@ -137,13 +136,17 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	return c, err
 }
 
-// readPEM reads a PEM file and repairs common encoding mistakes, just as a node does. It drops zero
-// bytes and non-ASCII bytes. This removes byte order marks, and converts UTF-16 to ASCII. It also
-// inserts any missing newline between two PEM blocks.
+// readPEM reads a PEM file as a node does.
 func readPEM(dir, name string) ([]byte, error) {
-	text, err := os.ReadFile(filepath.Join(dir, name))
-	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
-	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN")), err
+	content, err := os.ReadFile(filepath.Join(dir, name))
+	if err != nil {
+		return nil, err
+	}
+	text, err := textfile.DecodePEM(content)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", name, err)
+	}
+	return text, nil
 }
 
 // explainTLS rewrites e to explain why the TLS connection failed. It returns false, and leaves e

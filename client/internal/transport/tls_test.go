@@ -16,7 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 )
 
-// Clients and nodes have separate readers, which must accept the same files.
+// Clients and nodes must accept the same files.
 func TestCertificateFilesFromWindowsAreAccepted(t *testing.T) {
 	for name, e := range map[string]encoding.Encoding{
 		"UTF-8 with a byte order mark": unicode.UTF8BOM,

@@ -11,6 +11,7 @@ import (
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -93,11 +94,11 @@ func readKey(name string) (*archive.Key, error) {
 	if len(data) > maxKeyFile {
 		return nil, fmt.Errorf("%s is too large to be a key file", name)
 	}
-	text, err := cli.DecodeText(data)
+	text, err := textfile.Decode(data)
 	if err != nil {
 		return nil, fmt.Errorf("cannot use %s: %w", name, err)
 	}
-	key, err := archive.ParseKey(text)
+	key, err := archive.ParseKey(string(text))
 	if err != nil {
 		return nil, fmt.Errorf("cannot use %s: %w", name, err)
 	}

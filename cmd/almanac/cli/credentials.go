@@ -10,6 +10,7 @@ import (
 	"github.com/charmbracelet/x/term"
 	"github.com/spf13/cobra"
 
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -60,11 +61,11 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 		if err != nil {
 			return Usage(err, tokenFileRemedy)
 		}
-		text, err := DecodeText(b)
+		text, err := textfile.Decode(b)
 		if err != nil {
-			return Usage(fmt.Errorf("%s: %w", p.tokenFile, err), tokenFileRemedy)
+			return Usage(fmt.Errorf("%s: %w", p.tokenFile, err), textfile.Remedy)
 		}
-		words := strings.Fields(text)
+		words := strings.Fields(string(text))
 		if len(words) != 1 {
 			return Usage(fmt.Errorf("%s must contain exactly one token, but contains %d words",
 				p.tokenFile, len(words)), tokenFileRemedy)
@@ -91,11 +92,11 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 	if err != nil {
 		return "", err
 	}
-	text, err := DecodeText(b)
+	text, err := textfile.Decode(b)
 	if err != nil {
-		return "", Usage(fmt.Errorf("reading the %s: %w", what, err), "save the file as UTF-8")
+		return "", Usage(fmt.Errorf("reading the %s: %w", what, err), textfile.Remedy)
 	}
-	return strings.TrimRight(text, "\r\n"), nil // Editors end a file with a newline.
+	return strings.TrimRight(string(text), "\r\n"), nil // Editors end a file with a newline.
 }
 
 // readHiddenLine reads a line from the terminal with echo turned off. If ctx is cancelled during

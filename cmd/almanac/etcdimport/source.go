@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 )
 
 // sourceFlags specify how to connect to etcd.
@@ -118,8 +119,10 @@ func (s *sourceFlags) tlsConfig(a *cli.App, endpoints []string) (*tls.Config, er
 		if err != nil {
 			return nil, err
 		}
-		text, _ := cli.DecodeText(b) // the checks below report a file that is not text
-		files[i] = []byte(text)
+		files[i], err = textfile.DecodePEM(b)
+		if err != nil {
+			return nil, cli.Usagef("%s: %v", name, err)
+		}
 	}
 	c := &tls.Config{}
 	if s.ca != "" {

@@ -3,10 +3,9 @@ package events
 import (
 	"bufio"
 	"bytes"
-	"encoding/base64"
-	"encoding/json"
+	jsonv1 "encoding/json"
 	"encoding/json/jsontext"
-	jsonv2 "encoding/json/v2"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
@@ -19,12 +18,11 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"golang.org/x/text/encoding/unicode"
-
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
 	"github.com/almanacdb/almanac/internal/core/timetext"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -33,6 +31,8 @@ type eventFile struct {
 	raw  *bufio.Reader // the file's raw bytes
 	text *bufio.Reader // the file's content decoded to UTF-8
 	line int           // number of the line that was last read, even if the read failed
+
+	converted bool // the file is not in UTF-8
 
 	rewind func() error // returns to the first line; nil unless this is a regular file
 }
@@ -82,11 +82,10 @@ var compressedFormats = []struct{ begin, by, unpack string }{
 	{"\xfd7zXZ", "xz", "xz -dc"}, {"PK\x03\x04", "zip", "unzip -p"},
 }
 
-// readEvents returns a reader for a file of events in UTF-8 or UTF-16. Windows PowerShell writes
-// redirected output as UTF-16.
+// readEvents returns a reader for a file of events.
 func readEvents(from io.Reader) (*eventFile, error) {
 	f := &eventFile{raw: bufio.NewReaderSize(from, 1<<20)}
-	f.text = f.raw
+	f.text = bufio.NewReader(textfile.NewReader(f.raw))
 	// Peek at only two bytes. Every event has at least two, and waiting for more could block on a
 	// slow pipe.
 	if _, err := f.raw.Peek(2); err != nil {
@@ -99,11 +98,7 @@ func readEvents(from io.Reader) (*eventFile, error) {
 				"decompress it: "+p.unpack+" FILE | almanac event publish TOPIC --file -")
 		}
 	}
-	order, isUTF16 := cli.UTF16Order(begin)
-	if !isUTF16 {
-		return f, nil
-	}
-	f.text = bufio.NewReaderSize(unicode.UTF16(order, unicode.UseBOM).NewDecoder().Reader(f.raw), 1<<20)
+	f.converted = begin[0] >= 0xfe // These bytes start the marks of UTF-16, and never occur in UTF-8.
 	return f, nil
 }
 
@@ -114,9 +109,7 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// next returns the next non-blank line, or io.EOF after the last line. It trims whitespace, and
-// removes a byte-order mark. Any line can start with such a mark, because the input may be several
-// concatenated files.
+// next returns the next non-blank line, trimmed, or io.EOF after the last line.
 func (f *eventFile) next() ([]byte, error) {
 	for {
 		f.line++
@@ -124,7 +117,11 @@ func (f *eventFile) next() ([]byte, error) {
 		if err != nil && (!errors.Is(err, io.EOF) || len(line) == 0) {
 			return nil, err
 		}
-		if line = bytes.TrimSpace(bytes.TrimPrefix(line, []byte("\ufeff"))); len(line) > 0 {
+		if f.converted && bytes.ContainsRune(line, utf8.RuneError) {
+			return nil, atLine(f.line, cli.Usage(textfile.ErrDamaged, textfile.Remedy))
+		}
+		line = bytes.TrimSpace(line)
+		if len(line) > 0 {
 			return line, nil
 		}
 	}
@@ -153,11 +150,11 @@ type eventLine struct {
 // milliseconds since 1970.
 type dueText string
 
-// UnmarshalJSONFrom implements jsonv2.UnmarshalerFrom. It reads from the caller's decoder, so that
+// UnmarshalJSONFrom implements json.UnmarshalerFrom. It reads from the caller's decoder, so that
 // an error names the field.
 func (t *dueText) UnmarshalJSONFrom(d *jsontext.Decoder) error {
 	if d.PeekKind() != jsontext.KindNumber {
-		return jsonv2.UnmarshalDecode(d, (*string)(t))
+		return json.UnmarshalDecode(d, (*string)(t))
 	}
 	number, err := d.ReadValue()
 	if err != nil {
@@ -171,69 +168,41 @@ func (t *dueText) UnmarshalJSONFrom(d *jsontext.Decoder) error {
 	return nil
 }
 
-// decodeLine decodes one line as an event. It rephrases the errors of package json so that they
-// describe the input instead of Go types.
+// lineOptions accept names in any case, as .NET and PowerShell write them, and base64 with line
+// breaks, as the command base64 writes it.
+var lineOptions = json.JoinOptions(
+	json.RejectUnknownMembers(true), json.MatchCaseInsensitiveNames(true), jsonv1.ParseBytesWithLooseRFC4648(true))
+
+const (
+	oneObjectPerLine = "write exactly one JSON object per line; `jq -c . FILE` reformats a file, and " +
+		"`jq -c '.[]' FILE` an array"
+	eventFields = "use the strings payload or payload_base64, id, key, at or in, unique and only_if, the object " +
+		"of strings headers, the boolean replace, and the integer expect_last"
+)
+
+// decodeLine decodes one line as an event.
 func decodeLine(line []byte) (l eventLine, err error) {
-	switch {
-	case len(line) == 0:
-		return l, errors.New("the line is empty")
-	case !utf8.Valid(line):
-		return l, cli.Usage(errors.New("the line is not valid UTF-8"),
-			"save the file as UTF-8; for a binary payload, use the field payload_base64")
-	case line[0] == '[':
-		return l, cli.Usage(errors.New("expected a JSON object, but found an array"),
-			"write one JSON object per line; to convert the array, run `jq -c '.[]' FILE`")
-	case line[0] != '{':
-		return l, cli.Usage(fmt.Errorf("expected a JSON object, but the line begins with %q", beginning(line)),
-			`write events like {"payload":"call back","at":"tomorrow 9:00"}, or list them with -o json`)
-	}
-	d := json.NewDecoder(bytes.NewReader(line))
-	d.DisallowUnknownFields()
-	err = d.Decode(&l)
-	var other *json.UnmarshalTypeError
-	switch {
-	case errors.As(err, new(base64.CorruptInputError)): // This is an UnmarshalTypeError too.
-		return l, errors.New("payload_base64 is not valid base64")
-	case errors.As(err, &other):
-		return l, wrongType(other)
-	case errors.Is(err, io.ErrUnexpectedEOF):
-		return l, cli.Usage(errors.New("the JSON object is incomplete at the end of the line"),
-			"write each event on a single line; to reformat the file, run `jq -c . FILE`")
-	case err != nil:
-		cause := strings.TrimPrefix(err.Error(), "json: ")
-		return l, cli.Usage(fmt.Errorf("the line is not a valid event: %s", cause),
-			"use a JSON object with these fields: payload or payload_base64, id, key, at or in, headers, replace, "+
-				"unique, expect_last, only_if")
-	}
-	return l, checkLineEnd(line[d.InputOffset():])
+	err = decodeObject(line, &l, lineOptions, eventFields)
+	return l, err
 }
 
-// checkLineEnd rejects anything that follows the JSON object on its line.
-func checkLineEnd(rest []byte) error {
-	rest = bytes.TrimSpace(rest)
-	if len(rest) == 0 {
+// decodeObject decodes a line that must be one JSON object. `remedy` applies if a field is wrong.
+func decodeObject(line []byte, to any, options json.Options, remedy string) error {
+	if err := textfile.Check(line); err != nil {
+		return cli.Usage(err, textfile.Remedy+"; for a binary payload, use the field payload_base64")
+	}
+	if jsontext.Value(line).Kind() != jsontext.KindBeginObject { // Otherwise null would be an empty event.
+		return cli.Usage(fmt.Errorf("expected a JSON object, but the line begins with %.20q", line), oneObjectPerLine)
+	}
+	err := json.Unmarshal(line, to, options)
+	if err == nil {
 		return nil
 	}
-	return cli.Usage(fmt.Errorf("unexpected %q after the event", beginning(rest)),
-		"write exactly one JSON object per line")
-}
-
-// wrongType returns the error for a JSON value whose type does not match its field.
-func wrongType(e *json.UnmarshalTypeError) error {
-	field, _, _ := strings.Cut(strings.ToLower(e.Field), ".")
-	value, _, _ := strings.Cut(e.Value, " ") // e.Value can be "number 1.5"; keep only the type
-	is := map[string]string{
-		"number": "a number", "object": "an object", "array": "an array", "bool": "a boolean", "string": "a string",
-	}[value]
-	switch field {
-	case "headers":
-		return errors.New(`field headers must be an object of strings, such as {"name":"value"}`)
-	case "replace":
-		return fmt.Errorf("field replace must be true or false without quotes, but is %s", is)
-	case "expect_last":
-		return fmt.Errorf("field expect_last must be an integer without quotes, but is %s", is)
+	// A syntax error comes first, because it can make a line of a listing look like a new event.
+	if err := json.Unmarshal(line, new(jsontext.Value), options); err != nil {
+		return cli.Usage(err, oneObjectPerLine)
 	}
-	return fmt.Errorf("field %s must be a string in quotes, but is %s", field, is)
+	return cli.Usage(err, remedy)
 }
 
 // atLine prefixes an error with its line number in the file.
@@ -242,15 +211,6 @@ func atLine(line int, err error) error {
 		return nil
 	}
 	return cli.Usage(fmt.Errorf("line %d: %w", line, err), cli.UsageRemedy(err))
-}
-
-// beginning returns the first 20 characters of text, for an error message.
-func beginning(text []byte) string {
-	const enough = 20
-	if s := []rune(string(text)); len(s) > enough {
-		return string(s[:enough]) + "…"
-	}
-	return string(text)
 }
 
 // parseEvent parses one line as an event. Fields that the line omits are taken from template.

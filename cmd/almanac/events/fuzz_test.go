@@ -75,28 +75,30 @@ func FuzzParseEvent(f *testing.F) {
 
 func TestBadEventLines(t *testing.T) {
 	for line, want := range map[string]string{
-		`payload,id,at`:           `begins with "payload,id,at"`,
-		`null`:                    `begins with "null"`,
-		`[{"payload":"x"}]`:       "jq -c",
-		`{"payload":"x"}]`:        `unexpected "]" after the event`,
-		`{"payload":"x"},`:        `unexpected "," after the event`,
-		`{} {}`:                   `unexpected "{}" after the event`,
-		`{`:                       "is incomplete at the end of the line",
-		`{"payload":"x"`:          "is incomplete at the end of the line",
-		`{"payload":1}`:           "field payload must be a string in quotes, but is a number",
-		`{"payload":{"a":1}}`:     "field payload must be a string in quotes, but is an object",
-		`{"id":17}`:               "field id must be a string in quotes, but is a number",
-		`{"headers":{"a":1}}`:     `{"name":"value"}`,
-		`{"replace":"yes"}`:       "field replace must be true or false without quotes, but is a string",
-		`{"Replace":"yes"}`:       "field replace must be true or false without quotes, but is a string",
-		`{"at":1e999}`:            "1e999",
-		`{"expect_last":"1"}`:     "expect_last must be an integer without quotes, but is a string",
-		`{"at":{"$date":5}}`:      "field at must be a string in quotes, but is an object",
-		`{"paylod":"x"}`:          "paylod",
-		`{"payload":"x}`:          "is incomplete at the end of the line",
-		`{"payload":'x'}`:         "JSON",
-		`{"payload_base64":"&"}`:  "not valid base64",
-		`{"id":"` + "\xff" + `"}`: "save the file as UTF-8",
+		`payload,id,at`:            `begins with "payload,id,at"`,
+		`null`:                     `begins with "null"`,
+		`[{"payload":"x"}]`:        "jq -c",
+		`{"payload":"x"}]`:         "exactly one JSON object per line",
+		`{"payload":"x"},`:         "exactly one JSON object per line",
+		`{} {}`:                    "exactly one JSON object per line",
+		`{`:                        "unexpected EOF",
+		`{"payload":"x"`:           "unexpected EOF",
+		`{"payload":1}`:            `string within "/payload"`,
+		`{"payload":{"a":1}}`:      `string within "/payload"`,
+		`{"id":17}`:                `string within "/id"`,
+		`{"headers":{"a":1}}`:      `string within "/headers/a"`,
+		`{"replace":"yes"}`:        `bool within "/replace"`,
+		`{"Replace":"yes"}`:        `bool within "/Replace"`,
+		`{"at":1e999}`:             "1e999",
+		`{"expect_last":"1"}`:      `int64 within "/expect_last"`,
+		`{"at":{"$date":5}}`:       `string within "/at"`,
+		`{"paylod":"x"}`:           "paylod",
+		`{"payload":"x}`:           "unexpected EOF",
+		`{"payload":'x'}`:          "JSON",
+		`{"payload_base64":"&"}`:   `"/payload_base64": illegal base64`,
+		`{"id":"a","ID":"b"}`:      `duplicate object member name "ID"`,
+		`{"payload":"\ud83d cut"}`: "invalid surrogate pair",
+		`{"id":"` + "\xff" + `"}`:  "save the file as UTF-8",
 		`{"payload":"x","payload_base64":"AA=="}`: "cannot be combined",
 		`{"in":"1h","at":5}`:                      "cannot be combined",
 		`{"in":"-1h"}`:                            "duration",
@@ -110,9 +112,16 @@ func TestBadEventLines(t *testing.T) {
 		}
 		err = atLine(7, err)
 		if text := err.Error() + "; " + cli.UsageRemedy(err); !strings.Contains(text, want) ||
-			!strings.HasPrefix(text, "line 7: ") || strings.Contains(text, "Go ") {
+			!strings.HasPrefix(text, "line 7: ") {
 			t.Errorf("%s: %s", line, text)
 		}
+	}
+}
+
+func TestParseEventAcceptsWrappedBase64(t *testing.T) {
+	e, err := parseEvent([]byte(`{"payload_base64":"YWJj\nZGVm\n"}`), &client.NewEvent{}, time.UTC, "")
+	if err != nil || string(e.Payload) != "abcdef" {
+		t.Errorf("got %q, %v", e.Payload, err)
 	}
 }
 
@@ -134,7 +143,7 @@ func FuzzReadEvents(f *testing.F) {
 		}
 		for read := 0; ; read++ {
 			line, err := file.next()
-			if err == io.EOF {
+			if err == io.EOF || cli.UsageRemedy(err) != "" {
 				return
 			}
 			if err != nil || len(line) == 0 || read > len(s) {

@@ -2,16 +2,14 @@ package events
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/base64"
-	"encoding/json"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
 	"io"
 	"strconv"
-	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -25,25 +23,28 @@ const listAgain = "write the file with `almanac event list TOPIC -o json`, and k
 // listedLine is the JSON form of an event in a listing. It names every field of storedRecord,
 // because an unknown field may be something that a copy would lose.
 type listedLine struct {
-	Topic         string          `json:"topic"`
-	Partition     *uint32         `json:"partition"`
-	Position      string          `json:"position"`
-	Handle        string          `json:"handle"`
-	ID            string          `json:"id"`
-	Key           string          `json:"key"`
-	KeyBase64     []byte          `json:"key_base64"`
-	State         string          `json:"state"`
-	DueMS         dueText         `json:"due_ms"`
-	Size          float64         `json:"size"`
-	Headers       json.RawMessage `json:"headers"`
-	HeadersBase64 json.RawMessage `json:"headers_base64"`
-	Payload       *string         `json:"payload"`
-	PayloadBase64 []byte          `json:"payload_base64"`
-	OnlyIf        *string         `json:"only_if"`
-	OnlyIfHidden  bool            `json:"only_if_hidden"`
-	Keyspace      string          `json:"keyspace"`
-	Decided       float64         `json:"decided"` // jq may print a revision with an exponent
+	Topic         string     `json:"topic"`
+	Partition     *uint32    `json:"partition"`
+	Position      string     `json:"position"`
+	Handle        string     `json:"handle"`
+	ID            string     `json:"id"`
+	Key           string     `json:"key"`
+	KeyBase64     []byte     `json:"key_base64"`
+	State         string     `json:"state"`
+	DueMS         dueText    `json:"due_ms"`
+	Size          float64    `json:"size"`
+	Headers       headerList `json:"headers"`
+	HeadersBase64 headerList `json:"headers_base64"`
+	Payload       *string    `json:"payload"`
+	PayloadBase64 []byte     `json:"payload_base64"`
+	OnlyIf        *string    `json:"only_if"`
+	OnlyIfHidden  bool       `json:"only_if_hidden"`
+	Keyspace      string     `json:"keyspace"`
+	Decided       float64    `json:"decided"` // jq may print a revision with an exponent
 }
+
+// listedOptions accept repeated names, because an event can have several headers of one name.
+var listedOptions = json.JoinOptions(lineOptions, jsontext.AllowDuplicateNames(true))
 
 // lineKind tells the formats of a line apart.
 type lineKind uint8
@@ -60,11 +61,12 @@ func parseKind(line []byte) lineKind {
 	if !bytes.Contains(line, []byte(`"position"`)) {
 		return kindNewEvent // This spares most files a second pass over each line.
 	}
-	var marks struct{ Position, Attempt json.RawMessage }
-	err := json.NewDecoder(bytes.NewReader(line)).Decode(&marks)
+	var marks struct{ Position, Attempt jsontext.Value }
+	// A malformed line keeps the marks before its error, which decoding the line then reports.
+	_ = json.Unmarshal(line, &marks, listedOptions, json.RejectUnknownMembers(false))
 	switch {
-	case err != nil, marks.Position == nil, !utf8.Valid(line):
-		return kindNewEvent // If the line is malformed, decodeLine explains why.
+	case marks.Position == nil:
+		return kindNewEvent
 	case marks.Attempt != nil:
 		return kindListedJob
 	}
@@ -73,29 +75,18 @@ func parseKind(line []byte) lineKind {
 
 // decodeListed decodes one line of a listing.
 func decodeListed(line []byte) (l listedLine, err error) {
-	switch parseKind(line) {
-	case kindListedJob:
+	kind := parseKind(line)
+	if kind == kindListedJob {
 		return l, cli.Usage(errors.New("the line lists a job without its headers and its condition"),
 			"add --movable to `almanac event list`, or list the events without --group")
-	case kindNewEvent:
-		_, err := decodeLine(line)
-		return l, cmp.Or(err, cli.Usage(errors.New("the field position is missing"), listAgain))
 	}
-	d := json.NewDecoder(bytes.NewReader(line))
-	d.DisallowUnknownFields()
-	err = d.Decode(&l)
-	var other *json.UnmarshalTypeError
-	switch {
-	case errors.As(err, new(base64.CorruptInputError)): // This is an UnmarshalTypeError too.
-		err = errors.New("payload_base64 or key_base64 is not valid base64")
-	case errors.As(err, &other):
-		err = fmt.Errorf("field %s has the wrong type", other.Field)
+	if err := decodeObject(line, &l, listedOptions, listAgain); err != nil {
+		return l, err
 	}
-	if err != nil {
-		cause := strings.TrimPrefix(err.Error(), "json: ")
-		return l, cli.Usage(fmt.Errorf("the line is not a listed event: %s", cause), listAgain)
+	if kind == kindNewEvent {
+		return l, cli.Usage(errors.New("the field position is missing"), listAgain)
 	}
-	return l, checkLineEnd(line[d.InputOffset():])
+	return l, nil
 }
 
 // parseCopy returns a copy of the event in one line of a listing, with the options of template.
@@ -168,46 +159,46 @@ func parseExactGuard(text, keyspace string) (client.Guard, error) {
 
 // headers returns the headers with text values, followed by the binary ones.
 func (l *listedLine) headers() ([]client.Header, error) {
-	texts, err := decodeHeaders(l.Headers)
-	if err != nil {
-		return nil, fmt.Errorf("field headers %w", err)
-	}
-	binary, err := decodeHeaders(l.HeadersBase64)
-	if err != nil {
-		return nil, fmt.Errorf("field headers_base64 %w", err)
-	}
-	for i, h := range binary {
-		binary[i].Value, err = base64.StdEncoding.AppendDecode(nil, h.Value)
+	headers := l.Headers
+	for _, h := range l.HeadersBase64 {
+		value, err := base64.StdEncoding.AppendDecode(nil, h.Value)
 		if err != nil {
 			return nil, fmt.Errorf("the header %q in headers_base64 is not valid base64", h.Name)
 		}
-	}
-	return append(texts, binary...), nil
-}
-
-// decodeHeaders decodes a JSON object of strings. Unlike a map, it keeps their order and repeated
-// names.
-func decodeHeaders(object []byte) (headers []client.Header, err error) {
-	if len(object) == 0 || string(object) == "null" {
-		return nil, nil
-	}
-	errShape := errors.New(`must be an object of strings, such as {"name":"value"}`)
-	d := json.NewDecoder(bytes.NewReader(object))
-	if first, _ := d.Token(); first != json.Delim('{') {
-		return nil, errShape
-	}
-	for d.More() {
-		// After an error, the token is nil, and so no string.
-		nameToken, _ := d.Token()
-		valueToken, _ := d.Token()
-		name, hasName := nameToken.(string)
-		value, hasValue := valueToken.(string)
-		if !hasName || !hasValue {
-			return nil, errShape
-		}
-		headers = append(headers, client.Header{Name: name, Value: []byte(value)})
+		headers = append(headers, client.Header{Name: h.Name, Value: value})
 	}
 	return headers, nil
+}
+
+// headerList is a JSON object of strings. Unlike a map, it keeps their order and repeated names.
+type headerList []client.Header
+
+var errHeaderShape = errors.New(`headers must be an object of strings, such as {"name":"value"}`)
+
+// UnmarshalJSONFrom implements json.UnmarshalerFrom.
+func (list *headerList) UnmarshalJSONFrom(d *jsontext.Decoder) error {
+	first, err := d.ReadToken()
+	if err != nil || first.Kind() == jsontext.KindNull {
+		return err
+	}
+	if first.Kind() != jsontext.KindBeginObject {
+		return errHeaderShape
+	}
+	for {
+		token, err := d.ReadToken()
+		if err != nil || token.Kind() == jsontext.KindEndObject {
+			return err
+		}
+		name := token.String() // The next read invalidates the token.
+		value, err := d.ReadToken()
+		if err != nil {
+			return err
+		}
+		if value.Kind() != jsontext.KindString {
+			return errHeaderShape
+		}
+		*list = append(*list, client.Header{Name: name, Value: []byte(value.String())})
+	}
 }
 
 // checkListing passes each line of a listing to `check`, from line `from` on, and then rewinds the

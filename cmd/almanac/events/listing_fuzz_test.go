@@ -68,8 +68,8 @@ func FuzzDecodeListed(f *testing.F) {
 		if e, err := parseCopy(line, &client.NewEvent{}); err == nil && e.Due.UnixMilli() <= 0 {
 			t.Errorf("%q has no due time", line)
 		}
-		if headers, err := decodeHeaders(line); err == nil && len(headers) > len(line) {
-			t.Errorf("%q has %d headers", line, len(headers))
+		if decodeObject(line, new(any), listedOptions, "") == nil && !utf8.Valid(line) {
+			t.Errorf("%q is accepted as UTF-8", line)
 		}
 	})
 }

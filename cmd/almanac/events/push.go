@@ -9,6 +9,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 	"github.com/almanacdb/almanac/internal/gateway/push"
 )
 
@@ -48,12 +49,12 @@ func (f *pushFlags) settings(a *cli.App, cmd *cobra.Command) (*almanacv1.PushSet
 	if err != nil {
 		return nil, err
 	}
-	text, err := cli.DecodeText(b)
+	text, err := textfile.Decode(b)
 	if err != nil {
-		return nil, cli.Usage(fmt.Errorf("reading the push secret: %w", err), "save the file as UTF-8")
+		return nil, cli.Usage(fmt.Errorf("reading the push secret: %w", err), textfile.Remedy)
 	}
 	// Editors add a newline, and base64 tools wrap long lines.
-	s.Secret = new(strings.Join(strings.Fields(text), ""))
+	s.Secret = new(strings.Join(strings.Fields(string(text)), ""))
 	return s, asUsage(push.CheckSecret(s.GetSecret()))
 }
 

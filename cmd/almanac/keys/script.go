@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/condtext"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 )
 
 // script is a parsed transaction script. If all conditions hold, the "then" branch runs. Otherwise
@@ -41,14 +41,14 @@ type wipe struct {
 // parse parses a script. The given keyspace applies until an `in` statement selects another
 // keyspace.
 func parse(content []byte, keyspace string) (*script, error) {
-	text, err := cli.DecodeText(content)
+	text, err := textfile.Decode(content)
 	if err != nil {
-		return nil, errors.New(
-			"the script is not UTF-8 text; write binary data as escapes in double quotes, such as \"\\xff\"")
+		return nil, fmt.Errorf(
+			`the script is not UTF-8 text: %w; write binary data as escapes in double quotes, such as "\xff"`, err)
 	}
 	s, p := &script{}, parser{Parser: condtext.Parser{ReadFile: os.ReadFile}, keyspace: keyspace}
 	p.into = &s.then
-	for i, line := range strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text), "\n") {
+	for i, line := range strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(text)), "\n") {
 		p.line = i + 1
 		err := p.Split(line)
 		if err == nil && len(p.Words) > 0 {

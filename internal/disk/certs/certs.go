@@ -15,9 +15,9 @@ import (
 	"slices"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 )
 
 // These are the files of a certificate directory.
@@ -246,18 +246,17 @@ func read(path string) ([]byte, error) {
 			WithRemedy("make sure that %s contains %s, %s and %s; `almanac cert` creates them",
 				filepath.Dir(path), authorityFile, pairFile, pairKeyFile)
 	}
-	return plainPEM(b), nil
+	return pemText(path, b)
 }
 
-// plainPEM repairs a PEM file whose text encoding was changed by an editor or a shell. PEM is
-// ASCII, so plainPEM drops all zero bytes and non-ASCII bytes. This removes byte order marks and
-// converts UTF-16 to ASCII. It also inserts the missing newline between two concatenated PEM
-// blocks.
-//
-// Package client has a copy of this function, because it cannot import this package.
-func plainPEM(text []byte) []byte {
-	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })
-	return bytes.ReplaceAll(text, []byte("----------BEGIN"), []byte("-----\n-----BEGIN"))
+// pemText returns the content of the PEM file at path as UTF-8.
+func pemText(path string, content []byte) ([]byte, error) {
+	text, err := textfile.DecodePEM(content)
+	if err != nil {
+		return nil, fault.Wrap(fault.Invalid, err, "cannot read %s", path).
+			WithRemedy("copy the file again, and save it as UTF-8")
+	}
+	return text, nil
 }
 
 // Read returns the certificates in a PEM file. It fails if there are none.
@@ -316,7 +315,10 @@ func (d Dir) issuer() (*issuer, error) {
 			WithRemedy("issue certificates from the directory that contains %s, or create a new CA with `almanac "+
 				"cert ca`", authorityKeyFile)
 	}
-	text = plainPEM(text)
+	text, err = pemText(path, text)
+	if err != nil {
+		return nil, err
+	}
 	if err := checkUnencrypted(path, text); err != nil {
 		return nil, err
 	}

@@ -135,6 +135,7 @@ func TestLoadRejectsInvalidSettings(t *testing.T) {
 		"no YAML":             {file: "{{{", says: "configuration file"},
 		"a tab in a file":     {file: "join:\n\t- a:1\n", says: "line 2 is indented with a tab"},
 		"a no-break space":    {file: "listen:\u00a0a:1\npeer: a:2\n", says: "line 1 contains a no-break space"},
+		"unmarked UTF-16":     {file: "a\x00:\x00", says: "without a byte order mark"},
 		"another encoding":    {file: "data-dir: /für\xfc\n", says: "save the file as UTF-8"},
 		"missing file":        {args: []string{"--config", "/nowhere.yaml"}, says: "/nowhere.yaml"},
 		"no size":             {args: []string{"--memory", "lots"}, says: "--memory"},

@@ -10,12 +10,12 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -28,9 +28,13 @@ func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
 	if err != nil {
 		return nil, err
 	}
-	text, err := os.ReadFile(path)
+	content, err := os.ReadFile(path)
 	if err != nil {
 		return nil, syntaxError(nil, err)
+	}
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "%v", err).WithRemedy(textfile.Remedy)
 	}
 	nodes, err := parseDocument(text)
 	if err != nil {
@@ -151,10 +155,6 @@ func syntaxError(text []byte, err error) error {
 			return f.WithRemedy("line %d is indented with a tab: use spaces", i+1)
 		case strings.Contains(line, "\u00a0"):
 			return f.WithRemedy("line %d contains a no-break space: replace it with a normal space", i+1)
-		// Do not complain about the encoding if the line has NUL bytes. Such a file is probably
-		// UTF-16, which the YAML parser accepts.
-		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"):
-			return f.WithRemedy("save the file as UTF-8")
 		}
 	}
 	return f.WithRemedy("specify a YAML file whose keys are the names of the flags of `almanac start`")

@@ -116,6 +116,7 @@ var injectionExceptions = map[string]string{
 	"internal/disk/audit os":                  "the disk layer opens files",
 	"internal/disk/archive os":                "the disk layer opens files",
 	"internal/disk/archive syscall":           "to recognize the error for a full disk",
+	"internal/disk/archive time.Now":          "the keys of S3 expire in real time",
 	"internal/disk/archive crypto/rand":       "the names of encrypted chunks must be unpredictable",
 	"internal/disk/certs crypto/rand":         "to generate private keys",
 	"internal/disk/journal os":                "the disk layer opens files",

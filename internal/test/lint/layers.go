@@ -66,8 +66,8 @@ var siblingImports = map[string][]string{
 	"disk/logstore":     {"engine"},
 	"disk/statestore":   {"engine"},
 	"disk/datadir":      {"engine"},
-	"disk/certs":        {"datadir"},
-	"disk/archive":      {"datadir"},
+	"disk/certs":        {"datadir", "textfile"},
+	"disk/archive":      {"datadir", "textfile"},
 
 	"network/admission": {"protodecode"},
 	"network/auth":      {"admission"},
@@ -162,6 +162,8 @@ func mayImport(from, to string) bool {
 		return true
 	case isUnder(from, "client") && to == "internal/core/history": // the dashboard decodes what workers write
 		return true
+	case isUnder(from, "client") && to == "internal/disk/textfile": // clients and nodes read the same certificates
+		return true
 	case a == public:
 		return isUnder(to, "api") || !isUnder(from, "api") && isUnder(to, "client")
 	case isUnder(to, "api"):
@@ -189,6 +191,7 @@ var libraryImporters = map[string][]string{
 	"charm.land/lipgloss":               {"cmd/almanac"},
 	"github.com/hashicorp/cronexpr":     {"internal/statemachine/recur"},
 	"github.com/jackc/pgx":              {"internal/connector/outbox", "internal/harness/localpostgres"},
+	"github.com/aws":                    {"internal/disk/archive"},
 	"filippo.io/age":                    {"internal/disk/archive"},
 	"code.dny.dev/ssrf":                 {"internal/gateway/push"},
 	"github.com/standard-webhooks":      {"internal/gateway/push"},

@@ -6,24 +6,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/text/encoding/unicode"
 
 	"github.com/almanacdb/almanac/client"
 )
-
-func FuzzDecodeText(f *testing.F) {
-	for _, s := range []string{"", "a", "\ufeffa", "\xff\xfea\x00", "\xfe\xff\xd8\x00", "\x00a\x00", "\xfc"} {
-		f.Add([]byte(s))
-	}
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if text, err := DecodeText(b); err == nil && !utf8.ValidString(text) {
-			t.Errorf("%q is decoded as %q", b, text)
-		}
-	})
-}
 
 // optionsWithFile runs a command in whose home directory the file "secret" has the given content.
 func optionsWithFile(t *testing.T, content string, args ...string) (o client.Options, stderr string) {
@@ -48,13 +36,11 @@ func TestAppReadsSecretsAsWindowsSavesThem(t *testing.T) {
 	const secret = "pässw0rd"
 	files := []string{"\ufeff" + secret, "\ufeff" + secret + "\r\n"}
 	for _, order := range []unicode.Endianness{unicode.LittleEndian, unicode.BigEndian} {
-		for _, mark := range []unicode.BOMPolicy{unicode.UseBOM, unicode.IgnoreBOM} {
-			encoded, err := unicode.UTF16(order, mark).NewEncoder().String(secret + "\r\n")
-			if err != nil {
-				t.Fatal(err)
-			}
-			files = append(files, encoded)
+		encoded, err := unicode.UTF16(order, unicode.UseBOM).NewEncoder().String(secret + "\r\n")
+		if err != nil {
+			t.Fatal(err)
 		}
+		files = append(files, encoded)
 	}
 	for _, file := range files {
 		if o, stderr := optionsWithFile(t, file, "--token-file=~/secret"); o.Token != secret {
@@ -64,8 +50,10 @@ func TestAppReadsSecretsAsWindowsSavesThem(t *testing.T) {
 			t.Errorf("%q gives the password %q: %s", file, o.Password, stderr)
 		}
 	}
-	_, stderr := optionsWithFile(t, "p\xe4ssw0rd", "--user=ann", "--password-file=~/secret")
-	if !strings.Contains(stderr, "save the file as UTF-8") {
-		t.Errorf("a password in Windows-1252 gives %q", stderr)
+	for file, cause := range map[string]string{"p\xe4ss": "not valid UTF-8", "p\x00w\x00": "without a byte order mark"} {
+		_, stderr := optionsWithFile(t, file, "--user=ann", "--password-file=~/secret")
+		if !strings.Contains(stderr, cause) || !strings.Contains(stderr, "save the file as UTF-8") {
+			t.Errorf("%q gives %q", file, stderr)
+		}
 	}
 }
