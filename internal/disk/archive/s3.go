@@ -62,7 +62,7 @@ func openBucket(location string) (*bucket, error) {
 	if b.prefix != "" {
 		b.prefix += "/"
 	}
-	config, err := loadS3Config()
+	config, err := loadS3Config(context.Background())
 	if err != nil {
 		return nil, err
 	}
@@ -76,7 +76,7 @@ func openBucket(location string) (*bucket, error) {
 	if b.transport, err = config.transport(); err != nil {
 		return nil, err
 	}
-	b.credentials = credentials.New(&credentialChain{sources: config.providers(u.RawQuery != "")})
+	b.credentials = credentials.New(&renewingKeys{source: config.keySource(u.RawQuery != "")})
 	if _, err := b.credentials.GetWithContext(nil); err != nil {
 		return nil, fault.Wrap(fault.Unauthenticated, err, "no credentials were found for %s", location).
 			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; " +

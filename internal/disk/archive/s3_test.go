@@ -10,8 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/minio/minio-go/v7/pkg/credentials"
-
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 )
@@ -169,8 +167,7 @@ func TestOpenValidatesLocations(t *testing.T) {
 	}
 }
 
-// Without credentials, no request is sent. In particular, the cloud's instance metadata service is
-// not contacted.
+// Without credentials, no request is sent.
 func TestS3WithoutCredentials(t *testing.T) {
 	store := fakes3.New(t)
 	store.Intercept(func(w http.ResponseWriter, r *http.Request) {
@@ -185,10 +182,5 @@ func TestS3WithoutCredentials(t *testing.T) {
 	}
 	if _, err := Open(place); fault.KindOf(err) != fault.Unauthenticated {
 		t.Errorf("got %v", err)
-	}
-	for _, p := range new(s3Config).providers(false) {
-		if _, ok := p.(*credentials.IAM); ok {
-			t.Error("the cloud is asked although nobody wants it")
-		}
 	}
 }

@@ -1,21 +1,23 @@
 package archive
 
 import (
+	"bytes"
 	"cmp"
+	"context"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"io/fs"
 	"net/http"
 	"net/url"
 	"os"
-	"path/filepath"
-	"strings"
 
+	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/minio/minio-go/v7"
-	"gopkg.in/ini.v1"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/disk/textfile"
 )
 
 // s3Config specifies how to reach an S3 server.
@@ -23,111 +25,141 @@ type s3Config struct {
 	endpoint *url.URL
 	region   string // empty if the S3 client must discover the region
 	caBundle string // a file with additional CA certificates, or empty
-	// credentialProcess is the command that prints the profile's keys, or empty.
-	credentialProcess string
+	env      config.EnvConfig
 }
 
 // loadS3Config resolves each setting as the AWS CLI does: the environment overrides the profile.
-func loadS3Config() (c s3Config, err error) {
-	name := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
-	profile, err := loadProfile(name)
+func loadS3Config(ctx context.Context) (c s3Config, err error) {
+	c.env, err = config.NewEnvConfig()
+	if err != nil {
+		return c, fault.Wrap(fault.Invalid, err, "an AWS variable is not valid").WithRemedy("correct or unset it")
+	}
+	profile, err := c.loadProfile(ctx)
 	if err != nil {
 		return c, err
 	}
-	endpoint := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
-	// Reject an unknown profile. Otherwise a typo in its name would send the backup to the default
-	// endpoint, Amazon S3.
-	if endpoint == "" && profile == nil && name != "default" {
-		return c, fault.New(fault.Invalid, "the AWS profile %q does not exist", name).
-			WithRemedy("set AWS_PROFILE to a profile in ~/.aws/config or ~/.aws/credentials, or unset it")
-	}
-	endpoint = cmp.Or(endpoint, profile[s3EndpointKey], profile["endpoint_url"])
-	ignored := cmp.Or(os.Getenv("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"), profile["ignore_configured_endpoint_urls"])
-	if endpoint == "" || strings.EqualFold(ignored, "true") {
+	c.region = cmp.Or(c.env.Region, profile.Region)
+	c.caBundle = cmp.Or(c.env.CustomCABundle, profile.CustomCABundle)
+
+	// These lookups cannot fail.
+	fromEnv, _, _ := c.env.GetServiceBaseEndpoint(ctx, "S3")
+	fromProfile, _, _ := profile.GetServiceBaseEndpoint(ctx, "S3")
+	ignored, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, []any{c.env, profile})
+	endpoint := cmp.Or(fromEnv, c.env.BaseEndpoint, fromProfile, profile.BaseEndpoint)
+	if endpoint == "" || ignored {
 		endpoint = "https://s3.amazonaws.com"
 	}
 	c.endpoint, err = url.Parse(endpoint)
-	if err != nil || c.endpoint.Host == "" || c.endpoint.Scheme != "http" && c.endpoint.Scheme != "https" {
+	if err != nil || c.endpoint.Host == "" || (c.endpoint.Scheme != "http" && c.endpoint.Scheme != "https") {
 		return c, fault.New(fault.Invalid, "%q is not a valid S3 endpoint", endpoint).
 			WithRemedy(
 				"set AWS_ENDPOINT_URL, or the profile's endpoint_url, to a URL such as https://storage.example.com")
 	}
-	c.region = cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"), profile["region"])
-	c.caBundle = cmp.Or(os.Getenv("AWS_CA_BUNDLE"), profile["ca_bundle"])
-	// The profile's own keys and single sign-on take precedence.
-	if profile["aws_access_key_id"] == "" && profile["sso_role_name"] == "" {
-		c.credentialProcess = strings.TrimSpace(profile["credential_process"])
-	}
 	return c, nil
 }
 
-// s3EndpointKey is the map key under which loadProfile returns the S3 endpoint. The endpoint comes
-// from the "services" section of the AWS profile.
-const s3EndpointKey = "s3.endpoint_url"
+func (c s3Config) profileName() string {
+	return cmp.Or(c.env.SharedConfigProfile, config.DefaultSharedConfigProfile)
+}
 
-// loadProfile returns the settings of an AWS profile, merged from the AWS config and credentials
-// files. It returns nil if neither file has the profile.
-func loadProfile(name string) (profile map[string]string, err error) {
-	config, err := loadAWSFile("AWS_CONFIG_FILE", "config")
+// loadProfile returns the selected AWS profile. Only the default profile may be missing. Otherwise
+// a typo in the name would send the backup to the default endpoint, Amazon S3.
+func (c s3Config) loadProfile(ctx context.Context) (config.SharedConfig, error) {
+	files, err := c.openFiles()
 	if err != nil {
-		return nil, err
+		return config.SharedConfig{}, err
 	}
-	credentials, err := loadAWSFile("AWS_SHARED_CREDENTIALS_FILE", "credentials")
-	if err != nil {
-		return nil, err
-	}
-	merge := func(file *ini.File, sectionName string) {
-		section, err := file.GetSection(sectionName)
-		if err != nil {
-			return
-		}
-		if profile == nil {
-			profile = make(map[string]string)
-		}
-		for _, key := range section.Keys() {
-			profile[key.Name()] = key.Value()
-		}
-	}
-	if name == "default" {
-		merge(config, name)
-	}
-	merge(config, "profile "+name)
-	merge(credentials, name)
-	if services := profile["services"]; services != "" {
-		for _, line := range config.Section("services " + services).Key("s3").NestedValues() {
-			if key, value, _ := strings.Cut(line, "="); strings.TrimSpace(key) == "endpoint_url" {
-				profile[s3EndpointKey] = strings.TrimSpace(value)
-			}
-		}
+	defer files.close()
+	profile, err := config.LoadSharedConfigProfile(ctx, c.profileName(), func(o *config.LoadSharedConfigOptions) {
+		o.ConfigFiles = files.config
+		o.CredentialsFiles = files.credentials
+	})
+	_, missing := err.(config.SharedConfigProfileNotExistError) // A wrapped one concerns a source_profile.
+	switch {
+	case missing && c.profileName() != config.DefaultSharedConfigProfile:
+		return profile, fault.New(fault.Invalid, "the AWS profile %q does not exist", c.profileName()).
+			WithRemedy("set AWS_PROFILE to a profile in ~/.aws/config or ~/.aws/credentials, or unset it")
+	case err != nil && !missing:
+		return profile, fault.Wrap(fault.Invalid, err, "the AWS profile %q is not valid", c.profileName()).
+			WithRemedy("correct it, or set AWS_PROFILE to another profile")
 	}
 	return profile, nil
 }
 
-// loadAWSFile reads the AWS config or credentials file. It takes the path from the environment
-// variable named by `variable`; the default is ~/.aws/<name>. A missing file counts as empty. An
-// unreadable file is an error only if that environment variable or AWS_PROFILE is set.
-func loadAWSFile(variable, name string) (*ini.File, error) {
-	path := os.Getenv(variable)
-	optional := path == "" && os.Getenv("AWS_PROFILE") == ""
-	if path == "" {
-		home, err := os.UserHomeDir()
-		if err != nil {
-			return ini.Empty(), nil
-		}
-		path = filepath.Join(home, ".aws", name)
+// awsFiles are the paths of the AWS config and credentials files, in a form that the SDK can read.
+type awsFiles struct {
+	config, credentials []string // never nil, which would select the SDK's defaults
+	copies              []string
+}
+
+// openFiles locates the AWS files. The caller must close the result.
+func (c s3Config) openFiles() (*awsFiles, error) {
+	files := &awsFiles{}
+	required := c.env.SharedConfigProfile != ""
+	var configErr, credentialsErr error
+	files.config, configErr = files.add(c.env.SharedConfigFile, config.DefaultSharedConfigFilename(), required)
+	files.credentials, credentialsErr = files.add(
+		c.env.SharedCredentialsFile, config.DefaultSharedCredentialsFilename(), required)
+	if err := cmp.Or(configErr, credentialsErr); err != nil {
+		files.close()
+		return nil, fault.Wrap(fault.Invalid, err, "cannot read the AWS profile").
+			WithRemedy("make the file readable, and save it as UTF-8; or select other files with AWS_CONFIG_FILE " +
+				"and AWS_SHARED_CREDENTIALS_FILE")
 	}
-	text, err := os.ReadFile(path)
-	if err != nil && !optional && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.Wrap(fault.Invalid, err, "cannot read the AWS %s file", name).
-			WithRemedy("make it readable, or set %s to another file", variable)
+	return files, nil
+}
+
+// add returns the path under which the SDK can read a file, or no path if the file counts as empty.
+// The SDK would silently skip an unreadable file, and the section after a byte order mark, and with
+// them the endpoint. It accepts only paths, so a file with a mark needs a private temporary copy.
+func (f *awsFiles) add(selected, standard string, required bool) ([]string, error) {
+	path := cmp.Or(selected, standard)
+	content, err := os.ReadFile(path)
+	optional := selected == "" && !required
+	if errors.Is(err, fs.ErrNotExist) || (err != nil && optional) {
+		return []string{}, nil
 	}
-	file, err := ini.LoadSources(ini.LoadOptions{AllowNestedValues: true, SkipUnrecognizableLines: true}, text)
-	// Do not wrap the parser's error. It quotes a line of the file, which may contain a secret.
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "%s is not a valid AWS %s file", path, name).
-			WithRemedy("correct its syntax, or set %s to another file", variable)
+		return nil, err
 	}
-	return file, nil
+	text, err := textfile.Decode(content)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if bytes.Equal(text, content) {
+		return []string{path}, nil
+	}
+	plain, err := os.CreateTemp("", "almanac-aws-")
+	if err != nil {
+		return nil, err
+	}
+	f.copies = append(f.copies, plain.Name())
+	_, err = plain.Write(text)
+	return []string{plain.Name()}, errors.Join(err, plain.Close())
+}
+
+func (f *awsFiles) close() {
+	for _, path := range f.copies {
+		_ = os.Remove(path)
+	}
+}
+
+const caBundleRemedy = "set AWS_CA_BUNDLE, or the profile's ca_bundle, to a file with PEM certificates"
+
+// readCABundle returns the text of the CA bundle.
+func (c s3Config) readCABundle() ([]byte, error) {
+	path, err := datadir.LocalPath(c.caBundle)
+	if err != nil {
+		return nil, err
+	}
+	bundle, err := os.ReadFile(path)
+	if err == nil {
+		bundle, err = textfile.DecodePEM(bundle)
+	}
+	if err != nil {
+		return nil, fault.Wrap(fault.Invalid, err, "cannot read the CA bundle").WithRemedy(caBundleRemedy)
+	}
+	return bundle, nil
 }
 
 // transport returns an HTTP transport that trusts the CA bundle in addition to the system's CAs.
@@ -137,14 +169,9 @@ func (c s3Config) transport() (*http.Transport, error) {
 	if err != nil || !secure || c.caBundle == "" {
 		return transport, err
 	}
-	const remedy = "set AWS_CA_BUNDLE, or the profile's ca_bundle, to a file with PEM certificates"
-	path, err := datadir.LocalPath(c.caBundle)
+	bundle, err := c.readCABundle()
 	if err != nil {
 		return nil, err
-	}
-	bundle, err := os.ReadFile(path)
-	if err != nil {
-		return nil, fault.Wrap(fault.Invalid, err, "cannot read the CA bundle").WithRemedy(remedy)
 	}
 	roots := transport.TLSClientConfig.RootCAs
 	if roots == nil {
@@ -152,9 +179,9 @@ func (c s3Config) transport() (*http.Transport, error) {
 			roots = x509.NewCertPool()
 		}
 	}
-	const byteOrderMark = "\ufeff" // Windows editors write one.
-	if !roots.AppendCertsFromPEM([]byte(strings.TrimPrefix(string(bundle), byteOrderMark))) {
-		return nil, fault.New(fault.Invalid, "the CA bundle %s contains no certificate", path).WithRemedy(remedy)
+	if !roots.AppendCertsFromPEM(bundle) {
+		return nil, fault.New(fault.Invalid, "the CA bundle %s contains no certificate", c.caBundle).
+			WithRemedy(caBundleRemedy)
 	}
 	transport.TLSClientConfig.RootCAs = roots
 	return transport, nil

@@ -12,6 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
+
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 )
@@ -67,7 +70,7 @@ s3 =
 				name, value, _ := strings.Cut(setting, "=")
 				t.Setenv(name, value)
 			}
-			c, err := loadS3Config()
+			c, err := loadS3Config(t.Context())
 			if err != nil && err.Error() != test.want {
 				t.Fatal(err)
 			}
@@ -99,6 +102,39 @@ func TestS3UsesEndpointAndRegionOfProfile(t *testing.T) {
 	saved(t, a, b1, time.Now(), "abc")
 }
 
+// Losing the first section would send the backup to Amazon S3. This test sends no request.
+func TestS3ReadsProfileAsWindowsSavesIt(t *testing.T) {
+	fakes3.New(t)
+	for _, name := range []string{"AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"} {
+		t.Setenv(name, "")
+	}
+	scratch := t.TempDir()
+	t.Setenv("TMPDIR", scratch)
+	for _, e := range []encoding.Encoding{unicode.UTF8BOM, unicode.UTF16(unicode.LittleEndian, unicode.UseBOM)} {
+		for variable, text := range map[string]string{
+			"AWS_CONFIG_FILE":             "[default]\r\nendpoint_url = http://127.0.0.1:1\r\n",
+			"AWS_SHARED_CREDENTIALS_FILE": "[default]\r\naws_access_key_id = key\r\naws_secret_access_key = s\r\n",
+		} {
+			encoded, err := e.NewEncoder().String(text)
+			must(t, err)
+			setFile(t, variable, encoded)
+		}
+		b, err := openBucket(place)
+		must(t, err)
+		keys, err := b.credentials.GetWithContext(nil)
+		if err != nil || keys.AccessKeyID != "key" || b.server.Host != "127.0.0.1:1" {
+			t.Errorf("%v: the key is %q and the endpoint %s, %v", e, keys.AccessKeyID, b.server, err)
+		}
+	}
+	if left, err := os.ReadDir(scratch); err != nil || len(left) > 0 {
+		t.Errorf("the copies %v remain, %v", left, err)
+	}
+	setFile(t, "AWS_CONFIG_FILE", "[\x00d\x00")
+	if _, err := openBucket(place); err == nil || !strings.Contains(err.Error(), "without a byte order mark") {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestS3TrustsCABundle(t *testing.T) {
 	server := httptest.NewUnstartedServer(fakes3.New(t).Server.Config.Handler)
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)
@@ -117,7 +153,7 @@ func TestS3TrustsCABundle(t *testing.T) {
 	}
 
 	bundle := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
-	setFile(t, "AWS_CA_BUNDLE", string(bundle))
+	setFile(t, "AWS_CA_BUNDLE", "\ufeff"+string(bundle))
 	a, err = Open(place)
 	must(t, err)
 	saved(t, a, b1, time.Now(), "abc")

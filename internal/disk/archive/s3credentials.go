@@ -1,144 +1,150 @@
 package archive
 
 import (
-	"cmp"
+	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"net/http"
 	"os/exec"
-	"regexp"
+	"slices"
 	"time"
 
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
+	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
 const (
 	// expiryMargin is how long old keys must still be valid to be used after a failed renewal.
 	expiryMargin = 10 * time.Second
+	// rereadInterval applies to keys without an expiry, which another program may rotate.
+	rereadInterval = time.Minute
 	// credentialProcessTimeout leaves time for a program that asks the user to log in.
 	credentialProcessTimeout = 5 * time.Minute
 )
 
-// providers returns the sources of S3 credentials, in order of precedence. It includes the cloud's
-// instance metadata service only if `machine` is true. Users opt in to that by adding
-// ?credentials=machine to the location.
-func (c s3Config) providers(machine bool) []credentials.Provider {
+var errNoKeys = errors.New("no access key is set")
+
+// keySource fetches the keys that sign S3 requests.
+type keySource func(*credentials.CredContext) (credentials.Value, error)
+
+// keySource returns the source of the keys. It asks for those of the machine or pod only if
+// `machine` is true. Users opt in to that by adding ?credentials=machine to the location.
+func (c s3Config) keySource(machine bool) keySource {
 	if machine {
-		return []credentials.Provider{&credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
+		role := &credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}
+		return role.RetrieveWithCredContext
 	}
-	if c.credentialProcess != "" {
-		return []credentials.Provider{&credentials.EnvAWS{}, &credentialProcess{command: c.credentialProcess}}
+	return func(cc *credentials.CredContext) (credentials.Value, error) {
+		if c.env.Credentials.HasKeys() {
+			return signingKeys(c.env.Credentials), nil
+		}
+		ctx := context.Background()
+		if cc != nil && cc.Context != nil {
+			ctx = cc.Context
+		}
+		keys, err := c.profileKeys(ctx)
+		return signingKeys(keys), withoutProcessOutput(err)
 	}
-	return []credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}}
+}
+
+// profileKeys loads the profile again, and fetches its keys.
+func (c s3Config) profileKeys(ctx context.Context) (aws.Credentials, error) {
+	files, err := c.openFiles()
+	if err != nil {
+		return aws.Credentials{}, err
+	}
+	options := []func(*config.LoadOptions) error{
+		config.WithSharedConfigFiles(files.config),
+		config.WithSharedCredentialsFiles(files.credentials),
+		// Without a name, the SDK would prefer the web identity of the pod to the profile.
+		config.WithSharedConfigProfile(c.profileName()),
+		// With defaults_mode = auto, loading alone would ask the metadata service.
+		config.WithEC2IMDSClientEnableState(imds.ClientDisabled),
+		config.WithDefaultRegion("us-east-1"), // STS needs a region to assume a role.
+		config.WithProcessCredentialOptions(func(o *processcreds.Options) { o.Timeout = credentialProcessTimeout }),
+	}
+	if c.caBundle != "" {
+		bundle, err := c.readCABundle()
+		if err != nil {
+			files.close()
+			return aws.Credentials{}, err
+		}
+		options = append(options, config.WithCustomCABundle(bytes.NewReader(bundle)))
+	}
+	loaded, err := config.LoadDefaultConfig(ctx, options...)
+	files.close() // Fetching the keys may take minutes.
+	if errors.As(err, new(config.SharedConfigProfileNotExistError)) {
+		return aws.Credentials{}, errNoKeys
+	}
+	if err != nil {
+		return aws.Credentials{}, err
+	}
+	if usesMachine(loaded.Credentials) {
+		return aws.Credentials{}, errNoKeys
+	}
+	return loaded.Credentials.Retrieve(ctx)
+}
+
+// usesMachine reports whether a provider would ask the metadata service of the machine or the
+// container. The SDK falls back to those if the profile has no other source.
+func usesMachine(provider aws.CredentialsProvider) bool {
+	described, ok := provider.(aws.CredentialProviderSource)
+	if !ok {
+		return true
+	}
+	sources := described.ProviderSources()
+	return slices.Contains(sources, aws.CredentialSourceIMDS) || slices.Contains(sources, aws.CredentialSourceHTTP)
+}
+
+// withoutProcessOutput replaces the SDK's error for unusable output of a credential_process. That
+// error quotes the output, which may contain secrets.
+func withoutProcessOutput(err error) error {
+	ranToEnd := !errors.As(err, new(*exec.ExitError)) && !errors.As(err, new(*exec.Error))
+	if ranToEnd && errors.As(err, new(*processcreds.ProviderError)) {
+		return errors.New(`the credential_process did not print keys as JSON with "Version": 1`)
+	}
+	return err
+}
+
+func signingKeys(keys aws.Credentials) credentials.Value {
+	return credentials.Value{
+		AccessKeyID: keys.AccessKeyID, SecretAccessKey: keys.SecretAccessKey, SessionToken: keys.SessionToken,
+		Expiration: keys.Expires, SignerType: credentials.SignatureV4,
+	}
 }
 
 // credentialsError means that a request was not sent, because there are no keys to sign it with.
 type credentialsError struct{ error }
 
-// credentialChain takes the keys from the first source that has some. The library's own chain drops
-// the errors of its sources, and lets the request go out unsigned. The library serializes calls.
-type credentialChain struct {
-	sources []credentials.Provider
-	current credentials.Provider // the source of `keys`; nil if the last renewal failed
-	keys    credentials.Value
-	retry   credentials.Expiry // when to repeat a failed renewal
+// renewingKeys renews keys well before they expire, so that the old ones can bridge an outage of
+// their source. The S3 client serializes its calls.
+type renewingKeys struct {
+	credentials.Expiry // when to renew the keys
+	source             keySource
+	keys               credentials.Value
 }
 
 // RetrieveWithCredContext implements credentials.Provider.
-func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
-	failure := errors.New("no access key is set")
-	for _, source := range c.sources {
-		keys, err := source.RetrieveWithCredContext(cc)
-		if err == nil && keys.AccessKeyID != "" && keys.SecretAccessKey != "" {
-			c.current, c.keys = source, keys
-			return keys, nil
-		}
-		failure = cmp.Or(err, failure)
+func (r *renewingKeys) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
+	keys, err := r.source(cc)
+	if err == nil && (keys.AccessKeyID == "" || keys.SecretAccessKey == "") {
+		err = errNoKeys // The S3 client would send the request unsigned.
 	}
-	c.current = nil
-	// Renewals start well before the keys expire, so the old keys can bridge an outage.
-	var usable credentials.Expiry
-	usable.SetExpiration(c.keys.Expiration, expiryMargin)
-	if !usable.IsExpired() {
-		c.retry.SetExpiration(c.keys.Expiration, credentials.DefaultExpiryWindow)
-		return c.keys, nil
+	if err == nil {
+		r.keys = keys
+	} else if time.Until(r.keys.Expiration) < expiryMargin {
+		return credentials.Value{}, credentialsError{err}
 	}
-	return credentials.Value{}, credentialsError{failure}
+	renewBy := r.keys.Expiration
+	if renewBy.IsZero() {
+		renewBy = time.Now().Add(rereadInterval)
+	}
+	r.SetExpiration(renewBy, credentials.DefaultExpiryWindow)
+	return r.keys, nil
 }
 
 // Retrieve implements credentials.Provider.
-func (c *credentialChain) Retrieve() (credentials.Value, error) {
-	return c.RetrieveWithCredContext(nil)
-}
-
-// IsExpired implements credentials.Provider.
-func (c *credentialChain) IsExpired() bool {
-	if c.current == nil {
-		return c.retry.IsExpired()
-	}
-	return c.current.IsExpired()
-}
-
-// credentialProcess runs a profile's credential_process. The library would reject a command without
-// arguments, and does not understand quotes.
-type credentialProcess struct {
-	credentials.Expiry
-	command string
-}
-
-// RetrieveWithCredContext implements credentials.Provider.
-func (p *credentialProcess) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
-	ctx := context.Background()
-	if cc != nil && cc.Context != nil {
-		ctx = cc.Context
-	}
-	ctx, cancel := context.WithTimeout(ctx, credentialProcessTimeout)
-	defer cancel()
-	args := splitCommand(p.command)
-	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.WaitDelay = time.Second // The program may leave an agent behind, which keeps its output open.
-	// The errors omit the arguments and the output, which may contain secrets.
-	output, err := cmd.Output()
-	if err != nil && !errors.Is(err, exec.ErrWaitDelay) {
-		return credentials.Value{}, fmt.Errorf("the credential_process %s failed: %w", args[0], err)
-	}
-	keys, err := parseProcessKeys(output)
-	if err != nil {
-		return credentials.Value{}, fmt.Errorf("the credential_process %s did not print keys as JSON", args[0])
-	}
-	p.SetExpiration(keys.Expiration, credentials.DefaultExpiryWindow)
-	return keys, nil
-}
-
-// Retrieve implements credentials.Provider.
-func (p *credentialProcess) Retrieve() (credentials.Value, error) {
-	return p.RetrieveWithCredContext(nil)
-}
-
-// parseProcessKeys decodes the output of a credential_process.
-func parseProcessKeys(output []byte) (keys credentials.Value, err error) {
-	err = json.Unmarshal(output, &keys) // The fields have the names that AWS uses.
-	keys.SignerType = credentials.SignatureV4
-	return keys, err
-}
-
-var (
-	quotedText  = regexp.MustCompile(`"([^"]*)"|'([^']*)'|\\([ "'])`)
-	commandWord = regexp.MustCompile(`(?:` + quotedText.String() + `|\S)+`)
-)
-
-// splitCommand splits a command at unquoted spaces. A backslash escapes only a space or a quote, so
-// that Windows paths work.
-func splitCommand(command string) []string {
-	// The INI parser removes the quotes around a path that has no arguments.
-	if _, err := exec.LookPath(command); err == nil {
-		return []string{command}
-	}
-	words := commandWord.FindAllString(command, -1)
-	for i := range words {
-		words[i] = quotedText.ReplaceAllString(words[i], "$1$2$3")
-	}
-	return words
-}
+func (r *renewingKeys) Retrieve() (credentials.Value, error) { return r.RetrieveWithCredContext(nil) }

@@ -3,9 +3,11 @@ package archive
 import (
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -40,9 +42,9 @@ n=$(wc -l <"$0.calls")
 
 func TestS3CredentialProcessAcceptsQuotesAndNoArguments(t *testing.T) {
 	for command, condition := range map[string]string{
-		`"DIR/get keys"`:                  `[ $# = 0 ]`,
-		`DIR/get\ keys C:\x`:              `[ "$1" = 'C:\x' ]`,
-		`"DIR/get keys" --a='b c' "it's"`: `[ "$1,$2" = "--a=b c,it's" ]`,
+		`DIR/get\ keys`:                  `[ $# = 0 ]`,
+		`"DIR/get keys" 'C:\x'`:          `[ "$1" = 'C:\x' ]`,
+		`DIR/get\ keys --a='b c' "it's"`: `[ "$1,$2" = "--a=b c,it's" ]`,
 	} {
 		b := openWithProcess(t, command, condition, time.Hour)
 		must(t, b.write(t.Context(), "file", []byte("data")))
@@ -72,11 +74,61 @@ func TestS3FailedRenewalSendsNoUnsignedRequest(t *testing.T) {
 	}
 }
 
-func FuzzParseProcessKeys(f *testing.F) {
-	f.Add([]byte(`{"AccessKeyId":"a","SecretAccessKey":"s","Expiration":"2030-01-01T00:00:00Z","SignerType":4}`))
-	f.Fuzz(func(t *testing.T, output []byte) {
-		if keys, err := parseProcessKeys(output); err == nil && !keys.SignerType.IsV4() {
-			t.Errorf("%q turns off signing", output)
+func withoutKeysInEnvironment(t *testing.T) {
+	fakes3.New(t)
+	for _, name := range []string{"AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY"} {
+		t.Setenv(name, "")
+	}
+}
+
+func TestS3ErrorOmitsOutputOfCredentialProcess(t *testing.T) {
+	withoutKeysInEnvironment(t)
+	setFile(t, "AWS_CONFIG_FILE", "[default]\ncredential_process = echo SecretAccessKey=hush\n")
+	_, err := openBucket(place)
+	if err == nil || strings.Contains(err.Error(), "hush") || !strings.Contains(err.Error(), "did not print keys") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// One mock on loopback stands for the metadata services of the machine and the container, and for
+// STS, which exchanges the token of a pod.
+func TestS3AsksMetadataServiceOnlyIfToldTo(t *testing.T) {
+	var requests atomic.Int64
+	mock := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		requests.Add(1)
+		fmt.Fprint(w, `{"AccessKeyId":"machine","SecretAccessKey":"s","Expiration":"2100-01-01T00:00:00Z"}`)
+	}))
+	defer mock.Close()
+	const role = "[default]\nrole_arn = arn:aws:iam::123456789012:role/r\n"
+	for _, host := range []string{"machine", "container", "pod"} {
+		for _, profile := range []string{
+			"", "[default]\nregion = north\n", "[default]\ndefaults_mode = auto\n",
+			role + "credential_source = Ec2InstanceMetadata\n", role + "credential_source = EcsContainer\n",
+		} {
+			withoutKeysInEnvironment(t)
+			t.Setenv("AWS_EC2_METADATA_DISABLED", "")
+			t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", mock.URL)
+			t.Setenv("AWS_ENDPOINT_URL_STS", mock.URL)
+			switch host {
+			case "container":
+				t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", mock.URL)
+			case "pod":
+				t.Setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/r")
+				setFile(t, "AWS_WEB_IDENTITY_TOKEN_FILE", "token")
+			}
+			setFile(t, "AWS_CONFIG_FILE", profile)
+			_, err := openBucket(place)
+			if n := requests.Swap(0); n != 0 || fault.KindOf(err) != fault.Unauthenticated {
+				t.Errorf("a %s with the profile %q sends %d requests, and returns %v", host, profile, n, err)
+			}
 		}
-	})
+	}
+
+	withoutKeysInEnvironment(t)
+	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", mock.URL)
+	b, err := openBucket(place + "?credentials=machine")
+	must(t, err)
+	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.AccessKeyID != "machine" {
+		t.Errorf("the key is %q, %v", keys.AccessKeyID, err)
+	}
 }

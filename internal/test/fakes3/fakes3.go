@@ -48,6 +48,10 @@ func New(t testing.TB) *Store {
 		// The developer's own AWS settings must not redirect a test.
 		"AWS_CONFIG_FILE": os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull, "AWS_PROFILE": "",
 		"AWS_DEFAULT_REGION": "", "AWS_CA_BUNDLE": "", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "",
+		"AWS_DEFAULT_PROFILE": "", "AWS_WEB_IDENTITY_TOKEN_FILE": "",
+		// Even a bug must not let a test reach the metadata service of a real machine or container.
+		"AWS_EC2_METADATA_SERVICE_ENDPOINT": s.Server.URL, "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI": "",
+		"AWS_CONTAINER_CREDENTIALS_FULL_URI": "",
 	} {
 		t.Setenv(name, value)
 	}
