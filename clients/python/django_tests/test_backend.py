@@ -254,7 +254,7 @@ def test_task_that_a_worker_cannot_find_is_rejected(tasks):
     with pytest.raises(InvalidTask, match="module-level function"):
         declare(tasks.record).enqueue(1)
     with pytest.raises(InvalidTask, match="module-level function"):
-        default_task_backend.run_all("all", declare(tasks.record), [[1]])
+        default_task_backend.reference(declare(tasks.record))
 
 
 def test_job_whose_arguments_do_not_decode_has_failed(node, tasks):

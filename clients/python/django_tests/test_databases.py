@@ -29,7 +29,7 @@ def outbox(node, postgres, dsn, relay):
     with psycopg.connect(dsn, autocommit=True) as admin:
         admin.execute(subprocess.check_output([_program(), "outbox", "schema"]))
     queue = node.client.queue("sql")
-    queue.task(name="t")(lambda text: [text, node.client.current_job().wait_for("go")])
+    queue.workflow(name="t")(lambda flow, text: [text, flow.receive("go").value])
     queue.sync()
     with pytest.MonkeyPatch.context() as patch, relay(), node.client.start_serving([queue]):
         for name, value in {
@@ -73,7 +73,7 @@ async def done(call):
 
 
 async def check_transactions(client, database, commit, rollback):
-    task = client.queue("sql").reference("t").using(database=database, key="k")
+    task = client.queue("sql").reference("t", workflow=True).using(database=database, key="k")
     kept = await done(task.using(delay=0.001).enqueue(TEXT))
     await done(commit())
 

@@ -21,9 +21,9 @@ from almanac import (
     AsyncTransaction,
     BlockingJob,
     Entry,
+    Flow,
     Job,
     JobError,
-    NewEvent,
     Transaction,
 )
 
@@ -126,23 +126,15 @@ def run_workflow(job: BlockingJob) -> str:
         tx.put(f"{name}/charges", number(tx.get(f"{name}/charges")) + 1)
         reach("in transaction")
 
-    if job.id != "parent":
-        return "child"
     reach("start")
     value = job.step("draw", draw)
     say(f"value {value}")
     reach("after step")
-    job.sleep("nap", 0.05)
-    reach("after sleep")
-    reply = job.wait_for("approved")
-    reach("after wait")
     job.transaction("charge", charge)
     reach("after transaction")
-    [child] = job.run_all("children", name, "workers", [NewEvent("")])
-    reach("after children")
     job.progress(1)
     reach("after progress")
-    return f"{value} {reply} {child}"
+    return value
 
 
 def workflow() -> None:
@@ -161,14 +153,16 @@ def serve() -> None:
     def double(n: int) -> int:
         return 2 * n
 
-    @queue.task(name="sum")
-    def total(numbers: list[int]) -> int:
-        parts = queue.run_all("parts", map(double.prepare, numbers))
+    @queue.workflow(name="sum")
+    def total(flow: Flow, numbers: list[int]) -> int:
+        parts = flow.run_all("parts", map(double.prepare, numbers))
         return sum(part for part in parts if isinstance(part, int))
 
-    @queue.task()
-    def greet() -> str:
-        return f"hello {almanac.current_job().wait_for('name')}"
+    @queue.workflow()
+    def greet(flow: Flow) -> str:
+        received = flow.receive("name")
+        assert received
+        return f"hello {received.value}"
 
     def charge() -> None:
         raise RuntimeError("declined")
@@ -207,10 +201,10 @@ async def enqueue() -> None:
         results = await asyncio.gather(*(handle.result() for handle in handles))
         say(f"got all {' '.join(map(str, results))}")
 
-        handle = await queue.reference("sum").enqueue([1, 2, 3])
+        handle = await queue.reference("sum", workflow=True).enqueue([1, 2, 3])
         say(f"got sum {await handle.result()}")
 
-        handle = await queue.reference("greet").enqueue()
+        handle = await queue.reference("greet", workflow=True).enqueue()
         await handle.send_signal("name", "Ada")
         say(f"got greet {await handle.result()}")
 

@@ -136,12 +136,14 @@ def test_update_passes_each_frozen_node_once(almanac, node, proxy, second_proxy,
 
 
 def test_polls_start_at_the_node_that_the_setup_has_reached(almanac, node, proxy, topic, until, monkeypatch):
-    almanac.create_group(topic, "g")
-    almanac.publish(topic)
+    almanac.queue(topic).reference("t").enqueue()
     proxy.faults["Level"] = lambda *_: None
     monkeypatch.setattr("random.choice", lambda nodes: nodes[0])
     ran = []
-    with Almanac([proxy.endpoint, node.endpoint]) as client, client.start_worker(topic, "g", ran.append, results=True):
+    with Almanac([proxy.endpoint, node.endpoint]) as client:
+        queue = client.queue(topic)
+        queue.task(name="t")(lambda: ran.append(1))
+        client.start_serving([queue])
         until(lambda: ran)
     assert not proxy.bodies("ReceiveAny")
 

@@ -1,7 +1,6 @@
 """A worker keeps one poll open for all its queues."""
 
 import asyncio
-import itertools
 import threading
 
 import pytest
@@ -112,31 +111,6 @@ def test_refused_poll_moves_the_worker(node, proxy, name, monkeypatch, response)
         almanac.start_serving(queues)
         assert tasks[0].enqueue().result(TIMEOUT) == 7
     assert polls(proxy)
-
-
-def test_worker_asks_an_older_node_in_order_until_its_upgrade(proxy, proxied, name, until, logged):
-    queues, tasks = declare(proxied, name, 3)
-    proxied.start_serving(queues, concurrency=1)
-    until(lambda: any(len(poll.sources) == 3 for poll in polls(proxy)))
-    asked = []
-
-    def record(body, forward):
-        response = forward()
-        rank = int(api.ReceiveRequest.FromString(body).topic[-1])
-        asked.append((rank, bool(response[1])))
-        return response
-
-    proxy.faults.update(Receive=record, ReceiveAny=lambda *_: (501, b'{"reason": "unimplemented"}'))
-    until(lambda: asked)
-    for task in tasks:
-        assert task.enqueue().result(TIMEOUT) == 7
-    for (rank, found), (following, _) in itertools.pairwise(asked):
-        assert following == (0 if found else (rank + 1) % 3)
-    assert logged().count("upgrade the nodes") == 1
-
-    proxy.faults = {"Receive": lambda *_: None}
-    for task in tasks:
-        assert task.enqueue().result(TIMEOUT) == 7
 
 
 def test_unstored_results_pause_the_polls_of_their_queue_only_if_they_are_large(proxy, proxied, name, until):

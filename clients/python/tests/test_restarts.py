@@ -164,10 +164,3 @@ def test_rejected_restart_makes_the_job_dead(proxy, start):
     error = api.Error(message="no restart", detail=api.ErrorDetail(reason="invalid_argument"))
     answer_first_restart(proxy, api.RecordWritten(error=error))
     assert "no restart" in error_of(start(count_to_one))
-
-
-def test_restart_below_level_8_snoozes(proxy, start, until, logged):
-    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=7).SerializeToString())
-    handle = start(count_to_one)
-    until(lambda: handle.info().status == "snoozed")
-    assert "flow.restart needs feature level 8" in logged()

@@ -42,7 +42,7 @@ def test_results_do_not_make_the_other_callers_ask_again(node, topic, monkeypatc
     assert len(sent) < 20 * 300
 
 
-@pytest.mark.parametrize("response", [(501, b'{"reason": "unimplemented"}'), None], ids=["older node", "broken"])
+@pytest.mark.parametrize("response", [(501, b'{"reason": "unimplemented"}'), None], ids=["refused", "broken"])
 def test_results_arrive_without_the_stream(proxy, topic, response):
     proxy.faults["AwaitAll"] = lambda *_: response
     asyncio.run(await_one_by_one(proxy.endpoint, topic, 3, pause=0))

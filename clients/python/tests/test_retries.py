@@ -210,13 +210,6 @@ def test_backoff_that_overruns_the_deadline_keeps_the_cause(closed_port):
         asyncio.run(put())
 
 
-def test_client_rejects_an_old_cluster(proxy, proxied):
-    proxy.script("Level", lambda *_: (200, api.LevelResponse(level=4).SerializeToString()))
-    with pytest.raises(AlmanacError, match="almanac cluster finalize"):
-        proxied.put("key", "x")
-    assert not proxy.bodies("Put")
-
-
 def test_closed_client_fails(almanac):
     almanac.close()
     with pytest.raises(AlmanacError, match=r"^closed"):

@@ -1,10 +1,8 @@
 import asyncio
-import gc
 import inspect
 import json
 import runpy
 import threading
-import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
@@ -13,7 +11,7 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, JobLost, NewEvent, StepError, api
+from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, JobLost, NewEvent, Snooze, StepError, api
 
 TIMEOUT = 60
 
@@ -51,28 +49,33 @@ def lose_response(_, forward):
     forward()
 
 
-def test_workflow_of_ten_days_runs_with_and_without_its_signal(almanac_node):
+def test_steps_outlast_a_snooze_and_a_job_keeps_one_signal_of_each_name(almanac_node):
     almanac, created = almanac_node.client, []
 
     def onboard(job):
         job.step("create", created.append, job.id)
-        job.sleep("settle in", timedelta(days=3))
-        reply = job.wait_for("confirmed", timeout=timedelta(days=7), default="expired")
-        job.transaction("activate", lambda tx: tx.put(job.id, reply))
-        return reply
+        if job.attempt == 1:
+            raise Snooze(timedelta(days=3))
+        job.transaction("activate", lambda tx: tx.put(job.id, "active"))
+        return "done"
 
     almanac.create_topic("t")
-    almanac.start_worker("t", "g", onboard, results=True)
     almanac.publish("t", id="a")
-    assert almanac_node.advance_job("t", "g", id="a").status == "snoozed"
-    assert almanac_node.advance_job("t", "g", id="a").result == "expired"
-    almanac.publish("t", id="b")
-    almanac_node.advance_job("t", "g", id="b")
-    assert [almanac.send_signal("t", "other", id="b") for _ in "12"] == ["sent", "duplicate"]
-    almanac.transaction(lambda tx: tx.send_signal("t", "confirmed", "pro", id="b"))
-    assert almanac.result("t", "g", id="b", timeout=TIMEOUT) == almanac.get("b").text() == "pro"
-    assert almanac.send_signal("t", "more", id="b") == "late"
-    assert created == ["a", "b"]
+    assert [almanac.send_signal("t", "first", id="a") for _ in "12"] == ["sent", "duplicate"]
+    almanac.transaction(lambda tx: tx.send_signal("t", "second", id="a"))
+    assert almanac.send_signal("t", "second", id="a") == "duplicate"
+    almanac.start_worker("t", "g", onboard, results=True)
+    assert almanac_node.advance_job("t", "g", id="a").result == "done"
+    assert almanac.get("a").text() == "active"
+    assert almanac.send_signal("t", "more", id="a") == "late"
+    assert created == ["a"]
+
+
+def test_worker_without_results_stores_none_after_a_step(almanac, topic):
+    almanac.publish(topic, id="j")
+    almanac.start_worker(topic, "g", lambda job: job.step("a", int))
+    with pytest.raises(JobError, match="no stored outcome"):
+        almanac.result(topic, "g", id="j", timeout=TIMEOUT)
 
 
 def test_step_keeps_its_key_and_its_decoded_value(run):
@@ -89,15 +92,11 @@ def test_step_keeps_its_key_and_its_decoded_value(run):
 
 MISUSES = {
     "used twice": lambda job: [job.step("once", int) for _ in "12"],
-    "as a sleep": lambda job: job.step("a", int) if job.attempt > 1 else (job.sleep("a", 0), fail()),
     "as JSON": lambda job: job.step("set", set),
     "the limit is 262144": lambda job: job.step("large", lambda: "x" * 300_000),
     "the limit is 4096": lambda job: job.progress("x" * 5000),
-    "must not use steps": lambda job: job.step("outer", job.sleep, "inner", 1),
-    "1 to 256": lambda job: job.wait_for(""),
-    "invalid_argument": lambda job: job.sleep("long", timedelta(days=400)),
-    "chooses its ID": lambda job: job.run_all("all", job.topic, "g", [NewEvent(id=1)]),
-    "ordering keys": lambda job: job.run_all("all", job.topic, "g", [NewEvent(key="k" * 300)] * 1000),
+    "must not use steps": lambda job: job.step("outer", job.step, "inner", int),
+    "1 to 256": lambda job: job.step("", int),
     "too_large": lambda job: [job.step(f"fill {n}", lambda: "x" * 250_000) for n in range(20)],
 }
 
@@ -117,12 +116,7 @@ INVALID_CALLS = {
     "takes 0 positional": lambda job: job.transaction("a", lambda: 1),
     "generator": lambda job: job.step("a", lambda: (yield)),
     "step_key exists only": lambda job: job.step("a", str, job.step_key),
-    "not 'soon'": lambda job: job.sleep("a", "soon"),
-    "not 'late'": lambda job: job.wait_for("a", timeout="late"),
     "as JSON": lambda job: job.progress(object()),
-    "chooses its ID": lambda job: job.run_all("a", job.topic, "g", [NewEvent(id=1)]),
-    "object": lambda job: job.run_all("a", job.topic, "g", [NewEvent(object())]),
-    "not 'never'": lambda job: job.run_all("a", job.topic, "g", [NewEvent(delay="never")]),
 }
 
 
@@ -149,33 +143,16 @@ def test_misuse_that_escapes_makes_the_job_dead_at_once(run, message, blocking):
     assert attempts == [1]
 
 
-def test_child_of_another_queue_makes_the_job_dead_at_once(proxied, name):
-    queue = proxied.queue(name, attempts=2, backoff=0.001)
-    foreign = proxied.queue("other").task(name="foreign")(lambda: 1)
-    attempts = []
-
-    @queue.task()
-    def parent():
-        attempts.append(1)
-        queue.run_all("all", [foreign.prepare()])
-
-    with proxied.start_serving([queue]), pytest.raises(JobError, match="must come from"):
-        parent.enqueue().result(TIMEOUT)
-    assert attempts == [1]
-
-
-def test_caught_misuse_a_mismatch_and_a_type_error_in_a_step_are_retried(run):
+def test_caught_misuse_and_a_type_error_in_a_step_are_retried(run):
     def handle(job):
         if job.attempt == 2:
-            job.sleep("a", 0)
-        if job.attempt == 3:
             job.step("b", len, None)
         job.step("a", int)
         with pytest.raises(ValueError, match="used twice"):
             job.step("a", int)
         return fail() if job.attempt == 1 else job.attempt
 
-    assert run(handle, attempts=4) == 4
+    assert run(handle, attempts=3) == 3
 
 
 def test_workflow_can_compensate_for_a_failed_step_that_would_be_misuse_in_a_task(almanac, name):
@@ -199,45 +176,9 @@ def test_transactional_handler_has_no_results(run, almanac, topic):
         almanac.start_worker(topic, "g", almanac.transactional(print), results=True)
 
 
-def test_swallowed_wait_neither_runs_steps_nor_acks(run, almanac, topic):
-    def handle(job):
-        with suppress(BaseException):
-            job.wait_for("go")
-        almanac.send_signal(topic, "go", id="j")
-        with suppress(BaseException):
-            return job.step("after", lambda: job.attempt)
-
-    assert run(handle) == 2
-
-
-def test_sleep_in_a_thread_of_a_step_does_not_hang(run):
+def test_step_in_a_thread_of_a_step_does_not_hang(run):
     with ThreadPoolExecutor() as pool:
-        assert run(lambda job: job.step("outer", lambda: pool.submit(job.sleep, "inner", 0.05).result())) is None
-
-
-def test_job_suspends_once_all_branches_wait(run, proxy, topic):
-    async def handle(job, client):
-        async def chain():
-            await asyncio.gather(job.step("first", asyncio.sleep, 0.05))
-            attempt = await job.step("second", lambda: job.attempt)
-            return attempt, await job.wait_for("b")
-
-        try:
-            return await asyncio.gather(job.wait_for("a"), chain())
-        finally:
-            for name in "ab":
-                await client.send_signal(topic, name, name, id="j")
-
-    assert run(handle) == ["a", [1, "b"]]
-    assert [sorted(write.awaited) for write in writes(proxy, api.RECORD_ACTION_SUSPEND)] == [["a", "b"]]
-
-
-def test_signal_after_the_load_ends_its_wait(run, topic):
-    async def handle(job, client):
-        await job.step("send", client.send_signal, topic, "go", 7, id="j")
-        return await job.wait_for("go")
-
-    assert run(handle) == 7
+        assert run(lambda job: job.step("outer", lambda: pool.submit(job.step, "inner", int).result())) == 0
 
 
 def test_failure_is_reported_after_the_steps_in_flight_are_stored(run):
@@ -299,28 +240,6 @@ def test_progress_is_throttled_and_the_last_is_kept(run, proxy, almanac, topic, 
     assert len(writes(proxy, api.RECORD_ACTION_PROGRESS)) < 100
 
 
-def test_children_run_once_and_their_outcomes_outlast_them(run, almanac, topic):
-    children, started = f"{topic}-children", []
-    almanac.create_topic(children, partitions=4)
-    almanac.create_group(children, "g", max_attempts=1)
-
-    def child(job):
-        started.append(job.json())
-        return "x" * (200_000 // job.json())
-
-    def parent(job):
-        assert job.run_all("none", children, "g", []) == []
-        dead, *results = job.run_all("all", children, "g", (NewEvent(n, key=bytes([200 + n])) for n in range(4)))
-        if job.step("attempt", lambda: job.attempt) == job.attempt:
-            almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=children))
-            raise RuntimeError
-        return dead.status, dead.error.partition(":")[0], *map(len, results)
-
-    almanac.start_worker(children, "g", child, results=True)
-    assert run(parent, attempts=2) == ["dead", "ZeroDivisionError", 200_000, 100_000, 66_666]
-    assert sorted(started) == [0, 1, 2, 3]
-
-
 def test_plain_handler_stores_nothing(proxy, proxied, topic):
     proxied.publish(topic, id="finished")
     proxied.start_worker(topic, "g", lambda _: object())
@@ -370,31 +289,8 @@ def test_new_waiter_passes_open_polls_and_closing_ends_them(proxy, almanac, topi
     release.set()
 
 
-def test_wait_without_a_timeout_goes_on_after_a_wake_up(almanac_node):
-    almanac = almanac_node.client
-    almanac.create_topic("t")
-    almanac.publish("t", id="j")
-    almanac.start_worker("t", "g", lambda job: job.wait_for("go"))
-    assert almanac_node.advance_job("t", "g", id="j").status == "snoozed"
-    almanac.send_signal("t", "go", "not stored without results", id="j")
-    with pytest.raises(JobError, match="no stored outcome"):
-        almanac.result("t", "g", id="j", timeout=TIMEOUT)
-
-
 def fail():
     raise OSError("smtp")
-
-
-def test_concurrent_wait_does_not_hide_the_failure_of_a_step(run):
-    async def handle(job, _):
-        wait = asyncio.create_task(job.wait_for("ok"))
-        try:
-            await asyncio.gather(wait, job.step("ask", fail))
-        finally:
-            await asyncio.wait([wait])
-
-    with pytest.raises(JobError, match="smtp"):
-        run(handle)
 
 
 def test_failure_refuses_later_calls_so_that_one_branch_runs(run, logged, until):
@@ -424,74 +320,14 @@ def test_caught_failure_of_the_last_call_is_only_logged(run, logged, until):
     until(lambda: "OSError: smtp" in logged())
 
 
-def test_cancelled_step_fails_a_blocked_wait_and_the_attempt(run):
+def test_cancelled_step_fails_a_later_step_and_the_attempt(run):
     async def handle(job, _):
         step = asyncio.wait_for(job.step("slow", asyncio.Event().wait), 0.1)
-        await asyncio.gather(step, job.wait_for("ok"), return_exceptions=True)
+        await asyncio.gather(step, return_exceptions=True)
+        await asyncio.gather(job.step("later", int), return_exceptions=True)
 
     with pytest.raises(JobError, match="'slow' was cancelled"):
         run(handle)
-
-
-def test_waits_end_beside_a_step_and_the_others_suspend_quietly(run, topic, logged):
-    async def handle(job, client):
-        long = [asyncio.create_task(job.wait_for(name)) for name in "xy"]
-        short = asyncio.gather(job.sleep("a", 0.1), job.wait_for("b", timeout=0.1))
-        await job.step("use", lambda: short)
-        try:
-            return [await wait for wait in long], job.attempt
-        finally:
-            for name in "xy":
-                await client.send_signal(topic, name, name, id="j")
-
-    assert run(handle) == [["x", "y"], 2]
-    gc.collect()
-    assert "Suspended" not in logged()
-
-
-def test_suspended_job_waits_despite_an_error_and_reports_a_skipped_step(run, proxy, almanac, topic, logged, until):
-    def handle(job):
-        try:
-            return job.wait_for("ok")
-        except BaseException:
-            for name in "ask", "other":
-                with suppress(BaseException):
-                    job.step(name, fail)
-            almanac.send_signal(topic, "ok", 7, id="j")
-            raise RuntimeError("wrapped") from None
-
-    assert run(handle) == 7
-    until(lambda: "'ask' has not run" in logged())
-    assert "'other' has not run" in logged()
-    assert "RuntimeError: wrapped" in logged()
-    assert writes(proxy, api.RECORD_ACTION_SUSPEND)[0].duration_ms == 60_000
-
-
-def test_blocking_handler_leaves_its_threads_time_before_it_suspends(run, almanac, topic):
-    durations = []
-
-    def handle(job):
-        start = time.monotonic()
-        try:
-            job.wait_for("ok")
-        finally:
-            durations.append(time.monotonic() - start)
-            almanac.send_signal(topic, "ok", id="j")
-
-    run(handle)
-    assert durations[0] >= 0.1
-
-
-def test_error_that_a_suspension_overrides_is_logged(run, topic, logged):
-    async def handle(job, client):
-        try:
-            await job.wait_for("ok")
-        except BaseException:
-            await client.send_signal(topic, "ok", id="j")
-            raise RuntimeError("unrelated") from None
-
-    run(handle)
-    assert "RuntimeError: unrelated" in logged()
 
 
 def test_transient_error_of_a_transactions_function_fails_the_step(run):
@@ -507,16 +343,6 @@ def test_transaction_that_signals_a_missing_event_fails_its_job(run, topic):
         run(lambda job: job.transaction("t", lambda tx: tx.send_signal(topic, "s", id="missing")))
 
 
-def test_result_that_is_too_large_fails_only_its_child(run, topic):
-    def handle(job):
-        if job.id != "j":
-            return "x" * job.json()
-        large, small = job.run_all("all", topic, "g", [NewEvent(262_140), NewEvent(1)])
-        return "too large" in large.message, small
-
-    assert run(handle) == [True, "x"]
-
-
 def test_error_for_a_missing_outcome_names_both_causes(almanac, topic):
     almanac.publish(topic, id="j")
     almanac.start_worker(topic, "g", lambda _: None)
@@ -524,94 +350,31 @@ def test_error_for_a_missing_outcome_names_both_causes(almanac, topic):
         almanac.result(topic, "g", id="j", timeout=TIMEOUT)
 
 
-def test_below_level_6_worker_with_results_takes_no_job_and_step_fails(proxy, proxied, almanac, topic):
-    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=5).SerializeToString())
-    almanac.create_group(topic, "g", max_attempts=1)
-    almanac.publish(topic, id="j")
-    with pytest.raises(AlmanacError, match="feature level 6"):
-        proxied.work(topic, "g", print, results=True)
-    assert not proxy.bodies("ReceiveAny")
-    proxied.start_worker(topic, "g", lambda job: job.step("a", fail))
-    with pytest.raises(JobError, match="feature level 6"):
-        almanac.result(topic, "g", id="j", timeout=TIMEOUT)
-
-
-def test_handler_that_returns_before_its_step_fails_and_the_step_is_stored(run):
+def test_handler_that_returns_before_its_step_fails_and_the_step_is_stored(run, proxy):
     runs, tasks = [], []
 
     async def handle(job, _):
         tasks.append(asyncio.create_task(job.step("a", runs.append, job.attempt)))
         await asyncio.sleep(0)
+        return job.attempt
 
-    with pytest.raises(JobError, match="await every step"):
-        run(handle, attempts=2)
+    assert run(handle, attempts=2) == 2
+    [nack] = api.UpdateDeliveriesRequest.FromString(proxy.bodies("UpdateDeliveries")[0]).updates
+    assert nack.action == api.DELIVERY_ACTION_NACK
+    assert "await every step" in nack.error
     assert runs == [1]
 
 
-@pytest.mark.parametrize(("status", "remedy"), [("succeeded", "await every step"), ("snoozed", "concurrent branch")])
-def test_every_call_after_the_handlers_end_is_logged(almanac, topic, logged, until, status, remedy):
+def test_every_call_after_the_handlers_end_is_logged(almanac, topic, logged, until):
     jobs = []
-
-    def handle(job):
-        jobs.append(job)
-        if status == "snoozed":
-            job.wait_for("ok")
-
     almanac.publish(topic, id="j")
-    almanac.start_worker(topic, "g", handle, results=True)
-    until(lambda: jobs and almanac.get_job(topic, "g", id="j").status == status)
+    almanac.start_worker(topic, "g", jobs.append, results=True)
+    almanac.result(topic, "g", id="j", timeout=TIMEOUT)
     with pytest.raises(JobLost):
         jobs[0].step("a", fail)
     with pytest.raises(JobLost):
-        jobs[0].sleep("b", 1)
-    until(lambda: logged().count(remedy) == 2)
-
-
-def test_run_all_uses_a_corrected_group_name(run, topic):
-    def handle(job):
-        if job.id != "j":
-            return 7
-        return job.run_all("all", topic, "wrong" if job.attempt == 1 else "g", [NewEvent(1)])
-
-    assert run(handle, attempts=2) == [7]
-
-
-def test_run_all_stores_no_outcomes_from_the_wrong_topic(run, almanac, topic):
-    original = f"{topic}-children"
-    almanac.create_topic(original)
-    almanac.create_group(original, "g")
-    with pytest.raises(JobError, match="were published to topic"):
-        run(lambda job: job.run_all("all", original if job.attempt == 1 else topic, "g", [NewEvent()]))
-
-
-def wake_with_children(run, topic, first, later):
-    """With one slot, the parent must sleep before its children run. Each returns its index."""
-
-    def handle(job):
-        if job.id != "j":
-            return int(job.id.rpartition("-")[2])
-        return job.run_all("all", topic, "g", first if job.attempt == 1 else later)
-
-    return run(handle)
-
-
-def test_run_all_matches_a_reordered_list(run, topic, logged):
-    plain, keyed, named = NewEvent(b"\xff"), NewEvent(b"\xff", key="k"), NewEvent(b"\xff", headers={"task": "t"})
-    first = [NewEvent({"a": 1, "b": 2}), plain, keyed, named, plain]
-    later = [named, keyed, plain, plain, NewEvent({"b": 2, "a": 1}, delay=1, headers={"traceparent": "x"})]
-    assert wake_with_children(run, topic, first, later) == [3, 2, 1, 4, 0]
-    assert "other children" not in logged()
-
-
-@pytest.mark.parametrize("later", ["b", "ba!", "bb"])
-def test_run_all_warns_about_a_changed_list_and_keeps_its_order(run, topic, logged, later):
-    assert wake_with_children(run, topic, [*map(NewEvent, "ab")], [*map(NewEvent, later)]) == [0, 1]
-    assert logged().count("compute the list in a step") == 1
-
-
-def test_run_all_omits_hashes_that_do_not_fit(run, topic):
-    children = [NewEvent(key=b"\1" * 1015)] * 43  # JSON needs six bytes for each of these.
-    assert wake_with_children(run, topic, children, children) == list(range(43))
+        jobs[0].transaction("b", fail)
+    until(lambda: logged().count("await every step") == 2)
 
 
 def test_new_step_resets_the_count_of_failures(run):
@@ -650,10 +413,6 @@ EXCESSES = {
     "record, in a transaction": lambda job: (fill_record(job), job.transaction("t", lambda _: "x" * 100_000)),
     "progress": MISUSES["the limit is 4096"],
     "name": lambda job: job.step("n" * 257, int),
-    "sleep": MISUSES["invalid_argument"],
-    "children": lambda job: job.run_all("all", job.topic, "g", [NewEvent()] * 1001),
-    "keys of children": MISUSES["ordering keys"],
-    "size of a child": lambda job: job.run_all("all", job.topic, "g", [NewEvent("x" * 5_000_000)]),
 }
 
 

@@ -44,16 +44,16 @@ def test_first_use_creates_the_queue_and_producers_never_alter_it(almanac, proxy
     assert error_of(handle) == "cancelled"
 
 
-def test_tasks_have_steps_children_and_middleware(almanac, name, until):
+def test_middleware_wraps_a_workflow_and_its_child(almanac, name, until):
     queue = almanac.queue(name)
     child = queue.task()(add)
     almanac.middleware(lambda job, call_next: {job.task: call_next()})
     almanac.middleware(lambda _, call_next: [call_next()])
 
-    @queue.task()
-    def parent():
+    @queue.workflow()
+    def parent(flow):
         almanac.current_job().progress("waiting")
-        return queue.run_all("all", [child.prepare(almanac.current_job().wait_for("go"))])[0]
+        return flow.run_all("all", [child.prepare(flow.receive("go").value)])[0]
 
     handle = almanac.transaction(lambda tx: parent.using(transaction=tx).enqueue())
     almanac.start_serving([queue], concurrency=1)
@@ -72,7 +72,7 @@ def test_asyncio_handle_waits_for_a_job_and_a_queue_that_do_not_exist_yet(node, 
 
     @queue.task()
     async def total(n):
-        return sum(await queue.run_all("all", [total.prepare(1)] * n)) if n > 1 else 1
+        return await almanac.current_job().step("sum", sum, [1] * n)
 
     async def main():
         async with almanac:
@@ -84,7 +84,7 @@ def test_asyncio_handle_waits_for_a_job_and_a_queue_that_do_not_exist_yet(node, 
             assert many[0].id != many[1].id
             assert await many[1].result(TIMEOUT) == -1
             await almanac.transaction(lambda tx: total.using(id=7, transaction=tx).enqueue(3))
-            assert await result == 3
+            assert await result == -3
 
     asyncio.run(main())
 
@@ -441,12 +441,3 @@ def test_cron_runs_without_overlap_do_not_pile_up(almanac_node):
     almanac_node.advance(timedelta(hours=6))
     assert len(list(almanac.list_events("q", state="due"))) == 2
     assert [schedule.overlap for schedule in almanac.list_schedules("q")] == [False, False]
-
-
-def test_cluster_that_would_ignore_overlap_gets_no_rule(proxy, proxied, name):
-    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=6).SerializeToString())
-    queue = proxied.queue(name)
-    queue.task(name="t", cron="@hourly", overlap=False)(lambda: None)
-    with pytest.raises(AlmanacError, match="feature level 7"):
-        queue.sync()
-    assert not proxy.bodies("Put")

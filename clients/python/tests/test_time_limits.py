@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from workflows import TIMEOUT, error_of
 
-from almanac import AlmanacError, AsyncAlmanac, StepError
+from almanac import AlmanacError, AsyncAlmanac, JobError, StepError
 from almanac._blocking import bridge
 from almanac._worker import executor
 from almanac._workflows import time_limits
@@ -205,12 +205,11 @@ def test_workflows_limit_neither_sums_steps_nor_counts_limited_ones(start):
     assert order.result(TIMEOUT) == "shipped"
 
 
-def run_with_executor(main, released):
-    """Run a coroutine on a loop whose default executor has one thread, and has had a backlog."""
+def run_with_executor(main, released, prefix="asyncio"):
+    """Run a coroutine on a loop whose executor has one thread. Its prefix tells whose it is."""
 
     async def run():
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, "own"))
-        await asyncio.gather(*(asyncio.to_thread(time.sleep, 0.001) for _ in range(10)))
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, prefix))
         try:
             return await asyncio.wait_for(main(), TIMEOUT)
         finally:
@@ -247,10 +246,51 @@ def test_hung_thread_does_not_block_a_queued_call(node, name, released, limit, c
             await hanging.wait()
             return await (await other.enqueue()).result(TIMEOUT)
 
-    assert run_with_executor(main, released) == "own_1"
+    assert run_with_executor(main, released).startswith("almanac-executor")
 
 
-def test_worker_ends_once_its_executor_is_full_and_cannot_grow(node, name, released, monkeypatch):
+def test_worker_survives_more_hung_calls_than_asyncio_has_threads(node, name, released):
+    count = 33
+
+    async def hang():
+        await asyncio.to_thread(released.wait)
+
+    async def healthy():
+        return await asyncio.to_thread(int, "7")
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client:
+            queue = client.queue(name, **OPTIONS)
+            hung = queue.task(timeout=1, attempts=1)(hang)
+            other = queue.task()(healthy)
+            client.start_serving([queue], concurrency=count)
+            try:
+                for handle in await queue.enqueue_many([hung.prepare()] * count):
+                    with pytest.raises(JobError, match="time limit"):
+                        await handle.result(TIMEOUT)
+                return await (await other.enqueue()).result(TIMEOUT)
+            finally:
+                released.set()
+
+    assert asyncio.run(main()) == 7
+
+
+def test_worker_keeps_the_executor_of_the_application(node, name, released):
+    async def thread_name():
+        return await asyncio.to_thread(lambda: threading.current_thread().name)
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client:
+            queue = client.queue(name, **OPTIONS)
+            task = queue.task()(thread_name)
+            client.start_serving([queue])
+            return await (await task.enqueue()).result(TIMEOUT)
+
+    assert run_with_executor(main, released, "own") == "own_0"
+
+
+@pytest.mark.parametrize("prefix", ["asyncio", "own"])
+def test_worker_ends_once_its_executor_stays_full(node, name, released, monkeypatch, prefix):
     monkeypatch.setattr(executor, "_MAX_THREADS", 2)
     monkeypatch.setattr(executor, "_STUCK_TIMEOUT", 0.1)
 
@@ -264,7 +304,7 @@ def test_worker_ends_once_its_executor_is_full_and_cannot_grow(node, name, relea
             with pytest.raises(AlmanacError, match="worker_stuck"):
                 await client.start_serving([queue]).wait()
 
-    run_with_executor(main, released)
+    run_with_executor(main, released, prefix)
 
 
 def test_invalid_limit_is_misuse(start):

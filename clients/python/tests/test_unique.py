@@ -104,14 +104,8 @@ def test_children_refuse_the_option(almanac, name):
     queue = almanac.queue(name)
     child = queue.reference("sync").using(**UNIQUE)
     workflow = queue.workflow(name="workflow")(lambda flow: flow.run_all("all", [child.prepare()]))
-
-    @queue.task()
-    def task():
-        almanac.current_job().run_all("all", name, "workers", [NewEvent(unique="unfinished")])
-
     with almanac.start_serving([queue]):
-        for parent in workflow, task:
-            assert "a child must not have `unique`" in error_of(parent.enqueue())
+        assert "a child must not have `unique`" in error_of(workflow.enqueue())
 
 
 @pytest.mark.parametrize("way", ["enqueue", "enqueue_many", "transaction"])
@@ -164,17 +158,3 @@ def test_partly_accepted_batch_is_not_sent_to_a_new_queue(proxy, proxied, name):
         queue.enqueue_many([task.using(**UNIQUE).prepare(), task.prepare()])
     assert raised.value.results[0].outcome == "published"
     assert len(proxy.bodies("Publish")) == 1
-
-
-def test_option_is_not_sent_below_its_feature_level(proxy, proxied, topic):
-    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=8).SerializeToString())
-    for call in (
-        proxied.queue(topic).reference("sync").using(**UNIQUE).enqueue,
-        lambda: proxied.publish(topic, **UNIQUE),
-        lambda: proxied.publish_many(topic, [NewEvent(), NewEvent(**UNIQUE)]),
-        lambda: proxied.transaction(lambda tx: tx.publish(topic, **UNIQUE)),
-    ):
-        with pytest.raises(AlmanacError, match=r"need feature level 9.*cluster finalize"):
-            call()
-    assert not proxy.bodies("Publish") + proxy.bodies("Commit")
-    assert proxied.publish(topic).outcome == "published"

@@ -48,10 +48,6 @@ def update(queue):
 
 
 def test_unset_fields_survive_each_way_to_enqueue(almanac, queue, update, logged):
-    @queue.task()
-    def parent(change: Change):
-        return queue.run_all("children", [update.prepare(change)])[0]
-
     @queue.workflow()
     def workflow(flow, change: Change):
         return flow.run_all("children", [update.prepare(change)])[0]
@@ -61,11 +57,10 @@ def test_unset_fields_survive_each_way_to_enqueue(almanac, queue, update, logged
         update.enqueue(change=RENAME),
         *queue.enqueue_many([update.prepare(RENAME)]),
         almanac.transaction(lambda tx: update.using(transaction=tx).enqueue(RENAME)),
-        parent.enqueue(RENAME),
         workflow.enqueue(RENAME),
     ]
     almanac.start_serving([queue])
-    assert [handle.result(TIMEOUT) for handle in handles] == [{"name": "Anna"}] * 6
+    assert [handle.result(TIMEOUT) for handle in handles] == [{"name": "Anna"}] * 5
     assert not logged()
 
 

@@ -75,15 +75,19 @@ def test_pydantic_converts_arguments_and_results(almanac, name, logged):
     def price(line: "Line") -> Decimal:
         return line.price
 
+    @queue.workflow()
+    def prices(flow, order: Order) -> bool:
+        return flow.run_all("prices", [price.prepare(order.lines[1])]) == [Decimal("0.10")]
+
     @queue.task()
     def bill(order: Order, *ids: UUID, note=None, **plans: Plan) -> Order:
         assert (order, ids, note) == (ORDER, (ORDER.id,), [1])
         assert plans["old"] is Plan.FREE
-        assert queue.run_all("prices", [price.prepare(order.lines[1])]) == [Decimal("0.10")]
         return order
 
     almanac.start_serving([queue])
     assert bill.enqueue(ORDER, ORDER.id, note=[1], old=Plan.FREE).result(TIMEOUT) == ORDER
+    assert prices.enqueue(ORDER).result(TIMEOUT) is True
     assert queue.enqueue_many([price.prepare(line=ORDER.lines[1])])[0].result(TIMEOUT) == Decimal("0.10")
     assert queue.reference("price").enqueue(ORDER.lines[1]).result(TIMEOUT) == "0.10"
     assert not logged()

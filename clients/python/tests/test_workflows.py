@@ -233,7 +233,7 @@ MISUSES = {
     "the limit is 262144": lambda flow: flow.transaction("a", lambda tx: "x" * 262_140),
     "a duration must be": lambda flow: flow.sleep("a", "7d"),
     "come from `prepare`": lambda flow: flow.run_all("a", [17]),
-    "through its flow": lambda flow: flow.step("a", Almanac().current_job().sleep, "b", 1),
+    "through its flow": lambda flow: flow.step("a", Almanac().current_job().step, "b", int),
 }
 
 
@@ -426,11 +426,65 @@ def test_children_are_typed_paired_and_name_their_parent(client, queue, start):
         assert flow.run_all("prices", map(double.prepare, order)) == [2 * price for price in order]
         return flow.run_all("tasks", [parent_of.prepare()])
 
-    task = queue.task(name="task")(lambda: queue.run_all("tasks", [parent_of.prepare()])).enqueue()
-    assert (parent.result(TIMEOUT), task.result(TIMEOUT)) == ([str(parent)], [str(task)])
+    assert parent.result(TIMEOUT) == [str(parent)]
 
     blocked = queue.workflow(name="blocked")(lambda flow: flow.run_all("a", [parent_of.using(key="k").prepare()]))
     assert "could never start" in error_of(blocked.using(key="k").enqueue())
+
+
+INVALID_CHILDREN = {
+    "chooses its ID": lambda child, _: [child.using(id=1).prepare()],
+    "all from one queue": lambda child, foreign: [child.prepare(), foreign.prepare()],
+    "at most 1000 children": lambda child, _: [child.prepare()] * 1001,
+    "too_large": lambda child, _: [child.prepare("x" * 5_000_000)],
+}
+
+
+@pytest.mark.parametrize("message", INVALID_CHILDREN)
+def test_invalid_children_make_the_job_dead_at_once(client, queue, start, message):
+    children = INVALID_CHILDREN[message](queue.reference("idle"), client.queue("other").reference("idle"))
+    attempts = []
+
+    @start
+    def parent(flow):
+        attempts.append(1)
+        flow.run_all("all", children)
+
+    assert message in error_of(parent)
+    assert attempts == [1]
+
+
+def test_children_are_paired_by_task_key_and_decoded_arguments(client, queue, start, name):
+    def index(**_):
+        return int(client.current_job().id.rpartition("-")[2])
+
+    child = queue.task(name=f"{name} child")(index)
+    plain = child.prepare()
+    keyed = child.using(key="k").prepare()
+    named = queue.task(name=f"{name} other")(index).prepare()
+
+    @start
+    def parent(flow):
+        is_first = client.current_job().attempt == 1
+        if is_first:
+            calls = [child.prepare(a=1, b=2), plain, keyed, named, plain]
+        else:
+            calls = [named, keyed, plain, plain, child.using(delay=1).prepare(b=2, a=1)]
+        results = flow.run_all("all", calls)
+        if is_first:
+            raise Snooze(0)
+        return results
+
+    assert parent.result(TIMEOUT) == [3, 2, 1, 4, 0]
+
+
+def test_children_get_no_outcomes_from_the_wrong_queue(client, queue, start, name):
+    @partial(start, attempts=1)
+    def parent(flow):
+        source = client.queue(name) if client.current_job().attempt == 1 else queue
+        flow.run_all("all", [source.reference("idle").prepare()])
+
+    assert "were published to topic" in error_of(parent)
 
 
 def test_large_outcomes_take_several_entries(queue, start):
@@ -544,15 +598,6 @@ def test_entry_of_another_worker_wins(client, queue, start, until, logged, versi
         assert handle.result(TIMEOUT) == "other"
     else:
         until(lambda: "its history has the version 2" in logged())
-
-
-def test_worker_snoozes_workflows_below_level_7(proxy, proxied, name, asleep, logged):
-    proxy.faults["Level"] = lambda _, forward: (forward()[0], api.LevelResponse(level=6).SerializeToString())
-    queue = proxied.queue(name, partitions=1)
-    handle = queue.workflow(name="order")(lambda flow: fail()).enqueue()
-    proxied.start_serving([queue])
-    asleep(handle)
-    assert "workflows need feature level 7" in logged()
 
 
 def test_task_and_workflow_share_a_name_and_follow_the_time(almanac_node, until):

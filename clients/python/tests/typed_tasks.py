@@ -14,7 +14,6 @@ def blocking(almanac: Almanac) -> None:
 
     assert_type(welcome.using(delay=1).enqueue(17).result(), str)
     assert_type(welcome.enqueue(user=17).info(), JobInfo)
-    assert_type(mail.run_all("all", [welcome.prepare(17)]), list[str | JobError])
     welcome.enqueue("17")  # type: ignore[arg-type]
     welcome.using(dealy=1)  # type: ignore[call-arg]
     remote: Task[[int], str] = mail.reference("welcome")

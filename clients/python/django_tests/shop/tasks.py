@@ -10,6 +10,7 @@ from django.tasks import default_task_backend, task
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from almanac import Snooze
+from almanac.django import workflow
 
 if TYPE_CHECKING:
     from numbers import Number
@@ -87,9 +88,9 @@ async def snooze_in_task_group():
         group.create_task(snooze_once())
 
 
-@task
-def approve():
-    return default_task_backend.client.current_job().wait_for("approved")
+@workflow
+def approve(flow):
+    return flow.receive("approved").value
 
 
 @task
@@ -112,9 +113,10 @@ def unstorable(large):
     return "x" * 300_000 if large else object()
 
 
-@task
-def fan_out():
-    total, failure = default_task_backend.run_all("sums", add, [[1, 2], [1, "2"]])
+@workflow
+def fan_out(flow):
+    child = default_task_backend.reference(add)
+    total, failure = flow.run_all("sums", [child.prepare(1, 2), child.prepare(1, "2")])
     return total, failure.status
 
 

@@ -397,8 +397,6 @@ class AsyncAlmanac:
         Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
         """
         encoded = [encode_event(event, self._keyspace) for event in events]
-        if any(event.unique_while_unfinished for event in encoded):
-            await self._session.require_unique()
         results = await publisher.publish(self._session, topic, encoded) if encoded else []
         if errors := [result for result in results if isinstance(result, AlmanacError)]:
             error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))
@@ -517,7 +515,7 @@ class AsyncAlmanac:
         id: MessageId | None = None,
         key: Key | None = None,
     ) -> SignalOutcome:
-        """Store a value once for an event's jobs, and end their waits for its name."""
+        """Store a value once for an event's jobs, and wake a workflow that waits for it."""
         request = records.encode_signal(topic, encode_ref(ref, id, key), name, value)
         return records.SIGNAL_OUTCOMES[(await self._write(api.Records.Signal, request)).outcome]
 
@@ -690,8 +688,6 @@ class AsyncAlmanac:
 
     async def _publish(self, topic: str, new: NewEvent) -> Published:
         event, state = encode_event(new, self._keyspace), self._state
-        if event.unique_while_unfinished:  # In the batch, this check would fail other callers too.
-            await state.session.require_unique()
         if topic not in state.publishers:
             send = partial(publisher.publish, state.session, topic)
             state.publishers[topic] = Batcher(send, state.session.timeout, state.session.writes.batch_bytes)

@@ -273,7 +273,6 @@ async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool
 
     async def handle(handler: Callable[[BlockingJob], object], job: AsyncJob) -> object:
         try:
-            job._suspend_delay = 0.1  # Unlike a task, a thread needs time to reach its next step.
             thread = threads.submit(
                 contextvars.copy_context().run, _call_handler, frameworks, handler, BlockingJob(job)
             )

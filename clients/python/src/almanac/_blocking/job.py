@@ -1,15 +1,14 @@
 """What blocking handlers and transactions receive."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
+from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run_with_callback
 from almanac._core.callbacks import call_blocking
 from almanac._core.misuse import bind_step, invoke_step
 from almanac._core.verdicts import Suspended
 from almanac._events import records
-from almanac._events.events import NewEvent
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
@@ -44,8 +43,6 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
         self._async = job
         self._before_step: Callable[[str], None] = lambda name: None  # A framework may refuse a step.
 
-    sleep = blocking(AsyncJob.sleep)
-    wait_for = blocking(AsyncJob.wait_for)
     progress = blocking(AsyncJob.progress)
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -62,16 +59,6 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
         body = partial(self._call_in_step, name, lambda tx: invoke_step(function, Transaction(tx)))
         value: T = run_with_callback(partial(self._async._transaction, name), body)
         return value
-
-    def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
-        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
-
-        Return the result of each child in `group`, or a `JobError` in its place.
-
-        Deprecated: use a workflow's `flow.run_all`.
-        """
-        self._before_step(name)
-        return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
 
     def _raise_if_halted(self) -> None:
         """Raise what has ended the attempt, although the handler has caught it and returned."""

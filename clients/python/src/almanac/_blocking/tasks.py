@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._blocking.bridge import Wrapper, blocking, run
 from almanac._blocking.flow import Flow, run_workflow, warn_if_enqueue_repeats
-from almanac._blocking.job import BlockingJob, Transaction
+from almanac._blocking.job import Transaction
 from almanac._blocking.jobs import Jobs
 from almanac._core.callbacks import check_handler
 from almanac._core.signatures import without_flow
 from almanac._core.values import Duration
 from almanac._events.events import CancelOutcome
-from almanac._events.records import JobError, SignalOutcome
+from almanac._events.records import SignalOutcome
 from almanac._events.results import within
-from almanac._tasks import outbox, serve
+from almanac._tasks import outbox
 from almanac._tasks.codec import Codec
 from almanac._tasks.database import DatabaseOption, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
-from almanac._tasks.task import BaseTask, Call, assign_id, check_decorated, load_outcomes, publish
+from almanac._tasks.task import BaseTask, Call, assign_id, check_decorated, publish
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -203,13 +203,3 @@ class Queue(Wrapper[AsyncQueue]):
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
         warn_if_enqueue_repeats()
         return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]
-
-    def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
-        """Run up to 1,000 children as a step of the current job, as `BlockingJob.run_all` does.
-
-        Deprecated: use a workflow's `flow.run_all`.
-        """
-        job = serve.current_job(BlockingJob)
-        job._before_step(name)
-        calls = list(calls)
-        return load_outcomes(calls, run(self._async._run_all(job._async, name, calls)))

@@ -31,7 +31,7 @@ class JobLost(Exception):
 
 
 class Suspended(BaseException):
-    """The job sleeps or waits, so the handler must end. Catching it changes nothing."""
+    """The job continues later, so the handler must end. Catching it changes nothing."""
 
 
 def is_snooze(error: BaseException) -> TypeGuard[Snooze]:

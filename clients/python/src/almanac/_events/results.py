@@ -96,8 +96,8 @@ class ResultPoller:
         poll.cancel()
 
     async def _run(self, waiters: _Waiters) -> None:
-        # A plain request is cheaper for one job. It also works with nodes up to 0.2.0 and with
-        # proxies that buffer streams, and it has the rules for all other errors.
+        # A plain request is cheaper for one job. It also works with proxies that buffer streams,
+        # and it has the rules for all other errors.
         streamed = len(waiters) > 1 and await self._stream(waiters)
         if not streamed:
             await self._ask(waiters, list(waiters), _POLL_WAIT)

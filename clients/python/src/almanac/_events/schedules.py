@@ -6,7 +6,5 @@ from almanac._transport.session import Session
 
 
 async def put(session: Session, topic: str, name: str, definition: api.ScheduleDefinition) -> None:
-    if definition.no_overlap:
-        await session.require_no_overlap()
     request = api.SchedulesPutRequest(topic=topic, name=name, definition=definition)
     await session.call(api.Schedules.Put, request, Effect.IDEMPOTENT_WRITE)

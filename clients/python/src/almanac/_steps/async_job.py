@@ -1,23 +1,20 @@
-"""The job that an asyncio handler receives, with its steps, sleeps and waits."""
+"""The job that an asyncio handler receives, with its steps."""
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast, overload
+from typing import Any, ParamSpec, TypeVar, overload
 
 from almanac import api
 from almanac._core.callbacks import call_async
 from almanac._core.errors import AlmanacError
 from almanac._core.misuse import bind_step, invoke_step, marking_misuse
-from almanac._core.values import Duration, delay_ms
 from almanac._core.verdicts import GiveUp, JobLost
 from almanac._events import records
-from almanac._events.events import NewEvent
 from almanac._events.job import Job
-from almanac._steps import children
 from almanac._steps.held_job import HeldJob
-from almanac._steps.steps import WAITING, Attempt, report_skip
+from almanac._steps.steps import Attempt, report_skip
 from almanac._transactions import transaction
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._transport.retry import is_outage
@@ -30,16 +27,12 @@ _TransactionBody = Callable[[AsyncTransaction], Awaitable[bytes]]
 
 
 class AsyncJob(Job):
-    """A job with durable steps. After a failure or a sleep, its handler runs again from the top.
+    """A job with durable steps. After a failure, its handler runs again from the top.
 
-    Each step, sleep and wait needs a name that is unique in the job. All values are JSON.
+    Each step needs a name that is unique in the job. All values are JSON.
 
     After a call has failed or a step was cancelled, all later calls but `progress` raise its error.
     To continue after an error or a timeout, handle it inside the step's function.
-
-    A sleep or wait raises `Suspended` once no step is in flight, in a blocking handler 100 ms
-    later. Until then, it checks once a second whether it is over. A call that comes after the
-    suspension does not run, and is logged.
     """
 
     def __init__(
@@ -57,7 +50,6 @@ class AsyncJob(Job):
         self._lose = lose
         self._is_stopping = is_stopping
         self._attempt: Attempt | None = None
-        self._suspend_delay = 0.0
         self._closed = False
         self._limit_start: Callable[[], float] = lambda: -math.inf
         """A workflow moves the monotonic time from which the job's time limit counts."""
@@ -84,62 +76,6 @@ class AsyncJob(Job):
         value: T = await self._transaction(name, body)
         return value
 
-    async def sleep(self, name: str, duration: Duration) -> None:
-        """Suspend the job until `duration` after its first call with this name.
-
-        Deprecated: use a workflow's `flow.sleep`.
-        """
-        attempt = self._open_for(name)
-
-        async def check() -> object:
-            with marking_misuse():
-                duration_ms = delay_ms(duration)
-            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=duration_ms)
-            return None if outcome == api.RECORD_OUTCOME_ELAPSED else WAITING
-
-        async with attempt.call(name, "sleep") as stored:
-            if stored and stored.state == api.STEP_STATE_SLEPT:
-                return
-            value = await check()
-        if value is WAITING:
-            await attempt.block(name, check)
-
-    async def wait_for(self, name: str, *, timeout: Duration | None = None, default: object = None) -> Any:
-        """Suspend the job until it has a signal. Return its value, or `default` after `timeout`.
-
-        Deprecated: use a workflow's `flow.receive`.
-        """
-        attempt = self._open_for(name)
-
-        async def check() -> object:
-            with marking_misuse():
-                timeout_ms = None if timeout is None else delay_ms(timeout)
-            outcome = await attempt.write(api.RECORD_ACTION_WAIT, name=name, duration_ms=timeout_ms)
-            if outcome == api.RECORD_OUTCOME_ELAPSED:
-                return default
-            if outcome != api.RECORD_OUTCOME_SIGNALLED:
-                return WAITING
-            if name not in attempt.signals:
-                await attempt.load()
-            return records.decode(attempt.signals[name])
-
-        async with attempt.call(name, "wait") as stored:
-            if stored and stored.state == api.STEP_STATE_TIMED_OUT:
-                return default
-            if stored and stored.state == api.STEP_STATE_SIGNALLED:
-                return records.decode(attempt.signals[name])
-            value = await check()
-        return await attempt.block(name, check) if value is WAITING else value
-
-    async def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
-        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
-
-        Return the result of each child in `group`, or a `JobError` in its place.
-
-        Deprecated: use a workflow's `flow.run_all`.
-        """
-        return await self._run_all(name, topic, group, list(children), None)
-
     async def progress(self, value: object) -> None:
         """Report progress of up to 4 KiB. The latest value is written in the background."""
         attempt = self._open()
@@ -150,36 +86,13 @@ class AsyncJob(Job):
 
     async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
         attempt = self._open_for(name)
-        async with attempt.call(name, "step") as stored:
+        async with attempt.call(name) as stored:
             return records.decode(stored.value if stored else await attempt.store(name, await body(None)))
 
     async def _transaction(self, name: str, body: _TransactionBody) -> Any:
         attempt = self._open_for(name)
-        async with attempt.call(name, "step") as stored:
+        async with attempt.call(name) as stored:
             return records.decode(stored.value if stored else await self._commit(attempt, name, body))
-
-    async def _run_all(
-        self, name: str, topic: str, group: str, events: list[NewEvent], create: Callable[[], Awaitable[None]] | None
-    ) -> list[Any]:
-        attempt = self._open_for(name)
-        async with attempt.call(name, "step") as stored:
-            with marking_misuse():
-                children.check(name, events)
-            if create and not stored:
-                await attempt.persist(create)
-            if not stored and await attempt.persist(self._session.supports_workflows):
-                with marking_misuse():
-                    events = children.with_lineage(self, attempt.idempotency_key(name), events)
-            publish = partial(children.publish, topic, events)
-            with records.marking_limits():
-                published = stored.value if stored else await self._commit(attempt, name, publish)
-            manifest = records.decode(published)
-            check = partial(children.collect, self._session, attempt, name, topic, group, manifest)
-            outcomes = await check()
-        if outcomes is WAITING:
-            elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
-            outcomes = await attempt.block(name, check, children.pause_ms(elapsed_ms))
-        return children.in_order(self, name, events, manifest, cast(list[Any], outcomes))
 
     async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
         step_index = None  # among the items of the commit
@@ -211,7 +124,7 @@ class AsyncJob(Job):
                 # Any error can be the effect of an earlier commit of this step, whose writes the
                 # function has then read.
                 await attempt.load()
-                if stored := attempt.stored(name, "step"):
+                if stored := attempt.steps.get(name):
                     return stored.value
                 raise
 
@@ -240,9 +153,22 @@ class AsyncJob(Job):
         if self._closed:
             raise JobLost(f"the handler of {self!r} has ended")
         self._choose_ack("record")
+        return self._ensure_attempt()
+
+    def _ensure_attempt(self) -> Attempt:
         if not self._attempt:
-            self._attempt = Attempt(self._session, self, self._lease, partial(self._lose, self), self._suspend_delay)
+            self._attempt = Attempt(self, self._lease, partial(self._lose, self))
         return self._attempt
+
+    async def _check_for_waits(self) -> None:
+        """Raise `Suspended` if an earlier delivery has stored a wait of tasks.
+
+        A first delivery costs no request. If its number is a repeat, as after a leader's crash, its
+        first step makes the check.
+        """
+        is_redelivery = self.attempt > 1 or self._delivery.replayed
+        if is_redelivery and not self.is_workflow:
+            await self._ensure_attempt().preload(self._is_stopping)
 
     def _abandon(self, work: asyncio.Future[Any]) -> None:
         """Stop waiting for work that has ignored its time limit. The worker keeps count of it."""

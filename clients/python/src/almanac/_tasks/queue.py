@@ -9,15 +9,13 @@ from almanac._core.errors import AlmanacError
 from almanac._core.published import Published
 from almanac._core.signatures import without_flow
 from almanac._events.events import NewEvent
-from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
 from almanac._tasks.codec import Codec
-from almanac._tasks.format import GROUP
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.jobs import AsyncJobs
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.task import AsyncTask, Call, assign_id, check_decorated, events_of, load_outcomes
+from almanac._tasks.task import AsyncTask, Call, assign_id, check_decorated, events_of
 from almanac._workflows.async_flow import AsyncFlow, run_workflow
 
 if TYPE_CHECKING:
@@ -115,21 +113,9 @@ class AsyncQueue:
             for call, job, result in zip(calls, jobs, results, strict=True)
         ]
 
-    async def run_all(self, name: str, calls: Iterable[Call[R]]) -> list[R | JobError]:
-        """Run up to 1,000 children as a step of the current job, as `AsyncJob.run_all` does.
-
-        Deprecated: use a workflow's `flow.run_all`.
-        """
-        calls = list(calls)
-        return load_outcomes(calls, await self._run_all(serve.current_job(AsyncJob), name, calls))
-
     async def sync(self, *, prune: bool = False) -> None:
         """Apply the stated settings and cron rules. `prune` deletes rules that the code lacks."""
         await self._spec.sync(prune=prune)
-
-    async def _run_all(self, job: AsyncJob, name: str, calls: Iterable[Call[R]]) -> list[Any]:
-        with self._spec.noting_failure():
-            return await job._run_all(name, self.name, GROUP, events_of(self._spec, calls), self._spec.create)
 
 
 def _has_accepted_unique(events: list[NewEvent], error: AlmanacError) -> bool:

@@ -1,10 +1,9 @@
 """The task of the asyncio client, and the base class that it shares with the blocking one."""
 
 import copy
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac import api
@@ -58,7 +57,7 @@ class _UsingOptions(JobOptions, DatabaseOption):
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[R]):
-    """A task with its arguments and options, for `enqueue_many` and `run_all`."""
+    """A task with its arguments and options, for `enqueue_many` and a flow's `run_all`."""
 
     _queue: QueueSpec
     _event: NewEvent
@@ -113,7 +112,7 @@ class BaseTask(Generic[P, R, Tx]):
         return task
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
-        """Return a call for the queue's `enqueue_many` or `run_all`."""
+        """Return a call for the queue's `enqueue_many`, or for a flow's `run_all`."""
         if self._transaction or self._database:
             raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
         return Call(self._queue, self._event(args, kwargs), self._converter)
@@ -209,13 +208,6 @@ def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
             raise mark_misuse(ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}"))
         events.append(copy.copy(call._event))
     return events
-
-
-def load_outcomes(calls: Sequence[Call[R]], outcomes: list[Any]) -> list[R | JobError]:
-    """Convert the results of children. If the list of calls has shrunk, its last one fills in."""
-    if not calls:
-        return outcomes
-    return [call._load(outcome) for outcome, call in zip(outcomes, chain(calls, repeat(calls[-1])), strict=False)]
 
 
 class AsyncTask(BaseTask[P, R, AsyncTransaction]):

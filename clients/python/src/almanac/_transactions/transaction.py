@@ -220,9 +220,6 @@ class AsyncTransaction:
         points = [api.RangeRequest(keyspace=keyspace, key=key) for keyspace, key in sorted(names)]
         return points + [self._whole_spans[scan] if wide else read for scan, read in self._read_spans.items()]
 
-    def _has_unique_event(self) -> bool:
-        return any(event.unique_while_unfinished for item in self._event_items for event in item.publish.events)
-
     async def _commit(self, job: Job | None) -> None:
         items = self._event_items.copy()
         for (keyspace, key), entry in self._writes.items():
@@ -240,8 +237,6 @@ class AsyncTransaction:
         )
         try:
             with self._reading():
-                if self._has_unique_event():
-                    await self._session.require_unique()
                 response = await self._session.call(
                     api.Transactions.Commit, request, Effect.IDEMPOTENT_WRITE, patient=True, urgent=self._urgent
                 )

@@ -32,7 +32,7 @@ _DEFAULT_PORT = 7402
 ADDRESS_REMEDY = f"check that a node is running, and that this is its HTTP address, by default port {_DEFAULT_PORT}"
 _CONNECT_TIMEOUT = 3.0
 _MAX_IDLE_CONNECTIONS = 128
-# Some proxies, and nodes up to 0.1.0, close a connection that has been idle for 30 s.
+# Some proxies close a connection that has been idle for 30 s.
 _KEEPALIVE_TIMEOUT = 20
 _PROXY_REASONS = {401: "unauthenticated", 403: "permission_denied", 413: "too_large", 429: "busy"}
 

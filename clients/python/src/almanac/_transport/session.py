@@ -19,22 +19,13 @@ from almanac import api
 from almanac._core import errors, tracing
 from almanac._core.errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
 from almanac._method import Method, Request, Response, StreamMethod
+from almanac._transport import levels
 from almanac._transport.http import ADDRESS_REMEDY, TLS, Connections, header, read_error, read_frames, read_lines
 from almanac._transport.multiplexer import Multiplexer
 from almanac._transport.retry import FAIL_OVER, TRANSIENT, Effect, Retry
 from almanac._transport.rotation import Rotation
 from almanac._transport.window import Window
 
-# Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
-_FEATURE_LEVEL = 5
-# From this feature level on, every node accepts batches.
-_BATCH_LEVEL = 6
-_RECORDS_LEVEL = 6
-_NO_OVERLAP_LEVEL = 7
-_WORKFLOWS_LEVEL = 7
-_RESTARTS_LEVEL = 8
-_UNIQUE_LEVEL = 9
-_FINALIZE = "upgrade all nodes, and then run `almanac cluster finalize`"
 _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
 # slot after a while, because it may be waiting for one of the calls behind it.
@@ -136,6 +127,7 @@ class Session:
         self._preparing = asyncio.Lock()
         self._multiplexer = Multiplexer(self._send_batch)
         self._level = 0
+        self._rejected_level: AlmanacError | None = None
         self.reached = self._closed = False
         self._token = settings.token
         self._renew_at = -math.inf if settings.user else math.inf
@@ -165,6 +157,7 @@ class Session:
         session's rotation. An `urgent` call takes no place in a window. Nor does a batch whose
         callers have their places already; `waited` is then the used part of the timeout.
         """
+        await self._check_fields(request)
         timeout = timeout or self.timeout
         retry = Retry(effect, timeout + wait - (waited or 0), patient=patient)
         window = None
@@ -220,6 +213,7 @@ class Session:
         A read resumes after a failure, so the caller must update `request` after each response. An
         endless stream sends a response every few seconds, and outlasts outages once it has started.
         """
+        await self._check_fields(request)
         share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
         silence = min(share + wait, _MAX_SILENCE) if endless else share
         retry = Retry(effect, self.timeout + wait, patient=patient)
@@ -246,6 +240,7 @@ class Session:
         receive: Callable[[Response], None],
     ) -> None:
         """Read a stream without retries. It fails if the node is silent for `silence` seconds."""
+        await self._check_fields(request)
         await self._prepare(Retry(Effect.READ, silence), silence)
         async with aclosing(self._attempt_stream(method, request, silence, endless=False)) as responses:
             async for response in responses:
@@ -286,12 +281,19 @@ class Session:
         # While one call renews a login that is still valid, the others do not wait for it.
         renewing = self._preparing.locked() and self._renew_at > -math.inf
         if must_ask() or (time.monotonic() >= self._renew_at and not renewing):
+            earlier_rejection = self._rejected_level
             async with self._preparing:
+                # A node takes two seconds to report a low level, so concurrent calls share that.
+                if self._rejected_level and self._rejected_level is not earlier_rejection:
+                    raise copy.copy(self._rejected_level)
                 try:
                     if time.monotonic() >= self._renew_at:
                         await self._log_in(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
-                    if must_ask():
-                        await self._check_level(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
+                    timeout = min(retry.remaining, share, _MAX_SETUP_TIMEOUT)
+                    if not self._level:
+                        await self._check_level(timeout)
+                    elif must_ask():  # Every response has the cluster's time.
+                        await self._attempt(api.Cluster.Level, api.LevelRequest(), timeout)
                 except AlmanacError as error:
                     if error.reason not in TRANSIENT or isinstance(error, NotSentError):
                         raise
@@ -302,40 +304,23 @@ class Session:
                 remedy = "check that a majority of the nodes is running: `almanac cluster status`"
                 raise NotSentError("unavailable", "the node does not know the cluster's time", remedy)
 
-    async def require_records(self) -> None:
-        """Raise an error unless the cluster can store the steps and results of jobs."""
-        await self._require_level(_RECORDS_LEVEL, "the steps and results of jobs")
-
-    async def require_no_overlap(self) -> None:
-        """Raise an error if a node could ignore `no_overlap`."""
-        await self._require_level(_NO_OVERLAP_LEVEL, "schedules with overlap=False")
-
-    async def require_unique(self) -> None:
-        """Raise an error if a node could ignore `unique_while_unfinished`."""
-        await self._require_level(_UNIQUE_LEVEL, "jobs and events with unique='unfinished'")
-
-    async def supports_workflows(self) -> bool:
-        return await self._has_level(_WORKFLOWS_LEVEL)
-
-    async def supports_restarts(self) -> bool:
-        return await self._has_level(_RESTARTS_LEVEL)
-
-    async def _require_level(self, needed: int, features: str) -> None:
-        if not await self._has_level(needed):
-            message = f"{features} need feature level {needed}, but the cluster has {self._level}"
-            raise AlmanacError("unimplemented", message, _FINALIZE)
-
-    async def _has_level(self, needed: int) -> bool:
-        if self._level < needed:
-            self._level = (await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))).level
-        return self._level >= needed
-
     async def _check_level(self, timeout: float) -> None:
-        response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=_FEATURE_LEVEL), timeout)
-        if response.level < _FEATURE_LEVEL:
-            message = f"this client needs feature level {_FEATURE_LEVEL}, but the cluster has level {response.level}"
-            raise AlmanacError("unimplemented", message, _FINALIZE)
+        node = self.nodes.current
+        response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=levels.MIN_LEVEL), timeout)
+        if response.level < levels.MIN_LEVEL:
+            self.nodes.fail_over(node)  # An isolated node may not know the current level.
+            self._rejected_level = levels.old_cluster(response.level)
+            raise self._rejected_level
         self._level = response.level
+
+    async def _check_fields(self, request: Message) -> None:
+        """Raise an error if a node could ignore a field of the request."""
+        for name, needed in levels.newer_fields(request):
+            if self._level < needed:
+                response = await self.call(api.Cluster.Level, api.LevelRequest(at_least=needed))
+                self._level = max(self._level, response.level)
+            if self._level < needed:
+                raise levels.unsupported_field(name, needed, self._level)
 
     async def _log_in(self, timeout: float) -> None:
         began = time.monotonic()
@@ -355,7 +340,7 @@ class Session:
         self, method: Method[Request, Response], request: Request, size: int, timeout: float
     ) -> Response | None:
         """Make an attempt with concurrent ones. Return None if it needs its own request."""
-        if self._level < _BATCH_LEVEL or timeout <= 0:
+        if timeout <= 0:
             return None
         node, token = self.nodes.current, self._token
         try:

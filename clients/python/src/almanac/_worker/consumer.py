@@ -110,6 +110,8 @@ class Consumer:
         started: asyncio.Future[None],
     ) -> bytes | None:
         held = not confirmation or await confirmation
+        if held and handler is not suspects.snooze:
+            await job._check_for_waits()
         if held and may_start:
             await asyncio.wait([may_start])
         if not held or not await lease.await_turn():
@@ -207,7 +209,7 @@ class Consumer:
         job.lost = True
         logger.error("%r failed: %s", job, job._timeout_error)
         job._on_timeout()
-        executor.relieve()
+        executor.probe()
         handler.cancel()
         handler.add_done_callback(discard_error)
         # The job's retry should not overlap with the handler's cleanup.

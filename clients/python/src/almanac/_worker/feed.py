@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 
 from almanac._core.errors import AlmanacError
 from almanac._transport.retry import RANGE_PATIENCE, backoff, stops_worker
-from almanac._transport.session import Session
 from almanac._worker.source import Source
 
 logger = logging.getLogger("almanac")
@@ -27,9 +26,7 @@ class Feed:
         self._failures = 0
         self._rules: asyncio.Task[None] | None = None
 
-    async def set_up(self, session: Session) -> None:
-        if self.source.results:
-            await retry_setup(str(self), session.require_records)
+    async def set_up(self) -> None:
         if self.source.prepare:
             await retry_setup(str(self), self.source.prepare)
         if self.source.apply_rules:

@@ -73,13 +73,10 @@ class Lease:
 
     async def report(self, update: Update, lose: Callable[[], object], may_give_up: Callable[[], bool]) -> int:
         """Send the job's ack or other result, and retry for at least the client's timeout."""
-        session = self.updater.session
-        deadline = time.monotonic() + session.timeout
+        deadline = time.monotonic() + self.updater.session.timeout
         failures = 0
         while True:
             try:
-                if isinstance(update, api.RecordWrite):
-                    await session.require_records()
                 return await self.send(update)
             except AlmanacError as error:
                 rejected = isinstance(update, api.RecordWrite) and not is_outage(error)

@@ -129,6 +129,7 @@ class AsyncWorker:
 
     async def _run(self) -> None:
         tracing.leave_span()  # The worker outlives the span that starts it.
+        executor.enlarge()
         setups = [asyncio.create_task(self._set_up(feed)) for feed in self._consumers]
         try:
             await self._wait_for_setups(setups)
@@ -150,7 +151,7 @@ class AsyncWorker:
 
     async def _set_up(self, feed: Feed) -> None:
         try:
-            await feed.set_up(self._session)
+            await feed.set_up()
         except Exception:
             self._slots.stop()
             raise

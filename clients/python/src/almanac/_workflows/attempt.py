@@ -100,7 +100,7 @@ class Attempt:
             if error is not None:
                 await self._fail(error, forget)
             if self.replay.next_run:
-                await self.record.start_next_run(self.replay.next_run)
+                self.record.start_next_run(self.replay.next_run)
             self._warn_of_unread_signals()
 
     async def finish_without_function(self, call: StepCall) -> None:

@@ -59,8 +59,6 @@ class Record:
         return self.read_ms + int((time.monotonic() - self._read_at) * 1000)
 
     async def load(self) -> None:
-        if not await self.io.persist(self.job._session.supports_workflows):
-            self._postpone("workflows need feature level 7; finalize the cluster's upgrade")
         await self._read_all()
         while step := self.io.steps.get(history.name_of(self.length)):
             entry = records.decode(step.value)
@@ -165,9 +163,7 @@ class Record:
         )
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_SUSPEND, suspension=seen))
 
-    async def start_next_run(self, next_run: NextRun) -> NoReturn:
-        if not await self.io.persist(self.job._session.supports_restarts):
-            self._postpone("flow.restart needs feature level 8; finalize the cluster's upgrade")
+    def start_next_run(self, next_run: NextRun) -> NoReturn:
         seen = api.WorkflowRestart(steps=self.length + self._other_steps, signals=next_run.signals)
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_RESTART, value=next_run.entry, restart=seen))
 

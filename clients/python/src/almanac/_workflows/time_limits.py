@@ -91,7 +91,7 @@ class TimeLimits:
             return
         self._expire(call, f"the step exceeded its time limit of {call.timeout:g} s")
         if not self._on_threads:
-            executor.relieve()
+            executor.probe()
             self._invocations[call].cancel()
 
     def _expire(self, call: StepCall, message: str) -> None:

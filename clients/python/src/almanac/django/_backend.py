@@ -1,6 +1,6 @@
 """Enqueues Django's tasks, and reads their results."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
@@ -97,21 +97,6 @@ class AlmanacBackend(BaseTaskBackend):
         handle = self.client.handle(str(job))
         handle._async._converter = _DjangoValues()
         return handle
-
-    def run_all(self, name: str, task: Task, calls: Iterable[Sequence[object]]) -> list[Any]:
-        """Run a child of the current job for each list of arguments.
-
-        Return each child's value or `JobError`.
-
-        Deprecated: use a workflow's `flow.run_all`.
-        """
-        reference = self.reference(task)
-        children = []
-        for args in calls:
-            if not isinstance(args, list | tuple):
-                raise TypeError("each child needs a list of arguments; pass [[1], [2]], not [1, 2]")
-            children.append(reference.prepare(*args))
-        return self.client.queue(task.queue_name).run_all(name, children)
 
     def reference(self, task: Task) -> AlmanacTask[..., Any]:
         """Return Almanac's form of a task or workflow, to prepare a child or to choose a job's ID.
