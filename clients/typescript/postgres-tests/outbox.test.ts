@@ -9,7 +9,11 @@ import { disconnect, libraries, pool } from "./libraries.js";
 
 const node = await startDevNode();
 const queue = node.client.queue("orders");
-queue.task("order", async (job, item: string) => [item, await job.waitFor("paid"), await job.waitFor("sent")]);
+queue.workflow("order", async (flow, item: string) => {
+  const paid = await flow.receive("paid");
+  const sent = await flow.receive("sent");
+  return [item, paid.value, sent.value];
+});
 await queue.sync();
 node.client.serve([queue]);
 
@@ -40,7 +44,7 @@ for (const [name, library] of Object.entries(libraries)) {
   test(`${name}: jobs, signals and cancels commit and roll back, and only the pool causes a warning`, async (t) => {
     const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
     const producer = await newProducer();
-    const order = producer.queue("orders").task<[string]>("order").using({ key: "k" });
+    const order = producer.queue("orders").workflow<[string]>("order").using({ key: "k" });
     const handle = (id: string, client = producer) => client.taskHandle(`orders/${name} ${id}/k`);
     const item = `it's "$1" ? :name \\ \0 ä`;
     await library.transaction(async (database) => {

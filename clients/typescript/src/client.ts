@@ -53,11 +53,10 @@ import type { QueueOptions } from "./tasks/settings.js";
 import { currentRevision, type Transaction, transact } from "./transactions/transaction.js";
 import { type CallOptions, type Policy, policyOf } from "./transport/call.js";
 import { Connection } from "./transport/connection.js";
-import { noOverlap, requireFeature } from "./transport/level.js";
 import type { Credentials } from "./transport/session.js";
 import { inHandler } from "./worker/attempt.js";
 import type { Job } from "./worker/job.js";
-import { ackInTransaction, ackOnReturn, type Runner } from "./worker/runners.js";
+import { ackInTransaction, ackOnReturn } from "./worker/runners.js";
 import type { Source } from "./worker/source.js";
 import { PollingWorker, type Worker, type WorkerOptions } from "./worker/worker.js";
 
@@ -153,7 +152,7 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Starts a worker, which first applies the settings and cron rules of the queues. A free slot
-   * takes a job of the first queue that has one ready. On nodes up to 0.2.0, each empty queue adds 50 ms.
+   * takes a job of the first queue that has one ready.
    * The worker ends if it cannot apply the settings, or if all its queues are deleted or forbidden.
    */
   serve(queues: readonly Queue[], options: ServeOptions = {}): Worker {
@@ -329,7 +328,8 @@ export class Almanac implements AsyncDisposable {
     handler: (job: Job<T>) => unknown,
     options?: WorkerOptions<T>,
   ): Worker {
-    return this.#work(topic, group, ackOnReturn(this.#keyspace, handler, options?.results ?? false), options);
+    const runner = ackOnReturn(this.#keyspace, handler, options?.results ?? false);
+    return this.#work({ topic, group, runner, allowsSteps: true }, options);
   }
 
   /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. It has no steps. */
@@ -341,7 +341,7 @@ export class Almanac implements AsyncDisposable {
   ): Worker {
     if (options?.results) throw invalid("workInTransaction stores no results", "use work, and call job.transaction");
     const runner = ackInTransaction(this.#connection, this.#keyspace, handler);
-    return this.#work(topic, group, runner, options);
+    return this.#work({ topic, group, runner, allowsSteps: false }, options);
   }
 
   // Results and signals
@@ -395,7 +395,6 @@ export class Almanac implements AsyncDisposable {
   async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
     checkOptions("putSchedule", options);
     const request = { topic, name, definition: encodeDefinition(options) };
-    if (request.definition.noOverlap) await requireFeature(this.#connection, noOverlap, options);
     return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
   }
 
@@ -458,9 +457,9 @@ export class Almanac implements AsyncDisposable {
     return this.#connection.stream(method, create(method.input, request), write(options));
   }
 
-  #work<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
+  #work<T>(source: Source<T>, options: WorkerOptions<T> = {}): Worker {
     checkOptions("work", options);
-    return this.#startWorker([{ topic, group, runner, results: options.results ?? false }], options);
+    return this.#startWorker([source], options);
   }
 
   #startWorker<T>(sources: Source<T>[], options: WorkerOptions<T>): Worker {

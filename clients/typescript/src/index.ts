@@ -23,7 +23,6 @@ export { type FailedStatus, JobError, type JobState, type JobStatus, type Signal
 export type { Schedule, ScheduleDefinition } from "./events/schedules.js";
 export type { GroupOptions, TopicOptions } from "./events/topics.js";
 export type { Change, Entry, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys/keys.js";
-export type { Child } from "./steps/batch.js";
 export { Suspension } from "./steps/suspension.js";
 export type { Database, DatabaseTransaction } from "./tasks/database.js";
 export type { TaskHandle } from "./tasks/handle.js";

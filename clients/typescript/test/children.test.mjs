@@ -1,63 +1,88 @@
 import assert from "node:assert/strict";
-import { test } from "node:test";
-import { captureWarnings, sharedNode } from "./support.mjs";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Events } from "@almanacdb/client/api/events";
+import { clientThrough, collect, sharedNode, until } from "./support.mjs";
+import { awaitStatus, fixture } from "./workflow-support.mjs";
 
 const node = sharedNode();
-const parent = { id: "parent" };
+const values = (outcomes) => outcomes.map(({ value }) => value);
+const eventsOf = (topic) => collect(node.client.listEvents(topic, { state: "all" }));
 
-/** Runs `first` as a parent's first attempt, and returns the indexes of the children that its list then gets. */
-async function pair(topic, first, list) {
-  await node.client.createTopic(topic, { partitions: 1 });
-  await node.client.createGroup(topic, "g", { backoff: 1 });
-  await node.client.publish(topic, "", parent);
-  const handler = async (job) => {
-    if (job.id !== parent.id) return Number(job.id.split("-")[1]);
-    if (job.attempt > 1) return (await job.runAll("all", topic, "g", list)).map(({ value }) => value);
-    await first(job, topic);
-    throw new Error("again");
-  };
-  node.client.work(topic, "g", handler, { results: true, concurrency: 200, onError() {} });
-  return node.client.result(topic, "g", parent);
-}
-
-const publishing = (list) => (job, topic) => job.runAll("all", topic, "g", list);
-const children = (...payloads) => payloads.map((payload) => ({ payload }));
-
-test("runAll pairs a reordered list with its own outcomes", async (t) => {
-  const warnings = captureWarnings(t);
-  const list = [
-    ...children("same", "same", "9007199254740992", "9007199254740993"),
-    { payload: "same", key: "k" },
-    { payload: "same", headers: { task: "other" } },
-  ];
-  const first = [...list, { payload: [{ a: 1, b: 2 }], headers: { traceparent: "1" }, delay: 1 }];
-  const second = [...list, { payload: [{ b: 2, a: 1 }], headers: { traceparent: "2" } }].reverse();
-  assert.deepEqual(await pair("reordered", publishing(first), second), [6, 5, 4, 3, 2, 0, 1]);
-  assert.equal(warnings(), "");
-});
-
-test("runAll warns about any other change, and keeps the stored order", async (t) => {
-  const warnings = captureWarnings(t);
-  for (const [i, payloads] of [[], [2], [2, 2], [3, 1], [2, 1, 3]].entries()) {
-    assert.deepEqual(await pair(`changed${i}`, publishing(children(1, 2)), children(...payloads)), [0, 1]);
-    assert.match(warnings(), /^runAll "all" lists other children.*in a step.*$/);
-  }
-});
-
-test("runAll reads a record of 0.2.0, which has no hashes", async (t) => {
-  const warnings = captureWarnings(t);
-  const released = (job, topic) =>
-    job.transaction("all", (tx) => {
-      for (const i of [0, 1]) tx.publish(topic, i, { id: `child-${i}` });
-      return { originalTopic: topic, idPrefix: "child", keys: ["", ""] };
+describe("runAll", { concurrency: true }, () => {
+  test("pairs equal children in order, and ignores the order of properties", async (t) => {
+    const { queue, start } = fixture(t, node.client);
+    const child = queue.task("child", (job) => Number(job.id.split("-")[1]));
+    let calls = [["same"], ["same"], ["other"], [{ a: 1, b: 2 }]];
+    const handle = await start(async (flow) => {
+      const outcomes = await flow.runAll("all", child, calls);
+      await flow.receive("go");
+      return values(outcomes);
     });
-  assert.deepEqual(await pair("released", released, children(0, 1)), [0, 1]);
-  assert.equal(warnings(), "");
-  assert.deepEqual(await pair("shortened", released, children(1)), [0, 1]);
-  assert.match(warnings(), /lists other children/);
-});
+    await awaitStatus(handle, "snoozed");
+    calls = [[{ b: 2, a: 1 }], ["other"], ["same"], ["same"]];
+    await handle.sendSignal("go");
+    assert.deepEqual(await handle.result(), [3, 2, 0, 1]);
+  });
 
-test("runAll accepts ordering keys that leave no room for the hashes", async () => {
-  const list = Array(763).fill({ payload: 1, key: "k".repeat(255) });
-  assert.deepEqual(await pair("crowded", publishing(list), list), [...list.keys()]);
+  test("publishes its children once, and keeps their outcomes", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const children = fixture(t, node.client);
+    const child = children.queue.task("child", (_job, n) => 2 * n);
+    const handle = await start(async (flow) => {
+      const outcomes = await flow.runAll("all", child, [[1], [2]]);
+      await logStep(flow, "collected");
+      await flow.receive("go");
+      return values(outcomes);
+    });
+    await awaitStatus(handle, "snoozed");
+    const worker = children.serve();
+    await until(() => log.length > 0);
+    await worker.stop();
+    assert.equal((await eventsOf(children.queue.name)).length, 2);
+    await node.client.call(Events.method.deleteTopic, { name: children.queue.name });
+    await handle.sendSignal("go");
+    assert.deepEqual(await handle.result(), [2, 4]);
+  });
+
+  test("stores no outcomes from the wrong queue", async (t) => {
+    const { queue, start } = fixture(t, node.client);
+    let child = node.client.queue("original").task("child");
+    const handle = await start((flow) => flow.runAll("all", child, [[]]), { attempts: 1 });
+    await awaitStatus(handle, "snoozed");
+    child = queue.task("child");
+    await assert.rejects(handle.result(), { status: "dead", error: /published to topic "original"/ });
+  });
+
+  test("creates its queue before a concurrent wait suspends the job", async (t) => {
+    const client = await clientThrough(t, node, async ({ method, forward }) => {
+      if (method === "CreateTopic") await sleep(300);
+      return forward();
+    });
+    const child = client.queue("asked").task("a");
+    const { start } = fixture(t, node.client);
+    await awaitStatus(
+      await start((flow) => Promise.all([flow.runAll("ask", child, [[]]), flow.receive("a")])),
+      "snoozed",
+    );
+    assert.equal((await eventsOf("asked")).length, 1);
+  });
+
+  for (const [limit, error, key, calls] of [
+    ["the number of children", /1000 children/, "k", Array(1001).fill([])],
+    ["the keys of all children", /bytes/, "k".repeat(200), Array(1000).fill([])],
+    ["the bytes of all children", /bytes|large/, "k", Array(30).fill(["x".repeat(500_000)])],
+    ["the form of the arguments", /array of arguments/, "k", [1]],
+  ]) {
+    test(`makes a dead letter at once if it violates the rule on ${limit}`, async (t) => {
+      const { queue, start, log } = fixture(t, node.client);
+      const child = queue.task("child").using({ key });
+      const handle = await start((flow) => {
+        log.push("run");
+        return flow.runAll("all", child, calls);
+      });
+      await assert.rejects(handle.result(), { status: "dead", error });
+      assert.deepEqual(log, ["run"]);
+    });
+  }
 });

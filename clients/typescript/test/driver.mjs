@@ -31,7 +31,6 @@ function pass(point) {
 }
 
 async function runWorkflow(job) {
-  if (job.id !== "parent") return "child";
   pass("start");
   const value = await job.step("draw", () => {
     pass("in step");
@@ -39,30 +38,24 @@ async function runWorkflow(job) {
   });
   console.log("value", value);
   pass("after step");
-  await job.sleep("nap", 50);
-  pass("after sleep");
-  const reply = await job.waitFor("approved");
-  pass("after wait");
   await job.transaction("charge", async (tx) => {
     await add(tx, `${name}/charges`, 1);
     pass("in transaction");
   });
   pass("after transaction");
-  const [child] = await job.runAll("children", name, "workers", [{ payload: "" }]);
-  pass("after children");
   job.progress(1);
   pass("after progress");
-  return `${value} ${reply} ${child.value}`;
+  return value;
 }
 
 function declareTasks() {
   const queue = almanac.queue(name);
   const double = queue.task("double", (_job, n) => 2 * n);
-  const sum = queue.task("sum", async (job, numbers) => {
+  const sum = queue.workflow("sum", async (flow, numbers) => {
     const calls = numbers.map((n) => [n]);
-    return (await double.runAll(job, "parts", calls)).reduce((total, { value }) => total + value, 0);
+    return (await flow.runAll("parts", double, calls)).reduce((total, { value }) => total + value, 0);
   });
-  const greet = queue.task("greet", async (job) => `hello ${await job.waitFor("name")}`);
+  const greet = queue.workflow("greet", async (flow) => `hello ${(await flow.receive("name")).value}`);
   const decline = () => Promise.reject(new Error("declined"));
   const fail = queue.task("fail", (job) => job.step("charge", decline), { attempts: 2 });
   queue.task("tick", () => {}, { cron: "0 0 1 1 *", timeZone: "Europe/Berlin", overlap: false });

@@ -20,20 +20,14 @@ function start(handler, taskOptions, serveOptions = { onError: nothing }) {
 
 const text = (bytes) => () => "x".repeat(bytes);
 const fill = (job, steps, bytes) => Promise.all(Array.from({ length: steps }, (_, i) => job.step(`${i}`, text(bytes))));
-const runAll = (job, count, child, name = "all") => job.runAll(name, "q0", "workers", Array(count).fill(child));
 
 for (const [limit, handler] of Object.entries({
   "the bytes of all steps": (job) => fill(job, 17, 250_000).catch(failing("replaced")),
   "the bytes in a transaction": (job) => fill(job, 16, 250_000).then(() => job.transaction("t", text(250_000))),
-  "the number of names": (job) => fill(job, 1000, 1).then(() => job.sleep("nap", 1)),
+  "the number of names": (job) => fill(job, 1000, 1).then(() => job.step("last", nothing)),
   "the size of a value": (job) => job.step("a", text(300_000)).catch(failing("replaced")),
   "the size of the progress": (job) => job.progress("x".repeat(5000)),
   "the length of a name": (job) => job.step("n".repeat(2000), nothing),
-  "the length of a sleep": (job) => job.sleep("nap", "366d"),
-  "the number of children": (job) => runAll(job, 1001, { payload: 1 }),
-  "the keys of all children": (job) => runAll(job, 1000, { payload: 1, key: "k".repeat(200) }),
-  "the bytes of all children": (job) => runAll(job, 30, { payload: "x".repeat(500_000) }),
-  "the name of runAll": (job) => runAll(job, 1, { payload: 1 }, "n".repeat(250)),
 })) {
   test(`exceeding the limit on ${limit} makes a dead letter at once`, async (t) => {
     const counted = t.mock.fn(handler);
@@ -61,7 +55,7 @@ test("the first line of a stored error names the step", async () => {
   const wrap = (cause) => Promise.reject(new Error("wrapped", { cause }));
   for (const [error, handler] of [
     [/^Error: zip \(in step "label"\)\n +at /, (job) => job.step("label", failing("zip"))],
-    [/^Error: zip \(in step "b"\)\n/, (job) => Promise.all([job.waitFor("a"), job.step("b", failing("zip"))])],
+    [/^Error: zip \(in step "b"\)\n/, (job) => Promise.all([job.step("a", nothing), job.step("b", failing("zip"))])],
     [/^Error: wrapped \(in step "a"\)\n/, (job) => job.step("a", failing("zip")).catch(wrap)],
     [/^Error: ä+ \(in step "a"\)$/, (job) => job.step("a", failing("ä".repeat(2000)))],
     [/^Error: outside\n/, (job) => job.step("a", nothing).then(failing("outside"))],

@@ -4,7 +4,7 @@ import { describe, test } from "node:test";
 import { GiveUp } from "@almanacdb/client";
 import { RecordsWriteRequestSchema } from "@almanacdb/client/api/records";
 import { fromBinary } from "@bufbuild/protobuf";
-import { clientAtLevel, clientThrough, sharedNode, until } from "./support.mjs";
+import { clientThrough, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -74,14 +74,6 @@ describe("a history", { concurrency: true }, () => {
     assert.match(errors[0].message, /has version 2/);
   });
 
-  test("needs feature level 7", async (t) => {
-    const client = await clientAtLevel(t, node, 6);
-    const { start, errors } = fixture(t, client);
-    await awaitStatus(await start(() => {}), "snoozed");
-    await client.close();
-    assert.match(errors[0].message, /workflows need feature level 7, but the cluster has 6/);
-  });
-
   test("shares entries among parallel steps, and splits those that are too large", async (t) => {
     const { start, history } = fixture(t, node.client);
     const handle = await start(async (flow) => {
@@ -148,33 +140,20 @@ async function idsWithSeed(queue, seed) {
   return ids;
 }
 
-test("the children of tasks and workflows name their parent and have seeds, from level 7", async (t) => {
-  const headersOf = async (client, kind) => {
-    const { queue, serve } = fixture(t, client);
-    const child = queue.task("child", (job) => job.id);
-    const keyOf = (parent) => parent.step("key", (stepKey) => stepKey.split("-")[0]);
-    const parents = {
-      task: queue.task("parent", async (job) => [await keyOf(job), await child.runAll(job, "all", [[], []])]),
-      workflow: queue.workflow("parent", async (flow) => [
-        await keyOf(flow),
-        await flow.runAll("all", child, [[], []]),
-      ]),
-    };
-    serve();
-    const [jobKey, [, second]] = await (await parents[kind].using({ id: "a/b", key: "k" }).enqueue()).result();
-    const event = await client.getEvent(queue.name, { id: second.value });
-    const call = kind === "task" ? "all" : "children all";
-    const callKey = `${jobKey}-${createHash("sha256").update(call).digest("hex").slice(0, 16)}`;
-    const hash = createHash("sha256").update('5:child0:11:{"args":[]}').digest("base64").slice(0, 8);
-    const [seeded] = await idsWithSeed(queue, `${callKey}/${hash}/1`);
-    return `${event.header("almanac-parent")} ${seeded === second.value}`;
-  };
-  for (const kind of ["task", "workflow"]) {
-    assert.match(await headersOf(node.client, kind), /^workflows-\d+\/a%2Fb\/k true$/);
-  }
-  const earlier = await clientAtLevel(t, node, 6);
-  assert.equal(await headersOf(earlier, "task"), "undefined false");
-  await earlier.close();
+test("children name their parent and have seeds", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const child = queue.task("child", (job) => job.id);
+  const parent = queue.workflow("parent", async (flow) => [
+    await flow.step("key", (stepKey) => stepKey.split("-")[0]),
+    await flow.runAll("all", child, [[], []]),
+  ]);
+  serve();
+  const [jobKey, [, second]] = await (await parent.using({ id: "a/b", key: "k" }).enqueue()).result();
+  const event = await node.client.getEvent(queue.name, { id: second.value });
+  assert.equal(event.header("almanac-parent"), `${queue.name}/a%2Fb/k`);
+  const callKey = `${jobKey}-${createHash("sha256").update("children all").digest("hex").slice(0, 16)}`;
+  const hash = createHash("sha256").update('5:child0:11:{"args":[]}').digest("base64").slice(0, 8);
+  assert.deepEqual(await idsWithSeed(queue, `${callKey}/${hash}/1`), [second.value]);
 });
 
 test("a step seeds only the jobs that it enqueues under an explicit ID", async (t) => {

@@ -42,21 +42,22 @@ test("calls work if the timers were faked before the import", async () => {
   assert.equal((await node.client.get("early fakes")).text(), "works");
 });
 
-test("an unhandled suspension does not end the process, but another rejection does", async () => {
+test("the unhandled error of a step does not end the process, but another rejection does", async () => {
   await node.client.createTopic("unhandled");
   await node.client.publish("unhandled", "");
   const script = `
     const { Almanac } = await import("@almanacdb/client");
     const client = new Almanac({ endpoints: ["${node.endpoint}"] });
+    const fail = () => Promise.reject(new Error("of a step"));
     client.work("unhandled", "g", async (job) => {
-      const [ann, bob] = ["ann", "bob"].map(async (name) => await job.waitFor(name));
+      const [ann, bob] = ["ann", "bob"].map(async (name) => await job.step(name, fail));
       await bob.catch(() => client.get("cleanup"));
       await ann.catch(() => client.get("cleanup"));
       Promise.reject(new Error("a real one"));
-    });`;
+    }, { onError() {} });`;
   const { stderr } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", script]).catch((e) => e);
   assert.match(stderr, /Error: a real one/);
-  assert.doesNotMatch(stderr, /Suspension|PromiseRejectionHandledWarning/);
+  assert.doesNotMatch(stderr, /of a step|PromiseRejectionHandledWarning/);
 });
 
 for (const [topic, run, want] of [

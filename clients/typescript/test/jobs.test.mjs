@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { GiveUp, JobsChangeError } from "@almanacdb/client";
 import { JobsChangeResponseSchema, JobsCountResponseSchema } from "@almanacdb/client/api/jobs";
-import { clientAtLevel, clientThrough, collect, rejection, respond, sharedNode } from "./support.mjs";
+import { clientThrough, collect, rejection, respond, sharedNode } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -95,8 +95,6 @@ test("a mistake in a selector fails before anything is sent", async (t) => {
   assert.deepEqual(sent, []);
 });
 
-test("selectors need feature level 6, and an existing queue", async (t) => {
-  const client = await clientAtLevel(t, node, 5);
-  await assert.rejects(client.queue("missing").jobs.count({ state: "dead" }), /feature level 6/);
+test("selectors need an existing queue", async () => {
   await assert.rejects(node.client.queue("missing").jobs.count({ state: "dead" }), { reason: "not_found" });
 });

@@ -1,14 +1,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Almanac } from "@almanacdb/client";
-import {
-  Events,
-  ReceiveAnyRequestSchema,
-  ReceiveAnyResponseSchema,
-  ReceiveRequestSchema,
-} from "@almanacdb/client/api/events";
+import { Events, ReceiveAnyRequestSchema, ReceiveAnyResponseSchema } from "@almanacdb/client/api/events";
 import { fromBinary } from "@bufbuild/protobuf";
-import { captureWarnings, clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
+import { clientThrough, deferred, proxy, rejection, respond, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const run = async (task) => (await task.enqueue()).result();
@@ -68,30 +63,6 @@ for (const [reason, refuse] of Object.entries({
     assert.equal(await run(serve(client, [reason]).tasks[0]).finally(() => client.close()), reason);
   });
 }
-
-test("a worker asks an older node for each queue in order, until the upgrade", async (t) => {
-  const warnings = captureWarnings(t);
-  let upgraded = false;
-  const asked = [];
-  const client = await clientThrough(t, node, ({ method, body, forward }) => {
-    if (method === "ReceiveAny" && !upgraded) return rejection("unimplemented");
-    if (method !== "Receive") return forward();
-    const { topic } = fromBinary(ReceiveRequestSchema, body);
-    if (topic === "failing") return rejection("unavailable");
-    asked.push(topic);
-    return forward();
-  });
-  const handler = (job) => void asked.push(`job ${job.id}`);
-  const { tasks, worker } = serve(client, ["failing", "high", "middle", "low"], {}, handler);
-  for (const task of tasks.slice(1)) await run(task);
-  await run(tasks[2].using({ id: "x" }));
-  await run(tasks[3].using({ id: "y" }));
-  assert.match(asked.join(), /high,middle,job x,(high,middle,low,)+job y/);
-  assert.match(warnings(), /^.*upgrade the nodes$/);
-  upgraded = true;
-  await run(tasks[0]);
-  await worker.stop();
-});
 
 test("a worker waits for a cluster that is down at its start", async (t) => {
   let up = false;

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { RecordAction, RecordsWriteRequestSchema, RecordsWriteResponseSchema } from "@almanacdb/client/api/records";
 import { fromBinary } from "@bufbuild/protobuf";
-import { clientAtLevel, clientThrough, respond, sharedNode, until } from "./support.mjs";
+import { clientThrough, respond, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise, retryDeadJob } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -85,14 +85,6 @@ describe("a restart", { concurrency: true }, () => {
       await assert.rejects((await fixture(t, node.client).start(body)).result(), { status: "dead", message });
     });
   }
-
-  test("needs feature level 8", async (t) => {
-    const client = await clientAtLevel(t, node, 7);
-    const { start, errors } = fixture(t, client);
-    await awaitStatus(await start(restartOnce), "snoozed");
-    await client.close();
-    assert.match(errors[0].message, /restarts of workflows need feature level 8/);
-  });
 
   test("is repeated at once if the history has changed", async (t) => {
     const { queue, serve, errors } = fixture(t, node.client, { ackDeadline: "10m" });

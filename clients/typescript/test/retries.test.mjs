@@ -165,12 +165,6 @@ test("a write that never reached a node has failed for certain", async () => {
   await assert.rejects(client.put("k", "v", { timeout: "1s" }), { reason: "unavailable", remedy: /./ });
 });
 
-test("the client refuses a cluster whose upgrade is not finalized", async (t) => {
-  const level4 = () => new Response(Uint8Array.of(8, 4), { headers: { "content-type": "application/proto" } });
-  const client = await clientThrough(t, node, level4);
-  await assert.rejects(client.put("k", "v"), { reason: "unimplemented", remedy: /cluster finalize/ });
-});
-
 test("calls share one login, and renew it when it has expired", async (t) => {
   const secured = await startDevNode();
   t.after(secured.stop);

@@ -19,7 +19,7 @@ async function stallingServer(t, status) {
   const stalled = deferred();
   const server = createServer((request, response) => {
     const headers = { "content-type": request.headers.accept, "almanac-time": `${Date.now()}` };
-    if (request.url.endsWith("/Level")) return response.writeHead(200, headers).end(Uint8Array.of(8, 5));
+    if (request.url.endsWith("/Level")) return response.writeHead(200, headers).end(Uint8Array.of(8, 9));
     response.writeHead(status, headers).flushHeaders();
     stalled.resolve({ disconnected: once(response, "close") });
   });

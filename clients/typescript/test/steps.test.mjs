@@ -1,13 +1,11 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Almanac, AlmanacError, GiveUp, Suspension } from "@almanacdb/client";
-import { Events } from "@almanacdb/client/api/events";
-import { clientAtLevel, clientThrough, collect, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
+import { Almanac, AlmanacError } from "@almanacdb/client";
+import { clientThrough, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const ref = { id: "j" };
 const result = (topic) => node.client.result(topic, "g", ref);
-const advance = (topic) => node.advanceJob(topic, "g", ref);
 const awaitStatus = (topic, want) => until(async () => (await node.client.getJob(topic, "g", ref)).status === want);
 
 async function prepare(topic) {
@@ -37,48 +35,24 @@ test("a retry skips stored steps, and repeats a failed one with the same key", a
   assert.match(keys.join(), /^(.+-[\da-f]{16}),\1$/);
 });
 
-test("a swallowed sleep neither runs further steps nor ends the job", async () => {
-  const log = [];
-  await start("swallow", async (job) => {
-    await job.sleep("nap", "2m").catch((error) => log.push(error instanceof Suspension));
-    await job.step("after", () => log.push("ran")).catch((error) => log.push(error instanceof Suspension));
-    return job.attempt;
-  });
-  assert.equal((await advance("swallow")).status, "snoozed"); // The skipped step wakes it after a minute.
-  assert.equal((await advance("swallow")).result, 3);
-  assert.deepEqual(log, [true, true, true, true, "ran"]);
-});
-
-test("concurrent steps are stored before a suspension or a failure", async () => {
+test("concurrent steps are stored before a failure", async () => {
   const runs = [];
   await start("concurrent", async (job) => {
     const step = (name) => job.step(name, () => node.now().then(() => runs.push(`${name}${job.attempt}`)));
-    const unawaited = job.sleep("long", "2d");
-    await Promise.all([job.sleep("short", "1d"), step("a").then(() => step("b"))]);
-    await unawaited;
-    await Promise.all([step("c"), job.attempt === 3 && Promise.reject(new Error("again"))]);
+    await Promise.all([step("a"), job.attempt === 1 && Promise.reject(new Error("again"))]);
+    await step("b");
   });
-  assert.equal((await advance("concurrent")).status, "snoozed");
-  await advance("concurrent");
   await result("concurrent");
-  assert.deepEqual(runs, ["a1", "b1", "c3"]);
+  assert.deepEqual(runs, ["a1", "b2"]);
 });
 
-test("signals arrive before, during and after an attempt, and a wait times out", async () => {
+test("a signal to a task reports its outcome", async () => {
   const send = (name, value) => node.client.sendSignal("signals", ref, name, value);
   await prepare("signals");
   assert.deepEqual([await send("before", 1), await send("before", 2)], ["sent", "duplicate"]);
-  const handler = async (job) => {
-    const before = await job.waitFor("before");
-    await job.step("send", () => send("during"));
-    const rest = [await job.waitFor("during"), await job.waitFor("after"), await job.waitFor("never", { timeout: 1 })];
-    return [before, ...rest].map(String);
-  };
-  node.client.work("signals", "g", handler, { results: true });
-  await awaitStatus("signals", "snoozed");
-  await node.client.transaction((tx) => tx.sendSignal("signals", ref, "after", "x"));
-  assert.deepEqual(await result("signals"), ["1", "null", "x", "undefined"]);
-  assert.equal(await send("never"), "late");
+  node.client.work("signals", "g", (job) => job.step("send", () => send("during")), { results: true });
+  assert.equal(await result("signals"), "sent");
+  assert.equal(await send("after"), "late");
   await assert.rejects(node.client.sendSignal("signals", { id: "other" }, "x"), { reason: "not_found" });
 });
 
@@ -122,17 +96,11 @@ test("mistakes in steps get clear errors", async () => {
   const nothing = () => {};
   const fill = (job) => Array.from({ length: 18 }, (_, i) => job.step(`large ${i}`, () => "x".repeat(250_000)));
   const mistakes = [
-    [/not as a step/, (job) => (job.attempt === 1 ? job.sleep("a", 0).then(fail) : job.step("a", nothing))],
     [/used twice/, (job) => job.step("a", nothing).then(() => job.step("a", nothing))],
     [/1 to 256 bytes/, (job) => job.step("", nothing)],
-    [/365 days/, (job) => job.sleep("a", "366d")],
-    [/1000 children/, (job) => job.runAll("a", "t", "g", Array(1001).fill({ payload: 1 }))],
-    [/ordering keys/, (job) => job.runAll("a", "t", "g", Array(1000).fill({ payload: 1, key: "k".repeat(200) }))],
-    [/name of runAll/, (job) => job.runAll("k".repeat(250), "absent", "g", [{ payload: 1 }])],
-    [/must be an object/, (job) => job.waitFor("a", "1d")],
     [/cannot be stored/, (job) => job.step("a", () => 1n)],
     [/the limit is 262144/, (job) => job.step("a", () => "x".repeat(300_000))],
-    [/inside the step/, (job) => job.step("a", () => job.sleep("inner", "1d"))],
+    [/inside the step/, (job) => job.step("a", () => job.transaction("inner", nothing))],
     [/needs a function/, (job) => job.step("a", Promise.resolve())],
     [/too_large/, (job) => Promise.all(fill(job)).catch(({ reason }) => Promise.reject(reason))],
   ];
@@ -155,11 +123,6 @@ const misuses = [
   [/inside the step/, (job) => job.step("a", () => job.step("b", Date.now))],
   [/needs a function/, (job) => job.transaction("a", 1)],
   [/generator/, (job) => job.step("a", function* () {})],
-  [/soon/, (job) => job.sleep("a", "soon")],
-  [/must be an object/, (job) => job.waitFor("a", "1d")],
-  [/needs a payload/, (job) => job.runAll("a", "t", "g", [{}])],
-  [/must have no id/, (job) => job.runAll("a", "t", "g", [{ payload: 1, id: "x" }])],
-  [/array of arguments/, (job) => node.client.queue("children").task("t").runAll(job, "a", [1])],
   [/neither steps/, repeatName, "workInTransaction"],
 ];
 
@@ -173,16 +136,15 @@ for (const [i, [error, misuse, work = "work"]] of misuses.entries()) {
   });
 }
 
-test("a failure after caught misuse, and a mismatch with a stored step, are retried", async () => {
+test("a failure after caught misuse is retried", async () => {
   const queue = node.client.queue("caught-misuse", { backoff: 1 });
   const task = queue.task("t", async (job) => {
-    if (job.attempt === 2) await job.sleep("a", 0);
     await assert.rejects(repeatName(job), { reason: "invalid_argument" });
     if (job.attempt === 1) throw new Error("temporary");
     return job.attempt;
   });
   node.client.serve([queue], { onError() {} });
-  assert.equal(await (await task.enqueue()).result(), 3);
+  assert.equal(await (await task.enqueue()).result(), 2);
 });
 
 test("a workflow can compensate for a failed step that would be misuse in a task", async () => {
@@ -248,28 +210,6 @@ test("many callers and jobs share their requests", async (t) => {
   await client.close();
 });
 
-test("runAll publishes its children once, and keeps their outcomes", async () => {
-  await node.client.createTopic("children");
-  await node.client.createGroup("children", "g");
-  const children = [200_000, -1, 100_000].map((payload) => ({ payload, key: `k${payload}` }));
-  const collected = deferred();
-  await start("parent", async (job) => {
-    const outcomes = await job.runAll("all", "children", "g", children);
-    collected.resolve();
-    await job.waitFor("continue");
-    return outcomes.map(({ value, reason }) => value?.length ?? reason.status);
-  });
-  await awaitStatus("parent", "snoozed");
-  const child = (job) => (job.json() < 0 ? Promise.reject(new GiveUp("negative")) : "x".repeat(job.json()));
-  const worker = node.client.work("children", "g", child, { results: true, onError() {} });
-  await collected.promise;
-  await worker.stop();
-  assert.equal((await collect(node.client.listEvents("children", { state: "all" }))).length, 3);
-  await node.client.call(Events.method.deleteTopic, { name: "children" });
-  await node.client.sendSignal("parent", ref, "continue");
-  assert.deepEqual(await result("parent"), [200_000, "dead", 100_000]);
-});
-
 test("result moves on from a node that hangs", async (t) => {
   await start("hang", () => "done");
   let hung;
@@ -284,9 +224,9 @@ test("result moves on from a node that hangs", async (t) => {
 
 const fail = () => Promise.reject(new Error("smtp"));
 
-test("a concurrent wait does not hide the failure of a step", async () => {
+test("a concurrent step does not hide the failure of another", async () => {
   await start("hidden", async (job) => {
-    const calls = [job.waitFor("ok"), job.step("ask", fail)];
+    const calls = [job.step("slow", () => node.now()), job.step("ask", fail)];
     await Promise.all(calls).finally(() => Promise.allSettled(calls));
   });
   await assert.rejects(result("hidden"), { status: "dead", error: /smtp/ });
@@ -299,7 +239,10 @@ test("a failure refuses later calls, so that only one branch runs", async () => 
     try {
       await job.step("charge", () => job.attempt === 1 && fail());
     } catch {
-      return Promise.allSettled([job.step("cancel", () => log.push("cancel")), job.sleep("nap", "1d")]);
+      return Promise.allSettled([
+        job.step("cancel", () => log.push("cancel")),
+        job.transaction("refund", () => log.push("refund")),
+      ]);
     }
     await job.step("ship", () => log.push("ship"));
   };
@@ -316,50 +259,10 @@ test("a caught failure fails the attempt only if a call was refused", async () =
   await start("last", (job) => job.step("a", fail).catch(() => "caught"), { onError });
   assert.equal(await result("last"), "caught");
   assert.deepEqual(errors, ["smtp"]);
-  await start("blocked", (job) => Promise.allSettled([job.waitFor("ok"), job.step("a", fail)]));
-  await assert.rejects(result("blocked"), { status: "dead", error: /smtp/ });
-});
-
-test("a suspended job sleeps whatever its handler throws", async () => {
-  await start("wrapped", (job) => job.sleep("nap", "1d").catch(fail));
-  await awaitStatus("wrapped", "snoozed");
-});
-
-test("waits end while a step runs, and the remaining ones suspend the job", async () => {
-  await start(
-    "beside",
-    async (job) => {
-      if (job.id !== ref.id) return;
-      const long = [job.sleep("x", "1d"), job.sleep("y", "1d")];
-      const short = [
-        job.sleep("a", 100),
-        job.waitFor("b", { timeout: 100 }),
-        job.runAll("c", "beside", "g", [{ payload: 1 }]),
-      ];
-      const attempt = await job.step("use", () => Promise.all(short).then(() => job.attempt));
-      await Promise.all(long);
-      return attempt;
-    },
-    { concurrency: 2 },
-  );
-  await advance("beside");
-  assert.equal(await result("beside"), 1);
-});
-
-test("each new step that a suspension skips is reported", async () => {
-  const errors = [];
-  const handler = async (job) => {
-    if (job.attempt === 1) await job.step("stored", () => {}).then(fail);
-    await job.waitFor("ok").catch(() => {});
-    await Promise.all(["stored", "ask", "other"].map((name) => job.step(name, fail)));
-  };
-  await start("skipped", handler, { onError: (error) => errors.push(error) });
-  await awaitStatus("skipped", "snoozed");
-  assert.deepEqual(
-    errors.map(({ reason }) => reason),
-    [undefined, "step_skipped", "step_skipped"],
-  );
-  assert.match(errors[1].message, /"ask"/);
+  await start("refused", async (job) => {
+    for (const name of ["a", "b"]) await job.step(name, fail).catch(() => {});
+  });
+  await assert.rejects(result("refused"), { status: "dead", error: /smtp/ });
 });
 
 test("a transaction that signals a missing event fails its job", async () => {
@@ -367,38 +270,9 @@ test("a transaction that signals a missing event fails its job", async () => {
   await assert.rejects(result("missing"), { status: "dead" });
 });
 
-test("a result that is too large fails only its child", async () => {
-  await start("limits", async (job) => {
-    if (job.id !== ref.id) return "x".repeat(job.json());
-    const outcomes = await job.runAll("k", "limits", "g", [{ payload: 262_130 }, { payload: 1 }]);
-    return outcomes.map(({ value, reason }) => value ?? reason.reason);
-  });
-  assert.deepEqual(await result("limits"), ["too_large", "x"]);
-});
-
 test("the error for a missing outcome names both causes", async () => {
   await start("causes", () => {}, { results: false });
   await assert.rejects(result("causes"), { message: /no results.*expired/, remedy: /results.*retention/ });
-});
-
-test("below feature level 6, a worker with results takes no job, and a step fails", async (t) => {
-  const client = await clientAtLevel(t, node, 5);
-  const worker = await start("level", fail, { client });
-  await assert.rejects(worker.done, /feature level 6/);
-  await assert.rejects(client.serve([client.queue("level").task("a", fail).queue]).done, /feature level 6/);
-  assert.equal((await node.client.getJob("level", "g", ref)).failures, 0);
-  const plain = client.work("level", "g", (job) => job.step("a", fail), { onError() {} });
-  await assert.rejects(result("level"), /feature level 6/);
-  await plain.stop();
-});
-
-test("an error that a suspension overrides is reported", async () => {
-  const errors = [];
-  const error = new GiveUp("unrelated");
-  const handler = (job) => job.waitFor("ok").catch(() => Promise.reject(error));
-  await start("overridden", handler, { onError: (reported) => errors.push(reported) });
-  await awaitStatus("overridden", "snoozed");
-  assert.deepEqual(errors, [error]);
 });
 
 test("a transient error of a transaction's function fails the step", async () => {
@@ -422,34 +296,15 @@ test("a handler that returns before its step fails, and the step is stored", asy
   assert.equal(runs, 1);
 });
 
-for (const [status, handler, remedy] of [
-  ["succeeded", () => {}, /await every step/],
-  ["snoozed", (job) => job.waitFor("ok"), /concurrent branch/],
-]) {
-  test(`every call is reported after the job has ${status}`, async () => {
-    const errors = [];
-    let job;
-    const keep = (running) => {
-      job = running;
-      return handler(job);
-    };
-    await start(status, keep, { onError: (error) => errors.push(error) });
-    await awaitStatus(status, status);
-    await Promise.allSettled([job.step("a", fail), job.sleep("b", 1), job.waitFor("c")]);
-    await until(() => errors.length === 3);
-    for (const error of errors) assert.match(error.remedy, remedy);
-  });
-}
-
-test("runAll uses a corrected group name", async () => {
-  await start("typo", (job) =>
-    job.id === ref.id ? job.runAll("all", "typo", job.attempt === 1 ? "wrong" : "g", [{ payload: 1 }]) : 7,
-  );
-  assert.deepEqual(await result("typo"), [{ status: "fulfilled", value: 7 }]);
-});
-
-test("runAll stores no outcomes from the wrong topic", async () => {
-  await prepare("original");
-  await start("moved", (job) => job.runAll("all", job.attempt === 1 ? "original" : "moved", "g", [{ payload: 1 }]));
-  await assert.rejects(result("moved"), { status: "dead", error: /published to topic "original"/ });
+test("every call is reported after the job has succeeded", async () => {
+  const errors = [];
+  let job;
+  const keep = (running) => {
+    job = running;
+  };
+  await start("succeeded", keep, { onError: (error) => errors.push(error) });
+  await awaitStatus("succeeded", "succeeded");
+  await Promise.allSettled([job.step("a", fail), job.transaction("b", fail)]);
+  await until(() => errors.length === 2);
+  for (const error of errors) assert.match(error.remedy, /await every step/);
 });

@@ -64,15 +64,6 @@ export async function clientThrough(t, node, intercept, options) {
   return client;
 }
 
-/** Returns a client to which the node reports an earlier feature level. */
-export const clientAtLevel = (t, node, level) =>
-  clientThrough(t, node, async ({ method, forward }) => {
-    const response = await forward();
-    if (method !== "Level") return response;
-    const headers = [...response.headers].filter(([name]) => name !== "content-length");
-    return new Response(Uint8Array.of(8, level), { headers });
-  });
-
 export const respond = (schema, fields) =>
   new Response(toBinary(schema, create(schema, fields)), { headers: { "content-type": "application/proto" } });
 

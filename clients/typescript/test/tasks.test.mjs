@@ -1,14 +1,12 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { setTimeout } from "node:timers/promises";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { Groups } from "@almanacdb/client/api/groups";
 import { GroupMode } from "@almanacdb/client/api/policy";
 import {
   aborted,
   captureWarnings,
-  clientAtLevel,
   clientThrough,
   collect,
   deferred,
@@ -67,14 +65,22 @@ test("jobs are enqueued in bulk and in transactions, and run inside their middle
   await assert.rejects(node.client.taskHandle("sums/never").result({ timeout: 50 }), { reason: "deadline_exceeded" });
 });
 
+test("a generated ID is a version 7 UUID without hyphens, so it starts with the time", async () => {
+  const before = Date.now();
+  const { id } = await node.client.queue("ids").task("a").enqueue();
+  const time = Number.parseInt(id.slice(0, 12), 16);
+  assert.match(id, /^[\da-f]{12}7[\da-f]{3}[89ab][\da-f]{15}$/);
+  assert.ok(before <= time && time <= Date.now(), id);
+});
+
 test("a rebuilt handle waits for its job, and reads progress, signals and cancels", async () => {
   const handle = node.client.taskHandle("handles/a%2Fb/k%20%C3%A4");
   const result = handle.result();
   assert.equal((await handle.state()).status, "unknown");
   const queue = node.client.queue("handles");
-  const task = queue.task("wait", (job) => {
-    job.progress(50);
-    return job.waitFor("go");
+  const task = queue.workflow("wait", async (flow) => {
+    flow.progress(50);
+    return (await flow.receive("go")).value;
   });
   serve([queue]);
   assert.equal(`${await task.using({ id: "a/b", delay: "1h" }).using({ key: "k ä" }).enqueue()}`, `${handle}`);
@@ -336,7 +342,7 @@ test("a signal or cancel that finds no job names the outbox", async (t) => {
 });
 
 test("a handle's signal commits with a transaction", async () => {
-  const task = node.client.queue("approvals").task("a", (job) => job.waitFor("go"));
+  const task = node.client.queue("approvals").workflow("a", async (flow) => (await flow.receive("go")).value);
   const handle = await task.enqueue();
   const undone = node.client.transaction((tx) => handle.sendSignal("go", 1, { tx }).then(() => assert.fail("undo")));
   await assert.rejects(undone, /undo/);
@@ -379,22 +385,6 @@ test("an integer that JavaScript would round makes a dead letter", async () => {
   await assert.rejects(node.client.taskHandle("rounded/j").result(), { status: "dead", message: /9007199254740993/ });
 });
 
-test("a wait does not suspend a job while runAll creates its queue", async (t) => {
-  const client = await clientThrough(t, node, async ({ method, forward }) => {
-    if (method === "CreateTopic") await setTimeout(300);
-    return forward();
-  });
-  const child = client.queue("asked").task("a");
-  const parent = node.client
-    .queue("asking")
-    .task("a", (job) => Promise.all([child.runAll(job, "ask", [[]]), job.waitFor("approved")]));
-  const handle = await parent.enqueue();
-  const worker = serve([parent.queue]);
-  await awaitStatus(handle, "snoozed");
-  await worker.stop();
-  assert.equal((await collect(node.client.listEvents("asked", { state: "all" }))).length, 1);
-});
-
 test("a worker warns if its queue keeps finished jobs forever without being told to", async (t) => {
   const warnings = captureWarnings(t);
   await node.client.createTopic("forever");
@@ -425,9 +415,8 @@ test("a handle says whether its job was dropped as a duplicate, also after a los
   assert.equal((await client.transaction((tx) => named.using({ tx }).enqueue())).duplicate, undefined);
 });
 
-test("the runs of a rule without overlap do not pile up, and an older cluster refuses it", async (t) => {
+test("the runs of a rule without overlap do not pile up", async (t) => {
   const declare = (client, overlap) => client.queue("sweeps").task("a", fail, { every: "5m", overlap }).queue;
-  await assert.rejects(declare(await clientAtLevel(t, node, 6), false).sync(), /feature level 7/);
   await declare(node.client).sync();
   await declare(node.client, false).sync();
   await declare(await denying(t, "Put"), false).sync();

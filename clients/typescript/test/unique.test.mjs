@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { GiveUp } from "@almanacdb/client";
-import { clientAtLevel, clientThrough, collect, rejection, sharedNode } from "./support.mjs";
+import { clientThrough, collect, rejection, sharedNode } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -77,12 +77,9 @@ test("an invalid use of unique fails before anything is sent", async (t) => {
 test("children cannot be unique", async (t) => {
   const { queue, serve } = fixture(t, node.client);
   const child = queue.task("child", () => {}).using({ unique: "unfinished" });
-  const parents = [
-    queue.workflow("w", (flow) => flow.runAll("c", child, [[]])),
-    queue.task("t", (job) => child.runAll(job, "c", [[]])),
-  ];
+  const parent = queue.workflow("w", (flow) => flow.runAll("c", child, [[]]));
   serve();
-  for (const parent of parents) await assert.rejects((await parent.enqueue()).result(), /cannot be unique/);
+  await assert.rejects((await parent.enqueue()).result(), /cannot be unique/);
 });
 
 test("a unique job gets no seed from a step", async (t) => {
@@ -142,24 +139,7 @@ for (const reason of ["not_found", "too_large", "permission_denied"]) {
   });
 }
 
-test("below feature level 9, only the unique events fail", async (t) => {
-  const client = await clientAtLevel(t, node, 8);
-  const { queue } = fixture(t, client);
-  const task = queue.task("t");
-  const expected = { reason: "unimplemented", message: /unique need feature level 9, but the cluster has 8/ };
-  await Promise.all([assert.rejects(task.using(unique).enqueue(), expected), task.using({ id: "plain" }).enqueue()]);
-  await assert.rejects(client.publishMany(queue.name, [{ payload: "", ...unique }]), expected);
-  await assert.rejects(
-    client.transaction((tx) => task.using({ ...unique, tx }).enqueue()),
-    expected,
-  );
-  assert.deepEqual(
-    (await eventsOf(queue.name)).map(({ id }) => id),
-    ["plain"],
-  );
-});
-
-test("the check of the level keeps the order of a new client's publishes, and close waits for it", async (t) => {
+test("a new client keeps the order of a unique and a plain publish, and close waits for both", async (t) => {
   await node.client.createTopic("order");
   const client = await clientThrough(t, node, ({ forward }) => forward());
   const publishes = [client.publish("order", "1", { ...unique, key: "k" }), client.publish("order", "2", { key: "k" })];

@@ -28,7 +28,6 @@ const optionNames = {
   listEvents: `state from to idPrefix key headers ${call}`,
   putSchedule: `cron timeZone every catchUp overlap payload headers ${call}`,
   work: "concurrency timeout name onError results",
-  waitFor: "timeout",
   receive: "timeout",
   step: "attempts cancellable timeout",
   result: call,

@@ -7,7 +7,6 @@ import { Events, type NewEvent, PublishOutcome, type PublishResponse } from "../
 import { fitsBatch, splitRejected } from "../transport/batch.js";
 import { attemptShare, type CallOptions } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
-import { hasFeature, requireFeature, uniqueEvents } from "../transport/level.js";
 import { afterUnknownOutcome, Failure, mayRetry } from "../transport/retry.js";
 import type { Place } from "../transport/window.js";
 import { formatHandle, type Published } from "./events.js";
@@ -138,29 +137,10 @@ export class Publisher {
     this.#topics.delete(topic);
   }
 
-  /** Fails the events that an older node would misread. A check before the queue would reorder the publishes. */
-  async #checkLevel(waiters: Waiter[]): Promise<void> {
-    const unique = waiters.filter(({ event }) => event.uniqueWhileUnfinished);
-    const abandoned = new AbortController();
-    for (const waiter of unique) {
-      waiter.onGiveUp = () => {
-        if (unique.every(({ state }) => state === "done")) abandoned.abort();
-      };
-    }
-    const timeout = Math.max(...unique.map((waiter) => waiter.timeout));
-    try {
-      await requireFeature(this.#connection, uniqueEvents, { timeout, signal: abandoned.signal });
-    } catch (error) {
-      for (const waiter of unique) waiter.finish(error as AlmanacError);
-    }
-  }
-
   /**
    * A retry must repeat all events of the request, but only the undecided ones take its results.
    */
   async #send(topic: string, waiters: Waiter[]): Promise<void> {
-    const levelInDoubt = !hasFeature(this.#connection, uniqueEvents);
-    if (levelInDoubt && waiters.some(({ event }) => event.uniqueWhileUnfinished)) await this.#checkLevel(waiters);
     const batch = waiters.filter(({ state }) => state === "queued"); // the others have given up
     if (batch.length === 0) return;
     const abandoned = new Abort();

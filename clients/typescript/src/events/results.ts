@@ -165,7 +165,7 @@ export class ResultPoller {
 
   /**
    * The unary call ends at the first result. It serves a lone caller, and replaces a stream that has
-   * failed, as it does on nodes up to 0.2.0 and behind a proxy that buffers responses.
+   * failed, as it does behind a proxy that buffers responses.
    */
   async #await(poll: Poll, waiters: Waiter[], answer: (records: JobRecord[]) => void): Promise<void> {
     const events = waiters.map(({ event }) => event);

@@ -7,9 +7,8 @@ import { endStatus, type FailedStatus, JobError } from "../events/records.js";
 import { type JobRecord, Records } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { HeldJob } from "./held-job.js";
-import { markPermanent } from "./permanent.js";
 
-// Publishes and reads a batch of child jobs. Tasks and workflows store it in different formats.
+// Publishes and reads a batch of child jobs.
 
 /** A job that `runAll` publishes. It gets a generated ID. */
 export type Child = Omit<NewEvent, "id" | "replace" | "unique">;
@@ -17,9 +16,9 @@ export type Child = Omit<NewEvent, "id" | "replace" | "unique">;
 export interface Children {
   readonly topic: string;
   readonly group: string;
-  readonly events: Iterable<Child>;
-  /** Creates the topic. It is part of the step, so that no wait suspends the job meanwhile. */
-  readonly prepare?: () => Promise<void>;
+  readonly events: Child[];
+  /** Creates the topic. */
+  readonly prepare: () => Promise<void>;
 }
 
 /** Identifies published children. Each attempt names the topic and group, which a restore may rename. */
@@ -33,7 +32,7 @@ export interface Batch extends Pick<Children, "topic" | "group"> {
 export type ChildOutcome =
   { status: "succeeded"; result: unknown } | { status: "too_large" } | { status: FailedStatus; error: string };
 
-export const maxChildren = 1000;
+const maxChildren = 1000;
 const minCheckDelay = 100;
 const maxCheckDelay = 60_000;
 
@@ -44,7 +43,7 @@ export function checkDelay(age: number): number {
 
 export function checkBatch(events: NewEvent[]): void {
   if (events.length > maxChildren) {
-    throw markPermanent(invalid(`runAll takes ${maxChildren} children, but got ${events.length}`));
+    throw invalid(`runAll takes ${maxChildren} children, but got ${events.length}`);
   }
   if (events.some(({ unique }) => unique !== undefined)) {
     throw invalid("a child of runAll cannot be unique, because runAll generates its id", "remove the option unique");
@@ -70,7 +69,7 @@ export function childRef({ idPrefix, keys }: Batch, index: number): { messageId:
 export async function readBatch(
   job: HeldJob,
   batch: Batch,
-  indexes = [...batch.keys.keys()],
+  indexes: number[],
 ): Promise<{ ended: JobRecord[]; unfinished: number[] }> {
   const { topic, originalTopic, group } = batch;
   const policy = { kind: "read", patient: true, signal: job.abort.signal } as const;

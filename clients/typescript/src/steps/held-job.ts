@@ -7,8 +7,6 @@ export interface RecordChange {
   readonly action: RecordAction;
   readonly name?: string;
   readonly value?: Uint8Array | undefined;
-  readonly durationMs?: bigint | undefined;
-  readonly awaited?: string[];
   readonly suspension?: { steps: number; signals: number; cancelling: boolean; untilMs: bigint };
   readonly restart?: { steps: number; signals: number[] };
 }

@@ -4,7 +4,7 @@ import { AlmanacError, invalid } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
-// A call inside a step is an error: a sleep there would wait for that step, and a replay would skip it.
+// A call inside a step is an error: a replay would skip it, and a workflow's sleep would wait for that step.
 // The owner is the attempt, because a step may run the jobs of another worker.
 
 /** What a workflow's step offers to the code that runs inside it. */

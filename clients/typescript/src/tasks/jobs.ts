@@ -9,7 +9,6 @@ import { EventData, encodeHeaders, formatHandle, type Handle, taskHeader, workfl
 import { StoredEventSchema } from "../gen/almanac/v1/events_pb.js";
 import * as api from "../gen/almanac/v1/jobs_pb.js";
 import { type CallOptions, type Policy, policyOf } from "../transport/call.js";
-import { jobSelectors, requireFeature } from "../transport/level.js";
 import type { Backend } from "./backend.js";
 import { group } from "./format.js";
 import { TaskHandle } from "./handle.js";
@@ -108,7 +107,7 @@ export class Jobs {
   }
 
   async count(options: JobSelector & CallOptions): Promise<number> {
-    const request = await this.#request("count", countableStates, options);
+    const request = this.#request("count", countableStates, options);
     let count = 0;
     do {
       const page = await this.#client.connection.call(api.Jobs.method.count, request, policy("read", request, options));
@@ -120,7 +119,7 @@ export class Jobs {
 
   /** Streams the jobs. One that changes its state meanwhile may appear twice, or not at all. */
   async *list(options: JobSelector<ListableState> & CallOptions): AsyncGenerator<ListedJob, void> {
-    const request = await this.#request("list", listableStates, options);
+    const request = this.#request("list", listableStates, options);
     do {
       const page = await this.#client.connection.call(api.Jobs.method.list, request, policy("read", request, options));
       for (const job of page.jobs) yield new ListedJob(this.#client, this.#topic, job);
@@ -130,12 +129,12 @@ export class Jobs {
 
   /** Makes the jobs ready now. A dead one gets all its attempts again. It can throw a JobsChangeError. */
   async retry(options: JobSelector<(typeof retriableStates)[number]> & CallOptions): Promise<JobsChanged> {
-    return this.#change(api.JobAction.RETRY, await this.#request("retry", retriableStates, options), options);
+    return this.#change(api.JobAction.RETRY, this.#request("retry", retriableStates, options), options);
   }
 
   /** Deletes dead jobs, like `almanac dlq purge`. Cancel the others instead. It can throw a JobsChangeError. */
   async delete(options: JobSelector<"dead"> & CallOptions): Promise<JobsChanged> {
-    return this.#change(api.JobAction.PURGE, await this.#request("delete", ["dead"], options), options);
+    return this.#change(api.JobAction.PURGE, this.#request("delete", ["dead"], options), options);
   }
 
   async #change(action: api.JobAction, first: Request, options: CallOptions): Promise<JobsChanged> {
@@ -156,15 +155,14 @@ export class Jobs {
   }
 
   /** Checks a call, and returns its first request. */
-  async #request(
+  #request(
     method: Method,
     allowed: readonly ListableState[],
     options: JobSelector<ListableState> & CallOptions,
-  ): Promise<Request> {
+  ): Request {
     rejectUnknown("a call on jobs", options);
     const states = encodeStates(method, allowed, options.state);
     const selector = create(api.JobSelectorSchema, { states, headers: encodeTask(method, options) });
-    await requireFeature(this.#client.connection, jobSelectors, options);
     return { topic: this.#topic, group, selector, token: new Uint8Array() };
   }
 }

@@ -90,7 +90,7 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       const attempt: Attempt = (bind) => bind(job.payload).then((body) => body(job));
       return runHandler(job, run, keyspace, () => around(attempt), true);
     },
-    results: true,
+    allowsSteps: true,
     prepare(stopping) {
       queue.served = true;
       return syncSettings(queue, stopping);

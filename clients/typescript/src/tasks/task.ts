@@ -17,7 +17,6 @@ import {
 import type { Child } from "../steps/batch.js";
 import { withSeed } from "../steps/lineage.js";
 import { noteEnqueue } from "../steps/nesting.js";
-import { checkUsage } from "../steps/permanent.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
 import type { Job } from "../worker/job.js";
@@ -159,23 +158,6 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   get #isWorkflow(): boolean {
     return this.#definition.header.startsWith(workflowPrefix);
-  }
-
-  /**
-   * Runs one child of `parent` for each array of arguments, like `job.runAll`.
-   *
-   * @deprecated Use `flow.runAll` in a workflow.
-   */
-  async runAll(
-    parent: Job,
-    name: string,
-    calls: Iterable<Sendable<Args>>,
-  ): Promise<PromiseSettledResult<Stored<Result>>[]> {
-    const list = Array.from(calls); // The error of an application's generator is no misuse.
-    const children = checkUsage(() => this.children(list));
-    const outcomes = parent.runChildren<Stored<Result>>(name, children);
-    outcomes.catch(this.queue.noteFailure);
-    return outcomes;
   }
 
   /** @internal */

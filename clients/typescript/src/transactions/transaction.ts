@@ -24,7 +24,6 @@ import {
 } from "../keys/keys.js";
 import type { CallOptions, Policy } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
-import { requireFeature, uniqueEvents } from "../transport/level.js";
 import { backoff } from "../transport/retry.js";
 
 /** A publish in a transaction. */
@@ -113,7 +112,6 @@ export class TransactionRun implements Transaction {
   readonly #publishes: { outcome: PublishOutcome | undefined }[] = [];
   #snapshot: Promise<bigint> | undefined;
   #reservation: { requestId: RequestId; first: RequestId; spans: Read[] } | undefined;
-  #hasUniqueEvent = false;
   #ended = false;
 
   constructor(connection: Connection, keyspace: string, { signal, timeout, urgent = false }: RunOptions) {
@@ -191,7 +189,6 @@ export class TransactionRun implements Transaction {
   publish(topic: string, payload: Value, options: EventOptions = {}): PendingPublish {
     checkOptions("tx.publish", options);
     this.#add({ item: { case: "publish", value: { topic, events: [encodeEvent(payload, options, this.#keyspace)] } } });
-    if (options.unique) this.#hasUniqueEvent = true;
     const pending = { outcome: undefined };
     this.#publishes.push(pending);
     return pending;
@@ -246,11 +243,6 @@ export class TransactionRun implements Transaction {
     });
     const items = [...this.#eventItems, ...writes]; // in this order, so that a refusal's index counts events
     if (items.length === 0) return;
-    if (this.#hasUniqueEvent) {
-      await requireFeature(this.#connection, uniqueEvents, this.#policy).catch((error) => {
-        throw this.#noteError(error);
-      });
-    }
     const snapshot = (this.#reads.size > 0 && (await this.#snapshot)) || 0n;
     const reads = snapshot === 0n ? [] : [...this.#reads.values()];
     const request = { requestId: this.#reservation?.requestId, snapshot, reads, items };

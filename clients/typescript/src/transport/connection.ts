@@ -1,4 +1,5 @@
 import type {
+  DescField,
   DescMessage,
   DescMethodServerStreaming,
   DescMethodUnary,
@@ -9,18 +10,17 @@ import type {
 import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
 import { AlmanacError, closedError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
+import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
 import type { RequestId } from "../gen/almanac/v1/request_pb.js";
 import { estimateSize, Windows } from "./admission.js";
 import { Call, type ConnectionState, type Policy } from "./call.js";
 import { isPrivate, parseEndpoint } from "./http.js";
+import { fieldTooNew, levelOf, newerFields } from "./level.js";
 import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { Rotation } from "./rotation.js";
 import { type Credentials, Session } from "./session.js";
 import type { Place } from "./window.js";
-
-/** From this feature level on, every node accepts batches. */
-const batchLevel = 6;
 
 /** Makes calls to a cluster, with retries and with failover between its nodes. */
 export class Connection implements ConnectionState {
@@ -70,6 +70,7 @@ export class Connection implements ConnectionState {
   ): Promise<MessageShape<O>> {
     const message = create(method.input, init) as MessageShape<I> & { requestId?: RequestId | undefined };
     const request = message === init ? { ...message } : message; // The caller's own message must not change.
+    for (const field of newerFields(method.input, request)) await this.#requireLevel(field, policy);
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
     const window = policy.urgent ? undefined : this.windows.of(method, policy.kind === "read");
     const call = new Call(this, policy, needsId || policy.kind !== "write", window);
@@ -91,6 +92,15 @@ export class Connection implements ConnectionState {
     }
   }
 
+  /** Throws unless all nodes know a field. It first asks the cluster again, because an upgrade may have ended. */
+  async #requireLevel(field: DescField, { signal, timeout, urgent = false }: Policy): Promise<void> {
+    const atLeast = levelOf(field);
+    if (this.session.level >= atLeast) return;
+    const { level } = await this.call(Cluster.method.level, { atLeast }, { kind: "read", signal, timeout, urgent });
+    this.session.raiseLevel(level);
+    if (this.session.level < atLeast) throw fieldTooNew(field, this.session.level);
+  }
+
   /** Makes the attempts of a unary call. */
   async #retry<I extends DescMessage, O extends DescMessage>(
     call: Call,
@@ -109,8 +119,7 @@ export class Connection implements ConnectionState {
           request.requestId.again = call.uncertain;
         }
         const body = encode(method.input, request);
-        const shared =
-          this.session.level >= batchLevel ? await this.#multiplexer.send(attempt, method, body) : undefined;
+        const shared = await this.#multiplexer.send(attempt, method, body);
         const response =
           (shared as MessageShape<O> | undefined) ??
           fromBinary(method.output, await this.session.http.unary(attempt, method, body));
@@ -136,6 +145,7 @@ export class Connection implements ConnectionState {
     request: MessageShape<I>,
     policy: Policy & { readonly endless?: boolean },
   ): AsyncGenerator<MessageShape<O>, void> {
+    for (const field of newerFields(method.input, request)) await this.#requireLevel(field, policy);
     const call = new Call(this, policy, policy.kind !== "write");
     let started = false;
     for (;;) {

@@ -8,6 +8,7 @@ import { now } from "../core/clock.js";
 import { AlmanacError, invalid, type Reason, refusal, reported, TransportError } from "../core/errors.js";
 import { activeTraceparent } from "../core/tracing.js";
 import { FrameReader } from "./frames.js";
+import { requiredLevel } from "./level.js";
 import { Failure } from "./retry.js";
 
 /** Certificates and keys in PEM format, as in Node's module `tls`. */
@@ -221,7 +222,7 @@ function foreignFailure(endpoint: string, status: number): Failure {
     return new Failure(new AlmanacError("unavailable", message), "unknown");
   }
   if (status === 413) return new Failure(new AlmanacError("too_large", message, { remedy: "send a smaller request" }));
-  const remedy = status === 426 ? useTls : `${checkEndpoint}, and that the cluster has feature level 5`;
+  const remedy = status === 426 ? useTls : `${checkEndpoint}, and that the cluster has feature level ${requiredLevel}`;
   const error = new TransportError(foreignReasons[status] ?? "unimplemented", message, { remedy });
   return new Failure(error, status < 400 ? "unknown" : "rejected");
 }

@@ -1,36 +1,68 @@
+import { type DescField, type DescMessage, getOption, type Message } from "@bufbuild/protobuf";
+import { isReflectMessage, type ReflectMessage, reflect } from "@bufbuild/protobuf/reflect";
 import { AlmanacError } from "../core/errors.js";
-import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
-import { type CallOptions, policyOf } from "./call.js";
-import type { Connection } from "./connection.js";
+import { level as levelOption } from "../gen/almanac/v1/level_pb.js";
 
-interface Feature {
-  readonly name: string;
-  readonly level: number;
+/** Every call needs this feature level, which the release `requiredRelease` has introduced. */
+export const requiredLevel = 9;
+const requiredRelease = "0.5.0";
+
+export function clusterTooOld(level: number): AlmanacError {
+  const message = `this client needs feature level ${requiredLevel}, but the cluster has level ${level}`;
+  const remedy = `upgrade all nodes to ${requiredRelease}, and run \`almanac cluster finalize\``;
+  return new AlmanacError("unimplemented", message, { remedy });
 }
 
-export const jobRecords: Feature = { name: "the steps and results of jobs", level: 6 };
-export const jobSelectors: Feature = { name: "the selectors of jobs", level: 6 };
-export const noOverlap: Feature = { name: "schedules without overlap", level: 7 };
-export const workflows: Feature = { name: "workflows", level: 7 };
-export const restarts: Feature = { name: "restarts of workflows", level: 8 };
-export const uniqueEvents: Feature = { name: "events with the option unique", level: 9 };
-
-/** Throws unless the cluster has a feature, whose fields an older node might silently ignore. */
-export async function requireFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<void> {
-  if (await checkFeature(connection, feature, options)) return;
-  const message = `${feature.name} need feature level ${feature.level}, but the cluster has ${connection.session.level}`;
-  const remedy = 'upgrade all nodes, and then run "almanac cluster finalize"';
-  throw new AlmanacError("unimplemented", message, { remedy });
+export function fieldTooNew(field: DescField, level: number): AlmanacError {
+  const name = `${field.parent.name}.${field.name}`;
+  const message = `the field ${name} needs feature level ${levelOf(field)}, but the cluster has level ${level}`;
+  const remedy = "upgrade all nodes, and run `almanac cluster finalize`";
+  return new AlmanacError("unimplemented", message, { remedy });
 }
 
-/** Like hasFeature, but it asks the cluster before it returns false, because an upgrade may have ended. */
-export async function checkFeature(connection: Connection, feature: Feature, options: CallOptions): Promise<boolean> {
-  if (hasFeature(connection, feature)) return true;
-  const { level } = await connection.call(Cluster.method.level, { atLeast: feature.level }, policyOf("read", options));
-  connection.session.raiseLevel(level);
-  return hasFeature(connection, feature);
+export function levelOf(field: DescField): number {
+  return getOption(field, levelOption);
 }
 
-export function hasFeature(connection: Connection, feature: Feature): boolean {
-  return connection.session.level >= feature.level;
+/** Returns the fields that a request sets, and that a node of the required level would silently ignore. */
+export function newerFields(schema: DescMessage, request: Message): DescField[] {
+  if (!canHaveNewerFields(schema)) return [];
+  return [...setFields(reflect(schema, request))].filter(isNewer);
+}
+
+function isNewer(field: DescField): boolean {
+  return levelOf(field) > requiredLevel;
+}
+
+const checkedSchemas = new WeakMap<DescMessage, boolean>();
+
+/** Spares most requests the walk through their fields. */
+function canHaveNewerFields(schema: DescMessage): boolean {
+  const known = checkedSchemas.get(schema);
+  if (known !== undefined) return known;
+  const reachable = new Set([schema]); // Messages can be recursive.
+  for (const { fields } of reachable) {
+    for (const { message } of fields) {
+      if (message) reachable.add(message);
+    }
+  }
+  const found = [...reachable].some(({ fields }) => fields.some(isNewer));
+  checkedSchemas.set(schema, found);
+  return found;
+}
+
+function* setFields(message: ReflectMessage): Generator<DescField> {
+  for (const field of message.fields) {
+    if (!message.isSet(field)) continue;
+    yield field;
+    for (const value of valuesOf(message, field)) {
+      if (isReflectMessage(value)) yield* setFields(value);
+    }
+  }
+}
+
+function valuesOf(message: ReflectMessage, field: DescField): Iterable<unknown> {
+  if (field.fieldKind === "list") return message.get(field);
+  if (field.fieldKind === "map") return message.get(field).values();
+  return [message.get(field)];
 }

@@ -7,6 +7,7 @@ import type { Optional } from "../core/values.js";
 import { Access } from "../gen/almanac/v1/access_pb.js";
 import { Cluster } from "../gen/almanac/v1/cluster_pb.js";
 import { type Attempt, Http, type TlsOptions } from "./http.js";
+import { clusterTooOld, requiredLevel } from "./level.js";
 import { RequestIds } from "./request-ids.js";
 import { Failure } from "./retry.js";
 
@@ -22,8 +23,6 @@ export type Credentials = Optional<{
   insecure: boolean;
 }>;
 
-/** Nodes of a lower feature level would silently ignore fields that this client sets. */
-const requiredLevel = 5;
 const setupTimeout = 10_000;
 /** Nodes throttle wrong passwords, so calls share a rejection for this long. */
 const rejectionLifetime = 1000;
@@ -100,16 +99,13 @@ export class Session {
 
   async #setUp(endpoint: string): Promise<void> {
     const level = await this.#askLevel(endpoint);
-    if (level < requiredLevel) {
-      const message = `the cluster has feature level ${level}, but this client needs ${requiredLevel}`;
-      const remedy = "upgrade all nodes, and then run `almanac cluster finalize`";
-      throw new Failure(new AlmanacError("unimplemented", message, { remedy }));
-    }
+    // The cluster's level never falls, but a node that has just started may not know it yet.
+    if (!this.established && level < requiredLevel) throw new Failure(clusterTooOld(level));
     if (!this.ids.current) {
       const remedy = "check that a majority of the nodes is running: `almanac cluster status`";
       throw new Failure(new AlmanacError("unavailable", `${endpoint} does not know the cluster's time`, { remedy }));
     }
-    this.#level = level;
+    this.raiseLevel(level);
   }
 
   /** Logs in first if that is due. Like any call, it does so again if the login was revoked. */

@@ -4,7 +4,7 @@ import { AlmanacError, invalid } from "../core/errors.js";
 import { type Duration, millis } from "../core/values.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
-import { isSuspension } from "../steps/suspension.js";
+import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import { describeFailure, givesUp } from "./failures.js";
 import { isWorkflow, type Job } from "./job.js";
 import type { Lease } from "./lease.js";
@@ -12,6 +12,7 @@ import { reportNotice } from "./notices.js";
 import type { Run } from "./runners.js";
 import type { Slots } from "./slots.js";
 import type { Source } from "./source.js";
+import { holdsWait, postponeWait } from "./stored-waits.js";
 import type { Answer, Update } from "./updater.js";
 
 export const release: Update = { action: DeliveryAction.RELEASE };
@@ -35,6 +36,9 @@ export class JobAttempt<T> implements Run {
   workflowError?: Run["workflowError"];
   timeout: number | undefined;
   limitStart?: () => number;
+  postponement: Snooze | undefined;
+  /** The record, if it was read before the handler started. */
+  #record: JobRecord | undefined;
   /** The handler or the steps that have ignored their time limits. They count as one. */
   #abandoned: Promise<unknown> | undefined;
   #slotLent = false;
@@ -65,6 +69,10 @@ export class JobAttempt<T> implements Run {
         await mayStart;
         if (job.signal.aborted) return release;
       }
+      if (this.#mayHoldWait) {
+        const answer = await this.#checkRecord();
+        if (answer) return answer;
+      }
       if (lease.stale && !(await lease.awaitTurn())) return this.#releaseLost();
       if (stopping.aborted) return release;
       const timeout = source.timeout?.(job) ?? workerTimeout;
@@ -78,6 +86,35 @@ export class JobAttempt<T> implements Run {
     } finally {
       this.running = false;
       this.#leaveSlot();
+    }
+  }
+
+  async loadRecord(): Promise<JobRecord> {
+    const record = this.#record ?? (await this.lease.load());
+    if (isWorkflow(this.job) || !holdsWait(record)) return record;
+    this.postponement = postponeWait(this.lease.address);
+    throw this.postponement;
+  }
+
+  /**
+   * A delivery does not say whether its job has a record, but only an earlier one can have stored a
+   * wait. If the cluster has lost count of that one, the handler's first step finds the wait.
+   */
+  get #mayHoldWait(): boolean {
+    return this.source.allowsSteps && this.lease.redelivered && !isWorkflow(this.job);
+  }
+
+  /** Reads the record, which the steps then share. It returns an answer if the handler must not run. */
+  async #checkRecord(): Promise<Update | undefined> {
+    try {
+      this.#record = await this.loadRecord();
+      return undefined;
+    } catch (cause) {
+      if (this.postponement) return this.#answerTo(this.postponement);
+      if (this.stopping.aborted) return release;
+      if (this.lease.abort.signal.aborted) return this.#releaseLost();
+      // The handler has not run, so the error must not count as its failure.
+      return this.#answerTo(Object.assign(new Snooze("1s"), { cause }));
     }
   }
 
@@ -113,11 +150,11 @@ export class JobAttempt<T> implements Run {
   #isFinal(thrown: unknown): boolean {
     const { job, workflowError } = this;
     if (this.timeoutError) return !this.timeoutExcused && job.outOfAttempts;
-    if (workflowError?.excused) return false;
+    if (workflowError?.excused || this.postponement) return false;
     // Middleware can replace the error of a workflow only with a Snooze or a GiveUp.
     const deliberate = thrown instanceof Snooze || thrown instanceof GiveUp;
     const error = workflowError && !deliberate ? workflowError.error : thrown;
-    if (error instanceof Snooze || isSuspension(error)) return false;
+    if (error instanceof Snooze) return false;
     return givesUp(job, error) || (job.outOfAttempts && !this.#interrupted);
   }
 

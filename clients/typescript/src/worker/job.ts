@@ -1,10 +1,8 @@
 import { invalid } from "../core/errors.js";
 import type { Stored } from "../core/stored.js";
 import { parseTraceparent, type SpanContext } from "../core/tracing.js";
-import type { Duration, Optional } from "../core/values.js";
 import { EventData, formatHandle, type Handle, taskHeader, workflowPrefix } from "../events/events.js";
 import type { Delivery } from "../gen/almanac/v1/events_pb.js";
-import type { Child, Children } from "../steps/batch.js";
 import { markMisuse } from "../steps/permanent.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Steps } from "../steps/steps.js";
@@ -104,49 +102,6 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
    */
   transaction<Value>(name: string, run: (tx: Transaction) => Value): Promise<Stored<Awaited<Value>>> {
     return this.#requireSteps().transaction(name, run);
-  }
-
-  /**
-   * Suspends the job for up to 365 days. Afterwards, the handler runs again from the top.
-   *
-   * @deprecated Use `flow.sleep` in a workflow.
-   */
-  sleep(name: string, duration: Duration): Promise<void> {
-    return this.#requireSteps().sleep(name, duration);
-  }
-
-  /**
-   * Suspends the job until it has the signal with this name. It returns the signal's value, null if
-   * the signal has none, or undefined after the timeout.
-   *
-   * @deprecated Use `flow.receive` in a workflow.
-   */
-  waitFor<Value = unknown>(name: string): Promise<Value>;
-  /** @deprecated Use `flow.receive` in a workflow. */
-  waitFor<Value = unknown>(name: string, options: Optional<{ timeout: Duration }>): Promise<Value | undefined>;
-  waitFor(name: string, options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
-    return this.#requireSteps().waitFor(name, options);
-  }
-
-  /**
-   * Publishes up to 1,000 jobs exactly once, and suspends this job until the group has ended them
-   * all. It returns the result or the JobError of each, like Promise.allSettled. The group must exist,
-   * and store results. A result within 34 bytes of 256 KiB is rejected with "too_large".
-   *
-   * @deprecated Use `flow.runAll` in a workflow.
-   */
-  runAll<Result = unknown>(
-    name: string,
-    topic: string,
-    group: string,
-    children: Iterable<Child>,
-  ): Promise<PromiseSettledResult<Result>[]> {
-    return this.runChildren(name, { topic, group, events: children });
-  }
-
-  /** @internal */
-  runChildren<Result>(name: string, children: Children): Promise<PromiseSettledResult<Result>[]> {
-    return this.#requireSteps().runAll(name, children);
   }
 
   /** Sets a value of up to 4 KiB for `getJob`. The worker writes the latest four times a second. */

@@ -6,7 +6,6 @@ import { formatHandle, formatTaskHandle } from "../events/events.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { type JobRecord, JobStatus, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
 import type { HeldJob, RecordChange } from "../steps/held-job.js";
-import { hasFeature, jobRecords, requireFeature } from "../transport/level.js";
 import { backoff, isOutage } from "../transport/retry.js";
 import { type Answer, maxCallTimeout, type Updater } from "./updater.js";
 
@@ -69,6 +68,11 @@ export class Lease implements HeldJob {
     return `${encodeURIComponent(topic)}//${partition}/${formatHandle(position)}`;
   }
 
+  /** Whether the cluster knows of an earlier delivery of the job. A retry of a dead letter starts at attempt 1. */
+  get redelivered(): boolean {
+    return this.#delivery.attempt > 1 || this.#delivery.replayed;
+  }
+
   /**
    * Whether the job has waited for so long that it needs `confirm` before it starts. Directly after a
    * slow confirmation, another would be no faster.
@@ -102,20 +106,8 @@ export class Lease implements HeldJob {
     this.#restartExpiry();
   }
 
-  /** An earlier release rejects the calls for records in a way that looks like an outage. */
-  async requireRecords(): Promise<void> {
-    if (this.#hasRecords) return; // The first use of the signal is expensive.
-    await this.whileHeld(({ connection }) => requireFeature(connection, jobRecords, { signal: this.abort.signal }));
-  }
-
-  /** Each step reads and writes the record, so those calls avoid even the promise of `requireRecords`. */
-  get #hasRecords(): boolean {
-    return hasFeature(this.#updater.connection, jobRecords);
-  }
-
   /** Reads the job's record. Like `write`, it throws if the job is lost. */
   async load({ summary } = { summary: false }): Promise<JobRecord> {
-    if (!this.#hasRecords) await this.requireRecords();
     for (;;) {
       const record = await this.whileHeld((updater) => updater.load(this.#delivery, summary));
       if (this.abort.signal.aborted) throw this.abort.signal.reason;
@@ -126,7 +118,6 @@ export class Lease implements HeldJob {
   }
 
   async write(change: RecordChange): Promise<RecordOutcome> {
-    if (!this.#hasRecords) await this.requireRecords();
     const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change), change.value?.length);
     if (outcome === RecordOutcome.LATE) throw this.lose("its delivery has ended");
     return outcome;

@@ -3,9 +3,8 @@ import { AlmanacError } from "../core/errors.js";
 import { encodeStored } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
-import { RecordAction } from "../gen/almanac/v1/records_pb.js";
+import { type JobRecord, RecordAction } from "../gen/almanac/v1/records_pb.js";
 import { Steps } from "../steps/steps.js";
-import { isSuspension } from "../steps/suspension.js";
 import { type Transaction, type TransactionRun, transact } from "../transactions/transaction.js";
 import type { Connection } from "../transport/connection.js";
 import { isOutage } from "../transport/retry.js";
@@ -30,6 +29,10 @@ export interface Run {
   reclaimSlot(): Promise<void>;
   /** Runs what a middleware calls, so that `job.lastAttempt` describes the error that it receives. */
   notingError<Result>(next: () => Promise<Result>): Promise<Result>;
+  /** Returns the record for the job's steps. If a task's record holds a wait, it throws `postponement`. */
+  loadRecord(): Promise<JobRecord>;
+  /** Once this is set, it is the job's answer, whatever the handler does. */
+  readonly postponement: Snooze | undefined;
   readonly lease: Lease;
   /** Reports an error that does not fail the job. */
   readonly onError: (error: unknown) => void;
@@ -50,12 +53,12 @@ export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unkno
 
 export async function runHandler<T>(
   job: Job<T>,
-  { lease, onError }: Run,
+  run: Run,
   keyspace: string,
   handler: (job: Job<T>) => unknown,
   results: boolean,
 ): Promise<Answer> {
-  const steps = new Steps(lease, keyspace, onError);
+  const steps = new Steps(run.lease, keyspace, () => run.loadRecord(), run.onError);
   job.enableSteps(steps);
   let result: unknown;
   let failure: { error: unknown } | undefined;
@@ -64,18 +67,14 @@ export async function runHandler<T>(
   } catch (error) {
     failure = { error };
   }
-  const suspend = await steps.end();
-  if (suspend) {
-    if (failure && !isSuspension(failure.error)) onError(failure.error);
-    return { record: suspend };
-  }
+  await steps.end();
+  if (run.postponement) throw run.postponement;
   if (failure) throw failure.error;
   steps.throwIfIncomplete();
   if (!steps.interrupted) steps.reportFailure();
   if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
   // The handler may have caught the error of a step that the signal has prevented.
   if (steps.interrupted) throw job.signal.reason;
-  await lease.requireRecords();
   const value = results ? encodeResult(result) : undefined;
   return { record: { action: RecordAction.FINISH, value } };
 }

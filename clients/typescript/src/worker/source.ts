@@ -1,7 +1,5 @@
 import { sleep } from "../core/abort.js";
 import { settlesWithin } from "../core/clock.js";
-import type { Connection } from "../transport/connection.js";
-import { jobRecords, requireFeature } from "../transport/level.js";
 import { backoff, isTransient } from "../transport/retry.js";
 import type { Job } from "./job.js";
 import type { Runner } from "./runners.js";
@@ -12,8 +10,8 @@ export interface Source<T> {
   readonly topic: string;
   readonly group: string;
   readonly runner: Runner<T>;
-  /** Whether the runner stores results. */
-  readonly results: boolean;
+  /** Whether the runner's handlers can use steps. */
+  readonly allowsSteps: boolean;
   /** Creates the group. Without it, the first poll does so. */
   prepare?(stopping: AbortSignal): Promise<void>;
   /** Follows `prepare`. It needs all ranges, so the polls wait only briefly for it. */
@@ -31,7 +29,6 @@ export const rangePatience = 5000;
 
 /** Resolves once a source may be polled, or the worker is stopping. It waits through outages. */
 export async function setUp<T>(
-  connection: Connection,
   source: Source<T>,
   stopping: AbortSignal,
   onError: (error: unknown) => void,
@@ -48,7 +45,6 @@ export async function setUp<T>(
       }
     }
   };
-  if (source.results) await persist(() => requireFeature(connection, jobRecords, { signal: stopping }));
   await persist(() => source.prepare?.(stopping));
   const applied = persist(() => source.applyRules?.(stopping));
   if (await settlesWithin(applied, rangePatience)) await applied;

@@ -83,9 +83,9 @@ export class Updater {
 
   async write({ id, deadlineMs }: Delivery, change: RecordChange): Promise<RecordOutcome> {
     this.#ackDeadline = Number(deadlineMs);
-    const names = change.name ?? change.awaited?.join() ?? "";
+    const nameBytes = Buffer.byteLength(change.name ?? "");
     const indexBytes = 2 * (change.restart?.signals.length ?? 0);
-    const bytes = (change.value?.length ?? 0) + Buffer.byteLength(names) + indexBytes + id.length + itemOverhead;
+    const bytes = (change.value?.length ?? 0) + nameBytes + indexBytes + id.length + itemOverhead;
     const result = await this.#writes.add({ deliveryId: id, ...change }, bytes);
     if (result?.error) throw itemError(result.error);
     return result?.outcome ?? RecordOutcome.UNSPECIFIED;

@@ -131,7 +131,7 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #setUp(feed: Feed<T>): Promise<void> {
-    await setUp(this.#connection, feed.source, this.#stopping.signal, (error) => this.#reportError(feed, error));
+    await setUp(feed.source, this.#stopping.signal, (error) => this.#reportError(feed, error));
     feed.noteSetUp();
     this.#wake();
   }

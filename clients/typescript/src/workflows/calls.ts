@@ -1,6 +1,6 @@
 import { decodeStored } from "../core/stored.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
-import { type Child, type Children, settle } from "../steps/batch.js";
+import { type Children, settle } from "../steps/batch.js";
 import type { StepContext } from "../steps/nesting.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { StepError, setFrames } from "./errors.js";
@@ -32,8 +32,7 @@ export interface WaitCall {
 }
 
 /** The children that a workflow has passed to `runAll`. */
-export interface ChildList extends Required<Children> {
-  readonly events: Child[];
+export interface ChildList extends Children {
   /** Whether their queue runs one job of a key at a time. */
   readonly ordered: boolean;
   readonly areWorkflows: boolean;

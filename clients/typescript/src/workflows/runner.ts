@@ -1,7 +1,6 @@
 import { hasReason } from "../core/errors.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { watchEnqueues } from "../steps/nesting.js";
-import { requireFeature, workflows } from "../transport/level.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
@@ -60,7 +59,7 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
   const { error, record } = unfinished;
   if (!record) throw error;
   if (!record.restart) return { record };
-  await writeRestart(workflow.job, run.lease, record);
+  await writeRestart(run.lease, record);
   return undefined;
 }
 
@@ -79,7 +78,6 @@ async function bindArguments(job: Job, history: readonly Entry[], bind: Bind): P
 async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Verdict> {
   const { job, keyspace, attempts } = workflow;
   const { lease, stopping, onError } = run;
-  await lease.whileHeld(({ connection }) => requireFeature(connection, workflows, { signal: lease.abort.signal }));
   const view = await RecordView.load(lease);
   const { history } = view;
   const body = await bindArguments(job, history, bind);
