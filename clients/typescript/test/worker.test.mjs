@@ -113,9 +113,9 @@ test("a stopping worker does not repeat a failed poll", async (t) => {
 
 test("a proxy's rejection ends a worker only before its first successful poll", async (t) => {
   await prepare("proxied", ["a"], { maxAttempts: 1 });
-  const faults = { Receive: [404, 0, 404, 401, 403, 400], UpdateDeliveries: [404, 401, 403] };
+  const faults = { ReceiveAny: [404, 0, 404, 401, 403, 400], UpdateDeliveries: [404, 401, 403] };
   const client = await clientThrough(t, node, ({ method, forward }) => {
-    const status = method === "ReceiveAny" ? 404 : faults[method]?.shift();
+    const status = faults[method]?.shift();
     return status ? new Response("<html>", { status }) : forward();
   });
   const start = (options) => client.work("proxied", "g", () => {}, options);
