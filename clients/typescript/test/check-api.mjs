@@ -1,8 +1,10 @@
-// Fails unless the package has the public API of a release, apart from the breaks that the changelog names.
+// Fails unless the package has the public API of a release, apart from the breaks that the
+// changelog names.
 //
 // Usage: check-api.mjs RELEASED_PACKAGE CURRENT_PACKAGE CHANGELOG OUTPUT
 //
-// It writes TypeScript into OUTPUT that compiles only without such breaks, and runs tsc from the PATH.
+// It writes TypeScript into OUTPUT that compiles only without such breaks, and runs tsc from the
+// PATH.
 import { spawnSync } from "node:child_process";
 import { cpSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -22,13 +24,19 @@ function namesInSection(text) {
   return new Set(section.match(/`[^`\n]+`/g)?.map((span) => span.slice(1, -1)));
 }
 
-/** The changelog names a member after its type or after a variable, as in `Job.sleep` or `job.sleep`. */
+/**
+ * The changelog names a member after its type or after a variable, as in `Job.sleep` or
+ * `job.sleep`.
+ */
 function isNamedMember(type, member) {
   const variable = type[0].toLowerCase() + type.slice(1);
   return named.has(`${type}.${member}`) || named.has(`${variable}.${member}`);
 }
 
-/** Matches a member in the compiler's layout. Its further lines are indented more, or close a bracket. */
+/**
+ * Matches a member in the compiler's layout. Its further lines are indented more, or close a
+ * bracket.
+ */
 const memberPattern = /^ {4}(?:(?:static|readonly|get|set) )*(\w+)[?(<:].*\n(?: {4}[ })\]].*\n)*/gm;
 
 /** Types refer to each other, so a break in one member would otherwise appear in most of them. */

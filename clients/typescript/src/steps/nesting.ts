@@ -4,8 +4,8 @@ import { AlmanacError, invalid } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
-// A call inside a step is an error: a replay would skip it, and a workflow's sleep would wait for that step.
-// The owner is the attempt, because a step may run the jobs of another worker.
+// A call inside a step is an error: a replay would skip it, and a workflow's sleep would wait for
+// that step. The owner is the attempt, because a step may run the jobs of another worker.
 
 /** What a workflow's step offers to the code that runs inside it. */
 export interface StepContext {

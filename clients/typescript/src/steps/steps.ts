@@ -67,7 +67,9 @@ export class Steps {
     this.#progress.set(value);
   }
 
-  /** Rejects further calls, and waits until those in flight are stored or the job's signal aborts. */
+  /**
+   * Rejects further calls, and waits until those in flight are stored or the job's signal aborts.
+   */
   async end(): Promise<void> {
     this.#ended = true;
     this.#unawaited = this.#unsettled > 0;

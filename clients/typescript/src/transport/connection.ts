@@ -92,7 +92,10 @@ export class Connection implements ConnectionState {
     }
   }
 
-  /** Throws unless all nodes know a field. It first asks the cluster again, because an upgrade may have ended. */
+  /**
+   * Throws unless all nodes know a field. It first asks the cluster again, because an upgrade may
+   * have ended.
+   */
   async #requireLevel(field: DescField, { signal, timeout, urgent = false }: Policy): Promise<void> {
     const atLeast = levelOf(field);
     if (this.session.level >= atLeast) return;

@@ -24,7 +24,10 @@ export function levelOf(field: DescField): number {
   return getOption(field, levelOption);
 }
 
-/** Returns the fields that a request sets, and that a node of the required level would silently ignore. */
+/**
+ * Returns the fields that a request sets, and that a node of the required level would silently
+ * ignore.
+ */
 export function newerFields(schema: DescMessage, request: Message): DescField[] {
   if (!canHaveNewerFields(schema)) return [];
   return [...setFields(reflect(schema, request))].filter(isNewer);

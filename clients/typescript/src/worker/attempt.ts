@@ -104,7 +104,9 @@ export class JobAttempt<T> implements Run {
     return this.source.allowsSteps && this.lease.redelivered && !isWorkflow(this.job);
   }
 
-  /** Reads the record, which the steps then share. It returns an answer if the handler must not run. */
+  /**
+   * Reads the record, which the steps then share. It returns an answer if the handler must not run.
+   */
   async #checkRecord(): Promise<Update | undefined> {
     try {
       this.#record = await this.loadRecord();

@@ -68,7 +68,10 @@ export class Lease implements HeldJob {
     return `${encodeURIComponent(topic)}//${partition}/${formatHandle(position)}`;
   }
 
-  /** Whether the cluster knows of an earlier delivery of the job. A retry of a dead letter starts at attempt 1. */
+  /**
+   * Whether the cluster knows of an earlier delivery of the job. A retry of a dead letter starts at
+   * attempt 1.
+   */
   get redelivered(): boolean {
     return this.#delivery.attempt > 1 || this.#delivery.replayed;
   }

@@ -29,7 +29,10 @@ export interface Run {
   reclaimSlot(): Promise<void>;
   /** Runs what a middleware calls, so that `job.lastAttempt` describes the error that it receives. */
   notingError<Result>(next: () => Promise<Result>): Promise<Result>;
-  /** Returns the record for the job's steps. If a task's record holds a wait, it throws `postponement`. */
+  /**
+   * Returns the record for the job's steps. If a task's record holds a wait, it throws
+   * `postponement`.
+   */
   loadRecord(): Promise<JobRecord>;
   /** Once this is set, it is the job's answer, whatever the handler does. */
   readonly postponement: Snooze | undefined;

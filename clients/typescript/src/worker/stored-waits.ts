@@ -2,17 +2,24 @@ import { AlmanacError } from "../core/errors.js";
 import { Snooze } from "../core/verdicts.js";
 import { type JobRecord, type JobStep, StepState } from "../gen/almanac/v1/records_pb.js";
 
-// Up to 0.5.0, a task could sleep, wait for a signal, and wait for children. Its job can stay stored
-// for a year. A handler without those calls would skip the wait, or publish the children again.
+// Up to 0.5.0, a task could sleep, wait for a signal, and wait for children. Its job can stay
+// stored for a year. A handler without those calls would skip the wait, or publish the children
+// again.
 
-/** For each client, the fields of the step that has published children. The first is the prefix of their IDs. */
+/**
+ * For each client, the fields of the step that has published children. The first is the prefix of
+ * their IDs.
+ */
 const childrenFormats = [
   { required: ["prefix", "topic", "count"], optional: ["keys", "hashes"] }, // Go
   { required: ["prefix", "original_topic", "keys"], optional: ["hashes"] }, // Python
   { required: ["idPrefix", "originalTopic", "keys"], optional: ["hashes"] }, // TypeScript
 ] as const;
 
-/** Reports whether a task has stored a sleep, a wait or children. A signal that it has not awaited is none. */
+/**
+ * Reports whether a task has stored a sleep, a wait or children. A signal that it has not awaited
+ * is none.
+ */
 export function holdsWait({ steps }: JobRecord): boolean {
   return steps.some((step) => step.state !== StepState.DONE || listsChildren(step));
 }
