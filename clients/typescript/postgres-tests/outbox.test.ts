@@ -12,7 +12,7 @@ const queue = node.client.queue("orders");
 queue.workflow("order", async (flow, item: string) => {
   const paid = await flow.receive("paid");
   const sent = await flow.receive("sent");
-  return [item, paid.value, sent.value];
+  return [item, paid.value, typeof sent.value];
 });
 await queue.sync();
 node.client.serve([queue]);
@@ -64,7 +64,7 @@ for (const [name, library] of Object.entries(libraries)) {
       await handle("paid").sendSignal("sent", undefined, { database });
     });
 
-    assert.deepEqual(await handle("paid", node.client).result(), [item, { item }, null]);
+    assert.deepEqual(await handle("paid", node.client).result(), [item, { item }, "undefined"]);
     await assert.rejects(handle("cancelled", node.client).result(), { status: "cancelled" });
     assert.equal((await handle("undone", node.client).state()).status, "unknown");
     assert.equal(warnings.callCount(), 0);
