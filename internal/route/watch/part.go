@@ -62,34 +62,6 @@ func (p *part) expect(flag *bool, on bool) {
 	}
 }
 
-// sharedChange is a change of a reply, with the copies that parts have queued. Without a copy, one
-// small change would keep its whole reply in memory, and no pool would account for that.
-type sharedChange struct {
-	source, plain, withPrev *feed.Change
-}
-
-func (s *sharedChange) copy(withPrev bool) *feed.Change {
-	to := &s.plain
-	if withPrev {
-		to = &s.withPrev
-	}
-	if *to == nil {
-		*to = s.source.Clone(withPrev)
-	}
-	return *to
-}
-
-// add queues a change, unless the watch filters it out.
-func (p *part) add(shared *sharedChange) {
-	w, c := p.watch, shared.source
-	if c.ModRevision < w.From || c.Deleted() && w.NoDeletes || !c.Deleted() && w.NoPuts {
-		return
-	}
-	p.queue = append(p.queue, shared.copy(w.WithPrev))
-	w.newest = max(w.newest, c.ModRevision)
-	w.countUnsent(c.Size(w.WithPrev))
-}
-
 // place divides a part at the range boundaries that the node knows. Each piece then joins the
 // reader of its range if it can, and catches up by itself otherwise.
 func (h *Hub) place(p *part) {

@@ -1,7 +1,6 @@
 package watch
 
 import (
-	"bytes"
 	"cmp"
 	"slices"
 	"time"
@@ -235,61 +234,6 @@ func (r *reader) dissolve() []*part {
 		r.remove(p)
 	}
 	return parts
-}
-
-// distribute passes the changes of a reply to the parts, and advances their positions.
-func (r *reader) distribute(reply *wire.Changes) {
-	var touched []*part
-	touch := func(p *part) {
-		if !p.touched {
-			p.touched, touched = true, append(touched, p)
-		}
-	}
-	covered := func(p *part) bool { return !p.joining || p.joinedDuring < r.request }
-	for i := range reply.List {
-		c := &reply.List[i]
-		shared := sharedChange{source: c}
-		r.parts.visit(c.Key, func(p *part) {
-			if p.overflowed || !covered(p) || c.Position().Before(p.position()) {
-				return
-			}
-			if touch(p); p.watch.full() {
-				p.next, p.overflowed = feed.Position{At: c.ModRevision, Key: bytes.Clone(c.Key)}, true
-				return
-			}
-			p.add(&shared)
-		})
-	}
-	r.joining = r.keep(r.joining, func(p *part) *bool { return &p.joining })
-	if len(r.joining) == r.count {
-		r.position = reply.Next
-	}
-	for _, p := range r.joining {
-		if covered(p) && !p.overflowed {
-			p.next = feed.Later(p.next, reply.Next)
-			p.expect(&p.joining, reply.Next.Before(r.position))
-			touch(p)
-		}
-	}
-	for _, p := range r.keep(r.awaited, func(p *part) *bool { return &p.awaited }) {
-		p.expect(&p.awaited, false)
-		touch(p)
-	}
-	r.awaited = nil
-	for _, p := range touched {
-		if p.overflowed { // before the reader's position passes the change that the part refused
-			r.remove(p)
-		}
-	}
-	r.position = feed.Later(r.position, reply.Next)
-	for _, p := range touched {
-		p.touched = false
-		if p.overflowed {
-			p.overflowed = false
-			p.catchUp()
-		}
-		p.watch.refreshSoon()
-	}
 }
 
 // await records that a watch cannot proceed until this range's closed timestamp rises.
