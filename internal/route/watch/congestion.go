@@ -40,7 +40,8 @@ func (h *Hub) Congested() bool {
 // await makes the stream try again once the class has room, and the node can grant an overdraft.
 func (s *Stream) await(c *sizeClass) {
 	if !s.waiting[c.index] {
-		s.waiting[c.index], c.waiting = true, append(c.waiting, s)
+		s.waiting[c.index] = true
+		c.waiting = append(c.waiting, s)
 	}
 }
 
@@ -49,10 +50,13 @@ func (h *Hub) resumeWaiting() {
 	for i := range h.classes {
 		c := &h.classes[i]
 		for len(c.waiting) > 0 && h.overdrafts < maxOverdrafts && !h.congested(c) {
+			// The stream stays first in the queue during its turn, which entitles it to an
+			// overdraft.
 			s := c.waiting[0]
 			s.startCatchUps()
 			s.wake()
-			c.waiting[0], c.waiting, s.waiting[i] = nil, c.waiting[1:], false
+			c.waiting = dropFirst(c.waiting)
+			s.waiting[i] = false
 		}
 	}
 }
@@ -88,14 +92,17 @@ func (w *Watch) class() *sizeClass {
 func (p *part) discard() bool {
 	w := p.watch
 	h := w.stream.hub
-	if w.discardedBytes = 0; len(p.queue) == 0 || !h.opts.Unsent.Full() || !h.congested(w.class()) {
+	w.discardedBytes = 0 // so that the class below depends only on the queued changes
+	if len(p.queue) == 0 || !h.opts.Unsent.Full() || !h.congested(w.class()) {
 		return false
 	}
 	w.discardedBytes = w.leastBytes()
 	for _, c := range p.queue {
 		w.countUnsent(-c.Size(w.WithPrev))
 	}
-	p.next, p.queue = p.queue[0].Position(), nil
+	// The part goes back to its first unsent change, so it neither skips nor repeats one.
+	p.next = p.queue[0].Position()
+	p.queue = nil
 	w.stream.account()
 	return true
 }
@@ -103,17 +110,20 @@ func (p *part) discard() bool {
 // updateBytes returns the size limit of the watch's next update, or 0 if the update must wait. The
 // first revision is not subject to the limit, unless the client accepts fragments.
 func (w *Watch) updateBytes() int {
-	s, h := w.stream, w.stream.hub
+	s := w.stream
+	h := s.hub
 	limit := h.opts.MaxUnsentBytes
-	if !h.congested(h.classOf(min(w.unsentBytes, limit))) && (w.unsentBytes <= limit || w.Fragments) {
+	allFit := w.unsentBytes <= limit
+	staysWithinLimit := allFit || w.Fragments
+	if staysWithinLimit && !h.congested(h.classOf(min(w.unsentBytes, limit))) {
 		return limit
 	}
-	if c := h.classOf(w.leastBytes()); h.congested(c) {
-		s.await(c)
+	if smallest := h.classOf(w.leastBytes()); h.congested(smallest) {
+		s.await(smallest)
 		return 0
 	}
-	if h.congested(h.classOf(limit)) || w.unsentBytes <= limit {
-		return s.minBytes()
+	if allFit || h.congested(h.classOf(limit)) {
+		return s.minBytes() // a larger update could fall into a congested class
 	}
 	return limit
 }

@@ -7,59 +7,91 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 )
 
+// replyEffect says what the reply that a reader is distributing has done to a part.
+type replyEffect uint8
+
+const (
+	untouched  replyEffect = iota // the only value outside reader.distribute
+	touched                       // the part's watch needs a refresh
+	overflowed                    // the watch was also too full for a change, so the part must leave
+)
+
+// touch adds a part to the list of those that a reply has affected, unless it is listed already.
+func touch(affected []*part, p *part) []*part {
+	if p.effect != untouched {
+		return affected
+	}
+	p.effect = touched
+	return append(affected, p)
+}
+
 // distribute passes the changes of a reply to the parts, and advances their positions.
 func (r *reader) distribute(reply *wire.Changes) {
-	var touched []*part
-	touch := func(p *part) {
-		if !p.touched {
-			p.touched, touched = true, append(touched, p)
+	affected := r.queueChanges(reply.List)
+
+	r.pruneJoining()
+	if r.allJoining() {
+		r.position = reply.Next // no part depends on the position, so it may even move back
+	}
+	for _, p := range r.joining {
+		if r.covers(p) && p.effect != overflowed {
+			p.next = feed.Later(p.next, reply.Next)
+			// A part that adopted the reader's position too early would skip the changes in between.
+			p.setJoining(reply.Next.Before(r.position))
+			affected = touch(affected, p)
 		}
 	}
-	covered := func(p *part) bool { return !p.joining || p.joinedDuring < r.request }
-	for i := range reply.List {
-		c := &reply.List[i]
+
+	r.pruneAwaited()
+	for _, p := range r.awaited {
+		p.setAwaited(false)
+		affected = touch(affected, p)
+	}
+	r.awaited = nil
+
+	// A part takes the reader's position with it when it leaves. It must therefore leave before
+	// that position passes the change that it has refused.
+	for _, p := range affected {
+		if p.effect == overflowed {
+			r.remove(p)
+		}
+	}
+	r.position = feed.Later(r.position, reply.Next)
+
+	// The watches are refreshed last, so that they see the new positions of all their parts.
+	for _, p := range affected {
+		hasLeft := p.effect == overflowed
+		p.effect = untouched
+		if hasLeft {
+			p.catchUp()
+		}
+		p.watch.refreshSoon()
+	}
+}
+
+// queueChanges offers each change to the parts that contain its key, and returns the affected
+// parts.
+func (r *reader) queueChanges(changes []feed.Change) (affected []*part) {
+	for i := range changes {
+		c := &changes[i]
 		shared := sharedChange{source: c}
 		r.parts.visit(c.Key, func(p *part) {
-			if p.overflowed || !covered(p) || c.Position().Before(p.position()) {
-				return
+			if p.effect == overflowed || !r.covers(p) {
+				return // the part may lack an earlier change, so this one would leave a gap
 			}
-			if touch(p); p.watch.full() {
-				p.next, p.overflowed = feed.Position{At: c.ModRevision, Key: bytes.Clone(c.Key)}, true
+			if c.Position().Before(p.position()) {
+				return // the request went back for another part
+			}
+			affected = touch(affected, p)
+			if p.watch.full() {
+				p.effect = overflowed
+				p.next = feed.Position{At: c.ModRevision, Key: bytes.Clone(c.Key)}
 				return
 			}
 			p.add(&shared)
 		})
 	}
-	r.joining = r.keep(r.joining, func(p *part) *bool { return &p.joining })
-	if len(r.joining) == r.count {
-		r.position = reply.Next
-	}
-	for _, p := range r.joining {
-		if covered(p) && !p.overflowed {
-			p.next = feed.Later(p.next, reply.Next)
-			p.expect(&p.joining, reply.Next.Before(r.position))
-			touch(p)
-		}
-	}
-	for _, p := range r.keep(r.awaited, func(p *part) *bool { return &p.awaited }) {
-		p.expect(&p.awaited, false)
-		touch(p)
-	}
-	r.awaited = nil
-	for _, p := range touched {
-		if p.overflowed { // before the reader's position passes the change that the part refused
-			r.remove(p)
-		}
-	}
-	r.position = feed.Later(r.position, reply.Next)
-	for _, p := range touched {
-		p.touched = false
-		if p.overflowed {
-			p.overflowed = false
-			p.catchUp()
-		}
-		p.watch.refreshSoon()
-	}
+	return affected
 }
 
 // sharedChange is a change of a reply, with the copies that parts have queued. Without a copy, one
@@ -81,11 +113,23 @@ func (s *sharedChange) copy(withPrev bool) *feed.Change {
 
 // add queues a change, unless the watch filters it out.
 func (p *part) add(shared *sharedChange) {
-	w, c := p.watch, shared.source
-	if c.ModRevision < w.From || c.Deleted() && w.NoDeletes || !c.Deleted() && w.NoPuts {
+	w := p.watch
+	c := shared.source
+	if !w.wants(c) {
 		return
 	}
 	p.queue = append(p.queue, shared.copy(w.WithPrev))
 	w.newest = max(w.newest, c.ModRevision)
 	w.countUnsent(c.Size(w.WithPrev))
+}
+
+// wants reports whether a change passes the filters of the watch.
+func (w *Watch) wants(c *feed.Change) bool {
+	switch {
+	case c.ModRevision < w.From: // a watch that starts in the future reads from the present
+		return false
+	case c.Deleted():
+		return !w.NoDeletes
+	}
+	return !w.NoPuts
 }

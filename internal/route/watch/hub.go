@@ -81,11 +81,13 @@ type Stats struct {
 // Prepare does the steps of starting a watch that may block. It resolves r.From and sets r.Now. For
 // a watch in the default keyspace, it also sets r.Since.
 func (h *Hub) Prepare(ctx context.Context, r *Request) (err error) {
-	if r.From, err = h.opts.Router.ResolveRevision(ctx, r.From, r.Span); err != nil {
+	r.From, err = h.opts.Router.ResolveRevision(ctx, r.From, r.Span)
+	if err != nil {
 		return err
 	}
 	if keys.KeyspaceSpan(base.DefaultKeyspace).Contains(r.Span) {
-		if r.Since, err = h.opts.Router.DefaultKeyspaceSince(ctx); err != nil {
+		r.Since, err = h.opts.Router.DefaultKeyspaceSince(ctx)
+		if err != nil {
 			return err
 		}
 	}
@@ -104,8 +106,12 @@ func (h *Hub) WatchStats() Stats {
 	defer h.mu.Unlock()
 	s := Stats{Watches: h.watches, Slow: h.slow}
 	for _, r := range h.readers {
-		if at := r.position.At; at != 0 && (s.Position == 0 || at-1 < s.Position) {
-			s.Position = at - 1
+		if r.position.At == 0 {
+			continue // the reader has had no reply yet
+		}
+		closed := r.position.At - 1
+		if s.Position == 0 || closed < s.Position {
+			s.Position = closed
 		}
 	}
 	return s
@@ -146,6 +152,15 @@ func (h *Hub) after(d time.Duration, f func()) router.Timer {
 
 // permanent reports whether a request for changes would fail again with the same error.
 func permanent(err error) bool {
-	kind := fault.KindOf(err)
-	return kind == fault.NotFound || kind == fault.Invalid || kind == fault.Corrupt || kind == fault.TooLarge
+	switch fault.KindOf(err) {
+	case fault.NotFound, fault.Invalid, fault.Corrupt, fault.TooLarge:
+		return true
+	}
+	return false
+}
+
+// dropFirst removes the first element of a queue, and lets the garbage collector free it.
+func dropFirst[T any](queue []*T) []*T {
+	queue[0] = nil
+	return queue[1:]
 }

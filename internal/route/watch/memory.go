@@ -1,7 +1,5 @@
 package watch
 
-import "math"
-
 func (w *Watch) countUnsent(n int) {
 	w.unsentBytes += n
 	w.stream.unsentBytes += n
@@ -27,9 +25,12 @@ func (s *Stream) minBytes() int { return s.hub.opts.MaxUnsentBytes / 32 }
 // full reports whether the stream has used up its memory for unsent changes. One stream may take a
 // quarter of the pool.
 func (s *Stream) full() bool {
-	pool, limit := s.hub.opts.Unsent, int64(math.MaxInt64)
-	if pool != nil {
-		limit = pool.Limit() / 4
+	pool := s.hub.opts.Unsent
+	if pool == nil {
+		return false
 	}
-	return int64(s.unsentBytes) >= limit || s.unsentBytes >= s.minBytes() && pool.Full()
+	if int64(s.unsentBytes) >= pool.Limit()/4 {
+		return true
+	}
+	return s.unsentBytes >= s.minBytes() && pool.Full()
 }

@@ -19,7 +19,10 @@ func (w *Watch) frontier() feed.Position {
 // first returns the part with the earliest unsent change, or nil if there is none.
 func (w *Watch) first() (first *part) {
 	for _, p := range w.parts {
-		if len(p.queue) > 0 && (first == nil || p.queue[0].Position().Before(first.queue[0].Position())) {
+		if len(p.queue) == 0 {
+			continue
+		}
+		if first == nil || p.hasChangeBefore(first.queue[0].Position()) {
 			first = p
 		}
 	}
@@ -28,9 +31,12 @@ func (w *Watch) first() (first *part) {
 
 // sendable returns the position before which the watch may send changes, given its frontier.
 func (w *Watch) sendable(frontier feed.Position) feed.Position {
-	if w.Fragments && (w.atLimit() || w.stream.fragmented == w) {
+	// A watch divides a revision only if it has no room for the rest, or has already sent a piece.
+	mustDivide := w.atLimit() || w.stream.fragmented == w
+	if w.Fragments && mustDivide {
 		return frontier
 	}
+	// Some range may still have changes in the frontier's revision, so that revision must wait.
 	return feed.Position{At: frontier.At}
 }
 
@@ -50,31 +56,39 @@ func (w *Watch) revisionBytes(revision base.Timestamp, size func(*feed.Change, b
 // take removes the next update from the queues. It ends the update between two revisions, unless
 // the first revision alone is too large and the client accepts fragments.
 func (w *Watch) take(maxBytes int) (u Update, bytes int) {
-	s := w.stream
-	end := s.withhold(w.sendable(w.frontier()))
 	u.Watch = w
-	revision := base.Timestamp(0)
-	for p := w.first(); p != nil && p.queue[0].Position().Before(end); p = w.first() {
+	end := w.stream.withhold(w.sendable(w.frontier()))
+	var revision base.Timestamp // of the last change in the update
+	for p := w.first(); p != nil && p.hasChangeBefore(end); p = w.first() {
 		c := p.queue[0]
 		size := c.Size(w.WithPrev)
-		if c.ModRevision != revision && revision != 0 {
-			if c.ModRevision >= end.At || bytes+w.revisionBytes(c.ModRevision, (*feed.Change).Size) > maxBytes {
+		if revision == 0 || c.ModRevision == revision {
+			// An update holds at least one change, however large, so that the watch advances.
+			overflows := bytes > 0 && bytes+size > maxBytes
+			if w.Fragments && overflows {
+				end = c.Position()
+				break
+			}
+		} else {
+			// A further revision joins the update only as a whole.
+			complete := c.ModRevision < end.At
+			if !complete || bytes+w.revisionBytes(c.ModRevision, (*feed.Change).Size) > maxBytes {
 				end = feed.Position{At: c.ModRevision}
 				break
 			}
-		} else if w.Fragments && bytes > 0 && bytes+size > maxBytes {
-			end = c.Position()
-			break
 		}
-		revision, bytes = c.ModRevision, bytes+size
 		u.Changes = append(u.Changes, c)
-		if p.queue[0], p.queue = nil, p.queue[1:]; len(p.queue) == 0 {
-			p.queue = nil
-		}
+		p.dequeue()
+		revision = c.ModRevision
+		bytes += size
 	}
 	w.countUnsent(-bytes)
+
+	// The loop has lowered `end` to the first change that stays queued. The update therefore
+	// reports no progress beyond its changes, even if the frontier is far ahead.
 	w.advance(end.At - 1)
-	if u.Partial = revision > w.delivered; !u.Partial {
+	u.Partial = revision > w.delivered
+	if !u.Partial {
 		w.lastSent = max(w.lastSent, revision)
 	}
 	u.UpTo = w.upTo()
@@ -83,12 +97,9 @@ func (w *Watch) take(maxBytes int) (u Update, bytes int) {
 
 // advance records that the caller has received every change up to a revision.
 func (w *Watch) advance(to base.Timestamp) {
-	s := w.stream
-	if w.delivered = max(w.delivered, to); w.behind && w.delivered >= s.progress {
-		w.behind = false
-		if s.behind--; s.behind == 0 {
-			s.wake()
-		}
+	w.delivered = max(w.delivered, to)
+	if w.behind && w.delivered >= w.stream.progress {
+		w.reachProgress()
 	}
 }
 

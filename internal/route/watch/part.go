@@ -28,10 +28,9 @@ type part struct {
 
 	reader       *reader
 	joinedDuring uint64 // the reader's request at the time when the part joined, which omits the part
-	joining      bool
-	awaited      bool
-	// These flags are set only while the reader distributes a reply.
-	touched, overflowed bool
+	joining      bool   // no reply has brought the part up to the reader's position yet
+	awaited      bool   // the watch waits for the reader's next reply
+	effect       replyEffect
 }
 
 // position returns the position before which the part has received all changes.
@@ -39,23 +38,42 @@ func (p *part) position() feed.Position {
 	if p.reader == nil || p.joining {
 		return p.next
 	}
+	// A reply advances all parts of a reader at once, without visiting those that got no change.
 	return feed.Later(p.next, p.reader.position)
 }
 
+// hasChangeBefore reports whether an unsent change of the part precedes a position.
+func (p *part) hasChangeBefore(end feed.Position) bool {
+	return len(p.queue) > 0 && p.queue[0].Position().Before(end)
+}
+
+// dequeue removes the earliest unsent change.
+func (p *part) dequeue() {
+	p.queue = dropFirst(p.queue)
+	if len(p.queue) == 0 {
+		p.queue = nil // an idle part must not keep the array of its largest backlog
+	}
+}
+
 func (p *part) setReader(r *reader) {
-	if p.reader = r; r == nil {
+	p.reader = r
+	if r == nil {
 		p.watch.countUnshared(1)
 	} else {
 		p.watch.countUnshared(-1)
 	}
 }
 
-// expect sets the flag `joining` or `awaited`.
+func (p *part) setJoining(on bool) { p.expect(&p.joining, on) }
+func (p *part) setAwaited(on bool) { p.expect(&p.awaited, on) }
+
+// expect sets the flag `joining` or `awaited`, and keeps Watch.expected up to date.
 func (p *part) expect(flag *bool, on bool) {
 	if *flag == on {
 		return
 	}
-	if *flag = on; on {
+	*flag = on
+	if on {
 		p.watch.expected++
 	} else {
 		p.watch.expected--
@@ -67,8 +85,13 @@ func (p *part) expect(flag *bool, on bool) {
 func (h *Hub) place(p *part) {
 	for p != nil && !p.watch.ended {
 		rest := p.cut()
-		if !p.watch.ended && (p.isNew || !h.join(p)) {
+		switch {
+		case p.watch.ended:
+			return
+		case p.isNew: // only a request of its own checks the part against the GC threshold
 			p.catchUp()
+		default:
+			h.joinOrCatchUp(p)
 		}
 		p = rest
 	}
@@ -89,7 +112,10 @@ func (p *part) cut() *part {
 			WithRemedy("use fewer watches on these keys, or give the node more memory with --memory"), 0)
 		return nil
 	}
+	// Both halves continue from the same position. The queued changes of both stay with p, which is
+	// safe because they precede that position, and the watch merges all queues.
 	rest := p.watch.newPart(base.Span{Start: rt.Desc.Span.End, End: p.span.End}, p.next)
-	rest.isNew, p.span.End = p.isNew, rt.Desc.Span.End
+	rest.isNew = p.isNew
+	p.span.End = rt.Desc.Span.End
 	return rest
 }

@@ -19,7 +19,9 @@ func (s *Stream) RequestProgress(at base.Timestamp) {
 	s.hub.mu.Lock()
 	defer s.hub.unlock()
 	if s.progress != 0 {
-		s.nextProgress, s.nextRequests = max(s.nextProgress, at), s.nextRequests+1
+		// Raising the pending report instead would let frequent requests postpone it forever.
+		s.nextProgress = max(s.nextProgress, at)
+		s.nextRequests++
 		return
 	}
 	s.requests = 1
@@ -30,6 +32,7 @@ func (s *Stream) RequestProgress(at base.Timestamp) {
 // pursue sets the revision that the stream must report next; 0 means none.
 func (s *Stream) pursue(progress base.Timestamp) {
 	s.progress = progress
+	// A watch can fail during its refresh, which removes it from s.watches.
 	for _, w := range slices.Clone(s.watches) {
 		w.pursueProgress()
 	}
@@ -37,11 +40,23 @@ func (s *Stream) pursue(progress base.Timestamp) {
 
 // pursueProgress makes the watch advance to the revision that its stream must report.
 func (w *Watch) pursueProgress() {
-	if s := w.stream; !w.ended && !w.behind && w.delivered < s.progress {
+	s := w.stream
+	lags := !w.ended && w.delivered < s.progress
+	if lags && !w.behind {
 		w.behind = true
 		s.behind++
 	}
 	w.refresh()
+}
+
+// reachProgress records that a watch has stopped delaying the progress report of its stream.
+func (w *Watch) reachProgress() {
+	s := w.stream
+	w.behind = false
+	s.behind--
+	if s.behind == 0 {
+		s.wake()
+	}
 }
 
 // progressReport returns the pending progress report if all watches have reached it. A watch that
@@ -56,15 +71,24 @@ func (s *Stream) progressReport() (Update, bool) {
 	}
 	if s.reported > s.progress {
 		s.startWithholding()
-		if s.pursue(s.reported); s.behind > 0 {
+		s.pursue(s.reported)
+		if s.behind > 0 {
 			return Update{}, false
 		}
 	}
-	u, next := Update{UpTo: s.progress, Requests: s.requests}, s.nextProgress
+	u := Update{UpTo: s.progress, Requests: s.requests}
 	s.stopWithholding()
-	s.nextProgress, s.requests, s.nextRequests = 0, s.nextRequests, 0
-	s.pursue(next)
+	s.pursueNext()
 	return u, len(s.watches) > 0
+}
+
+// pursueNext turns to the requests that have arrived while the last report was pending.
+func (s *Stream) pursueNext() {
+	next := s.nextProgress
+	s.requests = s.nextRequests
+	s.nextProgress = 0
+	s.nextRequests = 0
+	s.pursue(next)
 }
 
 // withhold lowers the position before which a watch may send changes, while the stream waits to
@@ -82,11 +106,12 @@ func (s *Stream) startWithholding() {
 	s.stopWithholding()
 	var timer router.Timer
 	timer = s.hub.after(maxWithholding, func() {
-		if s.withholding == timer {
-			s.withholding = nil
-			s.pursue(s.progress)
-			s.wake()
+		if s.withholding != timer {
+			return // the timer was stopped while this callback waited for the lock
 		}
+		s.withholding = nil
+		s.pursue(s.progress) // refreshes the watches, which may now send what they have withheld
+		s.wake()
 	})
 	s.withholding = timer
 }

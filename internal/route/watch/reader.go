@@ -57,51 +57,65 @@ type reader struct {
 	closeTimer router.Timer // set while the reader waits for closeDelay
 }
 
-// join hands a part to the reader of its range, and reports whether that was possible. The part
-// must have caught up recently, because the reader goes back to the part's position.
-func (h *Hub) join(p *part) bool {
+// joinOrCatchUp hands a part to the reader of its range. If no known range holds the whole part, it
+// catches up by itself instead. The part must have caught up recently, because the reader goes back
+// to the part's position.
+func (h *Hub) joinOrCatchUp(p *part) {
 	rt, ok := h.opts.Router.CachedRoute(p.span.Start)
 	if !ok || !rt.Desc.Span.Contains(p.span) {
-		return false
+		p.catchUp()
+		return
 	}
 	id := readerID{rt.Desc.Range, string(rt.Desc.Span.Start)}
 	if r := h.readers[id]; r != nil && !rt.Desc.Span.Contains(r.span) {
-		if r.redistribute(); p.watch.ended {
-			return true
+		// The range has split since the reader got its parts. Dividing them can fail any of their
+		// watches, and replaces the reader.
+		r.redistribute()
+		if p.watch.ended {
+			return
 		}
 	}
 	r := h.readers[id]
 	if r == nil {
+		// A new reader counts as polling, so that its first part starts a request.
 		r = &reader{hub: h, id: id, span: p.span, polling: true, mustClose: true, closeDelay: minCloseDelay}
 		r.closedAt = h.opts.Store.Clock().Coarse()
-		h.readers[r.id] = r
+		h.readers[id] = r
 	}
+	r.add(p)
+}
+
+// add makes a part join the reader. The part keeps its own position until a reply covers it.
+func (r *reader) add(p *part) {
 	p.setReader(r)
-	p.expect(&p.joining, true)
+	p.setJoining(true)
 	p.joinedDuring = r.request
-	r.span, r.joining = router.Join(r.span, p.span), append(r.joining, p)
+	r.span = router.Join(r.span, p.span)
+	r.joining = append(r.joining, p)
 	r.parts.add(p)
-	if r.count++; p.watch.WithPrev {
+	r.count++
+	if p.watch.WithPrev {
 		r.withPrev++
 	}
-	if r.polling {
+	if r.polling { // any other request ends soon, and the next one includes the part
 		r.read()
 	}
-	return true
 }
 
 // remove takes a part from its reader. The part keeps its position.
 func (r *reader) remove(p *part) {
 	p.next = p.position()
 	p.setReader(nil)
-	p.expect(&p.joining, false)
-	p.expect(&p.awaited, false)
+	p.setJoining(false)
+	p.setAwaited(false)
 	r.parts.remove(p)
-	if r.count, r.removed = r.count-1, r.removed+1; p.watch.WithPrev {
+	r.count--
+	r.removed++
+	if p.watch.WithPrev {
 		r.withPrev--
 	}
 	if r.count == 0 {
-		r.request++
+		r.request++ // disowns the request in flight, and any pending retry
 		r.stopCloseTimer()
 		delete(r.hub.readers, r.id)
 	}
@@ -109,47 +123,81 @@ func (r *reader) remove(p *part) {
 
 // read starts the next request, which replaces a long poll.
 func (r *reader) read() {
-	h := r.hub
 	if r.removed >= r.count { // rare enough that the cost per removed part is constant
-		parts := r.parts.all(nil)
-		r.span, r.removed = base.Span{Start: parts[0].span.Start, End: r.parts.root.maxEnd}, 0
+		r.narrowSpan()
 	}
+	r.pruneJoining()
+	req := r.nextRequest()
+	r.request++
+	r.polling = req.Wait
+	r.mustClose = false
+	request := r.request
+	r.hub.read(pollTimeout, req, func(reply *wire.Changes, err error) {
+		if request != r.request {
+			return // no position has moved for this request, so its successor reads the same changes
+		}
+		r.polling = false
+		r.received(&req, reply, err)
+	})
+}
+
+// narrowSpan reduces the reader's span to that of its remaining parts.
+func (r *reader) narrowSpan() {
+	parts := r.parts.all(nil)
+	r.span = base.Span{Start: parts[0].span.Start, End: r.parts.root.maxEnd}
+	r.removed = 0
+}
+
+// nextRequest returns a request that begins at the earliest position that any part needs.
+func (r *reader) nextRequest() wire.ChangesRequest {
+	h := r.hub
 	req := wire.ChangesRequest{
 		Span: r.span, From: r.position, WithPrev: r.withPrev > 0,
 		// A watch that keeps up must not reach its limit with one reply.
 		MaxBytes: uint32(h.opts.MaxUnsentBytes / 2),
 		Close:    r.mustClose || h.opts.Store.Clock().Coarse().Sub(r.closedAt) >= closeInterval,
 	}
-	r.joining = r.keep(r.joining, func(p *part) *bool { return &p.joining })
-	if len(r.joining) == r.count {
+	if r.allJoining() {
 		req.From = r.joining[0].next
 	}
 	req.Wait = !req.Close
 	for _, p := range r.joining {
 		req.From = feed.Earlier(req.From, p.next)
-		// A lock can keep a part from reaching the reader's position for a long time.
-		req.Wait = req.Wait && r.exhausted && p.joinedDuring < r.request
-	}
-	r.request++
-	r.polling, r.mustClose = req.Wait, false
-	request := r.request
-	h.read(pollTimeout, req, func(reply *wire.Changes, err error) {
-		if request == r.request {
-			r.polling = false
-			r.received(&req, reply, err)
+		// A joining part needs a reply at once, unless the last request has shown that there is
+		// nothing to read. A lock can keep it from reaching the reader's position for a long time.
+		stuck := r.exhausted && r.covers(p)
+		if !stuck {
+			req.Wait = false
 		}
-	})
+	}
+	return req
+}
+
+// covers reports whether the current request includes the part's span and position.
+func (r *reader) covers(p *part) bool { return !p.joining || p.joinedDuring < r.request }
+
+// allJoining reports whether no part depends on the reader's position. r.joining must be pruned.
+func (r *reader) allJoining() bool { return len(r.joining) == r.count }
+
+func (r *reader) pruneJoining() {
+	r.joining = r.keep(r.joining, func(p *part) *bool { return &p.joining })
+}
+
+func (r *reader) pruneAwaited() {
+	r.awaited = r.keep(r.awaited, func(p *part) *bool { return &p.awaited })
 }
 
 // keep reduces a list to the parts that still belong to the reader and have the given flag, each
 // once.
 func (r *reader) keep(list []*part, flag func(*part) *bool) []*part {
+	// A part that has left and come back is listed twice. Clearing its flag for a moment makes the
+	// second entry look obsolete.
 	list = slices.DeleteFunc(list, func(p *part) bool {
-		drop := p.reader != r || !*flag(p)
-		if !drop {
-			*flag(p) = false
+		if p.reader != r || !*flag(p) {
+			return true
 		}
-		return drop
+		*flag(p) = false
+		return false
 	})
 	for _, p := range list {
 		*flag(p) = true
@@ -157,53 +205,82 @@ func (r *reader) keep(list []*part, flag func(*part) *bool) []*part {
 	return list
 }
 
+// received handles the response to the current request.
 func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err error) {
-	h := r.hub
+	compacted := err == nil && reply.Oldest != 0
 	switch {
 	case fault.KindOf(err) == fault.WrongRange:
 		r.redistribute()
-	case permanent(err) || err == nil && reply.Oldest != 0:
+	case permanent(err) || compacted:
 		// The failure may not concern all parts, so each of them repeats the request for itself.
 		for _, p := range r.dissolve() {
 			p.catchUp()
 		}
 	case err != nil:
-		// A single failure after a long time means only that this process was paused.
-		now := h.opts.Store.Clock().Coarse()
-		r.failedAt = cmp.Or(r.failedAt, now)
-		if now.Sub(r.closedAt) >= StallTimeout && now.Sub(r.failedAt) >= pollTimeout/2 {
-			r.stall()
-		}
-		request := r.request
-		r.mustClose = r.mustClose || req.Close
-		h.after(retryDelay, func() {
-			if request == r.request {
-				r.read()
-			}
-		})
+		r.retry(req)
 	default:
-		r.stopCloseTimer()
-		now := h.opts.Store.Clock().Coarse()
-		r.mustClose, r.failedAt, r.exhausted = false, 0, !req.From.Before(reply.Next)
-		if r.position.Before(reply.Next) {
-			r.closeDelay, r.heldAt = minCloseDelay, 0
-		} else if req.Close {
-			r.closeDelay, r.heldAt = min(2*r.closeDelay, maxCloseDelay), cmp.Or(r.heldAt, now)
-			if reply.More && r.exhausted { // a large delete is writing its tombstones, which is no stall
-				r.heldAt = 0
-			} else if r.exhausted && now.Sub(r.heldAt) >= StallTimeout {
-				r.heldAt = now
-				r.stall()
-			}
-		}
-		if req.Close {
-			r.closedAt = now
-		}
-		if r.distribute(reply); r.count > 0 && r.absorbed() {
-			r.redistribute()
-		} else if r.count > 0 {
+		r.accept(req, reply)
+	}
+}
+
+// retry repeats a request to which the range has not responded.
+func (r *reader) retry(req *wire.ChangesRequest) {
+	now := r.hub.opts.Store.Clock().Coarse()
+	r.failedAt = cmp.Or(r.failedAt, now)
+	// A single failure after a long time means only that this process was paused.
+	keepsFailing := now.Sub(r.failedAt) >= pollTimeout/2
+	if keepsFailing && now.Sub(r.closedAt) >= StallTimeout {
+		r.stall()
+	}
+	if req.Close {
+		r.mustClose = true
+	}
+	request := r.request
+	r.hub.after(retryDelay, func() {
+		if request == r.request {
 			r.read()
 		}
+	})
+}
+
+// accept distributes a reply, and starts the next request.
+func (r *reader) accept(req *wire.ChangesRequest, reply *wire.Changes) {
+	now := r.hub.opts.Store.Clock().Coarse()
+	// The reply refreshes all watches that wait for the range. Those that still wait ask again.
+	r.stopCloseTimer()
+	r.mustClose = false
+	r.failedAt = 0
+	r.exhausted = !req.From.Before(reply.Next)
+	if r.position.Before(reply.Next) {
+		r.closeDelay = minCloseDelay
+		r.heldAt = 0
+	} else if req.Close {
+		r.heldBack(reply, now)
+	}
+	if req.Close {
+		r.closedAt = now
+	}
+	r.distribute(reply)
+	switch {
+	case r.count == 0: // the reader has ended with its last part
+	case r.absorbed():
+		r.redistribute()
+	default:
+		r.read()
+	}
+}
+
+// heldBack records that a request to raise the closed timestamp has not advanced the reader.
+func (r *reader) heldBack(reply *wire.Changes, now clock.Mono) {
+	r.closeDelay = min(2*r.closeDelay, maxCloseDelay)
+	r.heldAt = cmp.Or(r.heldAt, now)
+	switch {
+	case !r.exhausted: // the request went back for a joining part, and has advanced that part
+	case reply.More: // a large delete is writing its tombstones, which is no stall
+		r.heldAt = 0
+	case now.Sub(r.heldAt) >= StallTimeout:
+		r.heldAt = now
+		r.stall()
 	}
 }
 
@@ -241,7 +318,7 @@ func (r *reader) await(p *part) {
 	if p.awaited {
 		return
 	}
-	p.expect(&p.awaited, true)
+	p.setAwaited(true)
 	r.awaited = append(r.awaited, p)
 	if r.closeTimer != nil {
 		return
@@ -249,9 +326,11 @@ func (r *reader) await(p *part) {
 	var timer router.Timer
 	timer = r.hub.after(r.closeDelay, func() {
 		if r.closeTimer != timer {
-			return
+			return // the timer was stopped while this callback waited for the lock
 		}
-		if r.closeTimer, r.mustClose = nil, true; r.polling {
+		r.closeTimer = nil
+		r.mustClose = true
+		if r.polling {
 			r.read()
 		}
 	})

@@ -1,7 +1,6 @@
 package watch
 
 import (
-	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -16,15 +15,21 @@ const refreshDelayPerPart = 500 * time.Nanosecond
 // refreshSoon calls refresh once no further report of a reader is expected, or else after a short
 // delay. A refresh visits all parts, so one for each report would take quadratic time.
 func (w *Watch) refreshSoon() {
-	h := w.stream.hub
 	if w.expected == 0 || len(w.parts) == 1 {
 		w.refresh()
 		return
 	}
-	if w.stream.account(); w.postponed {
-		return
+	w.stream.account() // the pool must not lag behind the queues, although the refresh does
+	if !w.postponed {
+		w.stream.hub.postpone(w)
 	}
-	if w.postponed, h.postponed = true, append(h.postponed, w); len(h.postponed) > 1 {
+}
+
+// postpone schedules a refresh of the watch. All postponed watches share one timer.
+func (h *Hub) postpone(w *Watch) {
+	w.postponed = true
+	h.postponed = append(h.postponed, w)
+	if len(h.postponed) > 1 {
 		return
 	}
 	h.after(minCloseDelay+time.Duration(h.parts)*refreshDelayPerPart, func() {
@@ -44,33 +49,51 @@ func (w *Watch) refresh() {
 	}
 	s := w.stream
 	s.account()
-	first, frontier := w.first(), w.frontier()
-	awaited := base.Timestamp(0)
-	if first != nil {
-		if w.oversized(first.queue[0].ModRevision) {
-			return
-		}
-		awaited = w.newest
+	first := w.first()
+	hasUnsent := first != nil
+	if hasUnsent && w.oversized(first.queue[0].ModRevision) {
+		w.fail(revisionTooLarge(first.queue[0].ModRevision), 0)
+		return
 	}
-	end := s.withhold(w.sendable(frontier))
+
+	end := s.withhold(w.sendable(w.frontier()))
+	canSend := hasUnsent && first.hasChangeBefore(end)
 	switch {
-	case first != nil && first.queue[0].Position().Before(end), w.mustSpeak:
+	case canSend || w.mustSpeak:
 		w.setReady()
 	case s.fragmented == w:
-		if end.At > w.delivered+1 { // the revision has ended, and the client waits for its last fragment
+		// The client waits for a last fragment, even an empty one, once the revision has ended.
+		revisionEnded := end.At > w.delivered+1
+		if revisionEnded {
 			w.setReady()
 		}
 	default:
+		// No change before `end` is queued or can still arrive, so the caller has them all.
 		w.advance(end.At - 1)
 	}
+	w.driveParts(w.awaitedRevision(hasUnsent))
+}
+
+// awaitedRevision returns the revision that all ranges of the watch should pass without waiting for
+// their readers' periodic requests, or 0 if there is none.
+func (w *Watch) awaitedRevision(hasUnsent bool) (awaited base.Timestamp) {
+	if hasUnsent {
+		awaited = w.newest
+	}
 	if w.behind {
-		awaited = max(awaited, s.progress)
+		awaited = max(awaited, w.stream.progress)
 	}
 	for _, p := range w.parts {
 		if p.reader == nil { // in a full stream, this part reads only once the others have reached it
 			awaited = max(awaited, p.next.At)
 		}
 	}
+	return awaited
+}
+
+// driveParts hurries the readers that have not passed the awaited revision, and resumes the parts
+// that may read again.
+func (w *Watch) driveParts(awaited base.Timestamp) {
 	for _, p := range w.parts {
 		switch {
 		case p.reader != nil && p.position().At <= awaited:
@@ -81,7 +104,7 @@ func (w *Watch) refresh() {
 		}
 	}
 	if w.unshared > 0 { // the watch may now wait for a queued part
-		s.startCatchUps()
+		w.stream.startCatchUps()
 	}
 }
 
@@ -92,19 +115,28 @@ func (w *Watch) needs(p *part) bool { return !w.atLimit() || len(p.queue) == 0 |
 // waitsFor reports whether the watch can send nothing until the part has read more.
 func (w *Watch) waitsFor(p *part) bool {
 	at := p.position()
-	return !slices.ContainsFunc(w.parts, func(q *part) bool {
-		return q.position().Before(at) || len(q.queue) > 0 && q.queue[0].Position().Before(w.sendable(at))
-	})
+	sendable := w.sendable(at)
+	for _, q := range w.parts {
+		if q.position().Before(at) {
+			return false // another part holds the frontier back
+		}
+		if q.hasChangeBefore(sendable) {
+			return false
+		}
+	}
+	return true
 }
 
-// oversized fails the watch if its client cannot receive the changes of the given revision.
+// oversized reports whether the client cannot receive the changes of the earliest queued revision.
 func (w *Watch) oversized(revision base.Timestamp) bool {
-	if w.Fragments || w.unsentBytes <= MaxRevisionBytes ||
-		w.revisionBytes(revision, (*feed.Change).EncodedSize) <= MaxRevisionBytes {
+	if w.Fragments || w.unsentBytes <= MaxRevisionBytes {
 		return false
 	}
-	w.fail(fault.New(fault.TooLarge,
+	return w.revisionBytes(revision, (*feed.Change).EncodedSize) > MaxRevisionBytes
+}
+
+func revisionTooLarge(revision base.Timestamp) error {
+	return fault.New(fault.TooLarge,
 		"the changes of revision %d exceed %d MiB, the limit for a watch without fragments",
-		uint64(revision), MaxRevisionBytes>>20).WithRemedy("watch with the option `fragment`"), 0)
-	return true
+		uint64(revision), MaxRevisionBytes>>20).WithRemedy("watch with the option `fragment`")
 }

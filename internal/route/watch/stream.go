@@ -77,7 +77,8 @@ func (s *Stream) Close() {
 	}
 	s.stopWithholding()
 	s.setSending(0)
-	s.ready, s.lanes = nil, nil
+	s.ready = nil
+	s.lanes = nil
 	s.endOverdraft()
 	s.account()
 }
@@ -100,7 +101,7 @@ func (s *Stream) next() (Update, bool) {
 		s.stalled = false
 		return Update{Stalled: true}, true
 	}
-	if w := s.fragmented; w != nil {
+	if w := s.fragmented; w != nil { // no other update may come between the fragments of a revision
 		if maxBytes := w.updateBytes(); maxBytes > 0 {
 			return s.nextOf(w, maxBytes)
 		}
@@ -113,11 +114,13 @@ func (s *Stream) next() (Update, bool) {
 		w := s.ready[0]
 		maxBytes := w.updateBytes()
 		if maxBytes == 0 {
-			return Update{}, false
+			return Update{}, false // the watch keeps its turn until its size class has room
 		}
-		s.ready[0], s.ready, w.ready = nil, s.ready[1:], false
-		if u := w.takeFailure(); u != nil {
-			return *u, true
+		s.ready = dropFirst(s.ready)
+		w.ready = false
+		failure := w.takeFailure()
+		if failure != nil {
+			return *failure, true
 		}
 		if w.ended {
 			continue
@@ -126,21 +129,25 @@ func (s *Stream) next() (Update, bool) {
 			return u, true
 		}
 	}
-	return s.progressReport()
+	return s.progressReport() // the watches above may have advanced without an update
 }
 
+// nextOf takes the next update of a watch, and reports whether the client should receive it.
 func (s *Stream) nextOf(w *Watch, maxBytes int) (Update, bool) {
-	before, continues := w.delivered, s.fragmented == w
+	before := w.delivered
+	continues := s.fragmented == w
 	u, bytes := w.take(maxBytes)
-	if continues && len(u.Changes) == 0 && w.delivered == before {
-		return Update{}, false
+	progressed := len(u.Changes) > 0 || w.delivered != before
+	if continues && !progressed {
+		return Update{}, false // an empty update would tell the client that the revision has ended
 	}
-	if s.fragmented = nil; u.Partial {
+	s.fragmented = nil
+	if u.Partial {
 		s.fragmented = w
 	}
 	ok := len(u.Changes) > 0 || w.mustSpeak || continues
 	w.mustSpeak = false
-	s.setSending(bytes)
+	s.setSending(bytes) // the changes have left the queues, but stay in memory until they are sent
 	w.refresh()
 	return u, ok
 }
