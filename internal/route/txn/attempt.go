@@ -14,7 +14,9 @@ import (
 
 // commitAttempt starts one attempt, as a one-phase or a two-phase commit.
 func (x *transaction) commitAttempt() {
-	switch g, unknown := x.group(); {
+	g, unknown := x.group()
+	ranges := len(g.writes) + len(g.items)
+	switch {
 	case unknown != nil:
 		x.lookUp(unknown, func(err error) {
 			if err != nil {
@@ -23,8 +25,8 @@ func (x *transaction) commitAttempt() {
 			}
 			x.commitAttempt()
 		})
-	case len(g.writes)+len(g.items) > MaxRanges:
-		x.failed(twophase.Verdict{Cause: x.tooManyRanges(len(g.writes) + len(g.items))})
+	case ranges > MaxRanges:
+		x.failed(twophase.Verdict{Cause: x.tooManyRanges(ranges)})
 	case g.singleRange:
 		x.commitOnePhase()
 	default:
@@ -39,6 +41,7 @@ func (x *transaction) commitOnePhase() {
 	o := x.newProposal(x.writes[0].Key, x.timeLeft(),
 		command.Header{Kind: command.KindUpdate, RequestAttempt: x.requestAttempt()},
 		func(*router.Route) any { return u })
+	// The span includes the reads, so the request fails if a split has moved one to another range.
 	o.Span = hull(x.writes)
 	for _, read := range x.reads {
 		o.Span = router.Join(o.Span, read)
@@ -70,16 +73,18 @@ func (x *transaction) attemptCount() int {
 // commitTwoPhase runs the coordinator of one two-phase commit attempt.
 func (x *transaction) commitTwoPhase(g grouped) {
 	x.markInFlight()
-	id := base.NewAttempt(base.TimestampAt(x.store.Timestamps().OracleTime()+attemptLifetime.Milliseconds()),
-		x.store.Node(),
-		x.number())
-	m, reported := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
+	expires := base.TimestampAt(x.store.Timestamps().OracleTime() + attemptLifetime.Milliseconds())
+	id := base.NewAttempt(expires, x.store.Node(), x.number())
+	m := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items)
 	m.ReportOutcomes()
+	// The attempt is registered before it locks anything, so no recovery takes it for abandoned.
 	x.setCoordinating(id, true)
+	reported := false
 	x.runMachine(x.ctx, m, x.requestAttempt(), func(bool) {
 		if m.Ended() {
 			x.setCoordinating(id, false)
 		}
+		// The verdict can precede the end: the client does not wait for the remaining messages.
 		v := m.Verdict()
 		if v == nil || reported {
 			return
@@ -107,14 +112,18 @@ func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
 	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)
 	x.attempts++
-	x.inFlight, x.lastErr, x.ambiguous = false, v.Cause, x.ambiguous || v.Ambiguous
-	cause := fault.As(v.Cause)
+	x.inFlight = false
+	x.lastErr = v.Cause
+	if v.Ambiguous {
+		x.ambiguous = true // never cleared, because a later failure says nothing about this attempt
+	}
 	final := v.EndsRequest(x.ambiguous)
 	x.mu.Unlock()
 	if final {
 		x.done(0, v.Cause)
 		return
 	}
+	cause := fault.As(v.Cause)
 	if h := cause.Holder; h != nil && h.Request == x.by.Request {
 		x.Recover(h) // the lock is from an earlier attempt of this request, whose coordinator may have died
 	}

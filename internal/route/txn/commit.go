@@ -50,32 +50,65 @@ func (t *Transactions) Commit(
 	if err := timeline.ValidateItems(items); err != nil {
 		return 0, err
 	}
-	x, several, begun := t.newTransaction(ctx, by, u, items), true, t.store.Clock().Coarse()
-	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil && !mvcc.DeletesSpans(u.Writes)) {
+	x := t.newTransaction(ctx, by, u, items)
+	begun := t.store.Clock().Coarse()
+	several := !x.mayFitOneRange()
+	if !several {
 		at, err = t.router.Commit(ctx, by, u)
-		several = fault.KindOf(err) == fault.CrossRange
-		// The range was split after a single-range attempt ended with an unknown outcome. The
-		// transaction now needs a two-phase commit. That commit must reuse the request ID, or the
-		// update could be applied twice. Continue only if the caller supplied a request ID.
-		if err != nil && !several && by.Request != (base.RequestID{}) &&
-			errors.Is(err, fault.New(fault.CrossRange, "")) {
-			several, x.by.IsRetry, x.ambiguous = true, true, true
+		hasRequestID := by.Request != (base.RequestID{})
+		switch {
+		case fault.KindOf(err) == fault.CrossRange: // nothing has taken effect
+			several = true
+		case crossesRanges(err) && hasRequestID:
+			// The range was split after a single-range attempt ended with an unknown outcome. The
+			// transaction now needs a two-phase commit. That commit must reuse the request ID, or
+			// the update could be applied twice, so it needs an ID that the caller has supplied.
+			several = true
+			x.by.IsRetry = true
+			x.ambiguous = true
 		}
 	}
 	if several {
 		at, err = x.commit(ctx)
 	}
-	for i := 0; i < len(items) && err == nil; i++ {
-		if e := items[i].Publish; e != nil && e.MessageID == "" {
-			items[i].Outcome = timeline.OutcomePublished
-		} else {
-			items[i].Outcome = x.outcomes[uint32(i)]
-		}
+	if err == nil {
+		x.reportOutcomes(items)
 	}
 	t.listener.Transacted(observe.Transaction{
 		Several: several, End: endOf(err), Attempts: x.attemptCount(), Took: t.store.Clock().Coarse().Sub(begun),
 	})
 	return at, err
+}
+
+// mayFitOneRange reports whether the router should first try the transaction as a single command.
+func (x *transaction) mayFitOneRange() bool {
+	if len(x.items) > 0 {
+		return false
+	}
+	g, unknown := x.group()
+	if unknown != nil {
+		// The router looks up the routes, and rejects the update if there are several. The delete
+		// of a span needs span locks even within one range.
+		return !mvcc.DeletesSpans(x.writes)
+	}
+	return g.singleRange
+}
+
+// crossesRanges reports whether a single-range request ended because its keys are in several
+// ranges. Unless that is also the kind of the error, an earlier attempt may have taken effect.
+func crossesRanges(err error) bool {
+	return err != nil && errors.Is(err, fault.New(fault.CrossRange, ""))
+}
+
+// reportOutcomes sets the outcomes of a committed transaction in the caller's items.
+func (x *transaction) reportOutcomes(items []timeline.Item) {
+	for i := range items {
+		if e := items[i].Publish; e != nil && e.MessageID == "" {
+			items[i].Outcome = timeline.OutcomePublished // without an ID, it cannot be a duplicate
+		} else {
+			items[i].Outcome = x.outcomes[uint32(i)]
+		}
+	}
 }
 
 // commit commits an update that spans several ranges. It waits for admission control only once,
@@ -98,7 +131,7 @@ func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 		at  base.Timestamp
 		err error
 	}
-	over := make(chan end, 1)
+	over := make(chan end, 1) // buffered, because an attempt can end after this function
 	until, _ := ctx.Deadline()
 	t.begin(x, time.Until(until), func(at base.Timestamp, err error) { over <- end{at, err} })
 	select {
@@ -143,7 +176,8 @@ func (t *Transactions) Begin(
 }
 
 func (t *Transactions) begin(x *transaction, timeout time.Duration, done func(base.Timestamp, error)) {
-	x.deadline, x.done = t.store.Clock().Mono().Add(timeout), done
+	x.deadline = t.store.Clock().Mono().Add(timeout)
+	x.done = done
 	x.commitAttempt()
 }
 
@@ -181,6 +215,8 @@ func (t *Transactions) newTransaction(
 		ambiguous:    by.IsRetry,
 	}
 	slices.SortFunc(x.writes, func(a, b mvcc.Write) int { return bytes.Compare(a.Key, b.Key) })
+	// Outcomes and errors name an item by its index in the caller's list. The sort is stable, so
+	// that the items of a partition keep their order.
 	for i := range x.items {
 		x.items[i].Index = uint32(i)
 	}

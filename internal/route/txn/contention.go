@@ -29,22 +29,33 @@ const (
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {
-	reservation, reserved := &Reservation{First: id, Request: id}, false
-	for failures, pause := 1, firstPause; ; failures, pause = failures+1, min(2*pause, maxPause) {
+	reservation := &Reservation{First: id, Request: id}
+	mustRelease := false
+	pause := firstPause
+	var lastErr error
+	for failures := 1; ; failures++ {
 		touched, retry, err := attempt()
-		if retry {
-			reservation = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, reservation.Spans...))}
-			reserve := failures >= reserveAfter && len(reservation.Spans) > 0
-			reserved = reserved || reserve
-			if reserve && r.Reserve(ctx, reservation) == nil || r.Pause(ctx, pause) {
-				continue
-			}
+		lastErr = err
+		if !retry {
+			break
 		}
-		if reserved { // release the reserved keys; if this request is lost, the reservations expire anyway
-			t.beginReservation(context.Background(), messageTimeout, reservation, true, func(error) {})
+		// Attempts can take different branches, so the reservation covers the keys of them all.
+		reservation = &Reservation{First: id, Request: id, Spans: base.Union(append(touched, reservation.Spans...))}
+		granted := false
+		if failures >= reserveAfter && len(reservation.Spans) > 0 {
+			mustRelease = true // even a request that fails may reserve some of the spans
+			granted = r.Reserve(ctx, reservation) == nil
 		}
-		return err
+		// A reservation blocks other writers and soon expires, so its holder does not pause.
+		if !granted && !r.Pause(ctx, pause) {
+			break
+		}
+		pause = min(2*pause, maxPause)
 	}
+	if mustRelease {
+		t.releaseInBackground(reservation)
+	}
+	return lastErr
 }
 
 // conflicts reports whether a commit failed only because its snapshot is out of date.
@@ -52,3 +63,6 @@ func conflicts(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.Conflict || kind == fault.Compacted
 }
+
+// unresponsive reports whether an error of this kind suggests that its range is down.
+func unresponsive(kind fault.Kind) bool { return kind == fault.Deadline || kind == fault.Unavailable }

@@ -33,7 +33,8 @@ func (d *decider) decide(list []guarded) error {
 	// This transaction needs a request ID only in case it reserves keys, because the ID identifies
 	// the reservation. The commit writes no keys, so it needs no ID for deduplication.
 	var id base.RequestID
-	if !d.router.AssignRequestID(&id) {
+	assigned := d.router.AssignRequestID(&id)
+	if !assigned {
 		return fault.New(fault.Unavailable,
 			"cannot evaluate event guards: this node has not received a timestamp from the timestamp oracle yet").
 			OnRange(base.SystemRange)
@@ -88,12 +89,16 @@ func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[bas
 	if len(gone) == 0 {
 		return gone, nil
 	}
+	// The cache may only lack the keyspace, so the catalogue must confirm each deletion.
 	all, err := d.ranges.Keyspaces(ctx)
+	if err != nil {
+		return nil, err
+	}
 	for i := range all {
 		delete(gone, all[i].ID)
 	}
-	if err != nil || len(gone) == 0 {
-		return gone, err
+	if len(gone) == 0 {
+		return gone, nil
 	}
 	return gone, d.followRestores(ctx, list, gone)
 }
@@ -107,19 +112,20 @@ func keyspaceOf(span base.Span) base.KeyspaceID {
 // `gone`, and returns empty results for them.
 func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
-	var there []mvcc.Op
-	var of []int
+	var live []mvcc.Op
+	var indexes []int // of the live reads in ops
 	for i := range ops {
 		if !gone[keyspaceOf(ops[i].Span)] {
-			there, of = append(there, ops[i]), append(of, i)
+			live = append(live, ops[i])
+			indexes = append(indexes, i)
 		}
 	}
-	if len(there) == 0 {
+	if len(live) == 0 {
 		return results, nil
 	}
-	found, err := s.read(there)
+	found, err := s.read(live)
 	for i := range found {
-		results[of[i]] = found[i]
+		results[indexes[i]] = found[i]
 	}
 	return results, err
 }

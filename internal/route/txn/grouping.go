@@ -21,23 +21,29 @@ type grouped struct {
 // group divides the transaction's writes by range, using the route cache. If it finds a key that
 // has no cached route, it stops and returns that key as the second result, `unknown`.
 func (x *transaction) group() (g grouped, unknown []byte) {
+	// An outdated route is harmless: a range rejects keys that it does not own, and the next
+	// attempt groups them again.
 	writes, unknown := x.cutSpans()
 	if unknown != nil {
 		return g, unknown
 	}
-	if g.writes, unknown = groupBy(x, writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
+	g.writes, unknown = groupBy(x, writes, func(w *mvcc.Write) []byte { return w.Key })
+	if unknown != nil {
 		return g, unknown
 	}
-	if g.items, unknown = groupBy(x, x.items, func(it *timeline.Item) []byte {
-		return keys.Partition(it.Partition)
-	}); unknown != nil {
+	g.items, unknown = groupBy(x, x.items, func(it *timeline.Item) []byte { return keys.Partition(it.Partition) })
+	if unknown != nil {
 		return g, unknown
 	}
-	if len(g.writes) == 1 && len(g.items) == 0 && !mvcc.DeletesSpans(writes) {
-		rt, ok := x.router.CachedRoute(x.first())
-		g.singleRange = ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
-	}
+	writesOneRange := len(g.writes) == 1 && len(g.items) == 0
+	g.singleRange = writesOneRange && !mvcc.DeletesSpans(writes) && x.readsOnlyFirstRange()
 	return g, nil
+}
+
+// readsOnlyFirstRange reports whether the range of the lowest written key holds the whole read set.
+func (x *transaction) readsOnlyFirstRange() bool {
+	rt, ok := x.router.CachedRoute(x.first())
+	return ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
 }
 
 // cutSpans returns the transaction's writes, with each deleted span divided at the boundaries of
@@ -69,11 +75,13 @@ func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T
 	from := 0
 	for i := range list {
 		if k := key(&list[i]); rt == nil || !rt.Desc.Span.ContainsKey(k) {
-			var ok bool
-			if rt, ok = x.router.CachedRoute(k); !ok {
+			next, ok := x.router.CachedRoute(k)
+			if !ok {
 				return nil, k
 			}
-			groups, from = append(groups, nil), i
+			rt = next
+			from = i
+			groups = append(groups, nil)
 		}
 		groups[len(groups)-1] = list[from : i+1 : i+1]
 	}
@@ -83,7 +91,8 @@ func groupBy[T any](x *transaction, list []T, key func(*T) []byte) (groups [][]T
 // lookUp makes the router load the route of a key into its cache, and then calls done.
 func (t *Transactions) lookUp(key []byte, done func(error)) {
 	q := &lookup{done: done}
-	q.Task, q.Span = q, base.PointSpan(key)
+	q.Task = q
+	q.Span = base.PointSpan(key)
 	t.router.Begin(context.Background(), messageTimeout, &q.Request)
 }
 

@@ -33,7 +33,10 @@ func (t *Transactions) newProposal(
 	key []byte, limit time.Duration, h command.Header, body func(*router.Route) any,
 ) *proposal {
 	o := &proposal{router: t.router, header: h, body: body, timeout: t.router.CommitTimeout(limit)}
-	o.Task, o.Span, o.Writes, o.Idempotent = o, base.PointSpan(key), true, true
+	o.Task = o
+	o.Span = base.PointSpan(key)
+	o.Writes = true
+	o.Idempotent = true
 	return o
 }
 
@@ -56,7 +59,10 @@ func (o *proposal) Send(q *router.Request) {
 	body := o.body(q.Route())
 	o.mu.Unlock()
 	o.router.Order(q, q.AttemptTimeout(), o.header, body, func(res command.Result, err error) {
-		o.result, o.ambiguous = res, o.ambiguous || fault.KindOf(err) == fault.UnknownOutcome
+		o.result = res
+		if fault.KindOf(err) == fault.UnknownOutcome {
+			o.ambiguous = true
+		}
 		q.HandleResponse(router.Verdict(res, err))
 	})
 }

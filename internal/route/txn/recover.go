@@ -47,6 +47,8 @@ func (t *Transactions) Recover(h *base.Holder) {
 		defer t.mu.Unlock()
 		delete(t.recoveries, h.Attempt)
 	}
+	// Asking the coordinator only spares a slow attempt from being aborted. A recovery is safe even
+	// while the coordinator works, because the ranges decide the outcome.
 	t.run.AfterFunc(0, func() {
 		req := wire.Coordinates{Attempt: h.Attempt}
 		t.peers.Call(h.Attempt.Coordinator(), wire.MethodCoordinates, 0, req.Append(nil), livenessTimeout,
@@ -65,28 +67,34 @@ func (t *Transactions) Recover(h *base.Holder) {
 // that call, it waits until the primary range has deleted the transaction record. A record that was
 // left behind would trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
-	m, reported, over := twophase.NewRecovery(h), false, false
+	m := twophase.NewRecovery(h)
+	reported := false
+	over := false
 	t.runMachine(context.Background(), m, base.RequestAttempt{}, func(last bool) {
 		at, ended := m.Ended()
 		if ended && !reported {
 			reported = true
-			if !m.Unresponsive() {
-				t.recovered.Add(1)
-			}
-			switch {
-			case m.Unresponsive():
-				t.listener.Recovered(observe.Unanswered)
-			case at != 0:
-				t.listener.Recovered(observe.RecoveredCommitted)
-			default:
-				t.listener.Recovered(observe.RecoveredAborted)
-			}
+			t.reportRecovery(at, m.Unresponsive())
 		}
 		if !over && (last || m.Unresponsive()) {
 			over = true
 			done()
 		}
 	})
+}
+
+// reportRecovery counts a recovery that has ended. `at` is its commit timestamp, or 0.
+func (t *Transactions) reportRecovery(at base.Timestamp, unanswered bool) {
+	if unanswered {
+		t.listener.Recovered(observe.Unanswered)
+		return
+	}
+	t.recovered.Add(1)
+	if at != 0 {
+		t.listener.Recovered(observe.RecoveredCommitted)
+	} else {
+		t.listener.Recovered(observe.RecoveredAborted)
+	}
 }
 
 // Recovered returns the number of transactions that this node has committed or aborted on behalf of

@@ -37,9 +37,13 @@ func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Rese
 		return 0, err
 	}
 	at, err := t.router.FreshTimestamp(ctx)
-	if err != nil || len(reservation.Reads) == 0 {
+	if err != nil {
 		return at, err
 	}
+	if len(reservation.Reads) == 0 {
+		return at, nil
+	}
+	// The transaction may move to the fresh snapshot only if its earlier reads hold there too.
 	checked := make(chan error, 1)
 	t.check(ctx, &twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at},
 		func(_ twophase.Response, err error) {
@@ -63,6 +67,12 @@ func (t *Transactions) Reserve(ctx context.Context, reservation *Reservation) er
 // ReleaseReservation releases the reservations of a transaction.
 func (t *Transactions) ReleaseReservation(ctx context.Context, reservation *Reservation) error {
 	return t.awaitReservation(ctx, reservation, true)
+}
+
+// releaseInBackground is like ReleaseReservation, but does not wait. If its request is lost, the
+// reservations expire.
+func (t *Transactions) releaseInBackground(reservation *Reservation) {
+	t.beginReservation(context.Background(), messageTimeout, reservation, true, func(error) {})
 }
 
 func (t *Transactions) awaitReservation(ctx context.Context, reservation *Reservation, release bool) error {
@@ -112,7 +122,9 @@ func (t *Transactions) beginReservation(
 			return
 		}
 		q := &reservationRequest{router: t.router, reservation: reservation, spans: left, release: release}
-		q.Task, q.Span, q.Idempotent = q, base.PointSpan(left[0].Start), true
+		q.Task = q
+		q.Span = base.PointSpan(left[0].Start)
+		q.Idempotent = true
 		q.done = func(err error) {
 			if err != nil {
 				done(err)
@@ -141,8 +153,10 @@ type reservationRequest struct {
 // Send implements router.Task.
 func (r *reservationRequest) Send(q *router.Request) {
 	m := wire.Reservation{First: r.reservation.First, Request: r.reservation.Request}
-	if m.Spans, r.rest = splitSpans(r.spans, q.Route().Desc.Span.End); r.release {
-		m.Spans = nil
+	// Each attempt divides the spans again, because the range may have split since the last one.
+	m.Spans, r.rest = splitSpans(r.spans, q.Route().Desc.Span.End)
+	if r.release {
+		m.Spans = nil // a request without spans releases the reservation
 	}
 	r.router.Call(q, wire.MethodReservation, m.Append(nil), func(_ []byte, err error) { q.HandleResponse(err) })
 }
@@ -154,14 +168,15 @@ func (r *reservationRequest) Done(err error) { r.done(err) }
 // that key, and the second result holds the rest. An empty `at` counts as greater than all keys.
 func splitSpans(spans []base.Span, at []byte) (below, from []base.Span) {
 	for _, s := range spans {
+		endsBelow := len(s.End) > 0 && bytes.Compare(s.End, at) <= 0
 		switch {
-		case len(at) == 0 || len(s.End) > 0 && bytes.Compare(s.End, at) <= 0:
+		case len(at) == 0 || endsBelow:
 			below = append(below, s)
 		case bytes.Compare(s.Start, at) >= 0:
 			from = append(from, s)
 		default:
-			below, from = append(below, base.Span{Start: s.Start, End: at}), append(from,
-				base.Span{Start: at, End: s.End})
+			below = append(below, base.Span{Start: s.Start, End: at})
+			from = append(from, base.Span{Start: at, End: s.End})
 		}
 	}
 	return below, from

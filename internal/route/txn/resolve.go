@@ -51,21 +51,29 @@ func (t *Transactions) resolve(e *resolution) {
 		t.enqueueResolution(e)
 		return
 	}
-	to := rt.Desc.Range
+	t.deferCleanup(rt.Desc.Range, e)
+}
+
+// deferCleanup lets the deletion of a record wait for a Resolve command to its range. The delay is
+// harmless, because the transaction holds no more locks.
+func (t *Transactions) deferCleanup(to base.RangeID, e *resolution) {
 	t.mu.Lock()
 	waiting, armed := t.cleanups[to]
 	t.cleanups[to] = append(waiting, e)
 	t.mu.Unlock()
 	if !armed {
-		t.run.AfterFunc(cleanupDelay, func() {
-			t.mu.Lock()
-			left := t.cleanups[to]
-			delete(t.cleanups, to)
-			t.mu.Unlock()
-			for list := range slices.Chunk(left, maxResolveBatch) {
-				t.sendResolve(list, func() {})
-			}
-		})
+		t.run.AfterFunc(cleanupDelay, func() { t.flushCleanups(to) })
+	}
+}
+
+// flushCleanups sends the deletions of records that have found no Resolve command to join.
+func (t *Transactions) flushCleanups(to base.RangeID) {
+	t.mu.Lock()
+	left := t.cleanups[to]
+	delete(t.cleanups, to)
+	t.mu.Unlock()
+	for list := range slices.Chunk(left, maxResolveBatch) {
+		t.sendResolve(list, func() {})
 	}
 }
 
@@ -75,7 +83,8 @@ func (t *Transactions) withCleanups(to base.RangeID, list []*resolution) []*reso
 	defer t.mu.Unlock()
 	if waiting := t.cleanups[to]; len(waiting) > 0 {
 		n := min(len(waiting), maxResolveBatch)
-		list, t.cleanups[to] = slices.Concat(list, waiting[:n]), waiting[n:]
+		list = slices.Concat(list, waiting[:n])
+		t.cleanups[to] = waiting[n:] // even an empty entry stays, because its timer still runs
 	}
 	return list
 }
@@ -92,7 +101,8 @@ func (t *Transactions) enqueueResolution(e *resolution) {
 	if e.lazy {
 		q = &t.lazyResolutions
 	}
-	if q.Add(rt.Desc.Range, e) {
+	mustSend := q.Add(rt.Desc.Range, e)
+	if mustSend {
 		t.sendNextResolve(q, rt.Desc.Range)
 	}
 }
@@ -113,7 +123,9 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	lazy := !slices.ContainsFunc(list, func(e *resolution) bool { return !e.lazy })
 	o := t.newProposal(list[0].First(), messageTimeout, command.Header{Kind: command.KindResolve, Lazy: lazy},
 		func(rt *router.Route) any {
-			sent, others = nil, nil
+			// Each attempt of the proposal divides the list again, by the route that it uses.
+			sent = nil
+			others = nil
 			all := &twophase.Resolve{}
 			for _, e := range list {
 				if !rt.Desc.Span.ContainsKey(e.First()) {
@@ -122,7 +134,8 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 				}
 				var own twophase.Outcome
 				own, e.rest = e.Within(rt.Desc.Span)
-				sent, all.Outcomes = append(sent, e), append(all.Outcomes, own)
+				sent = append(sent, e)
+				all.Outcomes = append(all.Outcomes, own)
 			}
 			return all
 		})
@@ -130,7 +143,8 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	o.begin(list[firstSampled].ctx, func(res command.Result, err error) {
 		over()
 		if sent == nil || twophase.Gone(err) { // the error applies only to list[0], so queue the other outcomes again
-			sent, others = list[:1], list[1:]
+			sent = list[:1]
+			others = list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
 			err = fault.New(fault.Corrupt, "a range returned %d responses, but was sent %d commit or abort decisions",
@@ -159,6 +173,7 @@ func (t *Transactions) handleResolved(e *resolution, res command.Result, err err
 		e.done(a, err)
 		return
 	}
+	// The machine gets the response of the first range, which alone can decide the outcome.
 	next := &resolution{
 		Outcome: rest, ctx: e.ctx, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) },
 	}

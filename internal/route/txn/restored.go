@@ -20,15 +20,19 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 	if err != nil {
 		return err
 	}
-	if d.successors, err = router.DecodeSuccessors(results); err != nil {
+	d.successors, err = router.DecodeSuccessors(results)
+	if err != nil {
 		return err
 	}
 	for i := range list {
 		list[i].Guard = d.redirect(list[i].Guard)
 	}
 	for id := range gone {
-		if id = cmp.Or(d.successors[id], id); catalogue.IsNameRef(id) {
-			d.unreadable = append(d.unreadable, keys.KeyspaceSpan(id))
+		// A keyspace that is known only by name is still to come. Taking it for empty would decide
+		// its guards wrongly, and decisions are final.
+		current := cmp.Or(d.successors[id], id)
+		if catalogue.IsNameRef(current) {
+			d.unreadable = append(d.unreadable, keys.KeyspaceSpan(current))
 			err = errAwaitsKeyspace
 		}
 	}

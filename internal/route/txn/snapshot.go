@@ -30,10 +30,11 @@ type snapshot struct {
 
 var errExecuted = errors.New("another attempt of the request has taken effect")
 
+// read executes reads at the snapshot, and adds their spans to the read set.
 func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	for i := range ops {
 		switch own := ops[i].Range.At; {
-		case own == 0:
+		case own == 0: // the result of a read with its own revision cannot change
 			s.spans = append(s.spans, ops[i].Span)
 		case s.at != 0 && own > s.at:
 			s.failed = true
@@ -46,12 +47,13 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results, at, err := s.r.Range(s.ctx, slices.Concat(ops, s.search), s.at)
 	if err != nil {
 		s.failed = true
-		s.compacted = fault.KindOf(err) == fault.Compacted && !slices.ContainsFunc(ops, func(op mvcc.Op) bool {
-			return op.Range.At != 0
-		})
+		// A fresh snapshot does not help if the compacted revision may be one that the client chose.
+		namesRevision := slices.ContainsFunc(ops, func(op mvcc.Op) bool { return op.Range.At != 0 })
+		s.compacted = fault.KindOf(err) == fault.Compacted && !namesRevision
 		return nil, err
 	}
-	s.at, s.search = at, nil
+	s.at = at
+	s.search = nil
 	for _, found := range results[len(ops):] {
 		if len(found.KVs) > 0 {
 			s.executed = found.KVs[0].ModRevision
@@ -82,15 +84,18 @@ func (s *snapshot) evaluate(txn *mvcc.Txn, maxListed int64) (*mvcc.Evaluation, *
 // transaction wrote keys, the caller must set s.at to the commit timestamp, and pass s.at-1 as
 // `before`. If the transaction wrote nothing, the caller must pass 0.
 func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
-	err := e.Finish(before, s.read)
-	switch {
-	case err != nil && before != 0:
-		return nil, 0, resultLost(err, s.at)
-	case err == nil && s.at == 0: // an empty transaction still needs a revision in its response
-		_, s.at, err = s.r.Range(s.ctx, nil, 0)
-	}
-	if err != nil {
+	if err := e.Finish(before, s.read); err != nil {
+		if before != 0 {
+			err = resultLost(err, s.at) // the client must not conclude that nothing was written
+		}
 		return nil, 0, err
+	}
+	if s.at == 0 { // an empty transaction still needs a revision in its response
+		_, at, err := s.r.Range(s.ctx, nil, 0)
+		if err != nil {
+			return nil, 0, err
+		}
+		s.at = at
 	}
 	return e.Result, s.at, nil
 }

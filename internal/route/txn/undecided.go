@@ -47,7 +47,7 @@ func (u *Undecided) Describe(topic string) string {
 			": the topic was restored without the keyspace that these guards read; restore or create that keyspace"
 	case f.Kind == fault.Locked:
 		return text + ": an unfinished transaction has locked the events or their keys"
-	case f.Range != 0 && (f.Kind == fault.Deadline || f.Kind == fault.Unavailable):
+	case f.Range != 0 && unresponsive(f.Kind):
 		return text + fmt.Sprintf(": range %d does not respond; `almanac cluster ranges` lists its nodes", f.Range)
 	default:
 		return text + fmt.Sprintf(": the last attempt failed with the reason %v", f.Kind)
@@ -71,7 +71,9 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 		// same error, so u.Cause already reports it.
 		_ = t.store.OpenEvents(r, func(e store.OpenEvent) bool {
 			if waited := time.Duration(nowMS-e.Position.DueMS) * time.Millisecond; waited >= atLeast {
-				u.Topic, u.Count, u.Waited = e.Partition.Topic, u.Count+1, max(u.Waited, waited)
+				u.Topic = e.Partition.Topic
+				u.Count++
+				u.Waited = max(u.Waited, waited)
 			}
 			return u.Count < maxCounted
 		})
