@@ -1,6 +1,8 @@
 package watch
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -20,7 +22,7 @@ type part struct {
 	id    uint64
 	span  base.Span
 	next  feed.Position  // see position
-	queue []*feed.Change // unsent changes, in order
+	queue []*feed.Change // unsent changes of the span, in order
 	isNew bool           // the start of the watch has not been checked against the GC threshold
 
 	paused       bool
@@ -112,10 +114,17 @@ func (p *part) cut() *part {
 			WithRemedy("use fewer watches on these keys, or give the node more memory with --memory"), 0)
 		return nil
 	}
-	// Both halves continue from the same position. The queued changes of both stay with p, which is
-	// safe because they precede that position, and the watch merges all queues.
 	rest := p.watch.newPart(base.Span{Start: rt.Desc.Span.End, End: p.span.End}, p.next)
 	rest.isNew = p.isNew
 	p.span.End = rt.Desc.Span.End
+	// Each half takes the unsent changes of its own keys. A part may discard its queue, and then
+	// reads only its own span again.
+	inRest := func(c *feed.Change) bool { return rest.span.ContainsKey(c.Key) }
+	for _, c := range p.queue {
+		if inRest(c) {
+			rest.queue = append(rest.queue, c)
+		}
+	}
+	p.queue = slices.DeleteFunc(p.queue, inRest)
 	return rest
 }

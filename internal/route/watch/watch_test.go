@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -301,6 +302,73 @@ func TestSlowClientsOfLargeRevisionsDoNotDelaySmallerOnes(t *testing.T) {
 			if u := r.next(); len(u.Changes) != 1 {
 				t.Fatalf("got %+v", u)
 			}
+		}
+	})
+}
+
+// congest opens streams whose clients never finish receiving an update of the given size, until
+// such updates must wait. The result closes those streams.
+func (r *rig) congest(size int) (closeAll func()) {
+	req := watch.Request{Span: base.PointSpan(key("a")), From: r.write(size, "a"), Now: r.now()}
+	var streams []*watch.Stream
+	for !r.hub.Congested() {
+		s := r.hub.NewStream(func() {})
+		streams = append(streams, s)
+		if _, _, err := s.Watch(req); err != nil {
+			r.Fatal(err)
+		}
+		<-time.After(100 * time.Millisecond)
+		s.Next()
+	}
+	return func() {
+		for _, s := range streams {
+			s.Close()
+		}
+	}
+}
+
+// A range splits while a watch holds a piece of a revision, with keys of both halves. Memory then
+// runs short, so the left half discards its changes in order to read them again.
+func TestDiscardAfterASplitLosesNoChange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const poolBytes = 1 << 20
+		unsent := admission.NewPool(poolBytes)
+		r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent}, "m")
+		endCongestion := r.congest(60_000)
+		at := r.write(12_000, "n", "t", "u", "v", "w", "x")
+
+		var hasSplit atomic.Bool
+		fillPool := sync.OnceFunc(func() { unsent.Hold(poolBytes) })
+		defer r.Delay(func(c *wire.Call) bool {
+			var req wire.ChangesRequest
+			if c.Method != wire.MethodChanges || req.Decode(c.Body) != nil {
+				return false
+			}
+			if !req.Span.ContainsKey(key("t")) {
+				fillPool()
+			}
+			continuesRevision := len(req.From.Key) > 0
+			return continuesRevision && !hasSplit.Load()
+		})()
+		r.watch(watch.Request{Span: r.Ranges[1].Span, From: at})
+		<-time.After(time.Second)
+
+		route, _ := r.Routers[0].CachedRoute(key("s"))
+		split := &command.Split{Key: key("s"), Right: 99, ConfigEpoch: route.Desc.ConfigEpoch}
+		header := command.Header{Kind: command.KindSplit}
+		if _, err := r.Routers[0].Propose(t.Context(), base.PointSpan(split.Key), header, split); err != nil {
+			t.Fatal(err)
+		}
+		hasSplit.Store(true)
+		<-time.After(10 * time.Second) // the delayed request times out, and its retry finds the split
+		if !unsent.Full() {
+			t.Fatal("the left half has sent no request")
+		}
+
+		unsent.Put(poolBytes)
+		endCongestion()
+		if u := r.next(); names(u) != "n t u v w x" {
+			t.Errorf("got %q, %v", names(u), u.Err)
 		}
 	})
 }
