@@ -27,6 +27,17 @@ func (x *transaction) commitAttempt() {
 		})
 	case ranges > MaxRanges:
 		x.failed(twophase.Verdict{Cause: x.tooManyRanges(ranges)})
+	default:
+		x.propose(g)
+	}
+}
+
+// propose sends the writes to their ranges, unless the caller has stopped waiting.
+func (x *transaction) propose(g grouped) {
+	allowed := x.markInFlight()
+	switch {
+	case !allowed:
+		x.done(0, x.timeoutError())
 	case g.singleRange:
 		x.commitOnePhase()
 	default:
@@ -36,7 +47,6 @@ func (x *transaction) commitAttempt() {
 
 // commitOnePhase commits the update with a single command to the range that holds all of its keys.
 func (x *transaction) commitOnePhase() {
-	x.markInFlight()
 	u := &mvcc.Update{Snapshot: x.snapshot, Reads: x.reads, Writes: x.writes}
 	o := x.newProposal(x.writes[0].Key, x.timeLeft(),
 		command.Header{Kind: command.KindUpdate, RequestAttempt: x.requestAttempt()},
@@ -72,7 +82,6 @@ func (x *transaction) attemptCount() int {
 
 // commitTwoPhase runs the coordinator of one two-phase commit attempt.
 func (x *transaction) commitTwoPhase(g grouped) {
-	x.markInFlight()
 	expires := base.TimestampAt(x.store.Timestamps().OracleTime() + attemptLifetime.Milliseconds())
 	id := base.NewAttempt(expires, x.store.Node(), x.number())
 	m := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items)
@@ -99,11 +108,17 @@ func (x *transaction) commitTwoPhase(g grouped) {
 	})
 }
 
-// markInFlight records that a commit attempt is in progress.
-func (x *transaction) markInFlight() {
+// markInFlight records that a commit attempt is in progress. It reports false if none may start.
+func (x *transaction) markInFlight() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	// The context can end during a lookup or a backoff, and the caller is then told that nothing was
+	// written. timeoutError takes the same lock, so it either sees this attempt or precludes it.
+	if x.ctx.Err() != nil {
+		return false
+	}
 	x.inFlight = true
+	return true
 }
 
 // failed handles an attempt that did not commit. If the failure is final or the deadline is too

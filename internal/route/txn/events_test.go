@@ -1,7 +1,10 @@
 package txn_test
 
 import (
+	"context"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -112,4 +115,30 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	if _, got := read(t, c, 1, 0, "done"); got[0] != 1 {
 		t.Errorf("done is %v", got)
 	}
+}
+
+// The route to the topic arrives after the deadline, when the caller has been told that nothing was
+// written.
+func TestCommitStartsNoAttemptAfterItsTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		// One lookup does not cache the routes of so many ranges.
+		c := routertest.New(t, strings.Fields("b c d e f g h i j k l m n o p q r s t u")...)
+		read(t, c, 1, 0, "a")
+		by, _ := newRequest(t, c)
+		release := c.Delay(func(call *wire.Call) bool { return call.Range == base.SystemRange })
+		defer release()
+
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+		defer cancel()
+		u := &mvcc.Update{Writes: []mvcc.Write{put("a", "1")}}
+		publish := []timeline.Item{{Partition: partition(0), Publish: &timeline.NewEvent{MessageID: "pay"}}}
+		if _, err := c.Txns[1].Commit(ctx, by, u, publish); fault.KindOf(err) != fault.Deadline {
+			t.Fatalf("the commit returned %v, want a timeout without effect", err)
+		}
+		release()
+		<-time.After(time.Second)
+		if current(t, c, "a").Version != 0 || find(t, c, 0, timeline.Ref{MessageID: "pay"}) != nil {
+			t.Error("the transaction took effect after its timeout")
+		}
+	})
 }
