@@ -112,8 +112,8 @@ func (x *transaction) commitTwoPhase(g grouped) {
 func (x *transaction) markInFlight() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	// The context can end during a lookup or a backoff, and the caller is then told that nothing was
-	// written. timeoutError takes the same lock, so it either sees this attempt or precludes it.
+	// The context can end during a lookup or a backoff, and the caller is then told that nothing
+	// was written. timeoutError takes the same lock, so it either sees this attempt or prevents it.
 	if x.ctx.Err() != nil {
 		return false
 	}

@@ -80,7 +80,7 @@ func (t *Transactions) Commit(
 	return at, err
 }
 
-// mayFitOneRange reports whether the router should first try the transaction as a single command.
+// mayFitOneRange reports whether the router should attempt the transaction as a single command.
 func (x *transaction) mayFitOneRange() bool {
 	if len(x.items) > 0 {
 		return false

@@ -280,7 +280,7 @@ func (t *Transactions) endProbes(ranges map[base.RangeID]bool, probed []base.Ran
 	if !unresponsive(fault.KindOf(err)) {
 		return
 	}
-	// Another worker may have begun to probe the range during this read, and must stay the only one.
+	// Another worker may have begun to probe the range meanwhile, and must stay the only one.
 	if id := fault.As(err).Range; ranges[id] && down[id] != rangeProbed {
 		down[id] = rangeDown
 	}

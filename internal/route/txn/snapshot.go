@@ -47,7 +47,7 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results, at, err := s.r.Range(s.ctx, slices.Concat(ops, s.search), s.at)
 	if err != nil {
 		s.failed = true
-		// A fresh snapshot does not help if the compacted revision may be one that the client chose.
+		// A fresh snapshot does not help if the compacted revision may be the client's choice.
 		namesRevision := slices.ContainsFunc(ops, func(op mvcc.Op) bool { return op.Range.At != 0 })
 		s.compacted = fault.KindOf(err) == fault.Compacted && !namesRevision
 		return nil, err

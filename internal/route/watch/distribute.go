@@ -36,7 +36,7 @@ func (r *reader) distribute(reply *wire.Changes) {
 	for _, p := range r.joining {
 		if r.covers(p) && p.effect != overflowed {
 			p.next = feed.Later(p.next, reply.Next)
-			// A part that adopted the reader's position too early would skip the changes in between.
+			// A part that adopted the reader's position too early would skip changes.
 			p.setJoining(reply.Next.Before(r.position))
 			affected = touch(affected, p)
 		}
