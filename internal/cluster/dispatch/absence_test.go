@@ -86,7 +86,6 @@ func TestPresumedPollDoesNotFailUnderALaterLeader(t *testing.T) {
 	f.send()
 	f.d.Yield(f.now)
 	for range 2 {
-		f.d.RecordsTerms = true
 		f.commitAssignments(f.nowMS)
 		f.changeLeader()
 		f.expire(7 * time.Second)
@@ -224,7 +223,7 @@ func TestDeliveryThatNoPollHasReceivedReturnsWithoutAFailure(t *testing.T) {
 		}
 		f.d.Expire(f.now.Add(delay), func(Batch) {})
 		f.d.Detach(f.now.Add(delay), SessionID{1, 2}, []wire.Numbers{{From: 0, To: 1}}, 1)
-		if reports := f.d.Reports(true); f.inFlight() != 1 || reports != nil {
+		if reports := f.d.Reports(); f.inFlight() != 1 || reports != nil {
 			t.Errorf("after %v, %d events are in flight, and the leader reports %+v", delay, f.inFlight(), reports)
 		}
 	}

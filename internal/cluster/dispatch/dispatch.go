@@ -60,11 +60,6 @@ type Dispatcher struct {
 	// LongLists is set if the range's feature level lets retry lists grow without bound. The
 	// replica updates it like Marked.
 	LongLists bool
-	// SendsUnanswered is set if all gateways can decode wire.Delivery.Unanswered. The replica
-	// updates it like Marked.
-	SendsUnanswered bool
-	// RecordsTerms is set if all nodes can read timeline.Terms and timeline.Custody.
-	RecordsTerms bool
 
 	opts             Options
 	sessions         []*session        // the open ones, in the order in which they were opened

@@ -103,7 +103,7 @@ func (f *fixture) expire(d time.Duration) (ended []uint64) {
 		}
 		ended = append(ended, o.Session.ID)
 	})
-	for s := f.d.Reports(true); s != nil; s = f.d.Reports(true) {
+	for s := f.d.Reports(); s != nil; s = f.d.Reports() {
 		f.d.Reported(s, f.settle(s))
 	}
 	f.nowMS += 2 // more than the pause in these tests

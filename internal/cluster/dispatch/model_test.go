@@ -536,7 +536,7 @@ func (m *model) fail(s *timeline.Settle) []timeline.Outcome {
 // Report tells the log what the dispatcher found out, or the command gets lost.
 func (m *model) Report(t *rapid.T) {
 	lost := rapid.IntRange(0, 3).Draw(t, "lost") == 0
-	for s := m.d.Reports(true); s != nil; s = m.d.Reports(true) {
+	for s := m.d.Reports(); s != nil; s = m.d.Reports() {
 		if lost {
 			m.d.Reported(s, nil)
 			return
@@ -817,7 +817,7 @@ func (m *model) drain() {
 		m.clockMS += 4 // the longest pause
 		m.nowMS = m.clockMS
 		m.raised()
-		for s := m.d.Reports(true); s != nil; s = m.d.Reports(true) {
+		for s := m.d.Reports(); s != nil; s = m.d.Reports() {
 			m.d.Reported(s, m.fail(s))
 			again = true
 		}

@@ -174,10 +174,8 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		a.Kind = m.Kind
 		a.Name = del.member
 		a.SinceMS = del.sinceMS
-		if d.RecordsTerms || m.Roams() || del.terms.Sequence != 0 { // A gateway may know the level before this node.
-			a.Terms = del.terms
-			a.Custody = timeline.Custody{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
-		}
+		a.Terms = del.terms
+		a.Custody = timeline.Custody{Reconnects: m.Reconnects, Presumed: del.state == deliveryPresumed}
 		if del.taken() {
 			c.taken = append(c.taken, del)
 		}

@@ -142,7 +142,7 @@ func TestDeliveryThatNoClientIsKnownToHaveDoesNotFail(t *testing.T) {
 	for _, after := range []time.Duration{10 * time.Second, 2 * time.Minute} {
 		f.d.Expire(f.now.Add(after), func(Batch) {})
 	}
-	if s := f.d.Reports(true); s == nil || s.Batches[0].Failures[0].Kind != timeline.FailureUntaken {
+	if s := f.d.Reports(); s == nil || s.Batches[0].Failures[0].Kind != timeline.FailureUntaken {
 		t.Errorf("the leader reports %+v", s)
 	}
 }
@@ -236,21 +236,17 @@ func TestPollerHasTimeToPassAFrozenNodeAfterAnOutage(t *testing.T) {
 	}
 }
 
-// A node of 0.1.0 could not decode such an assignment.
-func TestAssignmentsHaveNoTermsBeforeTheirLevel(t *testing.T) {
-	for _, allowed := range []bool{false, true} {
-		f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
-		f.d.RecordsTerms = allowed
-		f.due(0, 1)
-		f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
-		f.pump()
-		f.d.Yield(f.now)
-		f.commitAssignments(f.nowMS)
-		list, err := timeline.Assignments(f.e, modelParts[0])
-		must(t, err)
-		if recorded := list[0].Terms != (timeline.Terms{}); recorded != allowed {
-			t.Errorf("RecordsTerms is %v, but the terms are %+v", allowed, list[0].Terms)
-		}
+func TestAssignmentsHaveTerms(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
+	f.pump()
+	f.d.Yield(f.now)
+	f.commitAssignments(f.nowMS)
+	list, err := timeline.Assignments(f.e, modelParts[0])
+	must(t, err)
+	if list[0].Terms == (timeline.Terms{}) {
+		t.Errorf("the assignment %+v has no terms", list[0])
 	}
 }
 

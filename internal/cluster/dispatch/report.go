@@ -55,11 +55,7 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 
 // Reports returns a command that records pending delivery failures in the log, or nil if there are
 // none. The caller must pass the command's outcomes to the method Reported.
-//
-// The argument `untakenSupported` matters for deliveries that never reached the application. It is
-// true if the range's feature level supports timeline.FailureUntaken, which does not count against
-// MaxDeliveries. If it is false, Reports uses timeline.FailureLost, which does count.
-func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
+func (d *Dispatcher) Reports() *timeline.Settle {
 	s := &timeline.Settle{}
 	n := 0
 	var last *item
@@ -67,9 +63,6 @@ func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 		it := d.reports[n]
 		if !it.reporting() {
 			continue
-		}
-		if it.report == timeline.FailureUntaken && !untakenSupported {
-			it.report = timeline.FailureLost
 		}
 		if last == nil || it.owner != last.owner || it.round != last.round {
 			last = it

@@ -6,18 +6,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Only the deliveries that an application has taken count, and only once gateways know the field.
+// Only the deliveries that an application has taken count.
 func TestUnansweredCountsMembersThatWentAway(t *testing.T) {
 	for mode := timeline.Shared; mode <= timeline.Ordered; mode++ {
 		f := newFixture(t, Options{}, timeline.Policy{Mode: mode})
 		f.keyed("a")
 		for i, step := range []struct {
-			enabled bool
-			want    uint32
-			taken   uint64
-		}{{true, 0, 1}, {true, 1, 0}, {true, 1, 1}, {false, 0, 0}, {true, 2, 0}} {
+			want  uint32
+			taken uint64
+		}{{0, 1}, {1, 0}, {1, 1}, {2, 0}, {2, 0}} {
 			id := uint64(i)
-			f.d.SendsUnanswered = step.enabled
 			f.open(id, 1, modelParts[0])
 			if i == 0 && mode == timeline.Ordered {
 				f.openGroup()

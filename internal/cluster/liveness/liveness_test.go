@@ -153,6 +153,29 @@ func TestReportSkipsIdleRanges(t *testing.T) {
 	}
 }
 
+func TestNodeAssumesMinLevelUntilAResponseReportsTheLevel(t *testing.T) {
+	n := newNode(t, 0)
+	check := func(level uint32, known bool) {
+		t.Helper()
+		if n.Store.Level() != level || n.Store.LevelKnown() != known {
+			t.Errorf("the level is %d (known: %t), want %d (%t)", n.Store.Level(), n.Store.LevelKnown(), level, known)
+		}
+	}
+	hear := func(level uint32) {
+		t.Helper()
+		if err := n.Execute(&wire.HeartbeatReply{Level: level}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(command.MinLevel, false)
+	hear(0)
+	check(command.MinLevel, false)
+	hear(command.MinLevel)
+	check(command.MinLevel, true)
+	hear(command.Level)
+	check(command.Level, true)
+}
+
 // An instruction to create a range whose keys another local range still owns has no effect and is
 // not an error, because placement repeats it.
 func TestExecuteIgnoresPrematureCreate(t *testing.T) {

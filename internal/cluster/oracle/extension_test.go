@@ -16,9 +16,6 @@ import (
 func TestTakeoversWithSlowCommits(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		c := newCluster(t, 3)
-		for _, n := range c.nodes {
-			n.MayExtend = rapid.IntRange(0, 3).Draw(t, "level") > 0
-		}
 		c.takeOver(0, 0, 0)
 		for range rapid.IntRange(1, 6).Draw(t, "steps") {
 			c.slow = millis(rapid.SampledFrom([]int64{0, 700, 1500, 3000, 6000}).Draw(t, "slow"))
@@ -48,7 +45,6 @@ type soleVoter struct {
 
 func newSoleVoter(bound base.Timestamp) *soleVoter {
 	v := &soleVoter{Oracle: New(Options{Election: window}), now: clock.Mono(time.Second)}
-	v.MayExtend = true
 	v.Lead(1, 1, []base.NodeID{1}, v.now)
 	v.Ready(bound, v.now)
 	return v

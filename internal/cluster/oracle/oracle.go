@@ -119,10 +119,6 @@ type Effects struct {
 
 // Oracle issues timestamps. It is not safe for concurrent use.
 type Oracle struct {
-	// MayExtend lets slow commits extend the window. Set it only if every possible successor waits
-	// for the extension.
-	MayExtend bool
-
 	opt      Options
 	windowMS int64 // Options.Election in milliseconds
 
@@ -319,9 +315,7 @@ func (o *Oracle) renewBound() base.Timestamp {
 	// timed, because the earlier proposal would seem to complete it.
 	if bound := o.extension.bound(ms); bound > o.proposed {
 		o.proposed = bound
-		if o.MayExtend {
-			o.extension.proposed(bound, o.now)
-		}
+		o.extension.proposed(bound, o.now)
 	}
 	o.proposedAt = o.now
 	return o.proposed

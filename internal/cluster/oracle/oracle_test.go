@@ -160,7 +160,7 @@ func (c *cluster) propose(i int, b base.Timestamp) {
 	if s := n.Status(c.mono(n)); millis(b.Millis()-s.TimeMS) > window+extensionOf(b) {
 		c.t.Fatalf("bound %v is more than a window ahead of oracle time %d", b, s.TimeMS)
 	}
-	if e := extensionOf(b); e > maxExtension || (e > 0 && !n.MayExtend) {
+	if e := extensionOf(b); e > maxExtension {
 		c.t.Fatalf("the window is extended by %v", e)
 	}
 	if rapid.IntRange(0, 9).Draw(c.t, "lose proposal") == 0 {

@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -18,9 +17,6 @@ import (
 // either confirmed the change or let its cached permissions expire. If the caller's deadline comes
 // first, the response lists the nodes that may not enforce the change yet.
 func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
-	if ready, err := t.levelReached(command.AccessLevel, "users and permissions", r); !ready {
-		return err
-	}
 	before := t.view.Catalogue.Rules
 	if req.Rules.Changes != before.Changes+1 {
 		return fault.New(fault.Conflict, "users or permissions were changed concurrently by another request").

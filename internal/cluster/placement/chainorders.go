@@ -66,8 +66,8 @@ const markLossTimeout = 15 * time.Second
 // markLoss ends the watches of a recovered chain, which may have delivered writes that are now
 // lost. It then responds to the request.
 func (t *chains) markLoss(r *request, o *allocator.ChainOrder, until clock.Mono) {
-	d, system := t.view.Catalogue.Range(o.Range), t.opts.Store.Replica(base.SystemRange)
-	if d == nil || d.Topic != 0 || system == nil || system.Level < command.WatchLevel {
+	d := t.view.Catalogue.Range(o.Range)
+	if d == nil || d.Topic != 0 {
 		t.show(r, o.Range, "")
 		return
 	}

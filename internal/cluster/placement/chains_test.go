@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -199,27 +200,17 @@ func TestPlannerRunsEarlyForWaitingRequests(t *testing.T) {
 	poll.True(t, "a look", func() bool { return in(p, func() bool { return p.term.planner.last >= due }) })
 }
 
-// During an upgrade, a node of the earlier version ignores the ranges excluded from its lease, so
-// it gets no lease.
-func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
+func TestLeaseIsGrantedWithItsExceptions(t *testing.T) {
 	p := lead(t)
-	for _, x := range []struct {
-		level  uint32
-		except []base.RangeID
-		lease  bool
-	}{
-		{command.ExceptLevel, []base.RangeID{9}, true}, {command.ExceptLevel - 1, []base.RangeID{9}, false},
-		{command.ExceptLevel - 1, nil, true},
-	} {
+	for _, except := range [][]base.RangeID{{9}, nil} {
 		r, answer := heartbeatRequest(t)
-		node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Instance: 7}, Level: x.level}
+		node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Instance: 7}}
 		p.box.post(func() {
 			p.term.view.Report(1, true, []allocator.Replica{{Range: 9, Replica: 1, Active: true, ConfigEpoch: 1}}, nil)
-			p.term.chains.lease(r, node, &wire.HeartbeatReply{Except: x.except})
+			p.term.chains.lease(r, node, &wire.HeartbeatReply{Except: except})
 		})
-		if reply := <-answer; reply.Lease != x.lease || !x.lease && len(reply.Except) > 0 {
-			t.Errorf("a node of level %d, and exceptions %v: lease %v, exceptions %v",
-				x.level, x.except, reply.Lease, reply.Except)
+		if reply := <-answer; !reply.Lease || !slices.Equal(reply.Except, except) {
+			t.Errorf("with the exceptions %v: lease %v, exceptions %v", except, reply.Lease, reply.Except)
 		}
 	}
 }

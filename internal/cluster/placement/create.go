@@ -128,7 +128,7 @@ func (t *term) create(d *base.RangeDescriptor, done func(error)) {
 // because a heartbeat response told it to. It then returns Busy, and createOn retries until the
 // deadline.
 func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
-	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, t.encode(order), replicaTimeout, func(err error) {
+	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, wire.Encode(order), replicaTimeout, func(err error) {
 		if fault.KindOf(err) == fault.Busy && t.now < until {
 			t.after(pollInterval, func() { t.createOn(to, order, until, done) })
 			return

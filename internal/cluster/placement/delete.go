@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -147,9 +146,6 @@ const endTimeout = time.Second
 // poll advances a deletion, and repeats until none of its ranges can acknowledge writes. It first
 // asks the nodes to close the ranges to new transactions. It then asks them to seal the ranges'
 // logs, which ends them permanently.
-//
-// Every node must support the feature level command.EndLevel for this. Otherwise poll skips both
-// steps, and destroys the replicas immediately.
 func (d *deletion) poll() {
 	if d.Placement.term != d.term {
 		d.respond(errDeletionInterrupted(notReady()))
@@ -164,8 +160,7 @@ func (d *deletion) poll() {
 		clear(d.ends)
 		open = d.openRange()
 	}
-	old := supported(d.view.Catalogue.Nodes.All(), command.Level) < command.EndLevel
-	if open == nil || old {
+	if open == nil {
 		d.finish()
 		return
 	}
@@ -175,15 +170,10 @@ func (d *deletion) poll() {
 	} else if d.now >= d.respondBy {
 		d.respond(d.overdue(open))
 	}
-	// Every node supports the feature level command.EndLevel, but the cluster may not have
-	// activated that level yet. If it has not, send no requests now. The activation follows
-	// shortly, and a later poll sends them.
-	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
-		for _, x := range d.ranges() {
-			for _, r := range x.Replicas {
-				if !d.inFlight[r.Node] {
-					d.requestEnd(r.Node)
-				}
+	for _, x := range d.ranges() {
+		for _, r := range x.Replicas {
+			if !d.inFlight[r.Node] {
+				d.requestEnd(r.Node)
 			}
 		}
 	}
@@ -193,7 +183,7 @@ func (d *deletion) poll() {
 func (d *deletion) requestEnd(node base.NodeID) {
 	d.inFlight[node] = true
 	closes := !d.closed
-	body := d.encode(&wire.EndRanges{Span: d.span, Close: closes})
+	body := wire.Encode(&wire.EndRanges{Span: d.span, Close: closes})
 	d.opts.Peers.Call(node, wire.MethodEndRanges, 0, body, endTimeout, func(body []byte, err error) {
 		var ended wire.RangesEnded
 		if err == nil {

@@ -7,11 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
-
-// limitedHistory is how error messages describe the feature that needs command.HistoryLevel.
-const limitedHistory = "automatic garbage collection of old versions"
 
 // createKeyspace creates a keyspace and its ranges.
 func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
@@ -37,15 +33,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	if !t.complete(r) {
 		return nil
 	}
-	if ok, err := t.supportsProtocol(req.Protocol, r); !ok {
-		return err
-	}
 	history := catalogue.HistoryAuto
-	if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); err != nil && req.History == nil {
-		history = catalogue.HistoryForever // some nodes are too old for automatic GC, so keep all history
-	} else if !ready {
-		return err
-	}
 	wire.Change(&history, req.History)
 	hosts, err := t.view.Hosts(req.Replicas, req.Domains, t.now)
 	if err != nil {
@@ -106,9 +94,6 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		}
 	}
 	if req.History != nil {
-		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
-			return err
-		}
 		// Wait for any GC threshold update that is in flight, because it was computed from the old
 		// history policy. If it took effect after the policy change, it could drop history that the
 		// new policy promises to keep.
@@ -117,11 +102,6 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 			return nil
 		}
 		k.Alter(*req.History, t.opts.Store.Timestamps().OracleTime())
-	}
-	if k.ID == base.DefaultKeyspace && req.SplitBytes != nil {
-		if ready, err := t.levelReached(command.TwophaseLevel, "transactions over several ranges", r); !ready {
-			return err
-		}
 	}
 	wire.Change(&k.SplitBytes, req.SplitBytes)
 	wire.Change(&k.QuotaBytes, req.Quota)
@@ -134,9 +114,6 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 func (t *owners) mayChangeProtocol(r *request, owned base.Span, from, to base.Protocol) (bool, error) {
 	if !t.complete(r) {
 		return false, nil
-	}
-	if ok, err := t.supportsProtocol(to, r); !ok {
-		return false, err
 	}
 	err := t.view.Pass(t.now).MayChangeProtocol(catalogue.RangesOf(owned), from)
 	return err == nil, err

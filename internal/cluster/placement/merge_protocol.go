@@ -95,7 +95,7 @@ func (m *merge) freeze(left, right *base.RangeDescriptor) {
 // under an old lease, and its node could not apply the merge.
 func (m *merge) confirm(left, right *base.RangeDescriptor) {
 	waiting, failed := len(left.Replicas), false
-	request := m.encode(&wire.ConfirmFreeze{Left: m.Left, SpanEpoch: m.LeftEpoch, ConfigEpoch: left.ConfigEpoch})
+	request := wire.Encode(&wire.ConfirmFreeze{Left: m.Left, SpanEpoch: m.LeftEpoch, ConfigEpoch: left.ConfigEpoch})
 	for _, r := range left.Replicas {
 		m.call(r.Node, wire.MethodConfirmFreeze, m.Right, request, freezeTimeout, func(err error) {
 			switch waiting--; {

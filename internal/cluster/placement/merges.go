@@ -15,7 +15,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -129,8 +128,8 @@ func (t *merges) request(r *request, req *wire.Merge) error {
 		}
 		return abortedError(cause)
 	}
-	if ready, err := t.owners.levelReached(command.MergeLevel, "merges of ranges", r); !ready || !t.complete(r) {
-		return err
+	if !t.complete(r) {
+		return nil
 	}
 	if t.blockedByRestore(r, left.Range) || t.blockedByRestore(r, right.Range) {
 		return nil

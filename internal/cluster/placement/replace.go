@@ -36,9 +36,6 @@ func (t *owners) deleteLostRanges(r *request, k *catalogue.Keyspace) error {
 			WithRemedy("it has no lost range to replace; only if you want to erase all its keys, "+
 				"run almanac kv del --keyspace %s --prefix ''", fault.ShellQuote(k.Name))
 	}
-	if ready, err := t.levelReached(command.ReplaceLevel, "the replacement of lost ranges", r); !ready {
-		return err
-	}
 	return t.replace(r, k, lost)
 }
 

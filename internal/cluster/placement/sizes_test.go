@@ -56,17 +56,9 @@ func TestRangesSplitBySize(t *testing.T) {
 		return err == nil && len(reply.Problems) == 1 &&
 			strings.Contains(reply.Problems[0].Text, "belong to one partition")
 	})
-	// Its nodes and ranges are fields too, but not for a node of a version that does not read them.
-	for level, names := range map[uint32]bool{command.NamesLevel - 1: false, command.NamesLevel: true} {
-		in(p, func() bool {
-			p.term.view.Catalogue.Node(1).Level = level
-			return true
-		})
-		reply, err := p.do(&wire.PlacementRequest{Problems: true})
-		if err != nil || slices.Equal(reply.Problems[0].Ranges, []base.RangeID{4}) != names ||
-			!names && reply.Problems[0].Ranges != nil {
-			t.Errorf("a node of level %d reads %+v, %v", level, reply, err)
-		}
+	reply, err := p.do(&wire.PlacementRequest{Problems: true})
+	if err != nil || !slices.Equal(reply.Problems[0].Ranges, []base.RangeID{4}) {
+		t.Errorf("the problem does not name its range in a field: %+v, %v", reply, err)
 	}
 	if small, large := p.owner(keys.Partition(partition(2))), p.owner(keys.Partition(partition(3))); small.Range != 3 ||
 		large.Range != 4 {

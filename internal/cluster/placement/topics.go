@@ -30,9 +30,6 @@ func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 	if !t.complete(r) {
 		return nil
 	}
-	if ok, err := t.supportsProtocol(req.Protocol, r); !ok {
-		return err
-	}
 	hosts, err := t.view.Hosts(req.Replicas, req.Domains, t.now)
 	if err != nil {
 		return err

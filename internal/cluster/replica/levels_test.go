@@ -8,24 +8,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A later feature level changed the meaning of a cancel. Until all nodes support that level,
-// cancels keep the old behaviour. After that, a cancel first raises the range's level (K12).
-func TestChangedCommandRaisesFeatureLevelOnceSupported(t *testing.T) {
+// Later feature levels changed the meaning of a cancel, so a cancel first raises the range's level
+// (K12). That needs no heartbeat response, because every cluster has command.MinLevel.
+func TestChangedCommandRaisesFeatureLevel(t *testing.T) {
 	g := newRig(t, topicRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = timeline.Level-1, &Features{}
 	g.serve()
-	for _, all := range []uint32{timeline.Level - 1, timeline.Level} {
-		g.r.opts.Features.Raise(all)
-		env, err := command.Encode(command.Header{Kind: command.KindCancel, SpanEpoch: 1},
-			&timeline.Cancel{Partition: base.PartitionID{Topic: topic}, Events: []timeline.Ref{{MessageID: "a"}}})
-		g.must(err)
-		p, o := proposal(env)
-		g.turn(p)
-		g.commit()
-		g.commit()
-		if o.done != 1 || o.err != nil || o.result.Rejection != nil || g.r.state.FeatureLevel != all {
-			t.Errorf("with nodes of level %d, a cancel was %v, and the range has level %d",
-				all, o, g.r.state.FeatureLevel)
-		}
+	env, err := command.Encode(command.Header{Kind: command.KindCancel, SpanEpoch: 1},
+		&timeline.Cancel{Partition: base.PartitionID{Topic: topic}, Events: []timeline.Ref{{MessageID: "a"}}})
+	g.must(err)
+	p, o := proposal(env)
+	g.turn(p)
+	g.commit()
+	g.commit()
+	want := command.KindCancel.Level(command.MinLevel)
+	if o.done != 1 || o.err != nil || o.result.Rejection != nil || g.r.state.FeatureLevel != want {
+		t.Errorf("the cancel was %v, and the range has level %d, want %d", o, g.r.state.FeatureLevel, want)
 	}
 }

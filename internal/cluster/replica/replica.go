@@ -474,12 +474,10 @@ func (r *Replica) send(now clock.Mono, t *scheduler.Iteration, rd *replication.R
 	}
 }
 
-// setUrgency decides whether a message takes the control connection (O2).
+// setUrgency makes the system range's messages take the control connection (O2). That range has few
+// entries, and the oracle stops if they wait (T3).
 func (r *Replica) setUrgency(out *replication.Outgoing) {
-	switch {
-	case r.opts.Features.Level() < command.ControlLevel:
-		out.Urgent = false
-	case r.id == base.SystemRange: // It has few entries, and the oracle stops if they wait (T3).
+	if r.id == base.SystemRange {
 		out.Urgent = true
 	}
 }

@@ -82,17 +82,11 @@ func TestASplitOfARemovedReplicaDeletesItsData(t *testing.T) {
 	}
 }
 
-// A range's first split raises its feature level, as soon as all nodes support that level (K12).
+// A range's first split raises its feature level (K12).
 func TestASplitRaisesTheFeatureLevel(t *testing.T) {
 	g := newRig(t, userRange)
 	g.r.state.FeatureLevel, g.r.opts.Features = 0, &Features{}
 	g.serve()
-	p, early := proposal(splitAt(key("m")))
-	g.turn(p)
-	if early.done != 1 || fault.KindOf(early.err) != fault.Unavailable {
-		t.Fatalf("before all nodes support it, a split was %v", early)
-	}
-	g.r.opts.Features.Raise(command.Level)
 	p, o := proposal(splitAt(key("m")))
 	g.turn(p)
 	g.commit()

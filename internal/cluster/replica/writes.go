@@ -120,7 +120,7 @@ func (l *leaderState) raiseFeatureLevel(now clock.Mono, level uint32, p *Proposa
 			"this operation needs feature level %d, but the cluster is at level %d: not every node is known to "+
 				"support the operation",
 			level, all).
-			OnRange(r.id).WithRemedy("retry shortly; if the error persists, %s", command.LevelRemedy(level)))
+			OnRange(r.id).WithRemedy("retry shortly; if the error persists, %s", command.FinalizeRemedy))
 		return
 	}
 	l.proposeInternal(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: level}, p.Until,

@@ -98,7 +98,7 @@ func newPair() *pair {
 		h.peers = rpc.New(rpc.Options{Node: id, Clock: p.clock, Transport: h})
 		h.snapshots = New(Options{
 			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after,
-			Observe: observe.Join(), Level: func() uint32 { return command.Level },
+			Observe: observe.Join(),
 		}, h)
 		p.nodes[id] = h
 	}

@@ -32,8 +32,6 @@ type Options struct {
 	After   func(time.Duration, func())
 	Logger  *slog.Logger
 	Observe *observe.Listener
-	// Level returns the cluster's feature level.
-	Level func() uint32
 }
 
 // Store is the part of a node's replica store that snapshot transfers use.

@@ -5,10 +5,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
@@ -18,8 +16,7 @@ const movingFor = 2 * time.Second
 
 // flow implements replication.Flow for all replicas of a node. It is safe for concurrent use.
 type flow struct {
-	features *replica.Features
-	acks     sync.Map // of *atomic.Int64, by base.NodeID: when that node last acknowledged entries
+	acks sync.Map // of *atomic.Int64, by base.NodeID: when that node last acknowledged entries
 }
 
 // flowOf returns the Flow of a range, or nil for the system range, whose entries take the control
@@ -33,9 +30,6 @@ func (s *Store) flowOf(r base.RangeID) replication.Flow {
 
 // NoteAck implements replication.Flow.
 func (f *flow) NoteAck(from base.NodeID, now clock.Mono) {
-	if f.features.Level() < command.ControlLevel {
-		return
-	}
 	last, ok := f.acks.Load(from)
 	if !ok {
 		last, _ = f.acks.LoadOrStore(from, new(atomic.Int64))

@@ -240,7 +240,6 @@ func Open(o Options) (*Store, error) {
 	s.disk.spare.Store(math.MaxUint64) // until the first measurement
 	s.switcher.Store, s.flusher.opts = s, &s.opts
 	s.speed.store = s
-	s.flow.features = &s.features
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes, Fetched: o.Observe.TimestampsFetched,
@@ -254,7 +253,7 @@ func Open(o Options) (*Store, error) {
 	s.sessions = sessions.New(o.Node, o.Peers, o.Transport)
 	s.snapshots = snapshots.New(snapshots.Options{
 		Node: o.Node, Clock: o.Clock, States: s.state, Peers: o.Peers, Transport: o.Transport, Memory: o.Snapshots,
-		After: o.After, Logger: o.Logger, Observe: o.Observe, Level: s.Level,
+		After: o.After, Logger: o.Logger, Observe: o.Observe,
 	}, snapshotStore{s})
 	s.backups = backups.New(backups.Options{
 		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, IdleCPUs: o.IdleCPUs,
@@ -310,7 +309,8 @@ type learned struct {
 // Learn applies the cluster settings from a heartbeat response. It is called at least once a
 // second, so it also serves as the trigger for periodic cleanup and garbage collection.
 func (s *Store) Learn(c Cluster) {
-	if s.features.Raise(c.Level); c.Level > 0 {
+	s.features.Raise(c.Level)
+	if c.Level > 0 {
 		s.informed.Store(true)
 	}
 	s.noteContact(c)

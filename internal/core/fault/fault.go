@@ -39,8 +39,8 @@ const (
 	Stopped                        // the node is shutting down
 	DiskFull                       // the disk has no space for writes
 	Cancelled                      // the caller cancelled the request
-	// CrossRange means that a transaction touches keys in several ranges, but some nodes run a
-	// version that does not support multi-range transactions.
+	// CrossRange means that a transaction touches keys in several ranges, and so needs two-phase
+	// commit. The router reports it to the coordinator.
 	CrossRange
 	Conflict         // the data has changed since the caller read it
 	QuotaExceeded    // a topic or keyspace has reached its storage quota

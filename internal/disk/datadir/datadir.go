@@ -21,21 +21,19 @@ import (
 //
 // Each release that adds a feature level also adds a format, so that earlier releases refuse to
 // start once the level is in use. Provide a conversion from every released format; so far these are
-// 1 and 8 to 14 (see convert.go). Each record starts with its own format version, so an old record
+// 1 and 8 to 15 (see convert.go). Each record starts with its own format version, so an old record
 // needs no conversion as long as its decoder still supports it.
 const (
 	// Format is the format of a directory until Dir.Finalize raises it. That includes a new
-	// directory, because its node may join a cluster whose upgrade is not finalized. The journal
+	// directory, because its node may join a cluster that still runs an earlier release. The journal
 	// and Pebble must write only what the release of the directory's format can read.
 	Format = 10
-	// repairFormat introduced the files for scrubbing, for repairs and for a full disk.
-	repairFormat = 11
 	// FinalFormat is the newest format that this binary supports.
-	FinalFormat = 15
+	FinalFormat = 16
 )
 
-// levelFormats holds the format of each feature level that needs a finalization.
-var levelFormats = map[uint32]uint64{5: repairFormat, 6: 12, 7: 13, 8: 14, 9: FinalFormat}
+// levelFormats holds the format of each feature level at which a cluster can run.
+var levelFormats = map[uint32]uint64{9: 15, 10: FinalFormat}
 
 const (
 	lockFile     = "LOCK"

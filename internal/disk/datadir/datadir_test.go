@@ -66,16 +66,19 @@ func TestFinalizeRaisesTheFormatPermanently(t *testing.T) {
 		level  uint32
 		format uint64
 	}{
-		{4, 10}, {5, 11}, {6, 12}, {7, 13}, {8, 14},
-		{command.Level, FinalFormat}, {command.Level, FinalFormat}, {5, FinalFormat},
+		{0, Format}, {command.MinLevel, 15},
+		{command.Level, FinalFormat}, {command.Level, FinalFormat}, {command.MinLevel, FinalFormat},
 	} {
 		d = mustOpen(t, path)
 		if err := errors.Join(d.Upgrade(), d.Finalize(step.level), d.Upgrade(), d.Close()); err != nil {
 			t.Fatal(err)
 		}
 		want(step.format)
-		if d.Supports(command.RepairLevel) != (step.level >= command.RepairLevel) {
-			t.Errorf("at level %d, the support for repairs is wrong", step.level)
+		if d.Supports(command.MinLevel) != (step.format > Format) {
+			t.Errorf("in format %d, the support for level %d is wrong", step.format, command.MinLevel)
+		}
+		if d.Supports(command.Level) != (step.format == FinalFormat) {
+			t.Errorf("in format %d, the support for level %d is wrong", step.format, command.Level)
 		}
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 var _ Member = struct {
@@ -64,7 +65,9 @@ func (c *cluster) Replicas() []*replica.Visible { return c.replicas }
 func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
-func (c *cluster) Level() uint32 { return 4 }
+func (c *cluster) Level() uint32 { return command.MinLevel }
+
+func (c *cluster) LevelKnown() bool { return true }
 
 func (c *cluster) Damaged() []base.RangeID { return []base.RangeID{7} }
 

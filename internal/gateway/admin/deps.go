@@ -26,8 +26,9 @@ type Member interface {
 	// LastBackup returns the record of the cluster's last successful backup, if this node knows
 	// it.
 	LastBackup() (last catalogue.LastBackup, known bool)
-	// Level returns the cluster's feature level, or 0 if this node has not learned it yet.
+	// Level returns the cluster's feature level, and LevelKnown whether this node has learned it.
 	Level() uint32
+	LevelKnown() bool
 	// Damaged lists the ranges whose replicas on this node have lost their state.
 	Damaged() []base.RangeID
 	// LastScrub returns the Unix time at which the last complete scrub began, or 0.

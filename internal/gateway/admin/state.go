@@ -159,8 +159,8 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	if at := m.LastScrub(); at != 0 {
 		ch.put(scrubLastSuccess, float64(at))
 	}
-	if level := m.Level(); level > 0 {
-		ch.put(upgradeFinalized, boolValue(level >= command.Level))
+	if m.LevelKnown() {
+		ch.put(upgradeFinalized, boolValue(m.Level() >= command.Level))
 	}
 	if last, known := m.LastBackup(); known {
 		ch.put(backupLastSuccess, float64(last.At.Millis())/1000)

@@ -41,15 +41,11 @@ func (s *eventServer) newSkip(
 	if only != nil {
 		k.partition = *only
 	}
-	exact := s.events.NextSeqsAreExact()
 	next, err := s.events.NextSeqs(ctx, k.topic, &k.partition)
 	if err != nil {
 		return nil, err
 	}
 	if k.offset = uint64(offset); k.offset > next[k.partition] {
-		if !exact { // the event before the offset may have been deleted
-			return nil, nil
-		}
 		k.offset, k.beyondEnd = next[k.partition], true
 	}
 	return k, nil

@@ -82,9 +82,6 @@ func receiveFirst(
 }
 
 func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeRequest) (*member, error) {
-	if err := s.events.CheckWindows(ctx); err != nil {
-		return nil, err
-	}
 	topic, err := s.ensureTopic(ctx, r.Topic, r.PartitionId)
 	if err != nil {
 		return nil, err

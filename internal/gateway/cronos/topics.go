@@ -68,7 +68,7 @@ func (s *Server) defaultPartitions(ctx context.Context) (uint32, error) {
 			return uint32(n), nil
 		}
 	}
-	return 1, nil // the placement service runs an earlier release
+	return 1, nil
 }
 
 // allPartitions is the partition ID that selects a whole topic.

@@ -113,8 +113,7 @@ const minProblemsTimeout = 250 * time.Millisecond
 
 // nodeProblems asks each live node for the problems that it has detected locally. The live nodes
 // come from the survey `found`. If that is nil, it asks all known nodes, which may know the reason.
-// If a query fails, nodeProblems skips that node, which is either down or too old to support the
-// query.
+// If a query fails, nodeProblems skips that node.
 func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
 	own := s.Node.Status()
 	nodes := []base.NodeID{own.ID}

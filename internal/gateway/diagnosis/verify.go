@@ -7,7 +7,6 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -42,9 +41,6 @@ func (s *Inspector) Verify(ctx context.Context, id uint64) (*almanacv1.VerifyRes
 	response, results := &almanacv1.VerifyResponse{}, VerifyNodes(ctx, s.Node, nodes, id)
 	for _, node := range nodes {
 		v := results[node]
-		if node == own.ID && fault.KindOf(v.Err) == fault.Unimplemented { // The upgrade is not finalized.
-			return nil, v.Err
-		}
 		n := &almanacv1.NodeVerification{
 			NodeId: uint64(node), Done: v.Done, VerifiedBytes: v.Bytes, TotalBytes: v.Total,
 		}

@@ -11,7 +11,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/routertest"
@@ -42,8 +41,8 @@ type pager struct {
 	taken int // memory that other calls hold
 }
 
-func newPager(t *testing.T, level uint32, nodes int, splitKeys ...string) *pager {
-	p := &pager{T: t, keys: &countingKeys{Keys: routertest.NewAt(t, level, splitKeys...).Txns[0].Keys()}}
+func newPager(t *testing.T, nodes int, splitKeys ...string) *pager {
+	p := &pager{T: t, keys: &countingKeys{Keys: routertest.New(t, splitKeys...).Txns[0].Keys()}}
 	for range nodes {
 		p.nodes = append(p.nodes, &kvServer{Server: New(p.keys, &fakeNode{}, Options{})})
 	}
@@ -92,7 +91,7 @@ func (p *pager) list(limit, revision, maxBytes, keys int64) (sizes []int) {
 
 func TestPagesAreShortenedOnlyIfTheyWouldFail(t *testing.T) {
 	for _, splitKeys := range [][]string{nil, {"k03", "k04", "k05x", "k06", "k30"}} {
-		p := newPager(t, command.Level, 1, splitKeys...)
+		p := newPager(t, 1, splitKeys...)
 		for i := range 40 {
 			p.put(fmt.Sprintf("k%02d", i), 10_000)
 		}
@@ -115,7 +114,7 @@ func TestPagesAreShortenedOnlyIfTheyWouldFail(t *testing.T) {
 }
 
 func TestPagesAreShortenedWhileOtherCallsHoldMemory(t *testing.T) {
-	p := newPager(t, command.Level, 1)
+	p := newPager(t, 1)
 	for i := range 20 {
 		p.put(fmt.Sprintf("k%02d", i), 100_000)
 	}
@@ -142,34 +141,29 @@ func (c deliveredCounts) ShareCount(span base.Span, at base.Timestamp, count int
 
 func TestListIsCountedOnceIfNodesShareCounts(t *testing.T) {
 	const keys, nodes = 200, 20
-	for level, shares := range map[uint32]bool{command.SharedCountLevel: true, command.SharedCountLevel - 1: false} {
-		cluster := routertest.NewAt(t, level, "k100")
-		for _, d := range cluster.Ranges { // All reads go through the first router.
-			cluster.Routers[1].Remember(d)
-		}
-		p := &pager{T: t, keys: &countingKeys{Keys: cluster.Txns[0].Keys()}}
-		for i := range nodes {
-			o := Options{Counts: cluster.Routers[i%2]}
-			if shares {
-				o.Counts = deliveredCounts{o.Counts, t}
-			}
-			p.nodes = append(p.nodes, &kvServer{Server: New(p.keys, &fakeNode{}, o)})
-		}
-		for i := range keys {
-			p.put(fmt.Sprintf("k%03d", i), 1)
-		}
-		p.list(10, 0, 1<<20, keys)
-		// The pages and the count each visit all keys.
-		if once := p.keys.visited < 4*keys; once != shares {
-			t.Errorf("at level %d, the nodes visited %d keys", level, p.keys.visited)
-		}
+	cluster := routertest.New(t, "k100")
+	for _, d := range cluster.Ranges { // All reads go through the first router.
+		cluster.Routers[1].Remember(d)
+	}
+	p := &pager{T: t, keys: &countingKeys{Keys: cluster.Txns[0].Keys()}}
+	for i := range nodes {
+		o := Options{Counts: deliveredCounts{cluster.Routers[i%2], t}}
+		p.nodes = append(p.nodes, &kvServer{Server: New(p.keys, &fakeNode{}, o)})
+	}
+	for i := range keys {
+		p.put(fmt.Sprintf("k%03d", i), 1)
+	}
+	p.list(10, 0, 1<<20, keys)
+	// The pages and the count each visit all keys.
+	if p.keys.visited >= 4*keys {
+		t.Errorf("the nodes visited %d keys", p.keys.visited)
 	}
 }
 
 func TestListIsCountedOncePerNode(t *testing.T) {
 	const keys = 200
 	for _, nodes := range []int{1, 3} {
-		p := newPager(t, command.Level, nodes, "k100")
+		p := newPager(t, nodes, "k100")
 		for i := range keys {
 			p.put(fmt.Sprintf("k%03d", i), 1)
 		}
@@ -180,34 +174,31 @@ func TestListIsCountedOncePerNode(t *testing.T) {
 	}
 }
 
-// Reads at several revisions interleave, and each must agree with a read without a limit. An older
-// feature level does not support reads that skip counting.
+// Reads at several revisions interleave, and each must agree with a read without a limit.
 func TestPagesHaveTheCountOfTheirRevision(t *testing.T) {
-	for _, level := range []uint32{command.NoCountLevel - 1, command.Level} {
-		p, random := newPager(t, level, 2, "k10", "k11", "k20"), rand.New(rand.NewPCG(1, 2))
-		name := func() []byte { return fmt.Appendf(nil, "k%02d", random.IntN(30)) }
-		var revisions []int64
-		for i := range 40 {
-			if at := p.put(string(name()), 1); i%10 == 9 {
-				revisions = append(revisions, at)
-			}
+	p, random := newPager(t, 2, "k10", "k11", "k20"), rand.New(rand.NewPCG(1, 2))
+	name := func() []byte { return fmt.Appendf(nil, "k%02d", random.IntN(30)) }
+	var revisions []int64
+	for i := range 40 {
+		if at := p.put(string(name()), 1); i%10 == 9 {
+			revisions = append(revisions, at)
 		}
-		for range 400 {
-			r := &pb.RangeRequest{
-				Key: name(), RangeEnd: []byte{"\x00l"[random.IntN(2)]}, Revision: revisions[random.IntN(4)],
-				MinModRevision: revisions[0] * int64(random.IntN(4)/3), Serializable: random.IntN(2) == 0,
-			}
-			want, err := p.read(r, 1<<20)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if r.Limit = 1 + random.Int64N(8); int64(len(want.Kvs)) > r.Limit {
-				want.Kvs, want.More = want.Kvs[:r.Limit], true
-			}
-			got, err := p.read(r, 1<<20)
-			if want.Header = got.GetHeader(); err != nil || !proto.Equal(got, want) {
-				t.Fatalf("%v:\ngot  %v, %v\nwant %v", r, got, err, want)
-			}
+	}
+	for range 400 {
+		r := &pb.RangeRequest{
+			Key: name(), RangeEnd: []byte{"\x00l"[random.IntN(2)]}, Revision: revisions[random.IntN(4)],
+			MinModRevision: revisions[0] * int64(random.IntN(4)/3), Serializable: random.IntN(2) == 0,
+		}
+		want, err := p.read(r, 1<<20)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r.Limit = 1 + random.Int64N(8); int64(len(want.Kvs)) > r.Limit {
+			want.Kvs, want.More = want.Kvs[:r.Limit], true
+		}
+		got, err := p.read(r, 1<<20)
+		if want.Header = got.GetHeader(); err != nil || !proto.Equal(got, want) {
+			t.Fatalf("%v:\ngot  %v, %v\nwant %v", r, got, err, want)
 		}
 	}
 }

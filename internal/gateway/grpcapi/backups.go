@@ -161,7 +161,7 @@ func (s *backupsServer) Load(
 // message m.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
-	m.GuardsCanWait = t.GuardsCanWait
+	m.GuardsCanWait = true // The commands of 0.5.0 read this field.
 }
 
 // abort discards the data of all unfinished restores.

@@ -72,7 +72,6 @@ var remedies = [...]string{
 	fault.Unimplemented:    "upgrade all nodes to a newer version",
 	fault.Stopped:          "use another node, or wait until the stopped node has restarted",
 	fault.DiskFull:         "free up disk space or add a disk",
-	fault.CrossRange:       "upgrade all nodes to a newer version",
 	fault.Conflict:         "read the current data, and retry if the change still applies",
 	fault.QuotaExceeded:    "raise the topic's quota, or delete events that are no longer needed",
 	fault.RateLimited:      "wait for the delay given in the error, and retry",

@@ -474,13 +474,11 @@ func (s *fakeSubscription) Detach() {
 
 func (s *fakeSubscription) Ping(bool) (bool, error) { return true, nil }
 
-func (s *fakeSubscription) IdentifiesDeliveries() bool { return false }
-
 func (s *fakeSubscription) Limited() bool { return false }
 
 func (s *fakeSubscription) Withdraw(int) int { return 0 }
 
-func (s *fakeSubscription) Member() wire.Member { return wire.Member{} }
+func (s *fakeSubscription) Member() wire.Member { return wire.Member{ID: 1} }
 
 func (s *fakeSubscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {
 	return make([]timeline.Outcome, len(claims)), nil

@@ -20,7 +20,7 @@ import (
 
 // Records is the part of events.Gateway that the Records service uses.
 type Records interface {
-	WriteRecords(ctx context.Context, writes []*events.RecordWrite) error
+	WriteRecords(ctx context.Context, writes []*events.RecordWrite)
 	SendSignal(ctx context.Context, id base.RequestID, topic string, s *events.Signal) (timeline.Outcome, error)
 	ReadRecords(ctx context.Context, q *events.RecordQuery) (events.Records, error)
 	FindJobs(ctx context.Context, topic, group, id string) ([]events.Record, error)

@@ -39,9 +39,7 @@ func (s *recordsServer) write(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.records.WriteRecords(ctx, valid); err != nil {
-		return nil, err
-	}
+	s.records.WriteRecords(ctx, valid)
 	resp := &almanacv1.RecordsWriteResponse{Results: make([]*almanacv1.RecordWritten, len(all))}
 	for i := range all {
 		if err := cmp.Or(all[i].Err, outcomeError(all[i].Outcome)); err != nil {

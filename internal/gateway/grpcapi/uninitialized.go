@@ -22,14 +22,24 @@ type Uninitialized struct {
 	// use a different authorizer, set this field before you call Register.
 	Authorizer *auth.Authorizer
 
-	bootstrapper Bootstrapper
-	address      string
+	bootstrapper Bootstrapper // nil if the node must not form or join a cluster
+	reason       *fault.Error // why the other calls are rejected
 }
 
 // NewUninitialized returns a server for a node that has not joined a cluster. `address` is the
 // node's client address. Error messages include it in the commands that they suggest to the user.
 func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
-	return &Uninitialized{bootstrapper: f, address: address, Authorizer: auth.New(auth.Options{})}
+	reason := fault.New(fault.Uninitialized, "this node belongs to no cluster yet").
+		WithRemedy("form a cluster with `almanac init --endpoints %s`, or join one with `almanac cluster join PEER "+
+			"--endpoints %s`",
+			address, address)
+	return &Uninitialized{bootstrapper: f, reason: reason, Authorizer: auth.New(auth.Options{})}
+}
+
+// NewUnavailable returns a server for a member of a cluster that cannot start yet. It rejects every
+// call with the given reason.
+func NewUnavailable(reason *fault.Error) *Uninitialized {
+	return &Uninitialized{reason: reason, Authorizer: auth.New(auth.Options{})}
 }
 
 // Register adds every service of the API to r.
@@ -56,7 +66,8 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	cluster := almanacv1.Cluster_ServiceDesc
 	cluster.Methods = slices.Clone(cluster.Methods)
 	for i := range cluster.Methods {
-		if m := &cluster.Methods[i]; !slices.Contains([]string{"Init", "Join", "Status"}, m.MethodName) {
+		m := &cluster.Methods[i]
+		if u.bootstrapper == nil || !slices.Contains([]string{"Init", "Join", "Status"}, m.MethodName) {
 			m.Handler = u.rejectUnary
 		}
 	}
@@ -72,20 +83,13 @@ func (u *Uninitialized) rejectUnary(any, context.Context, func(any) error, grpc.
 	return nil, u.rejection()
 }
 
-func (u *Uninitialized) fault() *fault.Error {
-	return fault.New(fault.Uninitialized, "this node belongs to no cluster yet").
-		WithRemedy("form a cluster with `almanac init --endpoints %s`, or join one with `almanac cluster join PEER "+
-			"--endpoints %s`",
-			u.address, u.address)
-}
-
 // Reject is the handler for calls to unregistered services; pass it to grpc.UnknownServiceHandler.
 // It returns an error whose message includes the advice on what to do. Clients of other APIs, such
 // as etcd's, would not show that advice otherwise.
 func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
-	f := u.fault()
+	f := *u.reason
 	f.Text += "; " + f.Remedy
-	return (*errorEncoder)(nil).status(f)
+	return (*errorEncoder)(nil).status(&f)
 }
 
 // Status converts an error to a gRPC status error.
@@ -93,7 +97,7 @@ func (u *Uninitialized) Status(_ context.Context, err error) error {
 	return (*errorEncoder)(nil).status(err)
 }
 
-func (u *Uninitialized) rejection() error { return (*errorEncoder)(nil).status(u.fault()) }
+func (u *Uninitialized) rejection() error { return (*errorEncoder)(nil).status(u.reason) }
 
 // uninitializedCluster is the gRPC service Cluster on a node that has not joined a cluster yet. It
 // implements only the methods that work on such a node.
@@ -114,7 +118,7 @@ func (c *uninitializedCluster) Join(ctx context.Context, r *almanacv1.JoinReques
 
 // Status implements almanacv1.ClusterServer.
 func (c *uninitializedCluster) Status(context.Context, *almanacv1.StatusRequest) (*almanacv1.StatusResponse, error) {
-	f := c.u.fault()
+	f := c.u.reason
 	return &almanacv1.StatusResponse{
 		Node: diagnosis.StatusOf(c.u.Node), Problems: []string{f.Text + "; " + f.Remedy},
 	}, nil

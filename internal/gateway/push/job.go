@@ -45,10 +45,6 @@ func (s *sender) process(waits, requests context.Context, j *job) {
 	if v.result == observe.PushUnavailable || v.result == noRequest {
 		s.dropContents(j)
 		failure.Kind, failure.DelayMS = timeline.FailureSnooze, v.retryAfter.Milliseconds()
-		if !s.canSnooze() { // the event must wait here, and is then returned for an immediate redelivery
-			sleep(waits, changed, max(v.rest, v.retryAfter))
-			failure.Kind, failure.DelayMS, v.rest = timeline.FailureUntaken, 0, 0
-		}
 	}
 	stopExtending()
 	newest := s.forget(j)

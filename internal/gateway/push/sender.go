@@ -40,14 +40,13 @@ type jobSource interface {
 
 // sender is a member of one consumer group that posts each event to the group's URL.
 type sender struct {
-	topic     string
-	sub       jobSource
-	settle    func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
-	poster    *poster
-	budget    *budget
-	observe   func(observe.PushResult)
-	confirm   func(context.Context) error // returns an error unless the sender's tenure continues
-	canSnooze func() bool
+	topic   string
+	sub     jobSource
+	settle  func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
+	poster  *poster
+	budget  *budget
+	observe func(observe.PushResult)
+	confirm func(context.Context) error // returns an error unless the sender's tenure continues
 
 	mu      sync.Mutex
 	group   catalogue.Group

@@ -65,7 +65,6 @@ type rig struct {
 	settledAt             time.Duration
 	returned              []wire.Delivery // snoozed events that are ready
 	retried               bool            // the last delivery was one of those
-	old                   bool            // the cluster cannot snooze
 }
 
 func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
@@ -73,7 +72,7 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 	r.sender = &sender{
 		sub: r, settle: r.record, poster: newPoster(&Network{Allow: Loopback, Dial: r.dial}, "test"),
 		budget: newBudget(admission.NewPool(32 << 20)), observe: func(observe.PushResult) {},
-		held: make(map[eventKey]*job), confirm: r.confirmTenure, canSnooze: func() bool { return !r.old },
+		held: make(map[eventKey]*job), confirm: r.confirmTenure,
 	}
 	for _, f := range adjust {
 		f(r)
@@ -179,7 +178,7 @@ func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timel
 	result := "ack"
 	if failures := batches[0].Failures; len(failures) > 0 {
 		f := &failures[0]
-		if f.Kind == timeline.FailureSnooze && !r.old || f.Kind == timeline.FailureUntaken && f.DelayMS == 0 {
+		if f.Kind == timeline.FailureSnooze {
 			r.redeliver(f, time.Duration(f.DelayMS)*time.Millisecond)
 			return nil, nil
 		}
@@ -255,9 +254,9 @@ func TestSenderAcksOnlyAfterTheResponse(t *testing.T) {
 }
 
 func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
-	for i, status := range []int{0, hangUp, garbage, 302, 404, 405, 408, 429, 502, 503, 504, 522, 530, 599} {
+	for _, status := range []int{0, hangUp, garbage, 302, 404, 405, 408, 429, 502, 503, 504, 522, 530, 599} {
 		synctest.Test(t, func(t *testing.T) {
-			r, _ := startRig(t, 1, status, func(r *rig) { r.old = i%3 == 1 })
+			r, _ := startRig(t, 1, status)
 			r.after(maxOutage-time.Second, func() {
 				if len(r.settled) != 0 || len(r.attempts) < 9 {
 					t.Fatalf("status %d: %d attempts gave the results %q", status, len(r.attempts), r.settled)

@@ -17,9 +17,6 @@ import (
 type tenure struct {
 	first base.RangeID // the range of the first partition
 	term  uint64
-	// prefixes is set if the cluster supports random prefixes of webhook IDs. A sender must stop
-	// before its group gets one, or it would push later events with IDs that do not last.
-	prefixes bool
 }
 
 // confirmTimeout limits how long a request waits for the confirmation of its sender's tenure.

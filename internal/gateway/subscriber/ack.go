@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -95,9 +94,6 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 // nack queues a nack from the client. The response is sent to the client later. nack returns an
 // error if the stream is broken.
 func (a *acker) nack(m *almanacv1.Nack) error {
-	if m.GetSnooze() && !a.subscriber.keepsEvents() {
-		return a.reject(m.GetAckId(), command.NotEnabled(command.SnoozeLevel, "snoozing events"))
-	}
 	failures, err := apimsg.Failures(m)
 	if err != nil {
 		return a.reject(m.GetAckId(), err)

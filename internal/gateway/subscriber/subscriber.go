@@ -97,10 +97,8 @@ type Subscription interface {
 	AssumeTaken()
 	// Extend moves the ack deadlines of deliveries from one range, and returns an outcome for each.
 	Extend(ctx context.Context, claims []wire.Claim) ([]timeline.Outcome, error)
-	// Member returns the member as leaders know it. Its ID is 0 unless the cluster keeps events.
+	// Member returns the member as leaders know it.
 	Member() wire.Member
-	// IdentifiesDeliveries reports whether all nodes accept the IDs of a stream's deliveries.
-	IdentifiesDeliveries() bool
 	// Ping handles a ping. It reports whether to respond, or returns an Unavailable error if the
 	// member must continue on another stream.
 	Ping(active bool) (pong bool, err error)
@@ -127,8 +125,6 @@ type subscriber struct {
 	unacked   unackedSet
 	sizeLimit SizeLimit // used only by the handler's goroutine
 	choseID   bool      // the client has chosen its member ID
-	// announced is the member as of the last SubscribeOpened. It changes with the feature level.
-	announced wire.Member
 	lease     *lease
 	pongs     chan *almanacv1.SubscribePing // capacity 1
 
@@ -174,7 +170,7 @@ func (c *subscriber) run(credits uint32) error {
 	}
 	sentAway := auth.Lapsed(c.stream.Context()) || admission.WasCut(c.stream.Context()) || c.Stopping.Err() != nil ||
 		fault.KindOf(received) == fault.Unavailable
-	mayHaveMoved := c.choseID && c.keepsEvents() && c.lease.expired()
+	mayHaveMoved := c.choseID && c.lease.expired()
 	mayReturn := sentAway || mayHaveMoved
 	if !left && !mayReturn && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
@@ -196,13 +192,12 @@ func (c *subscriber) run(credits uint32) error {
 }
 
 func (c *subscriber) sendOpened() error {
-	c.announced = c.sub.Member()
 	opened := &almanacv1.SubscribeOpened{
 		Partitions:         c.sub.Topic().Partitions,
 		AckTimeoutMs:       uint32(c.sub.Group().Policy.AckDeadlineMS),
 		GroupId:            uint64(c.sub.Group().ID),
-		KeepsEvents:        c.announced.ID != 0,
-		KeepsUntilDeadline: c.announced.Roams(),
+		KeepsEvents:        true,
+		KeepsUntilDeadline: c.sub.Member().Roams(),
 		Limited:            c.sub.Limited(),
 	}
 	return c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{Opened: opened}})
@@ -213,9 +208,6 @@ func (c *subscriber) sendOpened() error {
 func (c *subscriber) receive() error {
 	for {
 		m, err := c.stream.Recv()
-		if err == nil && c.choseID && c.sub.Member() != c.announced {
-			err = c.sendOpened()
-		}
 		if err != nil {
 			return err
 		}
@@ -251,8 +243,6 @@ func (c *subscriber) receive() error {
 		}
 	}
 }
-
-func (c *subscriber) keepsEvents() bool { return c.sub.Member().ID != 0 }
 
 // grant records that the client has granted n more credits. The subscription holds at most
 // MaxCredits at a time, so grant keeps any excess for later.
@@ -399,9 +389,7 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 
 func (c *subscriber) deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 	m := apimsg.Deliveries(batch)
-	if c.sub.IdentifiesDeliveries() {
-		apimsg.SetDeliveryIDs(m.GetDeliveries().GetEvents(), batch, c.sub.Group().ID, c.sub.Member())
-	}
+	apimsg.SetDeliveryIDs(m.GetDeliveries().GetEvents(), batch, c.sub.Group().ID, c.sub.Member())
 	return m
 }
 

@@ -37,7 +37,7 @@ const (
 	recoveryRounds = 3
 	checksPerRound = 5
 
-	// Probes omit the later classes, because they also run below the feature level of those.
+	// Probes omit the later classes, because the probes of 0.5.0 do.
 	probedClasses = uint8(transport.ClassBulk) + 1
 )
 
@@ -81,9 +81,6 @@ func (r *Relay) checkAll(due clock.Mono) {
 		return
 	}
 	r.armed.Store(false)
-	if !r.opts.Enabled() {
-		return
-	}
 	// A node whose timers are late is late with its messages too, and probes would add to its load.
 	if r.opts.Clock.Mono().Sub(due) > maxLateness && r.skipped.Add(1) <= maxSkipped {
 		r.arm()

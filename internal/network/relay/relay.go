@@ -24,8 +24,6 @@ type Options struct {
 	Handler transport.Handler
 	// Nodes returns the members of the cluster, in a stable order.
 	Nodes func() []base.NodeID
-	// Enabled reports whether all nodes understand envelopes.
-	Enabled func() bool
 	// Rerouted reports that the path to a peer has changed, so that messages in flight may be lost.
 	Rerouted func(peer base.NodeID)
 	// After runs a callback after a delay, without blocking the caller.

@@ -21,7 +21,6 @@ type cluster struct {
 	clock     *clock.Manual
 	ids       []base.NodeID
 	nodes     map[base.NodeID]*node
-	disabled  bool
 	lateness  time.Duration // of all timers
 	calls     uint64
 	envelopes int
@@ -63,7 +62,6 @@ func (c *cluster) start(id base.NodeID) {
 	n.Relay = New(Options{
 		Node: id, Clock: c.clock, Links: c.Attach(id, n), Handler: handler(n.handle),
 		Nodes:    func() []base.NodeID { return c.ids },
-		Enabled:  func() bool { return !c.disabled },
 		Rerouted: func(base.NodeID) { n.reroutes++ },
 		After:    func(d time.Duration, f func()) { n.timer, n.timerAt = f, c.clock.Mono().Add(d+c.lateness) },
 		Logger:   slog.New(slog.DiscardHandler),
@@ -197,13 +195,11 @@ func TestDeadPeerCausesFewProbes(t *testing.T) {
 	}
 }
 
-func TestRelaySendsNoEnvelopeUnlessNeededAndEnabled(t *testing.T) {
+func TestRelaySendsNoEnvelopeUnlessNeeded(t *testing.T) {
 	c := newCluster(t, 3)
 	c.wantPath(0, 10*time.Second)
 	c.wait(10 * time.Second)
-	c.disabled = true
-	c.Cut(1, 2)
-	if c.call(1, 2, 10*time.Second) || c.envelopes > 0 {
+	if c.envelopes > 0 {
 		t.Errorf("the nodes have sent %d envelopes", c.envelopes)
 	}
 }

@@ -18,10 +18,9 @@ const (
 	ClassReplication Class = iota // replication messages
 	ClassCalls                    // calls, their replies, and event delivery sessions
 	ClassBulk                     // snapshot files and long replies
-	// The next two classes exist from feature level 9.
-	ClassControl // signs of life, which must not wait behind data
-	ClassWrites  // clients' writes on their way to a leader, which pile up under overload
-	Classes      // the number of classes
+	ClassControl                  // signs of life, which must not wait behind data
+	ClassWrites                   // clients' writes on their way to a leader, which pile up under overload
+	Classes                       // the number of classes
 )
 
 // String returns the class's name, for logs and metrics.

@@ -1,7 +1,6 @@
 package wire
 
 import (
-	"bytes"
 	"cmp"
 	"maps"
 	"slices"
@@ -10,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -47,9 +45,6 @@ func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 // The user "root" is special, because it exists even without a record. When a record is added for
 // root, its valid credentials stay valid, and its revoked ones stay revoked.
 func (x *ChangeAccess) RestoreUser(b *rbac.Snapshot, u *rbac.User) error {
-	if b.Level < command.IncarnationLevel {
-		u.Incarnation = 0
-	}
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
 		u.Since, u.SinceMS = was.Since, was.SinceMS
@@ -183,12 +178,4 @@ func (x *ChangeAccess) ApplyTo(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 		m.Delete(base.PointSpan(key))
 	}
 	return m.AccessSnapshot(), nil
-}
-
-// setsRates reports whether the change stores a user who has rate limits.
-func (x *ChangeAccess) setsRates() bool {
-	return slices.ContainsFunc(x.Put, func(r catalogue.Record) bool {
-		u, err := catalogue.UserTable.Decode(r.Value)
-		return err == nil && u.Rates != rbac.Rates{} && bytes.Equal(r.Key, catalogue.UserKey(u.Name))
-	})
 }

@@ -24,7 +24,7 @@ type Body interface {
 type ReadIndex struct {
 	At     base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
 	Newest bool           // the read has no timestamp, and returns the newest versions in this one range
-	Spans  []base.Span    // the spans to read; empty means all keys; older releases do not send this field
+	Spans  []base.Span    // the spans to read; empty means all keys
 }
 
 // Append implements Body.

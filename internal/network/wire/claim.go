@@ -10,8 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Member identifies a member of a consumer group across its sessions (E13). The messages in this
-// file require feature level command.AssignLevel.
+// Member identifies a member of a consumer group across its sessions (E13).
 type Member struct {
 	ID uint64 // 0 if the gateway does not identify its members
 	// Reconnects is the number of streams that the client has opened before. It orders the member's
@@ -33,10 +32,9 @@ type Claim struct {
 	Generation uint64
 	Attempt    uint32 // 0 stands for any delivery of the event to this member, in any generation
 	// ExtendMS, in an Extend, is the new ack deadline in ms from now. In a SessionOpen, it is
-	// Delivery.DeadlineMS if the gateway knows that, from command.RoamingLevel.
+	// Delivery.DeadlineMS if the gateway knows that.
 	ExtendMS int64
-	// Sequence, in an Extend, orders the extensions of a delivery. It requires
-	// command.RoamingLevel.
+	// Sequence, in an Extend, orders the extensions of a delivery.
 	Sequence uint64
 }
 

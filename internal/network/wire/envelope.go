@@ -5,7 +5,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Envelope names the path of a message; see package relay. It needs command.RelayLevel.
+// Envelope names the path of a message; see package relay.
 type Envelope struct {
 	Kind     EnvelopeKind
 	Class    uint8 // the transport's message class

@@ -26,18 +26,17 @@ type EventRead struct {
 	DeadLetters *DeadLetters    // asks for the dead letters of one partition, given by the field From
 	// At, if not 0, tells the range to treat this timestamp as read (K4). All later writes to the
 	// range then get higher timestamps. Once the query has been answered, no event with a due time
-	// before At can be added. The field requires feature level command.FollowLevel.
+	// before At can be added.
 	At base.Timestamp
-	// Schedules asks for schedules. The field requires feature level command.ScheduleLevel.
+	// Schedules asks for schedules.
 	Schedules *timeline.ScheduleQuery
-	// NextSeqs asks for each partition's next sequence number. The field requires feature level
-	// command.NextSeqLevel.
+	// NextSeqs asks for each partition's next sequence number.
 	NextSeqs bool
-	// Unfinished asks for a group's jobs in the partition From. It requires timeline.WaitingLevel.
+	// Unfinished asks for a group's jobs in the partition From.
 	Unfinished *timeline.UnfinishedQuery
-	// Records asks for jobs in the partitions [From, To). It requires timeline.RecordsLevel.
+	// Records asks for jobs in the partitions [From, To).
 	Records *timeline.RecordQuery
-	// Succeeded asks for jobs in the partitions [From, To). It requires command.SucceededLevel.
+	// Succeeded asks for jobs in the partitions [From, To).
 	Succeeded *timeline.SucceededQuery
 }
 
@@ -46,8 +45,7 @@ type DeadLetters struct {
 	Group base.GroupID
 	From  uint64 // the sequence number of the first dead letter to return
 	Limit int    // maximum number of entries; 0 means as many as fit into a page
-	// Backward asks for the numbers below From, the highest first. It requires a Limit, and
-	// timeline.WaitingLevel.
+	// Backward asks for the numbers below From, the highest first. It requires a Limit.
 	Backward bool
 }
 

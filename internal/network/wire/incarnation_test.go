@@ -3,7 +3,6 @@ package wire
 import (
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -12,21 +11,17 @@ func TestUserGetsAnIncarnationOnlyWhenItsNameIsReused(t *testing.T) {
 	for name, tt := range map[string]struct {
 		create func(*ChangeAccess, *rbac.Snapshot, *rbac.User) error
 		user   rbac.User
-		level  uint32
 		want   int64
 	}{
-		"a new name":          {add, rbac.User{Name: "bob"}, command.IncarnationLevel, 0},
-		"a reused name":       {add, rbac.User{Name: "ann"}, command.IncarnationLevel, 77},
-		"with rate limits":    {add, rbac.User{Name: "ann", Rates: rbac.Rates{Bytes: 9}}, command.IncarnationLevel, 77},
-		"root":                {add, rbac.User{Name: rbac.Root}, command.IncarnationLevel, 0},
-		"during an upgrade":   {add, rbac.User{Name: "ann"}, command.IncarnationLevel - 1, 0},
-		"restored":            {restore, rbac.User{Name: "ann", Incarnation: 5}, command.IncarnationLevel, 5},
-		"restored, first one": {restore, rbac.User{Name: "ann"}, command.IncarnationLevel, 0},
-		"restored too early":  {restore, rbac.User{Name: "bob", Incarnation: 5}, command.IncarnationLevel - 1, 0},
+		"a new name":          {add, rbac.User{Name: "bob"}, 0},
+		"a reused name":       {add, rbac.User{Name: "ann"}, 77},
+		"with rate limits":    {add, rbac.User{Name: "ann", Rates: rbac.Rates{Bytes: 9}}, 77},
+		"root":                {add, rbac.User{Name: rbac.Root}, 0},
+		"restored":            {restore, rbac.User{Name: "ann", Incarnation: 5}, 5},
+		"restored, first one": {restore, rbac.User{Name: "ann"}, 0},
 	} {
 		deleted := []*rbac.User{{Name: "ann", SinceMS: 77, Deleted: true}, {Name: rbac.Root, SinceMS: 78, Deleted: true}}
 		b, x := rbac.NewSnapshot(rbac.Rules{}, deleted, nil, nil), &ChangeAccess{}
-		b.Level = tt.level
 		if err := tt.create(x, b, &tt.user); err != nil {
 			t.Fatal(err)
 		}

@@ -9,7 +9,7 @@ import (
 )
 
 // JobsRequest asks a range's leader for a page of a consumer group's running or retrying events, in
-// order of partition and position. It requires the feature level command.JobsLevel.
+// order of partition and position.
 type JobsRequest struct {
 	Topic    base.TopicID
 	Group    base.GroupID
@@ -50,7 +50,7 @@ type Job struct {
 }
 
 // WatchJobs asks a range's leader which of some jobs have ended. The leader remembers the jobs
-// between the requests of a watch. It requires the feature level command.EndedJobsLevel.
+// between the requests of a watch.
 type WatchJobs struct {
 	ID       uint64 // chosen at random by the sender; with 0, the first response closes the watch
 	Topic    base.TopicID

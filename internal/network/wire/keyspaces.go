@@ -19,8 +19,8 @@ type CreateKeyspace struct {
 	Cuts        [][]byte // the keys at which to pre-split the keyspace, sorted
 	IfNotExists bool
 	catalogue.Domains
-	History *catalogue.History // nil means the default; setting it requires command.HistoryLevel
-	Quota   *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
+	History *catalogue.History // nil means the default
+	Quota   *uint64            // see catalogue.Keyspace.QuotaBytes
 }
 
 // AlterKeyspace changes the policy of a keyspace.
@@ -30,9 +30,9 @@ type AlterKeyspace struct {
 	Replicas   *int          // nil means no change
 	SplitBytes *uint64       // nil means no change
 	DomainChange
-	History   *catalogue.History // nil means no change; setting it requires command.HistoryLevel
-	Quota     *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
-	Protected *bool              // nil means no change; setting it requires feature level 6
+	History   *catalogue.History // nil means no change
+	Quota     *uint64            // see catalogue.Keyspace.QuotaBytes
+	Protected *bool              // nil means no change
 }
 
 // DeleteKeyspace asks the placement service to delete a keyspace and its ranges.

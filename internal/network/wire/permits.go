@@ -10,7 +10,7 @@ import (
 // Permits is a message about the flow limits of a consumer group. The leader of the topic's first
 // partition is the coordinator, and the leader of each range is a holder of permits. A holder sends
 // a Report, and the coordinator sends a Grant. With neither, the coordinator asks for a report. The
-// message may be lost, delayed or duplicated. It requires the feature level command.FlowLevel.
+// message may be lost, delayed or duplicated.
 type Permits struct {
 	Topic       base.TopicID
 	Group       base.GroupID

@@ -44,7 +44,7 @@ type PlacementRequest struct {
 	Chain        base.RangeID // requests the state of the chain-replicated range with this ID
 	ChainOrder   *allocator.ChainOrder
 	Problems     bool
-	Usage        bool // requests the live bytes of all keyspaces; requires command.LimitsLevel
+	Usage        bool // requests the live bytes of all keyspaces
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
 	// checks whether the cluster's nodes can satisfy these placement constraints; fails with
@@ -107,11 +107,10 @@ type PlacementReply struct {
 // Problem describes a condition that needs an administrator's attention.
 type Problem struct {
 	Text string // describes the problem in one sentence
-	// Nodes and Ranges list the node IDs and range IDs that Text mentions. Only a receiver at
-	// feature level command.NamesLevel or above can decode these two fields.
+	// Nodes and Ranges list the node IDs and range IDs that Text mentions.
 	Nodes  []base.NodeID
 	Ranges []base.RangeID
-	// Advice is set if the cluster is healthy all the same. It needs command.ProtobufLevel.
+	// Advice is set if the cluster is healthy all the same.
 	Advice bool
 }
 
@@ -133,7 +132,7 @@ type AlterTopic struct {
 	Replicas *int          // nil means no change; 0 means the default
 	DomainChange
 	LimitsChange
-	Protected *bool // nil means no change; setting it requires feature level 6
+	Protected *bool // nil means no change
 }
 
 // LimitsChange changes the limits of a topic. A nil field leaves its limit unchanged.
@@ -233,7 +232,7 @@ type NodeReport struct {
 	Status    allocator.Status
 	Heartbeat Heartbeat
 	// Dead is like !Alive, but is not set while a new placement leader waits for the first
-	// heartbeats. It needs command.NodeHealthLevel.
+	// heartbeats.
 	Dead bool
 }
 

@@ -99,8 +99,7 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	// Encode the options History, Changed, NoCount and Writer only if a read uses them. Nodes below
-	// feature level command.HistoryLevel cannot decode them.
+	// Encode the options History, Changed, NoCount and Writer only if a read uses them.
 	if slices.ContainsFunc(x.Reads, usesVersionOptions) {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options
@@ -120,8 +119,8 @@ func (x *ReadRequest) Append(b []byte) []byte {
 const (
 	optionHistory = 1 << iota
 	optionWriter
-	optionChanged // requires feature level command.ChangedLevel
-	optionNoCount // requires feature level command.NoCountLevel
+	optionChanged
+	optionNoCount
 )
 
 func usesVersionOptions(r Read) bool {

@@ -27,11 +27,9 @@ type SessionOpen struct {
 	Extended   []Extension
 	// Heartbeat is a counter that shows that the subscribing application is alive. It increases
 	// whenever the application receives an event, from any range, or extends an ack deadline. 0
-	// means unknown. The field can be used only if all nodes support feature level
-	// command.TakenLevel.
+	// means unknown.
 	Heartbeat uint64
-	// Window, if not 0, limits the session's deliveries that are neither acked nor failed. The
-	// field requires feature level command.SessionWindowLevel.
+	// Window, if not 0, limits the session's deliveries that are neither acked nor failed.
 	Window uint32
 	// Ranges is the number of ranges from which the client receives events. It is sent only with a
 	// Window. If it is above 1, Heartbeat is the sum of their SessionOpened.Answers.
@@ -44,7 +42,7 @@ type SessionOpen struct {
 	// taken. They become the first deliveries of this session. A refresh has none.
 	Claims []Claim
 	Takers []Taker // covers the deliveries by which Taken has grown
-	// ClientSilent is set if the client has stopped pinging. It requires command.RoamingLevel.
+	// ClientSilent is set if the client has stopped pinging.
 	ClientSilent bool
 }
 
@@ -154,12 +152,12 @@ type SessionOpened struct {
 	// Recorded is set if the session has a Member.ID. The deliveries numbered below it need no
 	// claim.
 	Recorded uint64
-	Limited  bool // the group has a limit for all partitions together; needs command.FlowLevel
+	Limited  bool // the group has a limit for all partitions together
 	// More is set if the leader expects to use more of the session's credits without waiting for a
-	// new event. It needs command.SupplyLevel.
+	// new event.
 	More bool
 	// Stale is set if the claim of a prefetched delivery has failed, so that the client must not
-	// start it. It needs command.RoamingLevel.
+	// start it.
 	Stale bool
 }
 
@@ -292,14 +290,12 @@ type SessionClose struct {
 	// Taken tells which deliveries the application has received: exactly those numbered below
 	// Taken. The special value AllTaken means that it may have received all of them.
 	Taken uint64
-	// Keep is set if the member keeps its events, because it will open another session. The field
-	// requires feature level command.AssignLevel.
+	// Keep is set if the member keeps its events, because it will open another session.
 	Keep bool
 }
 
 // AllTaken is a special value of SessionClose.Taken. It means that the application may have
-// received every delivery. It is encoded by omitting the field. Older nodes, below feature level
-// command.TakenLevel, understand only this value.
+// received every delivery. It is encoded by omitting the field.
 const AllTaken = math.MaxUint64
 
 // Append implements Body.
@@ -349,7 +345,7 @@ type Delivery struct {
 	Replayed   bool   // the group has already processed the event, but must process it again
 	Event      timeline.Event
 	// Unanswered is the number of earlier deliveries whose member went away or missed the ack
-	// deadline. The field requires feature level command.UnansweredLevel.
+	// deadline.
 	Unanswered uint32
 }
 

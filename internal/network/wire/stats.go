@@ -27,9 +27,9 @@ type GroupLag struct {
 	Topic, Group        string
 	Lag, Retrying, Dead uint64
 	OldestMS            int64  // due time of the first event that is not settled; 0 if there is none
-	LastDeadMS          int64  // see timeline.Backlog; sent only from command.ProtobufLevel on
-	ReadyMS             int64  // see timeline.Backlog; nodes up to 0.1.0 neither send nor read it
-	Unfailed            uint64 // see timeline.Backlog; 0 from a node of an earlier release
+	LastDeadMS          int64  // see timeline.Backlog
+	ReadyMS             int64  // see timeline.Backlog
+	Unfailed            uint64 // see timeline.Backlog
 }
 
 // Problems is the response to MethodProblems. It lists the problems that a node has diagnosed in

@@ -28,7 +28,7 @@ type Call struct {
 	// TimeoutMS is how long the caller will keep waiting, counted from the receipt of the call. 0
 	// means no limit.
 	TimeoutMS uint32
-	// Trace is set if the call belongs to a sampled trace. It needs command.TracedCallLevel.
+	// Trace is set if the call belongs to a sampled trace.
 	Trace *Trace
 }
 
@@ -122,7 +122,7 @@ const (
 
 	MethodSnapshotKeepalive Method = 57 // body: SnapshotKeepalive; reply: empty
 
-	MethodAwaitJobs Method = 58 // body: EventRead with Records, sent to the leader; reply: empty
+	// Method 58 is retired.
 	MethodWatchJobs Method = 59 // body: WatchJobs, sent to the leader; reply: EndedJobs
 
 	MethodQueued Method = 60 // body: Queued, sent to the caller; no reply

@@ -69,7 +69,7 @@ func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 	}
 
 	target = Target{Owner: mails, Name: "mails", ID: 9}
-	if r := target.restored(command.Level); r.Topic != 9 || len(r.Groups) != 1 || !r.Groups[0].Policy.Paused ||
+	if r := target.restored(); r.Topic != 9 || len(r.Groups) != 1 || !r.Groups[0].Policy.Paused ||
 		r.Groups[0].Ready || r.Groups[0].Push != (catalogue.Push{}) {
 		t.Errorf("%+v", r)
 	}
@@ -77,20 +77,17 @@ func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 
 func TestTargetKeepsWebhookIDsOfAnEarlierRelease(t *testing.T) {
 	old := catalogue.Group{ID: 2, Topic: 7, Push: catalogue.Push{URL: "u"}}
-	restore := func(g catalogue.Group, backup base.Timestamp, level uint32) catalogue.Group {
+	restore := func(g catalogue.Group, backup base.Timestamp) catalogue.Group {
 		target := Target{
 			Owner: Owner{Topic: &catalogue.Topic{ID: g.Topic}, Groups: []catalogue.Group{g}},
 			ID:    uint64(g.Topic) + 1, Restore: command.Restore{Backup: backup},
 		}
-		r := target.restored(level)
+		r := target.restored()
 		r.Groups[0].Topic = r.Topic // as placement does
 		return r.Groups[0]
 	}
-	if g := restore(old, 100, command.WebhookPrefixLevel-1); g.Push != old.Push {
-		t.Errorf("a cluster that can still roll back stores %+v", g.Push)
-	}
-	first := restore(old, 100, command.WebhookPrefixLevel)
-	second := restore(first, 200, command.WebhookPrefixLevel)
+	first := restore(old, 100)
+	second := restore(first, 200)
 	got := []string{second.WebhookPrefix(0), second.WebhookPrefix(100), second.WebhookPrefix(101)}
 	if want := []string{"7_2", "7_2", first.WebhookPrefix(200)}; !slices.Equal(got, want) {
 		t.Errorf("the prefixes are %q, want %q", got, want)

@@ -183,7 +183,6 @@ func TestClaimMutationsAreDetected(t *testing.T) {
 		{mutation.SplitDropsClaims, "split"},
 		{mutation.GatewayStopReleases, "gateway stops"},
 		{mutation.HeldEventsIgnored, "gateway crashes"},
-		{mutation.SubscribesBeforeLevelIsKnown, "gateway restarts and does not know the feature level yet"},
 		{mutation.ClaimDroppedBeforeRecord, "leader crashes before it records the deliveries"},
 		{mutation.TakenReportedLate, "leader and gateway crash within a second"},
 	} {

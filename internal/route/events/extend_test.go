@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/subscription"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -86,30 +85,27 @@ func TestExtensionOfAnEarlierStreamDoesNotShortenTheDeadline(t *testing.T) {
 	})
 }
 
-// A node of 0.1.0 could decode neither the request nor the assignment.
-func TestExtensionsHaveNoSequenceNumbersBeforeTheirLevel(t *testing.T) {
+func TestExtensionsKeepTheirSequenceNumbers(t *testing.T) {
 	inWorld(t, 7, 1, func(t *testing.T, w *world) {
 		h := newHolding(t, w)
 		for _, m := range h.holders {
 			defer m.sub.Close()
 		}
 		m := h.holders[0]
-		for level, want := range map[uint32]uint64{command.RoamingLevel - 1: 0, command.RoamingLevel: 7} {
-			var sent wire.Extend
-			h.lose(func(_, _ base.NodeID, message *wire.Message) bool {
-				if message.Call != nil && message.Call.Method == wire.MethodExtend {
-					must(sent.Decode(message.Call.Body))
-				}
-				return false
-			})
-			x := &wire.Extend{Topic: h.topic, Group: m.sub.Group().ID, Member: m.who.Member, Claims: m.claims()}
-			x.Claims = x.Claims[:1]
-			x.Claims[0].ExtendMS, x.Claims[0].Sequence = 60_000, 7
-			_, err := h.at(h.other).events.AtLevel(t, level).Extend(t.Context(), x)
-			h.must(err)
-			if got := sent.Claims[0].Sequence; got != want {
-				t.Errorf("at level %d, the leader has received the number %d", level, got)
+		var sent wire.Extend
+		h.lose(func(_, _ base.NodeID, message *wire.Message) bool {
+			if message.Call != nil && message.Call.Method == wire.MethodExtend {
+				must(sent.Decode(message.Call.Body))
 			}
+			return false
+		})
+		x := &wire.Extend{Topic: h.topic, Group: m.sub.Group().ID, Member: m.who.Member, Claims: m.claims()}
+		x.Claims = x.Claims[:1]
+		x.Claims[0].ExtendMS, x.Claims[0].Sequence = 60_000, 7
+		_, err := h.at(h.other).events.Extend(t.Context(), x)
+		h.must(err)
+		if got := sent.Claims[0].Sequence; got != 7 {
+			t.Errorf("the leader has received the number %d", got)
 		}
 	})
 }

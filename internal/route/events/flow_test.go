@@ -192,7 +192,7 @@ func (w *flowWorld) turn() {
 		}
 		d := w.orderers[r]
 		d.Expire(w.clock.Mono(), emit)
-		for s := d.Reports(true); s != nil; s = d.Reports(true) {
+		for s := d.Reports(); s != nil; s = d.Reports() {
 			d.Reported(s, w.settle(s.Batches))
 		}
 		_, err := d.Pump(w.clock.Mono(), w.e, 1000, w.oracleMS(), func() bool { return true }, emit)

@@ -66,16 +66,6 @@ const maxParallelChanges = 64
 
 // ChangeJobs retries, cancels or purges one batch of the selected jobs.
 func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, error) {
-	if c.Force {
-		if err := g.requireWorkflows(ctx); err != nil {
-			return JobsChanged{}, err
-		}
-	}
-	if c.Rewind != nil {
-		if err := g.requireRewrites(ctx); err != nil {
-			return JobsChanged{}, err
-		}
-	}
 	b := jobBatch{change: c, result: JobsChanged{Left: map[string]uint64{}, LeftCalls: map[string][]string{}}}
 	if c.Event != nil {
 		err := g.rewindJob(ctx, c, *c.Event, &b.result)
@@ -86,7 +76,7 @@ func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, erro
 		// The result also reports the jobs that will still run because their state is not selected.
 		query.States = slices.Concat(c.States, unfinishedStates)
 	}
-	sources := query.sources(g.store.Level())
+	sources := query.sources()
 	if c.freesKeys() {
 		sources = slices.Insert(sources, 0, sourceFollowers)
 	}

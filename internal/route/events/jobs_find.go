@@ -15,9 +15,6 @@ import (
 // FindJobs returns the job with a message ID from each partition that has one, the latest first.
 // Unlike other lookups, it does not need the ordering key that selects the partition.
 func (g *Gateway) FindJobs(ctx context.Context, topic, groupName, id string) (found []Record, err error) {
-	if err := g.requireRecords(ctx); err != nil {
-		return nil, err
-	}
 	if len(id) > timeline.MaxMessageID {
 		return nil, nil // No job has such an ID, and the query would repeat it for each partition.
 	}

@@ -164,9 +164,7 @@ func (g *Gateway) writeRewind(ctx context.Context, job *jobHistory, plan *histor
 			Keep: uint32(plan.Keep), Entries: plan.Entries, Signals: plan.Signals,
 		},
 	}}
-	if err := g.WriteRecords(ctx, []*RecordWrite{w}); err != nil {
-		return 0, err
-	}
+	g.WriteRecords(ctx, []*RecordWrite{w})
 	return w.Outcome, w.Err
 }
 

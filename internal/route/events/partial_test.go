@@ -29,7 +29,7 @@ func TestCancelOfSomePartitionsHasUnknownOutcome(t *testing.T) {
 			p, ids := newPublishing(t), idsOfBothPartitions()
 			var err error
 			go func() {
-				_, err = p.g.Cancel(t.Context(), base.RequestID{}, "t",
+				_, err = p.g.Cancel(t.Context(), base.RequestID{Client: 1, Number: 1}, "t",
 					[]Ref{{Ref: timeline.Ref{MessageID: ids[0]}}, {Ref: timeline.Ref{MessageID: ids[1]}}})
 			}()
 			synctest.Wait()

@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -59,9 +58,6 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	}
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
-	if err := g.requireLevelOf(ctx, b.Events); err != nil {
-		return nil, err
-	}
 	p, ok := g.newPublication(ctx, &t, b)
 	if !ok {
 		if err := g.router.CheckRequest(ctx, b.Request); err != nil {
@@ -82,7 +78,7 @@ func (g *Gateway) BeginPublish(
 	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
 ) bool {
 	t, ok := g.topics.get(b.Topic, g.store.Clock().Coarse())
-	if !ok || t.Known == catalogue.LimitsUnknown || !g.supports(b.Events) {
+	if !ok || t.Known == catalogue.LimitsUnknown {
 		return false
 	}
 	p, ok := g.newPublication(ctx, &t, b)
@@ -115,22 +111,6 @@ func (g *Gateway) BeginPublish(
 		}()
 	}
 	return g.router.Begin(ctx, timeout, &part.Request)
-}
-
-// supports reports whether this node knows that all nodes can decode the events.
-func (g *Gateway) supports(events []timeline.NewEvent) bool {
-	if g.store.Level() >= command.UniqueLevel {
-		return true
-	}
-	return !slices.ContainsFunc(events, func(e timeline.NewEvent) bool { return e.UniqueWhileUnfinished })
-}
-
-// requireLevelOf returns an error unless all nodes can decode the events.
-func (g *Gateway) requireLevelOf(ctx context.Context, events []timeline.NewEvent) error {
-	if g.supports(events) {
-		return nil
-	}
-	return g.router.AwaitLevel(ctx, command.UniqueLevel, "events that are unique while unfinished")
 }
 
 var errNotKnown = fault.New(fault.Unavailable, "the route to the partition's range is not cached yet")

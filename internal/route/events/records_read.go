@@ -55,11 +55,6 @@ type Records struct {
 // ReadRecords reads jobs from all their ranges at once. An unavailable range fails the call only if
 // no other has a job to return. The admission.Call of ctx holds the memory of the result.
 func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Records, err error) {
-	if q.CountSignals {
-		if err := g.requireWorkflows(ctx); err != nil {
-			return found, err
-		}
-	}
 	var now base.Timestamp
 	if q.ExactTime {
 		now, err = g.router.FreshTimestamp(ctx)
@@ -109,9 +104,6 @@ func newRecordsRead(g *Gateway, q *RecordQuery) *recordsRead {
 // query's wait. It calls it again if a cached ID was stale.
 func (x *recordsRead) onGroup(ctx context.Context, read func(waiting context.Context) error) error {
 	g, q := x.gateway, x.query
-	if err := g.requireRecords(ctx); err != nil {
-		return err
-	}
 	// The router would report a deadline early, and with the error of an unavailable range.
 	waiting, stop := context.WithCancel(ctx)
 	defer stop()

@@ -67,7 +67,7 @@ func jobsIn(c *wire.Call) int {
 		var watch wire.WatchJobs
 		must(watch.Decode(c.Body))
 		return len(watch.Jobs)
-	case wire.MethodEventRead, wire.MethodAwaitJobs:
+	case wire.MethodEventRead:
 		var read wire.EventRead
 		must(read.Decode(c.Body))
 		if read.Records != nil {

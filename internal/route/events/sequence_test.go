@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -20,8 +19,7 @@ func (m *member) publishAll(t *testing.T, list ...timeline.NewEvent) {
 	}
 }
 
-// The cancelled event shows which method was used, because only the range still knows its number.
-func TestNextSeqsScansBelowItsFeatureLevel(t *testing.T) {
+func TestNextSeqsCountsCancelledEvents(t *testing.T) {
 	inWorld(t, 4, 1, func(t *testing.T, w *world) {
 		w.well()
 		m := w.at(1)
@@ -32,12 +30,10 @@ func TestNextSeqsScansBelowItsFeatureLevel(t *testing.T) {
 			[]events.Ref{{Ref: timeline.Ref{MessageID: "last"}}}); err != nil {
 			t.Fatal(err)
 		}
-		for level, want := range map[uint32]uint64{command.NextSeqLevel - 1: 2, command.NextSeqLevel: 3} {
-			for _, n := range w.nodes { // one of them has no replica
-				got, err := w.at(n.id).events.AtLevel(t, level).NextSeqs(t.Context(), "t", nil)
-				if err != nil || !maps.Equal(got, map[base.Partition]uint64{0: want}) {
-					t.Errorf("at level %d, node %d returns %v, %v; want %d", level, n.id, got, err, want)
-				}
+		for _, n := range w.nodes { // one of them has no replica
+			got, err := w.at(n.id).events.NextSeqs(t.Context(), "t", nil)
+			if err != nil || !maps.Equal(got, map[base.Partition]uint64{0: 3}) {
+				t.Errorf("node %d returns %v, %v; want 3", n.id, got, err)
 			}
 		}
 	})

@@ -120,7 +120,7 @@ func (r *Router) OrderShared(
 	// Acks, extensions and timestamp requests must not wait behind the writes of clients (O2).
 	class := transport.ClassCalls
 	fromClient := h.Kind.Gated() || h.Kind == command.KindPrewrite
-	if fromClient && r.store.Level() >= command.ControlLevel {
+	if fromClient {
 		class = transport.ClassWrites
 	}
 	call := &wire.Call{Method: wire.MethodPropose, Range: rt.Desc.Range, Body: env, Trace: parent}

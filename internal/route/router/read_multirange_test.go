@@ -71,9 +71,9 @@ func TestTxnRejectsMultipleRanges(t *testing.T) {
 		want string
 	}{
 		"puts": {&mvcc.Txn{Then: []mvcc.Op{put("a", "1"), put("z", "1")}},
-			`key "a" is in range 2, and key "z" in range 18`},
+			`key "a" is in range 2, but key "z" is in range 18`},
 		"delete": {mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: from}),
-			`key "a" is in range 2, and key "b" in range 3`},
+			`key "a" is in range 2, but key "b" is in range 3`},
 	} {
 		for i, r := range c.Routers {
 			_, _, err := r.Txn(t.Context(), base.RequestAttempt{}, x.txn)

@@ -373,10 +373,7 @@ func (q *Request) failWrongNode(rt *Route) {
 // crossRange returns the error for a transaction that touches keys of two ranges.
 func crossRange(a []byte, in *Route, b []byte, other *Route) *fault.Error {
 	f := fault.New(fault.CrossRange,
-		"key %q is in range %d, and key %q in range %d: some nodes run an older version that "+
-			"does not support transactions over several ranges",
-		userKey(a), in.Desc.Range, userKey(b), other.Desc.Range).
-		WithRemedy("upgrade all nodes to this version, or use a separate transaction for each range")
+		"key %q is in range %d, but key %q is in range %d", userKey(a), in.Desc.Range, userKey(b), other.Desc.Range)
 	f.Routes = []base.RangeDescriptor{in.Desc, other.Desc}
 	return f
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -16,25 +15,24 @@ import (
 // driver is a machine for the partitions 0 and 1, with an open session and ten credits.
 type driver struct {
 	*Machine
-	t     *testing.T
-	level uint32
+	t *testing.T
 }
 
-func newDriver(t *testing.T, level uint32, s Subscriber) *driver {
+func newDriver(t *testing.T, s Subscriber) *driver {
 	s.Member.ID = 7
-	d := &driver{s.NewMachine([]base.Partition{0, 1}, nil, ""), t, level}
+	d := &driver{s.NewMachine([]base.Partition{0, 1}, nil, ""), t}
 	d.Grant(10)
-	d.Open(level, 1)
+	d.Open(1)
 	d.exchange(wire.SessionOpened{})
 	return d
 }
 
-func (d *driver) next() wire.SessionOpen { return d.NextRefresh(d.level, NoLimit(), false) }
+func (d *driver) next() wire.SessionOpen { return d.NextRefresh(NoLimit(), false) }
 
 // exchange returns the next refresh, and responds to it.
 func (d *driver) exchange(response wire.SessionOpened) wire.SessionOpen {
 	request := d.next()
-	d.Refreshed(d.level, &request, &response)
+	d.Refreshed(&request, &response)
 	return request
 }
 
@@ -50,8 +48,8 @@ func (d *driver) receive(number uint64, p base.Partition, client string) wire.Cl
 // reopen returns the message that opens the next session.
 func (d *driver) reopen() wire.SessionOpen {
 	id := d.ID()
-	d.Close(d.level, true)
-	d.Open(d.level, id+1)
+	d.Close(true)
+	d.Open(id + 1)
 	return d.next()
 }
 
@@ -63,7 +61,7 @@ func (d *driver) equal(what string, got, want any) {
 }
 
 func TestLostDeliveriesAreReturnedUntilTheLeaderConfirmsThat(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{})
+	d := newDriver(t, Subscriber{})
 	d.Deliver(2, 3, 1) // Two are lost, and two do not fit.
 	d.equal("a late batch is expected", d.Expects(1, 0), false)
 	d.equal("a refresh is needed", d.NeedsRefresh(NoLimit()), true)
@@ -77,7 +75,7 @@ func TestLostDeliveriesAreReturnedUntilTheLeaderConfirmsThat(t *testing.T) {
 }
 
 func TestNewSessionClaimsWhatTheLeaderHasNotRecorded(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{})
+	d := newDriver(t, Subscriber{})
 	d.receive(0, 0, "ann")
 	running := d.receive(1, 0, "bob")
 	prefetched := d.receive(2, 0, "bob")
@@ -95,11 +93,11 @@ func TestNewSessionClaimsWhatTheLeaderHasNotRecorded(t *testing.T) {
 }
 
 func TestSplitDividesTheClaimsAndTheWindow(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{Window: 8})
+	d := newDriver(t, Subscriber{Window: 8})
 	left := d.receive(0, 0, "")
 	right := d.receive(1, 1, "")
-	d.Close(d.level, true)
-	rest := &driver{d.Split(1), t, d.level}
+	d.Close(true)
+	rest := &driver{d.Split(1), t}
 	for claim, half := range map[wire.Claim]*driver{left: d, right: rest} {
 		opening := half.reopen()
 		d.equal("the claims", opening.Claims, []wire.Claim{claim})
@@ -109,7 +107,7 @@ func TestSplitDividesTheClaimsAndTheWindow(t *testing.T) {
 }
 
 func TestReceiptNeedsTheResponseToItsOwnRefresh(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{Member: wire.Member{Kind: timeline.PollingMember}})
+	d := newDriver(t, Subscriber{Member: wire.Member{Kind: timeline.PollingMember}})
 	var results []bool
 	poll := func(number uint64) wire.Claim {
 		claim := d.receive(number, 0, "")
@@ -120,20 +118,20 @@ func TestReceiptNeedsTheResponseToItsOwnRefresh(t *testing.T) {
 	first := poll(0)
 	request := d.next()
 	poll(1)
-	d.Refreshed(d.level, &request, &wire.SessionOpened{Next: 2})
+	d.Refreshed(&request, &wire.SessionOpened{Next: 2})
 	d.equal("the receipts after the response", results, []bool{true})
 
-	closing := d.Close(d.level, true)
+	closing := d.Close(true)
 	d.equal("the receipts after the close", results, []bool{true, false})
 	d.equal("the returns", closing.Returned, []wire.Numbers{{From: 1, To: 2}, {From: 2, To: math.MaxUint64}})
 	d.equal("the claims", d.reopen().Claims, []wire.Claim{first})
 }
 
 func TestLimitWithholdsCredits(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{})
+	d := newDriver(t, Subscriber{})
 	d.Grant(10)
 	d.Deliver(0, 4, 4)
-	granted := func(limit Limit) uint64 { return d.NextRefresh(d.level, limit, false).Granted }
+	granted := func(limit Limit) uint64 { return d.NextRefresh(limit, false).Granted }
 	d.equal("below the leader's credits", granted(Limit{Ahead: 1, Total: 100}), uint64(10))
 	d.equal("by the total", granted(Limit{Ahead: 100, Total: 12}), uint64(12))
 	d.equal("by the buffer", granted(Limit{Ahead: 15, Total: 100}), uint64(15))
@@ -143,64 +141,53 @@ func TestLimitWithholdsCredits(t *testing.T) {
 }
 
 func TestResponseDoesNotReviveASession(t *testing.T) {
-	d := newDriver(t, command.Level, Subscriber{})
+	d := newDriver(t, Subscriber{})
 	request := d.next()
 	d.End(1)
-	d.Refreshed(d.level, &request, &wire.SessionOpened{})
+	d.Refreshed(&request, &wire.SessionOpened{})
 	d.equal("the session has ended", d.Ended(), true)
 
 	d.reopen()
-	_, current := d.Refreshed(d.level, &request, &wire.SessionOpened{Next: 5})
+	_, current := d.Refreshed(&request, &wire.SessionOpened{Next: 5})
 	d.equal("the old response counts", current, false)
 	d.equal("the old end counts", d.End(1), false)
 	d.equal("the new session is untouched", d.Expects(2, 0), true)
 }
 
-// Nodes of earlier releases reject the fields that they do not know.
-func TestMessagesWaitForTheirFeatureLevels(t *testing.T) {
-	for level := uint32(1); level <= command.Level; level++ {
-		d := newDriver(t, level, Subscriber{Returns: true})
-		d.receive(0, 0, "")
-		d.subscriber.Take(1)
-		closing := d.Close(level, true)
-		d.Open(level, 2)
-		opening := d.NextRefresh(level, NoLimit(), true)
-		extension := []wire.Claim{{}}
-		d.subscriber.Extend(level, extension)
-		for field, c := range map[string]struct {
-			sent bool
-			from uint32
-		}{
-			"Heartbeat":    {opening.Heartbeat != 0, command.TakenLevel},
-			"Taken":        {closing.Taken != wire.AllTaken, command.TakenLevel},
-			"Member":       {opening.Member.ID != 0, command.AssignLevel},
-			"Claims":       {len(opening.Claims) > 0, command.AssignLevel},
-			"Keep":         {closing.Keep, command.AssignLevel},
-			"Kind":         {opening.Member.Roams(), command.RoamingLevel},
-			"ExtendMS":     {len(opening.Claims) > 0 && opening.Claims[0].ExtendMS != 0, command.RoamingLevel},
-			"ClientSilent": {opening.ClientSilent, command.RoamingLevel},
-			"Sequence":     {extension[0].Sequence != 0, command.RoamingLevel},
-		} {
-			if c.sent != (level >= c.from) {
-				t.Errorf("at level %d, %s is sent: %t", level, field, c.sent)
-			}
+func TestMessagesOfARoamingMemberHaveAllFields(t *testing.T) {
+	d := newDriver(t, Subscriber{Returns: true})
+	d.receive(0, 0, "")
+	d.subscriber.Take(1)
+	closing := d.Close(true)
+	d.Open(2)
+	opening := d.NextRefresh(NoLimit(), true)
+	extension := []wire.Claim{{}}
+	d.subscriber.Extend(extension)
+	for field, sent := range map[string]bool{
+		"Heartbeat":    opening.Heartbeat != 0,
+		"Taken":        closing.Taken != wire.AllTaken,
+		"Member":       opening.Member.ID != 0,
+		"Claims":       len(opening.Claims) > 0,
+		"Keep":         closing.Keep,
+		"Kind":         opening.Member.Roams(),
+		"ExtendMS":     len(opening.Claims) > 0 && opening.Claims[0].ExtendMS != 0,
+		"ClientSilent": opening.ClientSilent,
+		"Sequence":     extension[0].Sequence != 0,
+	} {
+		if !sent {
+			t.Errorf("%s is not sent", field)
 		}
 	}
 }
 
-func TestForecastOfAnOlderLeaderNeedsASecondResponse(t *testing.T) {
-	for level, want := range map[uint32][]Forecast{
-		command.SupplyLevel - 1: {MoreEvents, OutOfEvents, OutOfCredits},
-		command.SupplyLevel:     {OutOfEvents, OutOfEvents, OutOfCredits},
-	} {
-		d := newDriver(t, level, Subscriber{})
-		d.Grant(1)
-		var got []Forecast
-		for _, next := range []uint64{0, 0, 11} {
-			request := d.next()
-			forecast, _ := d.Refreshed(level, &request, &wire.SessionOpened{Next: next})
-			got = append(got, forecast)
-		}
-		d.equal("the forecasts", got, want)
+func TestForecastFollowsTheResponse(t *testing.T) {
+	d := newDriver(t, Subscriber{})
+	d.Grant(1)
+	var got []Forecast
+	for _, response := range []wire.SessionOpened{{}, {More: true}, {Next: 11}} {
+		request := d.next()
+		forecast, _ := d.Refreshed(&request, &response)
+		got = append(got, forecast)
 	}
+	d.equal("the forecasts", got, []Forecast{OutOfEvents, MoreEvents, OutOfCredits})
 }

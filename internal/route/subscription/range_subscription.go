@@ -149,7 +149,7 @@ func (r *rangeSubscription) begin(sink *sessionSink, id uint64) {
 	if congested && s.isPolled() && s.credit == 0 {
 		r.machine.DropCredits() // The pollers may have moved.
 	}
-	r.machine.Open(s.level(), id)
+	r.machine.Open(id)
 	if congested {
 		r.throttle = &throttle{link: link, window: 1, credit: r.machine.Reach(0)}
 	}
@@ -236,7 +236,7 @@ func (r *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Dur
 func (r *rangeSubscription) sendRefresh(timeout time.Duration, done func(error)) {
 	s := r.sub
 	s.mu.Lock()
-	request := r.machine.NextRefresh(s.level(), r.limit(), s.clientSilent())
+	request := r.machine.NextRefresh(r.limit(), s.clientSilent())
 	body := request.Append(nil)
 	s.mu.Unlock()
 	s.manager.peers.Call(r.leader, wire.MethodSessionOpen, r.at, body, timeout, func(b []byte, err error) {
@@ -257,7 +257,7 @@ func (r *rangeSubscription) refreshed(request *wire.SessionOpen, response *wire.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	pauseBefore := r.machine.Pause()
-	forecast, current := r.machine.Refreshed(s.level(), request, response)
+	forecast, current := r.machine.Refreshed(request, response)
 	if !current {
 		return
 	}
@@ -294,7 +294,7 @@ func (r *rangeSubscription) end() wire.SessionClose {
 	defer s.mu.Unlock()
 	r.discardBuffered()
 	r.throttle = nil
-	return r.machine.Close(s.level(), s.state < stateLeft)
+	return r.machine.Close(s.state < stateLeft)
 }
 
 // ensureReleased repeats that the member has left, until a leader has committed that. If none does

@@ -39,9 +39,6 @@ func confirmed(ctx context.Context, list []wire.Delivery, receipts []*receipt) [
 // share theirs. The caller must hold mu, and pass and take the deliveries before it unlocks that.
 func (s *Subscription) requestReceipts(n int) []*receipt {
 	list := make([]*receipt, n)
-	if !s.manager.KeepsEvents() {
-		return list
-	}
 	byRange := map[*rangeSubscription]*receipt{}
 	for i := range list {
 		q := &s.buffer.queue[i]

@@ -58,8 +58,7 @@ type Scope struct {
 	Identity
 	Partition *base.Partition // nil means all; it must exist
 	// Window, if not 0, limits the deliveries that are neither acked nor failed, whichever node
-	// receives the acks. It is divided among the ranges, and each gets at least one. It requires
-	// command.SessionWindowLevel.
+	// receives the acks. It is divided among the ranges, and each gets at least one.
 	Window int
 	// CallerTraces is set if the caller creates the spans of deliveries with StartSpan. Otherwise
 	// Next does.
@@ -124,8 +123,6 @@ func (s *Subscription) Topic() catalogue.Topic { return s.topic }
 func (s *Subscription) Group() catalogue.Group { return s.group }
 
 func (s *Subscription) now() clock.Mono { return s.manager.store.Clock().Mono() }
-
-func (s *Subscription) level() uint32 { return s.manager.store.Level() }
 
 // isPolled reports whether the subscription serves polls instead of a stream.
 func (s *Subscription) isPolled() bool { return s.subscriber.Member.Polls() }

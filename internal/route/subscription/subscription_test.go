@@ -8,13 +8,12 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // subscription returns one over n idle ranges, whose sessions are open and driven by hand.
@@ -48,8 +47,8 @@ func (l *leader) refresh(next uint64) (granted uint64, returned []wire.Numbers) 
 	if ended, needed := r.pendingWork(); ended || !needed {
 		return 0, nil
 	}
-	request := r.machine.NextRefresh(0, r.limit(), false)
-	r.machine.Refreshed(0, &request, &wire.SessionOpened{Next: next})
+	request := r.machine.NextRefresh(r.limit(), false)
+	r.machine.Refreshed(&request, &wire.SessionOpened{Next: next})
 	l.granted = request.Granted
 	return request.Granted, request.Returned
 }
@@ -202,9 +201,9 @@ func TestEndedSessionReturnsQueuedDeliveries(t *testing.T) {
 		s.ranges[0].begin(&sessionSink{owner: s.ranges[0]}, 2)
 		leaders[0].Deliver(0, deliveries(1))
 		leaders[0].End(nil)
-		s.Taken(1) // of the old one
-		opening := r.machine.NextRefresh(0, r.limit(), false)
-		if opening.Granted != 9 || opening.Taken != 0 {
+		s.Taken(1) // The new session claims this delivery of the old one.
+		opening := r.machine.NextRefresh(r.limit(), false)
+		if len(opening.Claims) != 1 || opening.Granted != 1+9 || opening.Taken != 1 {
 			t.Errorf("the next session opens with %+v", opening)
 		}
 		if len(s.buffer.queue) != 0 || r.machine.Ended() {
@@ -276,7 +275,7 @@ func TestTaken(t *testing.T) {
 			s.Taken(1)
 			var got [2]uint64
 			for i, r := range s.ranges {
-				got[i] = r.machine.NextRefresh(0, r.limit(), false).Taken
+				got[i] = r.machine.NextRefresh(r.limit(), false).Taken
 			}
 			if got != want {
 				t.Fatalf("after %d taken: %v, want %v", i+1, got, want)
@@ -285,11 +284,17 @@ func TestTaken(t *testing.T) {
 	})
 }
 
+type ignoredExtensions struct{ Topics }
+
+func (ignoredExtensions) Extend(context.Context, *wire.Extend) ([]timeline.Outcome, error) {
+	return nil, nil
+}
+
 // Every range is notified that the application is making progress, even on events of other ranges.
-// The heartbeat waits for its feature level, because nodes of a released version would reject it.
 func TestHeartbeatReachesEveryRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m, tap, _ := newManager(t)
+		m.opts.Topics = ignoredExtensions{}
 		s, leaders := subscription(m, 2)
 		s.Grant(20)
 		leaders[0].Deliver(0, deliveries(3))
@@ -303,10 +308,6 @@ func TestHeartbeatReachesEveryRange(t *testing.T) {
 			return refresh.Heartbeat
 		}
 		s.Taken(2)
-		if p := pulse(); p != 0 {
-			t.Errorf("a node that may not know it is told %d", p)
-		}
-		m.store.Learn(store.Cluster{Level: command.TakenLevel})
 		took := pulse()
 		_, _ = s.Extend(t.Context(), nil)
 		if extended := pulse(); took == 0 || extended <= took {

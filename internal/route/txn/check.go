@@ -18,7 +18,7 @@ func (t *Transactions) check(ctx context.Context, c *twophase.Check, done func(t
 		t.router.BeginReadAt(spans.Detach(ctx), messageTimeout, req, maxLockRetries,
 			func(reply wire.ReadReply, err error) {
 				if err == nil {
-					err = verifyReply(c, req, reply)
+					err = verifyReply(c, reply)
 				}
 				decisive := replies.record(err)
 				if decisive {
@@ -62,7 +62,7 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 				index[id] = i
 				requests = append(requests, wire.ReadRequest{At: c.At})
 			}
-			now, then := c.Queries(piece, false)
+			now, then := c.Queries(piece)
 			requests[i].Reads = append(requests[i].Reads,
 				wire.Read{Span: now.Span, Options: now.Range}, wire.Read{Span: then.Span, Options: then.Range})
 			if !more {
@@ -88,9 +88,9 @@ func (t *Transactions) firstPiece(span base.Span) (piece base.Span, id base.Rang
 
 // verifyReply examines the reply to one of the reads that checkRequests built. It returns a
 // Conflict error if any span in the transaction's read set has changed.
-func verifyReply(c *twophase.Check, req wire.ReadRequest, reply wire.ReadReply) error {
+func verifyReply(c *twophase.Check, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
-		if err := c.Verify(req.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {
+		if err := c.Verify(reply.Results[i]); err != nil {
 			return err
 		}
 	}

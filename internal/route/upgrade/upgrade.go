@@ -114,8 +114,11 @@ func (u *Upgrades) Level(ctx context.Context, atLeast uint32) (uint32, error) {
 // State returns the state of the upgrade.
 func (u *Upgrades) State(ctx context.Context) (State, error) {
 	// A node that has just started must not mistake a finalized upgrade for one in progress.
-	if level, err := u.Level(ctx, 1); err != nil || level >= command.Level {
-		return State{Stage: Finalized}, err
+	if err := u.opts.Router.AwaitKnownLevel(ctx); err != nil {
+		return State{}, err
+	}
+	if u.opts.Store.Level() >= command.Level {
+		return State{Stage: Finalized}, nil
 	}
 	reply, err := u.opts.Router.Read(ctx, wire.ReadRequest{Reads: []wire.Read{
 		{Span: catalogue.UpgradeSpan()}, {Span: catalogue.NodesSpan()},

@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/ports"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Bootstrapper runs one node's side of forming or joining a cluster. It is safe for concurrent use.
@@ -257,7 +258,7 @@ func (f *Bootstrapper) offerAll(ctx context.Context, id *Identity) (*base.Cluste
 // describe returns this node's descriptor. If the node has joined a cluster, the response also has
 // the cluster ID and the descriptor of the system range.
 func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, error) {
-	d := &describeReply{Node: f.self.Descriptor(), ForRestore: f.self.FormsForRestore}
+	d := &describeReply{Node: f.self.Descriptor(), ForRestore: f.self.FormsForRestore, Level: command.Level}
 	if id := f.self.Identity(); id != nil {
 		d.Cluster, d.System = id.Bootstrap.Cluster, id.System
 	}
@@ -320,10 +321,9 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	if m == nil {
 		return nil, fault.New(fault.Unavailable, "node %s is still starting", f.address())
 	}
-	if supported, level := max(n.Level, defaultLevel), m.Level(); supported < level {
+	if level := m.Level(); n.Level < level {
 		return nil, fault.New(fault.Unimplemented,
-			"the cluster uses feature level %d, but the version of Almanac on node %s supports only levels up to %d",
-			level, n.Peer, supported).
+			"the cluster uses feature level %d, which the version of Almanac on node %s does not support", level, n.Peer).
 			WithRemedy("upgrade Almanac on that node")
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }

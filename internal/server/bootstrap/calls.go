@@ -26,6 +26,8 @@ type describeReply struct {
 	System  base.RangeDescriptor `json:"system"` // the system range, as far as the node knows
 	// ForRestore is set if the node was started with --for-restore.
 	ForRestore bool `json:"for_restore,omitempty"`
+	// Level is the highest feature level that the node supports. Releases up to 0.5.0 omit it.
+	Level uint32 `json:"level,omitempty"`
 }
 
 // initRequest asks a node to form the cluster.
@@ -37,12 +39,8 @@ type initRequest struct {
 // joinRequest is the request with which a node registers with a cluster.
 type joinRequest struct {
 	base.NodeDescriptor
-	Level uint32 `json:"level"` // highest supported feature level; 0 means defaultLevel
+	Level uint32 `json:"level"` // highest supported feature level
 }
-
-// defaultLevel is the feature level assumed for a node that registers without reporting its level.
-// Only old releases report no level. The newest of those releases supported this level.
-const defaultLevel = 2
 
 // membership is the message that assigns a node its ID in a cluster. When a cluster is formed, each
 // founding node receives it as an offer. A node that joins later receives it as the response to its

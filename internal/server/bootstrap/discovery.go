@@ -114,18 +114,40 @@ func (f *Bootstrapper) warnOnce(key, message string, fields ...any) {
 	}
 }
 
+// joinAddresses returns the addresses in --join, and those that its lookups find now.
+func (f *Bootstrapper) joinAddresses(ctx context.Context) []string {
+	return append(f.resolve(ctx), f.joins...)
+}
+
 // discover asks each address in --join or in its lookups to describe itself. It calls `found` for
 // the other nodes that respond, one at a time, until `found` returns false.
+func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) (more bool)) {
+	f.describeAll(ctx, f.joinAddresses(ctx), func(addr string, rep *describeReply, err error) bool {
+		if err == nil {
+			isSelf := candidateOf(rep.Node) == candidateOf(f.self.Descriptor())
+			return isSelf || found(rep)
+		}
+		if time.Since(f.started) > 2*time.Second { // nodes that start together need some time
+			f.warnOnce(addr, "an address in --join does not respond as a node", "peer", addr, "err", err)
+		}
+		return true
+	})
+}
+
+// describeAll asks each address to describe itself. It passes the results to `report`, one at a
+// time, until that returns false.
 //
 // These requests do not verify host names, because certificates rarely name IP addresses. Callers
 // must send everything else to the address that a node advertises.
-func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) (more bool)) {
+func (f *Bootstrapper) describeAll(
+	ctx context.Context, addresses []string, report func(addr string, rep *describeReply, err error) (more bool),
+) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var mu sync.Mutex
 	var asking errgroup.Group
 	asking.SetLimit(maxDescribing)
-	for _, addr := range append(f.resolve(ctx), f.joins...) {
+	for _, addr := range addresses {
 		if ctx.Err() != nil {
 			break
 		}
@@ -133,11 +155,7 @@ func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) 
 			rep, err := describe(ctx, f.dialAnyHost, addr)
 			mu.Lock()
 			defer mu.Unlock()
-			switch {
-			case ctx.Err() != nil:
-			case err != nil && time.Since(f.started) > 2*time.Second: // nodes that start together need some time
-				f.warnOnce(addr, "an address in --join does not respond as a node", "peer", addr, "err", err)
-			case err == nil && candidateOf(rep.Node) != candidateOf(f.self.Descriptor()) && !found(rep):
+			if ctx.Err() == nil && !report(addr, rep, err) {
 				cancel()
 			}
 			return nil

@@ -3,6 +3,7 @@ package bootstrap
 import (
 	"crypto/rand"
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -21,8 +22,9 @@ type Identity struct {
 	Directory uint64 // starts at 1, and increases each time the node loses its data and gets a new instance ID
 	Starts    uint64 // number of process starts since the data directory got its instance ID; 0 until the stores exist
 	Bootstrap catalogue.Bootstrap
-	// Founded is set once the node has created its initial replicas. From then on, only the
-	// catalogue determines which ranges it holds.
+	// Founded is set once a founder has created its initial replicas, or a node that has joined
+	// later has learned the cluster's level. From then on, only the catalogue determines which
+	// ranges the node holds.
 	Founded bool
 	// Known is the last known list of the cluster's nodes, used to reach them after a restart.
 	Known []base.NodeDescriptor
@@ -38,6 +40,16 @@ type Identity struct {
 	// that the wait has ended.
 	AwaitsRestore bool
 }
+
+// IsFounder reports whether the node, with its present data, is one of those that formed the cluster.
+func (id *Identity) IsFounder() bool {
+	return slices.ContainsFunc(id.Bootstrap.Nodes, func(n base.NodeDescriptor) bool {
+		return n.Node == id.Node && n.Instance == id.Instance
+	})
+}
+
+// HasPeers reports whether the node has ever known another node.
+func (id *Identity) HasPeers() bool { return len(id.Bootstrap.Nodes) > 1 || len(id.Known) > 1 }
 
 // incarnation identifies the process run that wrote this Identity. Each start of the node has a
 // different incarnation.

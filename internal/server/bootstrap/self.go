@@ -135,7 +135,7 @@ func (s *Self) joinLater(m *membership) error {
 	return s.adopt(id)
 }
 
-// SetFounded records durably that the node has created its initial replicas.
+// SetFounded records durably that the node has completed its first start; see Identity.Founded.
 func (s *Self) SetFounded() error {
 	next := *s.Identity()
 	next.Founded = true

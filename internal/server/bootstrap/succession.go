@@ -64,8 +64,7 @@ func NewSuccession(o SuccessionOptions) *Succession {
 func (s *Succession) Close() { s.cancel() }
 
 // Meet decides about a peer that has presented its descriptor in a handshake. An Invalid error is
-// final: the peer's data directory is stale or a copy. After a Busy error, the peer must wait. It
-// is not Unavailable, because a node of 0.4.0 refuses its directory if that error lasts for 10 s.
+// final: the peer's data directory is stale or a copy. After a Busy error, the peer must wait.
 func (s *Succession) Meet(n base.NodeDescriptor) error {
 	if err := s.opts.Directory.check(n); err != nil {
 		return err

@@ -103,8 +103,8 @@ func (n *Node) encrypt() error {
 
 // alone reports whether the node is, or is about to form, a single-node cluster.
 func (n *Node) alone() bool {
-	id := n.self.Identity()
-	return len(n.opts.Join) == 0 && (id == nil || len(id.Bootstrap.Nodes) == 1 && len(id.Known) <= 1)
+	id := n.identity()
+	return len(n.opts.Join) == 0 && (id == nil || !id.HasPeers())
 }
 
 // renew issues or renews the node's certificate as needed, if the node has the CA's key.

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -42,10 +42,12 @@ type heartbeats struct {
 	started   clock.Mono
 	fellBack  bool   // fallBackToRoot has run
 	connected func() // called for each response of the placement service
+	// beaten gets a value after each heartbeat, once the node has saved its result.
+	beaten chan struct{}
 }
 
 func newHeartbeats(m *member) *heartbeats {
-	h := &heartbeats{member: m, started: m.clock.Mono(), connected: func() {}}
+	h := &heartbeats{member: m, started: m.clock.Mono(), connected: func() {}, beaten: make(chan struct{}, 1)}
 	h.disk.group = &m.node.work
 	h.reporter = liveness.Reporter{
 		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
@@ -89,7 +91,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		return nil
 	}
 	if err == nil {
-		if err := command.Supports(reply.Level, "the cluster"); err != nil {
+		if err := checkClusterLevel(reply.Level); err != nil {
 			h.node.failure.set(err)
 			return err
 		}
@@ -110,18 +112,11 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	if h.node.tls != nil {
 		h.node.tls.CloseExpired()
 	}
-	_, saveErr := h.disk.run(func() error {
-		// A finalization has converted the nodes that existed then. This converts all later ones.
-		if err := h.node.stores.dir.Finalize(level); err != nil { // the next heartbeat retries
-			h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
-		}
-		if h.backups.WaitEnded() {
-			if err := h.node.self.EndRestoreWait(); err != nil {
-				return err
-			}
-		}
-		return h.node.self.Remember(h.directory.List(), &system)
-	})
+	_, saveErr := h.disk.run(func() error { return h.save(level, &system) })
+	select {
+	case h.beaten <- struct{}{}:
+	default:
+	}
 	if err := errors.Join(err, saveErr); err != nil {
 		return err
 	}
@@ -132,6 +127,26 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		return h.beat(ctx)
 	}
 	return nil
+}
+
+// save stores what the node has learned from its heartbeats. `level` is 0 if that is unknown.
+func (h *heartbeats) save(level uint32, system *base.RangeDescriptor) error {
+	self, stores := h.node.self, &h.node.stores
+	// A finalization has converted the nodes that existed then. This converts all later ones.
+	if err := stores.dir.Finalize(level); err != nil { // the next heartbeat retries
+		h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
+	}
+	if stores.converted() && !self.Identity().Founded {
+		if err := self.SetFounded(); err != nil {
+			return err
+		}
+	}
+	if h.backups.WaitEnded() {
+		if err := self.EndRestoreWait(); err != nil {
+			return err
+		}
+	}
+	return self.Remember(h.directory.List(), system)
 }
 
 // syncPermissions updates the node's users and permissions if they are out of date.

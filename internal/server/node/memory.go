@@ -135,11 +135,13 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		{Name: "block_cache", Budget: m.cache}, {Name: "memtables", Budget: m.allMemtables()},
 		{Name: "queues", Budget: m.queue}, {Name: "heads", Budget: m.versionCache},
 	}
-	if s.cache != nil {
-		list[0].Used, list[0].Counted = s.cache.Size(), true
-	}
-	if p, ok := s.states.(interface{ MemtableBytes() int64 }); ok {
-		list[1].Used, list[1].Counted = p.MemtableBytes(), true
+	if s.loaded.Load() {
+		if s.cache != nil {
+			list[0].Used, list[0].Counted = s.cache.Size(), true
+		}
+		if p, ok := s.states.(interface{ MemtableBytes() int64 }); ok {
+			list[1].Used, list[1].Counted = p.MemtableBytes(), true
+		}
 	}
 	for _, p := range []struct {
 		name string

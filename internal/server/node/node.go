@@ -7,6 +7,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -47,6 +48,7 @@ type Node struct {
 	dial         bootstrap.Dial // connects to other nodes
 	stores       stores
 	self         *bootstrap.Self
+	saved        *bootstrap.Identity // the copy outside the stores, as of the start; nil if it is unreadable
 	bootstrapper *bootstrap.Bootstrapper
 
 	// certProblems lists the problems that were found when the certificate files were last checked.
@@ -58,16 +60,16 @@ type Node struct {
 
 	cancel  context.CancelFunc
 	work    sync.WaitGroup
-	joining sync.WaitGroup // tracks the goroutine that waits to join a cluster
+	joining sync.WaitGroup // tracks the goroutine that waits until the node can serve
 
 	mu      sync.Mutex
-	waiting *waiting // set while the node is waiting to join a cluster
+	waiting *waiting // set while the node waits to join a cluster, or for its peers' release
 	member  *member  // set once the node has joined a cluster
 }
 
 // Start starts a node, and returns once the node accepts client connections. If --join is set and
-// the data directory is empty, the node then waits to join a cluster. Otherwise it serves as a
-// cluster member immediately.
+// the data directory is empty, the node then waits to join a cluster. It also waits if it must
+// first check the cluster's release; see upgrade.go. Otherwise it serves as a member immediately.
 func Start(o Options) (*Node, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -149,8 +151,16 @@ func (n *Node) open() (err error) {
 			return n.dial, err
 		}),
 	}
-	if err := n.stores.open(o.DataDir); err != nil {
+	if err := n.stores.lock(o.DataDir); err != nil {
 		return err
+	}
+	// Loading changes the stores, so it waits if the earlier release may have to open them again.
+	// Without a readable copy of the identity, only the stores can tell.
+	n.saved, _ = bootstrap.SavedIdentity(n.stores.dir)
+	if !n.stores.mustAskPeers(n.saved) {
+		if err := n.stores.load(); err != nil {
+			return err
+		}
 	}
 	if _, err := n.stores.dial(); err != nil {
 		return err
@@ -163,10 +173,15 @@ func (n *Node) open() (err error) {
 	return err
 }
 
+// identity returns the node's identity, even before its stores are loaded. It returns nil if the
+// node has not joined a cluster.
+func (n *Node) identity() *bootstrap.Identity { return cmp.Or(n.self.Identity(), n.saved) }
+
 // begin starts serving. The node serves as a cluster member if it has joined a cluster before, or
 // if it forms a single-node cluster. Otherwise it waits to join a cluster.
 func (n *Node) begin(ctx context.Context) error {
-	if id := n.self.Identity(); id != nil && id.AccessControl {
+	id := n.identity()
+	if id != nil && id.AccessControl {
 		// Deny access to metrics and profiles for now. They require credentials, which the node
 		// cannot check yet.
 		n.admin.RequireAuthorizer()
@@ -183,16 +198,38 @@ func (n *Node) begin(ctx context.Context) error {
 	if n.tls != nil {
 		n.work.Go(func() { n.watchCerts(ctx) })
 	}
-	if n.self.Identity() == nil && len(n.opts.Join) > 0 {
+	switch {
+	case id == nil && len(n.opts.Join) > 0:
 		n.wait()
-		n.joining.Go(func() { n.join(ctx) })
-		return nil
-	}
-	if n.self.Identity() == nil {
+		n.startLater(ctx, n.join)
+	case id == nil:
 		if err := n.self.FormAlone(); err != nil {
 			return err
 		}
+		return n.serve(ctx)
+	case n.stores.mustAskPeers(id):
+		n.waitUnconverted(id)
+		n.startLater(ctx, func(ctx context.Context) error { return n.upgrade(ctx, id) })
+	case n.stores.converted() || !id.HasPeers():
+		return n.resume(ctx)
+	default: // The node has just joined, and may have to wait for a heartbeat response.
+		n.startLater(ctx, n.resume)
 	}
+	return nil
+}
+
+// startLater runs a way of becoming a member that may wait for other nodes.
+func (n *Node) startLater(ctx context.Context, start func(context.Context) error) {
+	n.joining.Go(func() {
+		err := start(ctx)
+		if err != nil && ctx.Err() == nil {
+			n.failure.set(err)
+		}
+	})
+}
+
+// resume starts a node that has been a member before.
+func (n *Node) resume(ctx context.Context) error {
 	if err := n.bootstrapper.CheckOriginal(ctx); err != nil {
 		return n.stores.markRejected(err.Error())
 	}
@@ -200,26 +237,23 @@ func (n *Node) begin(ctx context.Context) error {
 }
 
 // join waits until the node has joined a cluster, and then starts it as a member.
-func (n *Node) join(ctx context.Context) {
+func (n *Node) join(ctx context.Context) error {
 	command := "almanac init --endpoints " + n.Address()
 	if _, lookups, _ := bootstrap.ParseJoin(n.opts.Join); len(lookups) > 0 {
 		command += " --expect N"
 	}
 	n.opts.Logger.Info("waiting for the cluster to be initialized", "command", command)
-	err := n.bootstrapper.Wait(ctx)
-	if ctx.Err() != nil {
-		return
+	if err := cmp.Or(n.bootstrapper.Wait(ctx), ctx.Err()); err != nil {
+		return err
 	}
-	if err == nil {
-		err = n.serve(ctx)
-	}
-	if err != nil {
-		n.failure.set(err)
-	}
+	return n.serve(ctx)
 }
 
 // serve creates and starts the components of a cluster member.
 func (n *Node) serve(ctx context.Context) error {
+	if err := n.stores.convertIfProven(n.self.Identity()); err != nil {
+		return err
+	}
 	if err := n.startTracing(); err != nil {
 		return err
 	}
@@ -237,7 +271,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.waiting, n.member = nil, m
 	n.mu.Unlock()
 	if w != nil {
-		w.stop() // free the ports: stop the servers that ran while the node waited to join
+		w.stop() // free the ports: stop the servers that ran while the node waited
 	}
 	return m.start(ctx)
 }

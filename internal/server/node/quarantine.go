@@ -31,7 +31,7 @@ func (m *member) dropKeptStates(ctx context.Context) {
 		}
 		return unrepaired != nil
 	}
-	if await(ctx, dispensable) && s.supportsRepair() {
+	if await(ctx, dispensable) {
 		if err := s.dir.DropKeptStates(); err != nil {
 			s.logger.Warn("cannot delete a quarantined state store", "err", err)
 		}

@@ -8,11 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -71,15 +69,6 @@ func (s *stores) safeToRebuild(m *datadir.Marker) error {
 		return err
 	}
 	request := uint64(cmp.Or(m.At, time.Now()).UnixNano())
-	if !s.supportsRepair() {
-		// No node verifies its files yet, and one of the previous release cannot answer at all. An
-		// answer still helps, because the state store may lack the newest ranges.
-		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, request)
-		if fault.KindOf(err) == fault.NotFound {
-			return err
-		}
-		return s.holdsNoOnlyCopy()
-	}
 	reported := ""
 	for until := time.Now().Add(confirmTimeout); ; time.Sleep(250 * time.Millisecond) {
 		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, request)
@@ -91,25 +80,6 @@ func (s *stores) safeToRebuild(m *datadir.Marker) error {
 			s.logger.Warn("a store is corrupt; waiting for the other nodes to confirm a rebuild", "why", reported)
 		}
 	}
-}
-
-// holdsNoOnlyCopy returns an error unless the state store shows that every range has other members.
-func (s *stores) holdsNoOnlyCopy() error {
-	e, err := pebbleengine.Open(s.dir.State(), s.repairOptions())
-	if err != nil {
-		return fmt.Errorf("it cannot tell whether it holds the only copy of a range: %w", err)
-	}
-	defer e.Close()
-	states, err := store.ReadStates(e)
-	if err != nil {
-		return fmt.Errorf("it cannot tell whether it holds the only copy of a range: %w", err)
-	}
-	for id, st := range states {
-		if !st.IsRemnant() && st.Descriptor.Voters() < 2 {
-			return fmt.Errorf("it holds the only copy of range %d", id)
-		}
-	}
-	return nil
 }
 
 // repairable returns nil if the node can recover from the corruption by replicating from other
@@ -194,10 +164,6 @@ func (m *member) verifyOtherReplicas(
 				others = append(others, r.Node)
 			}
 		}
-	}
-	if !m.node.stores.supportsRepair() {
-		return fault.New(fault.Unavailable,
-			"node %d cannot verify files until the upgrade is finalized", m.store.Node())
 	}
 	results := diagnosis.VerifyNodes(ctx, status{m}, others, request)
 	for _, d := range ranges {

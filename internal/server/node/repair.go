@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/format1"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
@@ -23,16 +22,22 @@ import (
 // the corruption while opening its stores or loading its replicas, it takes these steps without
 // exiting.
 
-// open opens the data directory and both stores, repairing them first if necessary.
-func (s *stores) open(path string) (err error) {
+// lock opens the data directory, but not its stores.
+func (s *stores) lock(path string) (err error) {
 	if s.dir, err = datadir.Open(path); err != nil {
 		return err
 	}
-	if _, free := s.disk(); free < s.dir.Ballast() { // a start writes files that no store covers
-		s.releaseBallast()
-	}
 	if reason, refused, err := s.dir.Rejection(); err != nil || refused {
 		return errors.Join(err, rejectedDirectoryError(s.dir.Path(), reason))
+	}
+	return nil
+}
+
+// load opens both stores, and converts or repairs them first if necessary.
+func (s *stores) load() error {
+	defer s.loaded.Store(true)
+	if _, free := s.disk(); free < s.dir.Ballast() { // a start writes files that no store covers
+		s.releaseBallast()
 	}
 	if s.dir.Outdated() {
 		if err := format1.Convert(s.dir, s.logger); err != nil {
@@ -99,16 +104,9 @@ func (s *stores) repairOptions() pebbleengine.Options {
 	return o
 }
 
-// supportsRepair reports whether the data directory's format allows scrubbing, the repair of single
-// replicas and a ballast file.
-func (s *stores) supportsRepair() bool { return s.dir.Supports(command.RepairLevel) }
-
 // repairState removes the corrupt files of the state store, and marks the replicas that depended on
 // them as damaged. It returns a Corrupt error if only a rebuild can help.
 func (s *stores) repairState(cause error) (err error) {
-	if !s.supportsRepair() {
-		return cause
-	}
 	defer func() { err = cmp.Or(err, s.closeEngines()) }()
 	if err := s.openLog(); err != nil {
 		return err
@@ -116,6 +114,10 @@ func (s *stores) repairState(cause error) (err error) {
 	id, err := bootstrap.LoggedIdentity(s.log)
 	if id == nil {
 		return cmp.Or(err, cause)
+	}
+	// The oldest releases cannot read the records of a repair.
+	if err := s.convertIfProven(id); err != nil {
+		return err
 	}
 	var plan *store.Repair
 	if s.states, err = pebbleengine.Open(s.dir.State(), s.repairOptions()); err == nil {
@@ -181,7 +183,7 @@ func (s *stores) onCorruption(store string, err error) {
 		return
 	}
 	mark := s.dir.MarkRepair
-	if store != "state" || !s.supportsRepair() {
+	if store != "state" {
 		if err := s.repairable(err); err != nil {
 			s.fail(err)
 			return

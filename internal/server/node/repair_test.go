@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -22,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -42,8 +42,10 @@ func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 		t.Fatal(err)
 	}
 	members(t, nodes)
-	for _, n := range nodes { // until then, a node handles corruption as the previous release does
-		poll.True(t, "the data directory has the final format", n.stores.supportsRepair)
+	for _, n := range nodes {
+		poll.True(t, "the data directory has the final format", func() bool {
+			return n.stores.dir.Supports(command.Level)
+		})
 	}
 	return options, nodes
 }
@@ -455,45 +457,6 @@ func TestLoneNodeIsNotRepaired(t *testing.T) {
 	}
 }
 
-// Until the upgrade is finalized, a node cannot repair single replicas or ask for a verification.
-// It rebuilds as the previous release does, unless that would discard the only copy of a range.
-func TestUnfinalizedNodeKeepsTheOnlyCopy(t *testing.T) {
-	t.Parallel()
-	options, nodes := three(t)
-	c := connect(t, nodes...)
-	solo := &almanacv1.KeyspacesCreateRequest{Name: "solo", Replicas: 1}
-	if _, err := c.Keyspaces.Create(t.Context(), solo); err != nil {
-		t.Fatal(err)
-	}
-	put(t, c, "a", "1")
-	if _, err := c.WithKeyspace("solo").Put(t.Context(), []byte("a"), []byte("1")); err != nil {
-		t.Fatal(err)
-	}
-	for _, n := range nodes {
-		poll.True(t, "it has its replicas", func() bool { return localValue(t, n, "a") == "1" })
-	}
-	for _, n := range nodes {
-		stop(n)
-	}
-	refused := 0
-	for _, o := range options {
-		damage(t, o.DataDir, "journal/*.log")
-		if err := os.WriteFile(filepath.Join(o.DataDir, "FORMAT"), []byte("almanac data directory, format 10\n"),
-			0o600); err != nil {
-			t.Fatal(err)
-		}
-		n, err := Start(o)
-		if kept := len(aside(t, o.DataDir)) == 0; err == nil && !kept {
-			stop(n)
-		} else if refused++; !kept || !strings.Contains(fmt.Sprint(err), "holds the only copy of range") {
-			t.Errorf("set aside %v: %v", aside(t, o.DataDir), err)
-		}
-	}
-	if refused != 1 {
-		t.Errorf("%d nodes refuse to rebuild", refused)
-	}
-}
-
 // A state store that has lost a file, or the end of its manifest, is repaired. Until then, none of
 // its other files is deleted, because they may hold the only copy of a range.
 func TestLostFilesOfTheStateStore(t *testing.T) {
@@ -524,7 +487,10 @@ func TestLostFilesOfTheStateStore(t *testing.T) {
 				memory: divideBudget(256 << 20), logger: slog.New(slog.DiscardHandler), listener: observe.Join(),
 				fail: func(err error) { t.Error(err) },
 			}
-			if err := errors.Join(s.open(options[0].DataDir), s.close()); err != nil {
+			if err := s.lock(options[0].DataDir); err != nil {
+				t.Fatal(err)
+			}
+			if err := errors.Join(s.load(), s.close()); err != nil {
 				t.Fatal(err)
 			}
 			for _, path := range tables {

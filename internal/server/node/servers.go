@@ -169,9 +169,16 @@ func (n *Node) wait() {
 	if n.self.FormsWithAccessControl {
 		api.Authorizer.Install(rbac.NewSnapshot(rbac.Rules{On: true}, nil, nil, nil), 0)
 	}
+	peer := grpc.NewServer(peerServerOptions(n.Address())...)
+	n.bootstrapper.Register(peer)
+	n.serveWaiting(api, peer)
+}
+
+// serveWaiting serves the ports until the node starts as a member.
+func (n *Node) serveWaiting(api *grpcapi.Uninitialized, peer *grpc.Server) {
 	w := &waiting{
 		client: grpc.NewServer(append(clientServerOptions(), grpc.UnknownServiceHandler(api.Reject))...),
-		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
+		peer:   peer,
 		web: n.newHTTPAPI(httpapi.Options{
 			MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status,
 		}),
@@ -182,14 +189,12 @@ func (n *Node) wait() {
 	}
 	api.Register(w.client)
 	api.Register(w.web)
-	n.bootstrapper.Register(w.peer)
 	n.mu.Lock()
 	n.waiting = w
 	n.mu.Unlock()
 	n.serveClients(w.client, w.json)
 	n.serveHTTPAPI(w.web)
-	// Until this node has joined, close all replication connections from other nodes. Those nodes
-	// will reconnect.
+	// Close all replication connections from other nodes. Those nodes will reconnect.
 	n.serveOn(w.peer, n.ports.Peer.PeerListener(func(c net.Conn) { _ = c.Close() }))
 }
 

@@ -29,9 +29,6 @@ func (s *stores) space() (c allocator.Capacity) {
 // keepBallast creates the ballast file whenever it is missing and the disk has room again, until
 // ctx is done.
 func (s *stores) keepBallast(ctx context.Context) {
-	if !await(ctx, s.supportsRepair) {
-		return
-	}
 	warned := false
 	every(ctx, ballastRetryDelay, func() {
 		c := s.space()

@@ -36,6 +36,7 @@ type stores struct {
 	fail     func(error)                    // reports a fatal error
 	dial     func() (bootstrap.Dial, error) // prepares connections to other nodes
 
+	loaded       atomic.Bool               // load has returned; until then, only its goroutine may use the stores
 	stalledSince atomic.Pointer[time.Time] // nil unless the state store is delaying writes
 
 	mu sync.Mutex

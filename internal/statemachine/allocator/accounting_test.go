@@ -18,7 +18,6 @@ func (v *View) again(t *testing.T) *View {
 	t.Helper()
 	f := NewView(v.Since, v.DeadAfter)
 	f.Settings = v.Settings
-	f.SpreadOwners = v.SpreadOwners
 	for _, d := range v.Catalogue.Ranges.All() {
 		f.hold(t, *d)
 	}

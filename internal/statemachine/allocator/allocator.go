@@ -38,9 +38,6 @@ type View struct {
 	Pasts  ChainPasts
 	// Switching holds the ranges that are changing their replication protocol.
 	Switching map[base.RangeID]ProtocolChange
-	// SpreadOwners is set from command.SpreadLevel on. Until then, only the nodes' totals are
-	// balanced, because a leader of an earlier release would move replicas back.
-	SpreadOwners bool
 
 	small    map[base.RangeID]smallPair // by the ID of the right range
 	activity map[base.TopicID]activity  // see Pass.Growing
@@ -127,18 +124,16 @@ type Replica struct {
 	// It is set only after the replica has persisted the final log entry of the old protocol.
 	Next base.Protocol
 	// Old is the size in bytes of superseded MVCC versions. GCThreshold is the oldest timestamp
-	// that can still be read. Both are 0 if they are unknown, or if the feature level is below
-	// command.HistoryLevel.
+	// that can still be read. Both are 0 if they are unknown.
 	Old         uint64
 	GCThreshold base.Timestamp
-	// Uncounted is set if Live is unknown, as after a split. It needs command.LimitsLevel.
+	// Uncounted is set if Live is unknown, as after a split.
 	Uncounted bool
-	// Load is the operations per second that a leader serves. It needs command.MergeLevel.
+	// Load is the operations per second that a leader serves.
 	Load uint64
-	// Restoring is set while a backup is being restored into the range. It needs
-	// command.MergeLevel.
+	// Restoring is set while a backup is being restored into the range.
 	Restoring bool
-	// Asleep is set while the replica of a Raft group hibernates. It needs command.SleepLevel.
+	// Asleep is set while the replica of a Raft group hibernates.
 	Asleep bool
 
 	// The remaining fields are set only for chain replicas.

@@ -143,16 +143,10 @@ func doubled(t *testing.T, quietTopics int) (*simulated, base.TopicID) {
 	return s, topic
 }
 
-func TestNewNodesGetTheirShareOfEachTopicFromSpreadLevel(t *testing.T) {
+func TestNewNodesGetTheirShareOfEachTopic(t *testing.T) {
 	s, topic := doubled(t, 10)
-	s.SpreadOwners = false
 	s.steady("the join")
-	if replicas, _ := s.count(topic); !slices.Equal(replicas, []int{6, 6, 6, 0, 0, 0}) {
-		t.Errorf("below the level, the replicas are %v, although the totals need no move of them", replicas)
-	}
-	s.SpreadOwners = true
-	s.steady("the upgrade")
-	s.checkEven("the upgrade")
+	s.checkEven("the join")
 	if replicas, _ := s.count(topic); !slices.Equal(replicas, []int{3, 3, 3, 3, 3, 3}) {
 		t.Errorf("the replicas are %v", replicas)
 	}

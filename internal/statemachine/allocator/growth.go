@@ -32,7 +32,7 @@ type Growth struct {
 // (R10). It returns the same split until that is in the catalogue, so a topic splits one range at a
 // time. The amount of load is irrelevant, because a batch of any size counts as one operation.
 func (p *Pass) Growing() (list []Growth) {
-	if !p.SpreadOwners || p.SplitLoad == 0 {
+	if p.SplitLoad == 0 {
 		clear(p.activity)
 		return nil
 	}

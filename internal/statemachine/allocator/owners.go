@@ -95,11 +95,8 @@ func (v *View) tallyLeader(node base.NodeID, was, is Replica) {
 }
 
 // siblings returns the tally of a range's owner. It returns nil if the range is balanced by the
-// nodes' totals alone, because it has no siblings or because SpreadOwners is not set.
+// nodes' totals alone, because it has no siblings.
 func (v *View) siblings(d *base.RangeDescriptor) *ownerTally {
-	if !v.SpreadOwners {
-		return nil
-	}
 	if t := v.owners[ownerOf(d)]; t != nil && t.ranges > 1 {
 		return t
 	}

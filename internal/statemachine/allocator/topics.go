@@ -18,7 +18,6 @@ type Hosts struct {
 	// held and led count each node's replicas and leaders of the new ranges. heldBefore and
 	// ledBefore count those of the others.
 	held, led, heldBefore, ledBefore map[base.NodeID]int
-	spreadOwner                      bool // see View.SpreadOwners
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
@@ -38,12 +37,11 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 		return Hosts{}, err
 	}
 	h := Hosts{
-		Replicas:    n,
-		held:        make(map[base.NodeID]int),
-		led:         make(map[base.NodeID]int),
-		heldBefore:  make(map[base.NodeID]int),
-		ledBefore:   make(map[base.NodeID]int),
-		spreadOwner: v.SpreadOwners,
+		Replicas:   n,
+		held:       make(map[base.NodeID]int),
+		led:        make(map[base.NodeID]int),
+		heldBefore: make(map[base.NodeID]int),
+		ledBefore:  make(map[base.NodeID]int),
 	}
 	h.Nodes, _ = farthest(nodes, len(nodes)) // neighbours in the list are in different failure domains
 	for _, d := range nodes {
@@ -143,11 +141,7 @@ func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *cata
 	first := int(c.Range) % len(h.Nodes)
 	nodes := slices.Concat(h.Nodes[first:], h.Nodes[:first])
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
-		own := h.held[a.Node] - h.held[b.Node]
-		if h.spreadOwner && own != 0 {
-			return own
-		}
-		return own + h.heldBefore[a.Node] - h.heldBefore[b.Node]
+		return cmp.Or(h.held[a.Node]-h.held[b.Node], h.heldBefore[a.Node]-h.heldBefore[b.Node])
 	})
 	nodes, _ = farthest(nodes, h.Replicas)
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {

@@ -19,7 +19,6 @@ func view(t *testing.T, n int, alive ...base.NodeID) *View {
 	t.Helper()
 	v := NewView(0, 3*time.Second)
 	v.Arrivals = 2
-	v.SpreadOwners = true
 	for i := range n {
 		d := catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: base.NodeID(i + 1), Peer: "a:1"}}
 		if err := v.Catalogue.Put(catalogue.NodeKey(d.Node), catalogue.NodeTable.Encode(&d)); err != nil {

@@ -12,7 +12,7 @@ import (
 type LastBackup struct {
 	At base.Timestamp
 	// IntervalMS is the time between the backups of its series, or 0 if that is unknown. It must be
-	// 0 below command.BackupIntervalLevel.
+	// 0 in records from before feature level 7.
 	IntervalMS uint64
 }
 

@@ -251,7 +251,7 @@ func AppendGroup(b []byte, g *Group) []byte {
 }
 
 // These are the flags of an encoded group. A group without a push target has the same encoding as
-// before feature level command.PushLevel, when this byte was a boolean.
+// before feature level 4, when this byte was a boolean.
 const (
 	groupDeleted = 1 << iota
 	groupPushes

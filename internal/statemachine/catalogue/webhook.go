@@ -16,7 +16,7 @@ import (
 // the positions that the original assigned after the backup.
 //
 // The value is a sequence of encoded pairs of a timestamp and a prefix. It is a string so that
-// records stay comparable. It is empty below feature level command.WebhookPrefixLevel.
+// records stay comparable. It is empty in groups from before feature level 5.
 type WebhookPrefixes string
 
 // With returns the history with a further prefix for the events that are written after a timestamp.

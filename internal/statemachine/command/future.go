@@ -10,7 +10,7 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	// Trailing zero fields are omitted. Nodes cannot decode First below ChangeOnceLevel, or Force
+	// Trailing zero fields are omitted. Nodes cannot decode First below level 4, or Force
 	// below timeline.WorkflowLevel.
 	if c.First != 0 || c.Force {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))

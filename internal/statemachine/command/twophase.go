@@ -16,7 +16,7 @@ import (
 // Flags of a prewrite. They are stored on disk and must never be renumbered.
 const (
 	prewriteItems   = 1 << iota
-	prewriteReports // requires feature level PublishOutcomesLevel
+	prewriteReports // requires feature level 5
 )
 
 func encodePrewrite(w *twophase.Prewrite) (p parts) {

@@ -22,7 +22,7 @@ type Reads func([]Op) ([]RangeResult, error)
 type Evaluation struct {
 	Result *TxnResult
 	// MaxListed is the number of writes up to which Update lists the deleted keys one by one. Above
-	// it, Update deletes whole spans. 0 means that the cluster has no span locks yet.
+	// it, Update deletes whole spans. The default is MaxOps.
 	MaxListed int64
 
 	steps   []step
@@ -197,8 +197,10 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 			deleted = append(deleted, s.Span)
 		}
 	}
-	if n := len(u.Writes); n > MaxOps {
-		return nil, errTooMany()
+	if len(u.Writes) > MaxOps {
+		return nil, fault.New(fault.TooLarge,
+			"the transaction would write more than %d keys across several ranges; nothing was written", MaxOps).
+			WithRemedy("write fewer keys at a time")
 	}
 	return u, nil
 }
@@ -213,13 +215,13 @@ func (e *Evaluation) Attachments() (puts []*Op) {
 	return puts
 }
 
-// Exceeds reports whether the spans hold more than `limit` keys in total. If `quick` is set, it
-// examines only that many keys of each range, and deleted keys may count too.
-func Exceeds(read Reads, spans []base.Span, limit int64, quick bool) (bool, error) {
+// Exceeds reports whether the spans hold more than `limit` keys in total. It examines only that
+// many keys of each range, and deleted keys may count too.
+func Exceeds(read Reads, spans []base.Span, limit int64) (bool, error) {
 	counts := make([]Op, len(spans))
 	for i, span := range spans {
 		counts[i] = Op{Kind: OpRange, Span: span}
-		counts[i].Range = RangeOptions{CountOnly: true, NoCount: quick, Limit: limit + 1}
+		counts[i].Range = RangeOptions{CountOnly: true, NoCount: true, Limit: limit + 1}
 	}
 	found, err := read(counts)
 	for i := range found {
@@ -239,7 +241,7 @@ func (e *Evaluation) wholeSpans(read Reads) (spans []base.Span, err error) {
 	for _, s := range e.steps {
 		if s.DeletesSpan() {
 			spans = append(spans, s.Span)
-		} else if s.Kind != OpRange && e.MaxListed != 0 {
+		} else if s.Kind != OpRange {
 			limit--
 		}
 	}
@@ -247,11 +249,9 @@ func (e *Evaluation) wholeSpans(read Reads) (spans []base.Span, err error) {
 		return nil, nil
 	}
 	spans, limit = base.Union(spans), max(limit, 0)
-	switch many, err := Exceeds(read, spans, limit, e.MaxListed != 0); {
-	case err != nil || !many:
+	many, err := Exceeds(read, spans, limit)
+	if err != nil || !many {
 		return nil, err
-	case e.MaxListed == 0:
-		return nil, errTooMany()
 	}
 	// Most of the keys may be deleted already. Scanning them is slow, so `find` reuses the result.
 	listed := []KeyValue{}
@@ -305,13 +305,6 @@ func (e *Evaluation) find(read Reads, whole bool) ([]*RangeResult, error) {
 		}
 	}
 	return found, nil
-}
-
-func errTooMany() error {
-	return fault.New(fault.TooLarge,
-		"the transaction would write more than %d keys across several ranges, which the cluster does not support "+
-			"until its upgrade is finalized; nothing was written", MaxOps).
-		WithRemedy("delete fewer keys at a time, or upgrade all nodes and run `almanac cluster finalize`")
 }
 
 // Finish executes the transaction's remaining reads at the commit timestamp. It also counts the

@@ -153,8 +153,6 @@ type Snapshot struct {
 	// AsOfMS is the time at which the records were read, in ms since 1970. It is set when a caller
 	// reads the records as the first step of changing them.
 	AsOfMS int64
-	// Level is the cluster's feature level. It too is set only for a caller that may change them.
-	Level uint32
 }
 
 // NewSnapshot returns a Snapshot that indexes the given records.

@@ -163,13 +163,9 @@ func TestCompileAcceptsQuartzYearAndLastDayOffset(t *testing.T) {
 	}
 }
 
-// Nodes of release 0.1.0 can parse neither a year nor L-3.
-func TestNormalizedRuleNeedsNewNodesOnlyForLastDayOffset(t *testing.T) {
+func TestNormalizeDropsAWildcardYear(t *testing.T) {
 	rule := Rule{Cron: "0 0 9 L JUL-SEP ? *"}.Normalize()
-	if rule.Cron != "0 0 9 L JUL-SEP ?" || rule.HasLastDayOffset() {
-		t.Errorf("%q needs new nodes", rule.Cron)
-	}
-	if !(Rule{Cron: "0 9\tL-3 * *"}).HasLastDayOffset() {
-		t.Error("L-3 is not detected")
+	if rule.Cron != "0 0 9 L JUL-SEP ?" {
+		t.Errorf("the rule is %q", rule.Cron)
 	}
 }

@@ -48,11 +48,6 @@ func (r Rule) Normalize() Rule {
 	return r
 }
 
-// HasLastDayOffset reports whether a valid rule has a day of the month such as L-3.
-func (r Rule) HasLastDayOffset() bool {
-	return strings.Contains(strings.ToLower(r.Normalize().Cron), " l-")
-}
-
 // Times computes the run times of one rule. It is not safe for concurrent use.
 type Times struct {
 	everyMS int64

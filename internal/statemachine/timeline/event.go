@@ -25,8 +25,7 @@ type NewEvent struct {
 	// event is dropped as a duplicate.
 	Replace bool
 	// UniqueWhileUnfinished makes this event a duplicate exactly if the newest event with its
-	// message ID is unfinished or dead, whatever the deduplication window. It requires
-	// command.UniqueLevel.
+	// message ID is unfinished or dead, whatever the deduplication window.
 	UniqueWhileUnfinished bool
 	// Expects makes the publish conditional; the API calls this expect_last. The publish succeeds
 	// only if the last event with the same ordering key has the sequence number LastSeq. If LastSeq

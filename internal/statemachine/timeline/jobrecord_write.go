@@ -31,9 +31,6 @@ const (
 	ActionRewrite
 )
 
-// OnlyForWorkflows reports whether the action requires WorkflowLevel.
-func (a RecordAction) OnlyForWorkflows() bool { return a == ActionSuspendWorkflow || a == ActionCancel }
-
 func (a RecordAction) acks() bool { return a == ActionFinish || a == ActionCancel }
 
 func (a RecordAction) suspends() bool { return a == ActionSuspend || a == ActionSuspendWorkflow }

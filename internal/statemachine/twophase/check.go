@@ -2,8 +2,6 @@ package twophase
 
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -22,17 +20,8 @@ type Check struct {
 // Queries returns the two reads that validate one span of a transaction's read set. The span must
 // lie within one range. The caller runs the reads at c.At and passes the results to Verify. The
 // second read fails if c.Snapshot is below the GC threshold.
-//
-// Pass true for `legacy` if the cluster's feature level is below command.ChangedLevel, because
-// older nodes cannot search for tombstones. The reads then compare the keys at c.Snapshot with the
-// keys at c.At. That comparison misses a key that was created and deleted in between.
-func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
+func (c *Check) Queries(span base.Span) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
-	if legacy {
-		now.Range = mvcc.RangeOptions{MinMod: c.Snapshot + 1, Limit: 1, KeysOnly: true}
-		then.Range = mvcc.RangeOptions{At: c.Snapshot, CountOnly: true}
-		return now, then
-	}
 	now.Range = mvcc.RangeOptions{Changed: true, MinMod: c.Snapshot + 1}
 	then.Span, then.Range = base.PointSpan(span.Start), now.Range
 	// The second read returns no keys. Its only purpose is to fail if c.Snapshot is below the GC
@@ -41,19 +30,11 @@ func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	return now, then
 }
 
-// Verify takes the results of the two reads from Queries. It returns a Conflict error if they show
-// that the span has changed since the snapshot.
-func (c *Check) Verify(span base.Span, now, then mvcc.RangeResult) error {
+// Verify takes the result of the first read from Queries. It returns a Conflict error if the span
+// has changed since the snapshot.
+func (c *Check) Verify(now mvcc.RangeResult) error {
 	if len(now.KVs) > 0 {
 		return mvcc.Conflict(now.KVs[0].Key, now.KVs[0].ModRevision, c.Snapshot)
 	}
-	if now.Count == then.Count {
-		return nil
-	}
-	what := "a key in the span starting at %q was deleted"
-	if span.IsPoint() {
-		what = "key %q was deleted"
-	}
-	return fault.New(fault.Conflict, what+" after the transaction had read it at revision %d",
-		keys.UserKey(span.Start), uint64(c.Snapshot)).WithRemedy("retry the transaction")
+	return nil
 }

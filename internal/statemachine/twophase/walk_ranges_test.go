@@ -129,9 +129,9 @@ func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Re
 			return
 		}
 		r.promised = max(r.promised, c.At)
-		now, then := c.Queries(left[0], false)
+		now, then := c.Queries(left[0])
 		a, errNow := w.query(r, now, c.At)
-		b, errThen := w.query(r, then, c.At)
+		_, errThen := w.query(r, then, c.At)
 		err := cmp.Or(errNow, errThen)
 		// it has locks itself, so it does not wait for long
 		if fault.KindOf(err) == fault.Locked && w.calm && w.writeTombstone(r) ||
@@ -140,7 +140,7 @@ func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Re
 			return
 		}
 		if err == nil {
-			err = c.Verify(left[0], a, b)
+			err = c.Verify(a)
 		}
 		if err != nil {
 			done(twophase.Response{}, err)

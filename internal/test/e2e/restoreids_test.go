@@ -13,9 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -195,28 +193,6 @@ func TestRestoreRejectsGuardsOnEmptyKeyspace(t *testing.T) {
 	other.ok("restore", whole, "--keyspace", "orders")
 	other.makeDue("mail")
 	other.wantReminder("mail")
-}
-
-func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
-	tier.Long(t)
-	t.Parallel()
-	c := start(t, 1)
-	c.ok("keyspace", "create", "orders")
-	c.scheduleGuarded("mail", "orders")
-	old := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
-		Binary: proctest.BuildRelease(t, level3), Dir: t.TempDir(), Nodes: 1, Memory: "256MiB",
-	})}
-	old.Form()
-	poll.Until(t, 10*time.Second, "the restore to be rejected", func(context.Context) string {
-		a := run(t, time.Minute, "", binary, "--endpoints", old.Endpoints(), "restore", c.backUp(), "--topic", "mail")
-		if a.code == 0 {
-			t.Fatalf("the restore succeeded: %s", a.err)
-		}
-		if strings.Contains(a.err, "upgrade all nodes") {
-			return ""
-		}
-		return a.err // a new cluster needs a moment to reach the feature level of backups
-	})
 }
 
 func TestGuardsKeepWaitingAfterRestoreIsAborted(t *testing.T) {

@@ -1,7 +1,5 @@
 //go:build e2e
 
-//lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
-
 package e2e
 
 import (
@@ -36,53 +34,35 @@ import (
 // upgrading is a cluster of the last release under a load that uses every feature of that release.
 // A change that adds a record, a command or a message must add its feature here: to startLoad or
 // useChangedFeatures if it works before the upgrade is finalized, and otherwise to the commands
-// that upgradeAndRollBack expects to fail until then.
+// that TestUpgradeCanBeRolledBack expects to fail until then.
 type upgrading struct {
 	*cluster
-	old          string // the binary of the last release
-	keys         *keyLoad
-	events       *eventLoad
-	bank         *bank.Bank
-	runs         *runReceiver
-	etcd         *clientv3.Client
-	lease        clientv3.LeaseID
-	leased       int                     // the number of keys that carry the lease
-	hasWorkflows bool                    // the cluster has at least feature level 8
-	waiting      []client.Handle[string] // the jobs that the last call of passJobsOn has left
+	old     string // the binary of the last release
+	keys    *keyLoad
+	events  *eventLoad
+	bank    *bank.Bank
+	runs    *runReceiver
+	etcd    *clientv3.Client
+	lease   clientv3.LeaseID
+	leased  int                     // the number of keys that carry the lease
+	waiting []client.Handle[string] // the jobs that the last call of passJobsOn has left
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
 }
 
-// featuresByLevel returns commands that fail below a feature level, and succeed from then on.
-func featuresByLevel(t *testing.T) map[int][][]string {
-	source, withWebhookPrefixes, withNoOverlap := start(t, 1), t.TempDir(), t.TempDir()
-	source.mustRun("cluster", "finalize") // waits for the feature level
-	source.pushEverySecond(newRunReceiver(t))
-	source.mustRun("backup", "create", withWebhookPrefixes, "--no-throttle")
-	source.mustRun("schedule", "put", "t", "alone", "--cron", "@yearly", "--no-overlap")
-	source.mustRun("backup", "create", withNoOverlap, "--no-throttle")
-	source.Terminate(source.Nodes[0])
-	return map[int][][]string{
-		5: {
-			{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"},
-			{"group", "create", "other", "--group", "limited", "--rate-events", "30/m"},
-		},
-		6: {
-			{"schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *"},
-			{"event", "retry", "other", "--group", "snoozed", "--state", "dead,backoff"},
-		},
-		7: {
-			{"schedule", "put", "other", "alone", "--every", "1s", "--no-overlap"},
-			{"restore", withNoOverlap, "--topic", "t=without-overlap", "--no-throttle"},
-			{"event", "list", "other", "--group", "snoozed", "--state", "succeeded"},
-		},
-		8: {
-			{"event", "retry", "other", "--group", "snoozed", "--state", "dead", "--from-step", "ship"},
-		},
-		9: {
-			{"event", "publish", "other", "sync", "--id", "user-17", "--unique", "unfinished"},
-		},
+// useReleasedFeatures runs the commands of the last release that its other users here omit.
+func (u *upgrading) useReleasedFeatures() {
+	for _, command := range []string{
+		"group create other --group limited --rate-events 30/m",
+		"schedule put other alone --every 1s --no-overlap",
+		"event retry other --group snoozed --state dead,backoff",
+		"event retry other --group snoozed --state dead --from-step ship",
+		"event list other --group snoozed --state succeeded",
+		"event publish other sync --id user-17 --unique unfinished",
+	} {
+		u.mustRun(strings.Fields(command)...)
 	}
+	u.mustRun("schedule", "put", "other", "month-end", "--cron", "0 9 L-3 * *")
 }
 
 // useChangedFeatures makes the calls that write or send something else after the finalization.
@@ -164,10 +144,8 @@ func (u *upgrading) works(when string) {
 	u.Healthy(len(u.Nodes))
 	committed := u.bank.Committed()
 	u.useChangedFeatures()
-	if u.hasWorkflows {
-		u.passJobsOn(when)
-		u.awaitResults(when)
-	}
+	u.passJobsOn(when)
+	u.awaitResults(when)
 	u.progress(u.keys, 100)
 	u.delivers(u.events, 30)
 	u.runs.awaitNewRun(t, "t")
@@ -187,22 +165,22 @@ func (u *upgrading) works(when string) {
 	}
 }
 
-// passJobsOn finishes the task and the workflow that its last call has left waiting, and leaves two
-// others. Each job is therefore started and finished by different versions of the nodes. The
-// workflow waits in its second run.
+// passJobsOn finishes the two workflows that its last call has left waiting, and leaves two others.
+// Each job is therefore started and finished by different versions of the nodes. One is unique and
+// started by a signal, and the other waits in its second run.
 func (u *upgrading) passJobsOn(when string) {
 	t := u.t
 	queue := client.NewQueue("workflows", client.QueueOptions{})
-	task := client.NewTask[struct{}, string](queue, "task", client.TaskOptions{})
+	signalled := client.NewWorkflow[struct{}, string](queue, "signalled", client.TaskOptions{})
 	workflow := client.NewWorkflow[string, string](queue, "workflow", client.TaskOptions{})
 	start := func(context.Context) (string, error) { return when, nil }
-	stop := u.serve(task.Handler(func(ctx context.Context, _ struct{}) (string, error) {
-		started, err := client.Step(ctx, "start", start)
+	stop := u.serve(signalled.Handler(func(flow *client.Flow, _ struct{}) (string, error) {
+		started, _, err := client.Receive[string](flow, 0, "start")
 		if err != nil {
 			return "", err
 		}
-		_, _, err = client.WaitFor[bool](ctx, "finish", 0)
-		return "task " + started, err
+		_, _, err = client.Receive[bool](flow, 0, "finish")
+		return "signalled " + started.Value, err
 	}), workflow.Handler(func(flow *client.Flow, started string) (string, error) {
 		if started == "" {
 			started, err := client.RunStep(flow, "start", start)
@@ -235,7 +213,8 @@ func (u *upgrading) passJobsOn(when string) {
 		})
 		u.waiting = append(u.waiting, job)
 	}
-	leaveWaiting(task.Using(client.EnqueueOptions{ID: "task " + when}).Enqueue(ctx, u.Client, struct{}{}))
+	byID := signalled.Using(client.EnqueueOptions{ID: "signalled " + when})
+	leaveWaiting(byID.SignalOrStart(ctx, u.Client, "start", when, struct{}{}))
 	leaveWaiting(workflow.Using(client.EnqueueOptions{ID: "workflow " + when}).Enqueue(ctx, u.Client, ""))
 }
 
@@ -326,35 +305,14 @@ func (u *upgrading) wantFailure(a answer, texts ...string) {
 	}
 }
 
+// TestUpgradeCanBeRolledBack follows docs/operating/upgrades.md in both directions, under load.
 func TestUpgradeCanBeRolledBack(t *testing.T) {
 	t.Parallel()
+	// These commands must fail until the upgrade is finalized, and then succeed.
+	var gated [][]string
 	u := startOldCluster(t, 3)
-	u.hasWorkflows = true
 	u.startLoad()
-	features := featuresByLevel(t)
-	for _, command := range slices.Concat(features[5], features[6], features[7], features[8]) {
-		u.mustRun(command...)
-	}
-	u.upgradeAndRollBack(features[9])
-}
-
-// The cluster runs the last release, but is still at the feature level of a much earlier one.
-// It must stay there until one finalization enables the features of all upgrades.
-func TestUpgradeOfAClusterThatWasNeverFinalized(t *testing.T) {
-	tier.Long(t)
-	t.Parallel()
-	u := startRelease(t, 3, level4)
-	u.old = proctest.BuildRelease(t, release)
-	features := featuresByLevel(t)
-	u.startLoad()
-	u.switchTo(u.old, u.Nodes...)
-	u.upgradeAndRollBack(slices.Concat(features[5], features[6], features[7], features[8], features[9]))
-}
-
-// upgradeAndRollBack follows docs/operating/upgrades.md in both directions, under load. The gated
-// commands must fail until the upgrade is finalized, and then succeed.
-func (u *upgrading) upgradeAndRollBack(gated [][]string) {
-	t := u.t
+	u.useReleasedFeatures()
 	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
 	u.works("before the upgrade")
 
@@ -423,7 +381,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 	u.t.Helper()
 	before := filesIn(u.t, n.Dir)
 	_, args := n.Command()
-	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 15")
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 16")
 	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
 		u.t.Errorf("the last release has changed the files in %s", n.Dir)
 	}
@@ -467,10 +425,7 @@ func TestReplacingTheLastOldNodeRestartsTheDelay(t *testing.T) {
 	u := startOldCluster(t, 3)
 	first, last := u.Nodes[0], u.Nodes[2]
 	u.switchTo(binary, u.Nodes[:2]...)
-	u.Kill(last, "it loses its disk")
-	if err := os.RemoveAll(last.Dir); err != nil {
-		t.Fatal(err)
-	}
+	u.loseVolume(last)
 	replaced := time.Now()
 	u.switchTo(binary, last)
 	u.reports(first, `"nodes_total":3`)

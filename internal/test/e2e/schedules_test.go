@@ -4,7 +4,6 @@ package e2e
 
 import (
 	"encoding/json"
-	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -18,7 +17,6 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -141,61 +139,4 @@ func TestBackupRestoresSchedulesAndPausedPushGroups(t *testing.T) {
 	}
 	c.mustRun("group", "resume", "copy", "--group", "g")
 	r.awaitNewRun(t, "copy")
-}
-
-func TestSchedulesAndPushWaitForTheUpgrade(t *testing.T) {
-	tier.Long(t)
-	t.Parallel()
-	tier.NeedProcesses(t)
-	before, r, dir := proctest.BuildRelease(t, level3), newRunReceiver(t), t.TempDir()
-	source := start(t, 1)
-	source.pushEverySecond(newRunReceiver(t))
-	source.mustRun("group", "delete", "t", "--group", "g")
-	source.mustRun("backup", "create", dir)
-	if a := run(t, time.Minute, "", before, "--endpoints", source.Endpoints(), "restore", dir, "--topic",
-		"t=old"); a.code == 0 || !strings.Contains(a.err, "format 2") {
-		t.Errorf("release 2026-12-25 does not refuse the backup: %+v", a)
-	}
-	// That release writes format 1, and must still not start a restore of such a backup.
-	unmarked := t.TempDir()
-	if a := run(t, time.Minute, "", before, "--endpoints", source.Endpoints(), "backup", "create",
-		unmarked); a.code != 0 {
-		t.Fatalf("release 2026-12-25 cannot create a backup: %+v", a)
-	}
-
-	c := layOut(t, 3)
-	for _, n := range c.Nodes {
-		runs(n, before)
-	}
-	c.Form()
-	if a := run(t, time.Minute, "", before, "--endpoints", c.Endpoints(), "restore", unmarked, "--topic", "t=old",
-		"--dry-run"); a.code == 0 || !strings.Contains(a.err, "unimplemented") {
-		t.Errorf("release 2026-12-25 does not refuse its own backup of schedules: %+v", a)
-	}
-	upgrade := func(n int) {
-		c.Terminate(c.Nodes[n])
-		runs(c.Nodes[n], binary)
-		c.Restart(c.Nodes[n])
-		c.Healthy(3)
-	}
-	upgrade(0)
-	upgrade(1)
-	c.mustRun("topic", "create", "t", "--partitions", "1")
-	for _, n := range []int{0, 2} {
-		for _, command := range [][]string{
-			{"schedule", "put", "t", "s", "--every", "1s"},
-			{"group", "create", "t", "--group", fmt.Sprint(n), "--push", r.URL},
-			{"restore", dir, "--topic", "t=copy", "--dry-run"},
-		} {
-			a := run(t, time.Minute, "", binary,
-				append([]string{"--endpoints", c.Nodes[n].Address, "--request-timeout", "8s"}, command...)...)
-			if a.code == 0 || !strings.Contains(a.err, "unimplemented") {
-				t.Errorf("%q at node %d of a mixed cluster: %+v", command, n+1, a)
-			}
-		}
-	}
-	upgrade(2)
-	poll.True(t, "the new feature level", func() bool { return c.cli("schedule", "list", "t").code == 0 })
-	c.pushEverySecond(r)
-	r.awaitNewRun(t, "t")
 }

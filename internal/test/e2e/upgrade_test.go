@@ -19,11 +19,11 @@ import (
 const (
 	// release is the commit of the last release, from which every cluster can be upgraded.
 	// .ci/run reads this line.
-	release = "60bc6db5"
+	release = "014c6501"
+	// level8 is the commit of 0.4.0, the release with feature level 8.
+	level8 = "60bc6db5"
 	// level7 is the commit of 0.3.0, the release with feature level 7.
 	level7 = "ff9d1a3f"
-	// level4 is the commit of the last release with feature level 4.
-	level4 = "d69513a0"
 	// level3 is the commit of the last release with feature level 3.
 	level3 = "e2b8bb57"
 )

@@ -26,7 +26,6 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -360,41 +359,5 @@ func TestWatchCommandPrintsChanges(t *testing.T) {
 	}
 	if want := "put\tusers/ada\t\"one\\ttwo\"\t\ndelete\tusers/ada\t\t\"one\\ttwo\"\n"; strings.Join(got, "") != want {
 		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
-func TestWatchesAndLeasesWaitForTheUpgrade(t *testing.T) {
-	tier.Long(t)
-	t.Parallel()
-	tier.NeedProcesses(t)
-	c := layOut(t, 3)
-	before := proctest.BuildRelease(t, level3)
-	for _, n := range c.Nodes {
-		runs(n, before)
-	}
-	c.Form()
-	upgrade := func(i int) {
-		c.Terminate(c.Nodes[i])
-		runs(c.Nodes[i], binary)
-		c.Restart(c.Nodes[i])
-	}
-	upgrade(0)
-	upgrade(1)
-	etcd, ctx := etcdClient(t, c.Nodes[0].Address), poll.Context(t, time.Minute)
-	created := make(chan clientv3.WatchChan, 1)
-	go func() { created <- etcd.Watch(ctx, "a") }()
-	short, cancel := context.WithTimeout(ctx, 2*time.Second)
-	defer cancel()
-	if r, err := etcd.Grant(short, 60); err == nil || len(created) > 0 {
-		t.Fatalf("a mixed cluster has granted %v, or created a watch", r)
-	}
-	upgrade(2)
-	events := <-created
-	granted := retried(t, "a lease", func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) { return etcd.Grant(ctx, 60) })
-	retried(t, "a put", func(ctx context.Context) (*clientv3.PutResponse, error) {
-		return etcd.Put(ctx, "a", "", clientv3.WithLease(granted.ID))
-	})
-	if r := <-events; len(r.Events) == 0 || r.Events[0].Kv.Lease != int64(granted.ID) {
-		t.Errorf("got %+v", r)
 	}
 }

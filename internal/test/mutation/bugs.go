@@ -620,8 +620,6 @@ const (
 	CreditsNeverSent
 	// E13: a gateway that shuts down releases its members' events.
 	GatewayStopReleases
-	// E13: a node opens sessions before it has learned the feature level.
-	SubscribesBeforeLevelIsKnown
 
 	// Flow limits: a new coordinator grants permits before it has heard from every range.
 	PermitsWithoutRollCall

@@ -56,7 +56,6 @@ type Cluster struct {
 	// long. An outcome is dropped if no goroutine is receiving.
 	Recovered chan observe.Recovery
 
-	level  uint32
 	stores [2]*store.Store
 	states [2]*memengine.Engine
 	peers  [2]*rpc.Peers
@@ -114,13 +113,7 @@ func (b heldBatch) Commit(sync bool) error {
 // New starts a cluster whose default keyspace is split at splitKeys, which must be ascending.
 func New(t testing.TB, splitKeys ...string) *Cluster {
 	t.Helper()
-	return NewAt(t, command.Level, splitKeys...)
-}
-
-// NewAt is like New, but the cluster runs at the given feature level.
-func NewAt(t testing.TB, level uint32, splitKeys ...string) *Cluster {
-	t.Helper()
-	c := &Cluster{level: level, Recovered: make(chan observe.Recovery)}
+	c := &Cluster{Recovered: make(chan observe.Recovery)}
 	system := catalogue.NewRange(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), base.SystemKeyspace, 0,
 		[]base.NodeID{1})
 	rest := keys.KeyspaceSpan(base.DefaultKeyspace)
@@ -227,7 +220,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		})})
 	c.Watches[id-1] = watch.New(watch.Options{Router: c.Routers[id-1], Store: s})
 	c.Leases[id-1] = leases.New(c.Routers[id-1], rand.Uint64)
-	s.Learn(store.Cluster{Level: c.level}) // in a real cluster, placement announces the level
+	s.Learn(store.Cluster{Level: command.Level}) // in a real cluster, placement announces the level
 	peers.Start()
 	s.Start()
 	t.Cleanup(func() {

@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -23,7 +22,7 @@ import (
 // damage is the fault.
 func (m *nemesis) damage(n *node) {
 	w := m.w
-	if !n.up || n.store.Level() < command.RepairLevel || n.placement == nil ||
+	if !n.up || n.placement == nil ||
 		slices.ContainsFunc(n.store.Replicas(), func(v *replica.Visible) bool { return !w.hasCopy(n, v) }) {
 		return
 	}

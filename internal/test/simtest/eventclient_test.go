@@ -346,7 +346,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 	}
 	body := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: d.Partition, Group: m.group,
 		Generation: d.Generation, Failures: []timeline.Failure{
-			{Position: pos, Kind: kind, Attempt: d.Attempt, Member: m.announcedID},
+			{Position: pos, Kind: kind, Attempt: d.Attempt, Member: m.subscriber.Member.ID},
 		}}}}
 	w.propose(m.leader, keys.Partition(d.Partition), command.SettleHeader(body), body, 2*time.Second,
 		func(res *command.Result, err error) {

@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/session"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -80,10 +79,10 @@ func (k *jobWorker) String() string {
 	return fmt.Sprintf("stream %d of group %d", k.subscriber.Member.ID, k.group)
 }
 
-// startWorkers starts a worker of each kind for each group, once all nodes keep events.
+// startWorkers starts a worker of each kind for each group, once all nodes hear from placement.
 func (l *load) startWorkers() {
 	w := l.w
-	if slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.up || n.store.Level() < command.AssignLevel }) {
+	if slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.up || !n.store.LevelKnown() }) {
 		w.after(100*time.Millisecond, l.startWorkers)
 		return
 	}
@@ -110,7 +109,7 @@ func (k *jobWorker) maintain() {
 	}
 	if k.gw == nil {
 		n := w.anyNode()
-		if n.up && !n.closed && n.store.Level() >= command.AssignLevel {
+		if n.up && !n.closed {
 			k.connect(n)
 		}
 	} else if k.mustReconnect() {
@@ -304,7 +303,7 @@ func (k *jobWorker) extend(j *job, by time.Duration) {
 	}
 	claims := []wire.Claim{session.ClaimOf(j.Delivery)}
 	claims[0].ExtendMS = by.Milliseconds()
-	k.subscriber.Extend(j.member.level, claims)
+	k.subscriber.Extend(claims)
 	body := wire.Extend{Topic: topic, Group: k.group, Member: j.holder, Claims: claims}
 	r, sent := w.route(keys.Partition(j.Partition)).Range, w.mono()
 	w.ask(w.anyNode(), j.member.leader.pick(w, r), wire.MethodExtend, r, body.Append(nil), func(b []byte, err error) {

@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/session"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -28,10 +27,7 @@ type member struct {
 	subscriber *session.Subscriber
 	machine    *session.Machine
 	retired    bool // it opens no further session
-
-	level       uint32 // the feature level, as its gateway knew it last
-	announcedID uint64 // the ID that leaders know; 0 below command.AssignLevel
-	conn        *connection
+	conn       *connection
 }
 
 // connection is a member's way to a leader during one session. It implements sessions.Sink.
@@ -70,9 +66,15 @@ func (w *World) newMember(id int, g base.GroupID, r base.RangeID) *member {
 		partitions = append(partitions, p.Partition)
 	}
 	s := w.newSubscriber(g, timeline.BoundMember)
+	if p := w.cfg.Mutation; p != nil && p.anonymous {
+		s.Member.ID = 0
+	}
 	machine := s.NewMachine(partitions, nil, "")
 	return &member{w: w, id: id, group: g, leader: make(leaders), subscriber: s, machine: machine}
 }
+
+// anonymous reports whether the member has no ID; see Mutation.anonymous.
+func (m *member) anonymous() bool { return m.subscriber.Member.ID == 0 }
 
 // open opens a session at the node that the member believes to lead its range.
 func (m *member) open() {
@@ -100,7 +102,10 @@ func (m *member) open() {
 		return
 	}
 	m.conn = c
-	m.machine.Open(c.level(), c.id)
+	if m.anonymous() { // It claims nothing from its earlier sessions.
+		m.machine = m.subscriber.NewMachine(m.machine.Partitions(), nil, "")
+	}
+	m.machine.Open(c.id)
 	c.refresh()
 }
 
@@ -160,9 +165,8 @@ func (m *member) abandon(keep bool) wire.SessionClose {
 	for _, b := range m.conn.buffer {
 		m.machine.Discard(b.number)
 	}
-	level := m.conn.level()
 	m.conn = nil
-	return m.machine.Close(level, keep)
+	return m.machine.Close(keep && !m.anonymous())
 }
 
 // refreshIfNeeded sends a refresh if the machine asks for one, and none is in flight.
@@ -178,17 +182,6 @@ func (c *connection) alive() bool { return c.gw.up && c.gw.life == c.life }
 
 // current reports whether the member still has this session.
 func (c *connection) current() bool { return c.m.conn == c }
-
-func (c *connection) level() uint32 {
-	m := c.m
-	if c.alive() {
-		m.level = c.gw.store.Level()
-	}
-	if p := m.w.cfg.Mutation; p != nil && p.anonymous {
-		return min(m.level, command.AssignLevel-1)
-	}
-	return m.level
-}
 
 // grant tops the member's credits up.
 func (m *member) grant() {
@@ -206,10 +199,7 @@ func (c *connection) refresh() {
 		return
 	}
 	m.grant()
-	request := m.machine.NextRefresh(c.level(), c.limit, false)
-	if request.Member.ID != 0 {
-		m.announcedID = request.Member.ID
-	}
+	request := m.machine.NextRefresh(c.limit, false)
 	c.refreshing = true
 	c.refreshes++
 	sentAt := w.mono()
@@ -227,7 +217,7 @@ func (c *connection) refresh() {
 		}
 		c.refreshing = false
 		c.respondedAt = w.mono()
-		m.machine.Refreshed(c.level(), &request, &response)
+		m.machine.Refreshed(&request, &response)
 		if m.worker != nil {
 			m.worker.refreshed(m, request.Partitions, sentAt)
 		}

@@ -71,8 +71,8 @@ type Mutation struct {
 	jobs jobFaults
 	// workflows gives some jobs steps, waits and signals.
 	workflows bool
-	// anonymous keeps members from identifying themselves, as below command.AssignLevel. Only then
-	// does a new leader fence deliveries that are still running.
+	// anonymous keeps members from identifying themselves, as on a gateway of 0.5.0 that has just
+	// started. Only then does a new leader fence deliveries that are still running.
 	anonymous bool
 }
 

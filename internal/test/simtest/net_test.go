@@ -8,7 +8,6 @@ import (
 	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/simnet"
 )
@@ -122,14 +121,14 @@ func (n *node) newRelay() *relay.Relay {
 	return relay.New(relay.Options{
 		Node: n.id, Clock: &n.clock, Links: n.net, Handler: peersOf{n}, Logger: n.w.logger(n.id),
 		Nodes: func() (ids []base.NodeID) {
+			scripted := n.w.cfg.Small || n.w.cfg.Mutation != nil || (n.w.cfg.Sleeps && !n.w.cfg.Liveness)
+			if scripted {
+				return nil
+			}
 			for _, other := range n.w.nodes {
 				ids = append(ids, other.id)
 			}
 			return ids
-		},
-		Enabled: func() bool {
-			scripted := n.w.cfg.Small || n.w.cfg.Mutation != nil || (n.w.cfg.Sleeps && !n.w.cfg.Liveness)
-			return n.store.Level() >= command.RelayLevel && !scripted
 		},
 		Rerouted: func(peer base.NodeID) { n.peers.Lost(peer) },
 		After:    func(d time.Duration, f func()) { n.afterFunc(d, f) },

@@ -33,8 +33,8 @@ func startForSchedules(t *testing.T, cfg Config) *World {
 	w.start()
 	w.after(500*time.Millisecond, w.found)
 	w.await(func() bool {
-		return !slices.ContainsFunc(w.nodes, func(n *node) bool { return n.store.Level() < command.ScheduleLevel })
-	}, func() string { return "some nodes do not support schedules" })
+		return !slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.store.LevelKnown() })
+	}, func() string { return "some nodes have not heard from placement" })
 	requireNoViolation(t, w)
 	return w
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/leases"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -230,17 +229,6 @@ func TestSlowDisksOnAllNodesRunJobs(t *testing.T) {
 			w.violated("jobs make no progress: the counts went from %+v to %+v", before, w.count)
 		}
 	}))
-}
-
-// A released node would jump to an extended bound too early.
-func TestSlowDisksExtendNoWindowBelowItsLevel(t *testing.T) {
-	l, _ := startProbed(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolRaft, Level: command.ExtendedWindowLevel - 1})
-	l.slowAllDisks(throttledFsync)
-	l.runUntil(l.mono().Add(15*time.Second), func() bool { return l.extension() != 0 })
-	if e := l.extension(); e != 0 {
-		l.violated("the window is extended by %v", e)
-	}
-	requireNoViolation(t, l.World)
 }
 
 // A new placement leader accepts no heartbeats until its oracle has passed the extended bound.

@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"flag"
+	"fmt"
 	"testing"
 	"time"
 
@@ -17,18 +18,16 @@ var (
 	upgrading  = flag.Bool("upgrading", false, "that seed finalizes an upgrade amid its faults")
 )
 
-// releasedLevel is the feature level of the last release. The first commit after a release
-// increments command.Level; see "Make a release" in CONTRIBUTING.md.
-const releasedLevel = command.Level - 1
-
 // chooseLevel starts every fourth seed at the last release's level, and finalizes half of those.
 func (c *Config) chooseLevel() {
 	switch {
+	case c.Level == command.MinLevel || c.Level == command.Level:
 	case c.Level != 0:
+		panic(fmt.Sprintf("a cluster runs at level %d or %d, not %d", command.MinLevel, command.Level, c.Level))
 	case c.Upgrade:
-		c.Level = releasedLevel
+		c.Level = command.MinLevel
 	case c.Seed%4 == 3 && !c.Sleeps && !c.Small:
-		c.Level = releasedLevel
+		c.Level = command.MinLevel
 		c.Upgrade = c.Seed%8 == 7
 	default:
 		c.Level = command.Level
@@ -55,14 +54,14 @@ func TestUpgradeIsFinalizedAmidFaults(t *testing.T) {
 	cfg := Config{Seed: *first, Faults: 15 * time.Second, Nodes: 3, Jobs: changesAndCrashes, Upgrade: true}
 	requireLevel := func(w *World, want uint32) {
 		for _, n := range w.nodes {
-			if n.up && n.store.Level() != want {
-				w.violated("%v is at level %d, want %d", n, n.store.Level(), want)
+			if n.up && (!n.store.LevelKnown() || n.store.Level() != want) {
+				w.violated("%v is at level %d (known: %t), want %d", n, n.store.Level(), n.store.LevelKnown(), want)
 			}
 		}
 	}
 	harm := func(w *World) {
 		w.runUntil(w.mono().Add(time.Minute), func() bool { return w.load.events.started })
-		requireLevel(w, releasedLevel)
+		requireLevel(w, command.MinLevel)
 		nemesis := &nemesis{w: w}
 		nemesis.start()
 		w.runFor(cfg.Faults)

@@ -258,7 +258,7 @@ func (s *watchSession) add(now base.Timestamp, x *lincheck.Watch) {
 		Span: base.Span{Start: logical(x.Start), End: logical(x.End)}, Now: now, From: base.Timestamp(x.From),
 		WithPrev: x.WithPrev, Fragments: w.chance(0.5), Tag: x,
 	})
-	if x.From = cmp.Or(x.From, int64(now)+1); err != nil { // the node does not know the feature level yet
+	if x.From = cmp.Or(x.From, int64(now)+1); err != nil { // the node has no room for the watch
 		s.life--
 	} else {
 		x.Responses = append(x.Responses, lincheck.WatchResponse{UpTo: int64(after)})

@@ -33,9 +33,7 @@ var workloads = []workload{
 		return Config{Grow: true}
 	}),
 	configured("upgrades", 1, func(r *rand.Rand) Config {
-		// A cluster that is never finalized stays at the automatic level, through all releases.
-		level := pick(r, uint32(command.AutomaticLevel), releasedLevel)
-		return Config{Level: level, Upgrade: !oneIn(r, 4), Grow: oneIn(r, 4)}
+		return Config{Level: command.MinLevel, Upgrade: !oneIn(r, 4), Grow: oneIn(r, 4)}
 	}),
 	configured("transfers", 1, func(r *rand.Rand) Config {
 		return Config{Transfers: true, Faults: 20 * time.Second, Protocol: drawProtocol(r)}

@@ -72,7 +72,7 @@ type Config struct {
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
 	SchedulesOnly bool
-	Sleeps        bool   // the cluster has the feature level at which Raft groups hibernate, whatever the seed
+	Sleeps        bool   // set by the tests of hibernation, which run at the newest feature level
 	Dir           string // directory for the drawing of a history that is not linearizable
 	// Trace receives every line of the trace. If it is nil, only the last lines are kept.
 	Trace func(string)

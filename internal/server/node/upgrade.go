@@ -1,0 +1,91 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+)
+
+// Every component assumes that the cluster has at least command.MinLevel (K12). A node therefore
+// serves only once its data directory has the format of that level, which it gets in one of three
+// ways:
+//   - A founder of a new cluster converts its directory at once.
+//   - A member with older data converts it when a majority runs this release.
+//   - A node that has joined later converts it when a heartbeat response reports the level.
+
+// converted reports whether the data directory has the format of command.MinLevel.
+func (s *stores) converted() bool { return s.dir.Supports(command.MinLevel) }
+
+// mustAskPeers reports whether a node has older data, and may have peers that still run the release
+// of that data.
+func (s *stores) mustAskPeers(id *bootstrap.Identity) bool {
+	return id != nil && id.Founded && id.HasPeers() && !s.converted()
+}
+
+// waitUnconverted starts the servers of a member that is in Node.upgrade.
+func (n *Node) waitUnconverted(id *bootstrap.Identity) {
+	reason := fault.New(fault.Unavailable,
+		"node %d has the data of an earlier release, and waits for a majority of the nodes to run this release", id.Node).
+		WithRemedy("start the other nodes with this release")
+	peer := grpc.NewServer(peerServerOptions(n.Address())...)
+	n.bootstrapper.RegisterUnconverted(peer, id, reason)
+	n.serveWaiting(grpcapi.NewUnavailable(reason), peer)
+}
+
+// upgrade starts a member with older data, once no cluster of an earlier release can be running.
+func (n *Node) upgrade(ctx context.Context, id *bootstrap.Identity) error {
+	if err := n.bootstrapper.AwaitRelease(ctx, id); err != nil {
+		return err
+	}
+	if !n.stores.loaded.Load() {
+		if err := n.stores.load(); err != nil {
+			return err
+		}
+	}
+	return n.resume(ctx)
+}
+
+// convertIfProven converts the data directory, unless the node has yet to learn the cluster's level
+// from a heartbeat response.
+func (s *stores) convertIfProven(id *bootstrap.Identity) error {
+	if id.Founded || id.IsFounder() {
+		return s.dir.Finalize(command.MinLevel)
+	}
+	return nil
+}
+
+// checkClusterLevel returns an error if this node cannot serve at the level that a heartbeat
+// response reports. The level 0 means that the placement service does not know it yet.
+func checkClusterLevel(level uint32) error {
+	if level > 0 && level < command.MinLevel {
+		return fault.New(fault.Invalid,
+			"a rolling upgrade must start from 0.5.0, finalized, which has feature level %d, but the cluster has level %d",
+			command.MinLevel, level).WithRemedy(bootstrap.UpgradeRemedy)
+	}
+	return command.Supports(level, "the cluster")
+}
+
+// levelLogInterval is how often a new node logs that it is still waiting for the cluster's level.
+const levelLogInterval = 10 * time.Second
+
+// awaitConversion waits until the heartbeats have converted the data directory. It returns false if
+// ctx is done first.
+func (h *heartbeats) awaitConversion(ctx context.Context) bool {
+	for !h.node.stores.converted() {
+		select {
+		case <-ctx.Done():
+			return false
+		case <-h.beaten:
+		case <-time.After(levelLogInterval):
+			h.node.opts.Logger.Warn("this node has joined, but serves only once the cluster has reported its feature level",
+				"remedy", "check `almanac cluster status`; the other nodes must run 0.5.0 or this release")
+		}
+	}
+	return true
+}
