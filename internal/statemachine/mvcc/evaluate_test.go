@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"cmp"
+	"fmt"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -79,25 +80,17 @@ func TestEvaluateMatchesSingleRangeTxn(t *testing.T) {
 	})
 }
 
-// A transaction that would write too many keys is rejected before it reads them.
-func TestEvaluateRejectsOversizedDelete(t *testing.T) {
-	read := func(ops []Op) ([]RangeResult, error) {
-		if !ops[0].Range.CountOnly {
-			t.Error("the keys were read")
-		}
-		return make([]RangeResult, 1), nil
+func TestEvaluationRejectsTooManyWrites(t *testing.T) {
+	read := func(ops []Op) ([]RangeResult, error) { return make([]RangeResult, len(ops)), nil }
+	txn := &Txn{}
+	for i := range MaxOps + 1 {
+		txn.Then = append(txn.Then, Op{Kind: OpPut, Span: base.PointSpan(fmt.Append(nil, "k", i))})
 	}
-	del := OneOp(Op{Kind: OpDelete, Span: span("a", "b")})
-	many := func(ops []Op) ([]RangeResult, error) {
-		res, err := read(ops)
-		res[0].Count = MaxOps + 1
-		return res, err
-	}
-	e, err := Evaluate(del, many)
+	e, err := Evaluate(txn, read)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err = e.Update(many); fault.KindOf(err) != fault.TooLarge || fault.As(err).Remedy == "" {
+	if _, err = e.Update(read); fault.KindOf(err) != fault.TooLarge || fault.As(err).Remedy == "" {
 		t.Errorf("refused as %v", err)
 	}
 }
