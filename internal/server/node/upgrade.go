@@ -48,6 +48,10 @@ func (n *Node) upgrade(ctx context.Context, id *bootstrap.Identity) error {
 			return err
 		}
 	}
+	if n.self.Identity() == nil {
+		return fault.New(fault.Invalid, "data directory %s was emptied while the node waited", n.DataDir()).
+			WithRemedy("restore the directory, and start the node again")
+	}
 	return n.resume(ctx)
 }
 
