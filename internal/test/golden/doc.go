@@ -12,5 +12,7 @@
 // and archives their directories.
 //
 // TestRecordJobs likewise records unfinished workflows and an outbox with waiting rows, which the
-// current worker and relay must finish. It needs PostgreSQL.
+// current worker and relay must finish. It needs PostgreSQL. TestRecordBackups then records a full,
+// an incremental and an encrypted backup, which the current version must restore. The recorders use
+// the current client, so they run only with releases that it supports.
 package golden

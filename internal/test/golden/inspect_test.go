@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -40,6 +41,15 @@ type inspector struct {
 
 func (a *inspector) note(format string, args ...any) {
 	a.lines = append(a.lines, fmt.Sprintf(format, args...))
+}
+
+// save writes the results to a file.
+func (a *inspector) save(path string) {
+	a.t.Helper()
+	err := os.WriteFile(path, []byte(strings.Join(a.lines, "\n")+"\n"), 0o644)
+	if err != nil {
+		a.t.Fatal(err)
+	}
 }
 
 // everything records all stored data that users can see. Finally, it receives and acks all events
@@ -313,11 +323,22 @@ func (a *inspector) format9(ctx context.Context) {
 		a.note("event %d %s only if %s in %q, decided at %d",
 			e.Partition, e.Position, e.OnlyIf, e.OnlyIf.Keyspace, e.Decided)
 	}
+	a.users(ctx)
+	tokens, err := a.c.Access.ListTokens(ctx)
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	for _, token := range tokens {
+		a.note("token %s", text(token))
+	}
+}
+
+// users records the users and roles, and checks a password.
+func (a *inspector) users(ctx context.Context) {
 	users, usersErr := a.c.Access.ListUsers(ctx)
 	roles, rolesErr := a.c.Access.ListRoles(ctx)
-	tokens, tokensErr := a.c.Access.ListTokens(ctx)
 	_, _, loginErr := a.c.Access.Login(ctx, "ann", annsPassword, time.Minute)
-	if err := errors.Join(usersErr, rolesErr, tokensErr, loginErr); err != nil {
+	if err := errors.Join(usersErr, rolesErr, loginErr); err != nil {
 		a.t.Fatal(err)
 	}
 	for _, u := range users {
@@ -327,9 +348,6 @@ func (a *inspector) format9(ctx context.Context) {
 	}
 	for _, r := range roles {
 		a.note("role %s", text(r))
-	}
-	for _, token := range tokens {
-		a.note("token %s", text(token))
 	}
 }
 
@@ -343,6 +361,10 @@ func (a *inspector) format10(ctx context.Context) {
 		a.note("schedule %s: %q in %q, every %v, payload %q, paused %t",
 			name, s.Cron, s.TimeZone, s.Every, s.Payload, s.Paused)
 	}
+	a.leases(ctx)
+}
+
+func (a *inspector) leases(ctx context.Context) {
 	leases := etcdserverpb.NewLeaseClient(a.c.Conn())
 	list, err := leases.LeaseLeases(ctx, &etcdserverpb.LeaseLeasesRequest{})
 	if err != nil {
@@ -364,4 +386,22 @@ func (a *inspector) format13(ctx context.Context) {
 		a.t.Fatal(err)
 	}
 	a.note("schedule rule: no overlap %t", s.NoOverlap)
+}
+
+func (a *inspector) format15(ctx context.Context) {
+	a.format13(ctx)
+	a.uniqueJobs(ctx)
+}
+
+// uniqueJobs publishes the unique jobs again. Only the finished one has released its ID.
+func (a *inspector) uniqueJobs(ctx context.Context) {
+	for _, id := range uniqueIDs {
+		published, err := a.c.Events.Publish(ctx, "unique", uniqueEvent(id))
+		if err != nil {
+			a.t.Fatal(err)
+		}
+		if want := id != "finished"; published[0].Duplicate != want {
+			a.t.Errorf("the unique job %q is a duplicate: %t, want %t", id, published[0].Duplicate, want)
+		}
+	}
 }

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"sync"
 	"testing"
 	"time"
 
@@ -15,7 +16,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/connector/outbox"
-	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/harness/localpostgres"
 	"github.com/almanacdb/almanac/internal/test/golden/testdata/shop"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -32,12 +32,14 @@ type shopRelease struct {
 	hasWorkflows bool
 	hasRewrites  bool // it has restarted one workflow, and rewound another
 	hasKeptRows  bool // its relay has kept the rows that it applied
+	hasUnique    bool // it has unique jobs, and a workflow that a signal has started
 }
 
 var shopReleases = []shopRelease{
 	{version: "0.2.0", commit: "df54e383"},
 	{version: "0.3.0", commit: "ff9d1a3f", hasWorkflows: true},
 	{version: "0.4.0", commit: "60bc6db5", hasWorkflows: true, hasRewrites: true, hasKeptRows: true},
+	{version: "0.5.0", commit: "014c6501", hasWorkflows: true, hasRewrites: true, hasKeptRows: true, hasUnique: true},
 }
 
 func (r shopRelease) node() *release { return &release{name: r.version + "-jobs"} }
@@ -72,10 +74,7 @@ func TestRecordJobs(t *testing.T) {
 	s.must(os.RemoveAll(filepath.Join(source, application)))
 	s.must(os.CopyFS(filepath.Join(source, application), os.DirFS("testdata/shop")))
 	record := proctest.BuildIn(t, source, application+"/record")
-	c := proctest.NewCluster(t, localcluster.Options{
-		Binary: proctest.BuildIn(t, source, "cmd/almanac"), Dir: t.TempDir(), Nodes: 1, BasePort: basePort,
-		Memory: "128MiB",
-	})
+	c := releasedCluster(t, releasedBinary(t, last.commit), 1)
 	c.Form()
 	url := s.startPostgres()
 	s.output(record, c.Nodes[0].Address, url)
@@ -86,50 +85,31 @@ func TestRecordJobs(t *testing.T) {
 	pack(t, dir, last.outboxArchive())
 }
 
-func TestWorkerFinishesJobsOfTheRelease(t *testing.T) { forEachShop(t, finishJobs) }
-
-func finishJobs(t *testing.T, r shopRelease) {
-	s := openShop(t, r)
-	s.startWorker()
-	// Such an old parent checks its children only once a minute, so the test wakes it. The retry
-	// fails while the job is running, and after its end.
-	poll.True(t, "the parent to succeed", func() bool {
-		parent := s.job("with-children")
-		_ = s.c.Jobs.Retry(s.ctx(), parent.Queue(), client.QueueGroup, parent.Event())
-		record, err := parent.Describe(s.ctx())
-		s.must(err)
-		return record.Status == almanacv1.JobStatus_JOB_STATUS_SUCCEEDED
-	})
-	s.wantResult("with-children", "order:old-new pen:old-old slow:old-new ink:old-old")
-	s.wantResult("after-children", "order:old-new pen:old-old")
-	_, err := s.c.Cluster.Finalize(s.ctx())
-	s.must(err)
-	_, err = s.job("awaits-signal").SendSignal(s.ctx(), "approval", "approved")
-	s.must(err)
-	s.wantResult("awaits-signal", "approved:old-new")
-}
-
 func TestWorkerFinishesWorkflowsOfTheRelease(t *testing.T) { forEachShop(t, finishWorkflows) }
 
 func finishWorkflows(t *testing.T, r shopRelease) {
 	if !r.hasWorkflows {
 		t.Skip("the release has no workflows")
 	}
-	s := openShop(t, r)
+	openShop(t, r).finishWorkflows()
+}
+
+func (s *scenario) finishWorkflows() {
 	record, err := s.job("cancelling").Describe(s.ctx())
 	s.must(err)
 	if !record.Cancelling {
-		t.Errorf("the workflow is not cancelling: %v", record)
+		s.t.Errorf("the workflow is not cancelling: %v", record)
 	}
 	s.wantFailure("dead", almanacv1.JobStatus_JOB_STATUS_DEAD)
 
-	s.startWorker()
+	stopWorker := s.startWorker()
+	defer stopWorker()
 	s.wantResult("sleeping", "slept:old-new")
 	s.wantFailure("cancelling", almanacv1.JobStatus_JOB_STATUS_CANCELLED)
 	refund, err := s.c.KV.Get(s.ctx(), []byte("refunded"))
 	s.must(err)
 	if refund == nil || string(refund.Value) != "old-new" {
-		t.Errorf("the cancelled workflow has left the refund %+v", refund)
+		s.t.Errorf("the cancelled workflow has left the refund %+v", refund)
 	}
 
 	_, err = s.c.Cluster.Finalize(s.ctx())
@@ -156,6 +136,59 @@ func finishRewrites(t *testing.T, r shopRelease) {
 	s.wantResult("restarted", "returned:old-new")
 }
 
+func TestUniqueJobsOfTheReleaseKeepTheirIDs(t *testing.T) { forEachShop(t, finishUniqueJobs) }
+
+func finishUniqueJobs(t *testing.T, r shopRelease) {
+	if !r.hasUnique {
+		t.Skip("the release has no unique jobs")
+	}
+	s := openShop(t, r)
+	wantDuplicate := func(id string, want bool) {
+		t.Helper()
+		job, err := shop.Pack.Using(shop.Unique(id)).Enqueue(s.ctx(), s.c, "ink")
+		s.must(err)
+		if job.Duplicate() != want {
+			t.Fatalf("another job %s is a duplicate: %t, want %t", id, job.Duplicate(), want)
+		}
+	}
+	wantDuplicate("unique-waiting", true)
+	wantDuplicate("unique-dead", true)
+	s.wantResult("unique-ended", "pen:old-old")
+	wantDuplicate("unique-ended", false)
+
+	s.startWorker()
+	s.wantResult("unique-ended", "ink:new-new")
+	_, err := s.job("unique-waiting").SendSignal(s.ctx(), "return", "returned")
+	s.must(err)
+	s.wantResult("unique-waiting", "returned:old-new")
+	wantDuplicate("unique-waiting", false)
+	s.wantResult("unique-waiting", "ink:new-new")
+}
+
+func TestSignalOrStartJoinsWorkflowOfTheRelease(t *testing.T) { forEachShop(t, joinWorkflow) }
+
+func joinWorkflow(t *testing.T, r shopRelease) {
+	if !r.hasUnique {
+		t.Skip("the release cannot start a workflow with a signal")
+	}
+	s := openShop(t, r)
+	s.startWorker()
+	wantExisting := func(value string, want bool) {
+		t.Helper()
+		rent := shop.Rent.Using(client.EnqueueOptions{ID: "signalled"})
+		job, err := rent.SignalOrStart(s.ctx(), s.c, "return", value, "receive twice")
+		s.must(err)
+		if job.Duplicate() != want {
+			t.Fatalf("the signal %q has found a workflow: %t, want %t", value, job.Duplicate(), want)
+		}
+	}
+	wantExisting("second", true)
+	s.wantResult("signalled", "first+second:old-new")
+	wantExisting("third", false)
+	wantExisting("fourth", true)
+	s.wantResult("signalled", "third+fourth:new-new")
+}
+
 func needPostgres(t *testing.T) {
 	if !tier.Enabled("ALMANAC_OUTBOX") {
 		t.Skip("needs PostgreSQL: run .ci/run outbox")
@@ -170,7 +203,7 @@ func TestRelayFinishesOutboxOfTheRelease(t *testing.T) {
 // finishOutbox upgrades the relay first and the schema afterwards, as the manual says.
 func finishOutbox(t *testing.T, r shopRelease) {
 	s := openShop(t, r)
-	s.startWorker()
+	stopWorker := s.startWorker()
 	db, url := s.openOutbox(r)
 	s.background(outbox.NewRelay(db, s.c, outbox.Options{}).Run)
 
@@ -179,8 +212,10 @@ func finishOutbox(t *testing.T, r shopRelease) {
 	if r.hasWorkflows {
 		s.wantResult("receiving", "relayed:old-new")
 	}
+	stopWorker()
 	s.execSQL(url, outbox.Schema)
 	s.execSQL(url, `SELECT almanac.signal('shop', 'awaits-signal', 'approval', '"approved"')`)
+	s.finishTasks("awaits-signal")
 	s.wantResult("awaits-signal", "approved:old-new")
 }
 
@@ -195,7 +230,7 @@ func replayKeptRows(t *testing.T, r shopRelease) {
 		t.Skip("the release keeps no rows")
 	}
 	s := &scenario{t: t, c: open(t, r.version, 1).c}
-	s.startWorker()
+	stopWorker := s.startWorker()
 	pause := func(ctx context.Context, paused bool) error {
 		_, err := s.c.Groups.Alter(ctx, &almanacv1.GroupsAlterRequest{
 			Topic: "shop", Group: client.QueueGroup, Policy: &almanacv1.GroupPolicy{Paused: &paused},
@@ -205,6 +240,7 @@ func replayKeptRows(t *testing.T, r shopRelease) {
 	poll.Until(t, time.Minute, "the worker to create its queue", func(ctx context.Context) error {
 		return pause(ctx, true)
 	})
+	stopWorker()
 	db, url := s.openOutbox(r)
 	replayed, err := outbox.Replay(s.ctx(), db, s.c, "")
 	s.must(err)
@@ -214,6 +250,7 @@ func replayKeptRows(t *testing.T, r shopRelease) {
 	s.execSQL(url, `SELECT almanac.signal('shop', 'awaits-signal', 'approval', '"approved"')`)
 	s.background(outbox.NewRelay(db, s.c, outbox.Options{}).Run)
 	s.must(pause(s.ctx(), false))
+	s.finishTasks("awaits-signal")
 	s.wantResult("awaits-signal", "approved:new-new")
 }
 
@@ -241,15 +278,21 @@ func openShop(t *testing.T, r shopRelease) *scenario {
 	return s
 }
 
-func (s *scenario) startWorker() {
-	s.background(func(ctx context.Context) error { return shop.Serve(ctx, s.c, "new") })
+func (s *scenario) startWorker() (stop func()) {
+	return s.background(func(ctx context.Context) error { return shop.Worker{Version: "new"}.Serve(ctx, s.c) })
 }
 
-// background runs a service until the test ends.
-func (s *scenario) background(service func(context.Context) error) {
+// background runs a service until it is stopped, or the test ends.
+func (s *scenario) background(service func(context.Context) error) (stop func()) {
+	ctx, cancel := context.WithCancel(s.t.Context())
 	done := make(chan error)
-	go func() { done <- service(s.t.Context()) }()
-	s.t.Cleanup(func() { s.must(<-done) })
+	go func() { done <- service(ctx) }()
+	stop = sync.OnceFunc(func() {
+		cancel()
+		s.must(<-done)
+	})
+	s.t.Cleanup(stop)
+	return stop
 }
 
 func (s *scenario) job(id string) client.Handle[string] {

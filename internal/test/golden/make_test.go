@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -24,7 +23,18 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-var remake = flag.Bool("make", false, "regenerate testdata")
+var (
+	remake   = flag.Bool("make", false, "regenerate testdata")
+	binaries = flag.String("binaries", "", "with -make, a directory that has each release's binary as almanac-COMMIT")
+)
+
+// releasedBinary returns the path of a release's binary.
+func releasedBinary(t *testing.T, commit string) string {
+	if *binaries != "" {
+		return filepath.Join(*binaries, "almanac-"+commit)
+	}
+	return proctest.BuildRelease(t, commit)
+}
 
 // release is a set of data directories that a released version of Almanac wrote.
 type release struct {
@@ -53,14 +63,20 @@ var releases = []release{
 	{name: "0.3.0-unfinalized", commit: "ff9d1a3f", from: "0.2.0"},
 	{name: "0.4.0", commit: "60bc6db5", scenario: (*scenario).format13, inspect: (*inspector).format13},
 	{name: "0.4.0-unfinalized", commit: "60bc6db5", from: "0.3.0"},
+	{name: "0.5.0", commit: "014c6501", scenario: (*scenario).format15, inspect: (*inspector).format15},
+	{name: "0.5.0-unfinalized", commit: "014c6501", from: "0.4.0"},
 }
 
 // origin returns the release that wrote the data and the expected results.
 func (r release) origin() release {
-	if i := slices.IndexFunc(releases, func(o release) bool { return o.name == r.from }); i >= 0 {
-		return releases[i]
+	if r.from != "" {
+		return releaseNamed(r.from)
 	}
 	return r
+}
+
+func releaseNamed(name string) release {
+	return releases[slices.IndexFunc(releases, func(r release) bool { return r.name == name })]
 }
 
 // farFuture is the due time of events that must stay pending in every test run.
@@ -74,7 +90,7 @@ func TestMake(t *testing.T) {
 	}
 	for _, r := range releases {
 		t.Run(r.name, func(t *testing.T) {
-			program := proctest.BuildRelease(t, r.commit)
+			program := releasedBinary(t, r.commit)
 			for _, nodes := range []int{1, 3} {
 				t.Run(fmt.Sprint(nodes), func(t *testing.T) { r.record(t, program, nodes) })
 			}
@@ -83,12 +99,7 @@ func TestMake(t *testing.T) {
 }
 
 func (r *release) record(t *testing.T, program string, nodes int) {
-	c := proctest.NewCluster(t, localcluster.Options{
-		Binary: program, Dir: t.TempDir(), Nodes: nodes, BasePort: basePort, Memory: "128MiB",
-	})
-	if c.Moved {
-		t.Fatalf("ports from %d are taken", basePort)
-	}
+	c := releasedCluster(t, program, nodes)
 	if r.from != "" {
 		for i, n := range c.Nodes {
 			unpack(t, archive(r.from, nodes, i), n.Dir)
@@ -98,20 +109,25 @@ func (r *release) record(t *testing.T, program string, nodes int) {
 		return
 	}
 	c.Form()
-	plain := almanacv1.NewEventsClient(connect(t, c.Nodes[0].Address))
-	s := &scenario{
-		t: t, c: c.Client, plain: plain, etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...),
-		nodes: nodes,
-	}
+	s := newScenario(t, c)
 	r.scenario(s)
 	c.Healthy(nodes)
 	r.store(t, c)
 	restart(t, c)
-	a := &inspector{t: t, c: c.Client, plain: plain, published: s.published, idleTimeout: s.idleTimeout}
+	a := &inspector{t: t, c: c.Client, plain: s.plain, published: s.published, idleTimeout: s.idleTimeout}
 	r.inspect(a, poll.Context(t, 50*time.Second))
-	if err := os.WriteFile(resultsPath(r.name, nodes), []byte(strings.Join(a.lines, "\n")+"\n"), 0o644); err != nil {
-		t.Fatal(err)
+	a.save(resultsPath(r.name, nodes))
+}
+
+// releasedCluster prepares nodes of a release, on the ports that all of testdata has stored.
+func releasedCluster(t *testing.T, program string, nodes int) *proctest.Cluster {
+	c := proctest.NewCluster(t, localcluster.Options{
+		Binary: program, Dir: t.TempDir(), Nodes: nodes, BasePort: basePort, Memory: "128MiB",
+	})
+	if c.Moved {
+		t.Fatalf("ports from %d are taken", basePort)
 	}
+	return c
 }
 
 // store stops the nodes and packs their directories.
@@ -143,6 +159,13 @@ type scenario struct {
 	revisions   []string
 	published   []string // see inspector.published
 	idleTimeout time.Duration
+}
+
+func newScenario(t *testing.T, c *proctest.Cluster) *scenario {
+	return &scenario{
+		t: t, c: c.Client, plain: almanacv1.NewEventsClient(connect(t, c.Nodes[0].Address)),
+		etcd: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...), nodes: len(c.Nodes),
+	}
 }
 
 func (s *scenario) ctx() context.Context { return poll.Context(s.t, 50*time.Second) }
@@ -438,6 +461,32 @@ func (s *scenario) format13() {
 	_, err := s.c.Schedules.Put(s.ctx(), "scheduled", "rule",
 		client.ScheduleDefinition{Cron: "0 9 L-3 * *", NoOverlap: true})
 	s.must(err)
+}
+
+// uniqueIDs are the message IDs of the topic "unique". Each names the state of its job.
+var uniqueIDs = []string{"finished", "dead", "unfinished"}
+
+func uniqueEvent(id string) client.NewEvent {
+	return client.NewEvent{Payload: []byte(id), MessageID: id, Unique: client.UniqueWhileUnfinished}
+}
+
+// format15 adds unique jobs. TestRecordJobs records a workflow that a signal has started.
+func (s *scenario) format15() {
+	_, err := s.c.Events.CreateTopic(s.ctx(), "unique", client.TopicOptions{Partitions: 1})
+	s.must(err)
+	for _, id := range uniqueIDs {
+		s.publish("unique", uniqueEvent(id))
+	}
+	sub, events := s.subscribe("unique", "workers", len(uniqueIDs))
+	s.must(sub.Ack(events[0]))
+	s.must(sub.Nack(client.NackOptions{Error: "never", GiveUp: true}, events[1]))
+	s.must(sub.Close(s.ctx()))
+	// The pause keeps the inspector from finishing the last job.
+	_, err = s.c.Groups.Alter(s.ctx(), &almanacv1.GroupsAlterRequest{
+		Topic: "unique", Group: "workers", Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+	})
+	s.must(err)
+	s.format13()
 }
 
 const annsPassword = "correct horse"

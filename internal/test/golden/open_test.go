@@ -48,10 +48,6 @@ func openAll(t *testing.T, list []release) {
 		for _, nodes := range []int{1, 3} {
 			t.Run(fmt.Sprintf("%s-%d", r.name, nodes), func(t *testing.T) {
 				t.Parallel()
-				want, err := os.ReadFile(resultsPath(r.origin().name, nodes))
-				if err != nil {
-					t.Fatal(err)
-				}
 				a := open(t, r.name, nodes)
 				r.origin().inspect(a, poll.Context(t, 50*time.Second))
 				poll.Until(t, 10*time.Second, "all nodes and replicas", func(ctx context.Context) string {
@@ -65,7 +61,7 @@ func openAll(t *testing.T, list []release) {
 					}
 					return ""
 				})
-				compare(t, strings.Split(strings.TrimSuffix(string(want), "\n"), "\n"), a.lines)
+				compare(t, readResults(t, resultsPath(r.origin().name, nodes)), a.lines)
 				if r, err := a.c.Cluster.Finalize(poll.Context(t, 20*time.Second)); err != nil || !r.GetChanged() {
 					t.Fatalf("the finalization returned %v, %v", r, err)
 				}
@@ -73,6 +69,15 @@ func openAll(t *testing.T, list []release) {
 			})
 		}
 	}
+}
+
+func readResults(t *testing.T, path string) []string {
+	t.Helper()
+	results, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.Split(strings.TrimSuffix(string(results), "\n"), "\n")
 }
 
 // compare reports the first result that differs.
@@ -95,7 +100,20 @@ func compare(t *testing.T, want, got []string) {
 // open starts current nodes on copies of a release's directories.
 func open(t *testing.T, release string, nodes int) *inspector {
 	t.Helper()
-	ports, err := localcluster.FreePorts(nodes)
+	var dirs []string
+	for i := range nodes {
+		dir := filepath.Join(t.TempDir(), "data")
+		unpack(t, archive(release, nodes, i), dir)
+		dirs = append(dirs, dir)
+	}
+	a, _ := start(t, dirs...)
+	return a
+}
+
+// start starts a current node on each directory.
+func start(t *testing.T, dirs ...string) (_ *inspector, endpoints []string) {
+	t.Helper()
+	ports, err := localcluster.FreePorts(len(dirs))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,11 +122,9 @@ func open(t *testing.T, release string, nodes int) *inspector {
 		peers = append(peers, fmt.Sprintf("127.0.0.1:%d", p))
 	}
 	var o client.Options
-	for i := range nodes {
-		dir := filepath.Join(t.TempDir(), "data")
-		unpack(t, archive(release, nodes, i), dir)
+	for i, dir := range dirs {
 		n, err := node.Start(node.Options{
-			DataDir: dir, Listen: "127.0.0.1:0", Peer: peers[i], HTTP: "127.0.0.1:0", Join: peers[:nodes],
+			DataDir: dir, Listen: "127.0.0.1:0", Peer: peers[i], HTTP: "127.0.0.1:0", Join: peers,
 			Memory: 128 << 20, TimerResolution: time.Millisecond,
 		})
 		if err != nil {
@@ -126,7 +142,7 @@ func open(t *testing.T, release string, nodes int) *inspector {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	return &inspector{t: t, c: c, plain: almanacv1.NewEventsClient(connect(t, o.Endpoints[0]))}
+	return &inspector{t: t, c: c, plain: almanacv1.NewEventsClient(connect(t, o.Endpoints[0]))}, o.Endpoints
 }
 
 // pack writes the files of a directory to an archive.

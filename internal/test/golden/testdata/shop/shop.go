@@ -4,6 +4,7 @@ package shop
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -18,7 +19,8 @@ const Retention = 100 * 365 * 24 * time.Hour
 
 var queue = client.NewQueue("shop", client.QueueOptions{Retention: Retention, DeadRetention: Retention})
 
-// These are the application's tasks.
+// These are the application's tasks. Their waits are in command record, because only the clients up
+// to 0.5.0 have them.
 var (
 	// Pack sleeps if its item is "slow", and waits for the signal "approval" if it is "costly".
 	Pack = client.NewTask[string, string](queue, "pack", client.TaskOptions{})
@@ -26,49 +28,26 @@ var (
 	Order = client.NewTask[[]string, string](queue, "order", client.TaskOptions{})
 )
 
-// Serve runs a worker. The results show which version ran each step.
-func Serve(ctx context.Context, c *client.Client, version string) error {
-	w := worker{version}
+// Unique returns the options of a job whose ID stays taken while it is unfinished.
+func Unique(id string) client.EnqueueOptions {
+	return client.EnqueueOptions{ID: id, Unique: client.UniqueWhileUnfinished}
+}
+
+// Worker has the handlers. Their results show which version ran each step.
+type Worker struct{ Version string }
+
+// Serve runs a worker without the waits of tasks. A job that has stored such a wait must not reach
+// its handler, which would skip the wait or give up.
+func (w Worker) Serve(ctx context.Context, c *client.Client) error {
+	order := func(context.Context, []string) (string, error) {
+		return "", client.GiveUp(errors.New("the order has reached a handler that cannot wait for its children"))
+	}
 	return c.Serve(ctx, client.ServeOptions{Concurrency: 10},
-		Pack.Handler(w.pack), Order.Handler(w.order), Rent.Handler(w.rent))
+		Pack.Handler(w.Pack), Order.Handler(order), Rent.Handler(w.Rent))
 }
 
-type worker struct{ version string }
-
-func (w worker) pack(ctx context.Context, item string) (string, error) {
-	picked, err := client.Step(ctx, "pick", func(context.Context) (string, error) { return w.version, nil })
-	if err != nil {
-		return "", err
-	}
-	switch item {
-	case "slow":
-		err = client.Sleep(ctx, "nap", Nap)
-	case "costly":
-		item, _, err = client.WaitFor[string](ctx, "approval", 0)
-	}
-	return fmt.Sprintf("%s:%s-%s", item, picked, w.version), err
-}
-
-func (w worker) order(ctx context.Context, items []string) (string, error) {
-	charged, err := client.TxStep(ctx, "charge", func(_ context.Context, tx *client.Tx) (string, error) {
-		return w.version, tx.Put([]byte("charged"), nil)
-	})
-	if err != nil {
-		return "", err
-	}
-	children, err := Pack.RunAll(ctx, "items", items)
-	if err != nil {
-		return "", err
-	}
-	result := fmt.Sprintf("order:%s-%s", charged, w.version)
-	for _, child := range children {
-		if child.Err != nil {
-			return "", client.GiveUp(child.Err)
-		}
-		result += " " + child.Value
-	}
-	if len(items) == 1 {
-		err = client.Sleep(ctx, "nap", Nap)
-	}
-	return result, err
+// Pack is the handler of the task Pack, without its waits.
+func (w Worker) Pack(ctx context.Context, item string) (string, error) {
+	picked, err := client.Step(ctx, "pick", func(context.Context) (string, error) { return w.Version, nil })
+	return fmt.Sprintf("%s:%s-%s", item, picked, w.Version), err
 }

@@ -36,7 +36,7 @@ func main() {
 	relay := outbox.NewRelay(must(outbox.Open(ctx, os.Args[2])), c, outbox.Options{KeepApplied: shop.Retention})
 	var services sync.WaitGroup
 	services.Go(func() { check(relay.Run(running)) })
-	services.Go(func() { check(shop.Serve(running, c, "old")) })
+	services.Go(func() { check(serve(running, c)) })
 	for !atRest(ctx, c) {
 		<-time.After(50 * time.Millisecond)
 	}
@@ -46,6 +46,7 @@ func main() {
 	rentUntil(ctx, c, "dead", "fail", almanacv1.JobStatus_JOB_STATUS_DEAD)
 	rentUntil(ctx, c, "restarted", "restart", almanacv1.JobStatus_JOB_STATUS_SNOOZED)
 	rentUntil(ctx, c, "rewound", "clean and fail", almanacv1.JobStatus_JOB_STATUS_DEAD)
+	leaveUniqueJobs(ctx, c)
 	stop()
 	services.Wait()
 	must(cancelling.Cancel(ctx))
@@ -66,10 +67,28 @@ func rentUntil(
 	ctx context.Context, c *client.Client, id, action string, status almanacv1.JobStatus,
 ) client.Handle[string] {
 	handle := must(shop.Rent.Using(client.EnqueueOptions{ID: id}).Enqueue(ctx, c, action))
+	awaitStatus(ctx, handle, status)
+	return handle
+}
+
+func awaitStatus(ctx context.Context, handle client.Handle[string], status almanacv1.JobStatus) {
 	for must(handle.Describe(ctx)).Status != status {
 		<-time.After(50 * time.Millisecond)
 	}
-	return handle
+}
+
+// leaveUniqueJobs leaves unique jobs that wait, are dead and have succeeded, and a workflow that
+// its first signal has started.
+func leaveUniqueJobs(ctx context.Context, c *client.Client) {
+	waiting := must(shop.Rent.Using(shop.Unique("unique-waiting")).Enqueue(ctx, c, "receive"))
+	dead := must(shop.Rent.Using(shop.Unique("unique-dead")).Enqueue(ctx, c, "fail"))
+	ended := must(shop.Pack.Using(shop.Unique("unique-ended")).Enqueue(ctx, c, "pen"))
+	signalled := must(shop.Rent.Using(client.EnqueueOptions{ID: "signalled"}).
+		SignalOrStart(ctx, c, "return", "first", "receive twice"))
+	awaitStatus(ctx, waiting, almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	awaitStatus(ctx, dead, almanacv1.JobStatus_JOB_STATUS_DEAD)
+	awaitStatus(ctx, ended, almanacv1.JobStatus_JOB_STATUS_SUCCEEDED)
+	awaitStatus(ctx, signalled, almanacv1.JobStatus_JOB_STATUS_SNOOZED)
 }
 
 // atRest reports whether all eight jobs of tasks have either succeeded, or reached their last wait.
