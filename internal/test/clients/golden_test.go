@@ -29,6 +29,9 @@ var stackTrace = regexp.MustCompile(`\\n(\\.|[^"\\])*`)
 
 // golden is a job that waits for the signal "finish", and then runs the step "last".
 type golden struct {
+	// StartedBySignal says that the first signal has started the job, which is therefore unique.
+	StartedBySignal bool `json:"startedBySignal,omitempty"`
+
 	Job     program.Job       `json:"job"`
 	Signals []program.Signal  `json:"signals"`
 	Entries []json.RawMessage `json:"entries"`
@@ -56,7 +59,7 @@ func TestRecordGoldenHistories(t *testing.T) {
 func (f *fixture) recordGolden() golden {
 	// The children's hashes must not depend on how a language escapes this name.
 	const awkward = `größe <"&"> 🐴`
-	f.begin(
+	f.job.Main = block(program.Sequence,
 		failingStep("forgotten", 3),
 		block(program.Catch, failingStep("declined", program.Always), step("refund")),
 		block(program.All, step("left"), failingStep("right", 1)),
@@ -70,10 +73,13 @@ func (f *fixture) recordGolden() golden {
 		receive(0, "finish"),
 		step("last"),
 	)
-	g := golden{Job: f.job, Signals: []program.Signal{{Name: "say", Value: awkward}, {Name: "ping"}}}
+	g := golden{
+		StartedBySignal: true, Job: f.job, Signals: []program.Signal{{Name: "say", Value: awkward}, {Name: "ping"}},
+	}
+	later := f.startGolden(g)
 	f.want(dead, "forgotten", "forgotten")
 	f.retry()
-	for _, signal := range g.Signals {
+	for _, signal := range later {
 		f.signal(signal.Name, signal.Value)
 	}
 	f.await("the step before the cancel", func() string { return unless(f.hasRun("ready"), "it has not run") })
@@ -84,14 +90,41 @@ func (f *fixture) recordGolden() golden {
 	for _, entry := range f.rest().Steps {
 		g.Entries = append(g.Entries, stackTrace.ReplaceAll(entry.Value, nil))
 	}
-	g.Result = f.finishGolden()
+	g.Result = f.finishGolden(g)
 	return g
 }
 
-func (f *fixture) finishGolden() (result []byte) {
+// startGolden starts the job, and returns the signals that it has not sent.
+func (f *fixture) startGolden(g golden) []program.Signal {
+	if !g.StartedBySignal {
+		f.handle = f.enqueue(g.Job)
+		return g.Signals
+	}
+	handle, err := f.signalOrStart(g.Job, g.Signals[0])
+	f.must(err)
+	f.handle = handle
+	return g.Signals[1:]
+}
+
+func (f *fixture) finishGolden(g golden) (result []byte) {
+	if g.StartedBySignal && !f.isTaken() {
+		f.errorf("%s has released its ID before its end", f.job.Path)
+	}
 	f.signal("finish", "")
 	f.want(succeeded, "last")
-	return f.rest().Result
+	result = f.rest().Result
+	if g.StartedBySignal && f.isTaken() {
+		f.errorf("%s has kept its ID after its end", f.job.Path)
+	}
+	return result
+}
+
+// isTaken reports whether a unique job with the same ID is a duplicate. That job does not fall due.
+func (f *fixture) isTaken() bool {
+	o := client.EnqueueOptions{ID: f.job.Path, Unique: client.UniqueWhileUnfinished, Delay: 30 * day}
+	handle, err := f.workflow(o).Enqueue(f.context(), f.client, f.job)
+	f.must(err)
+	return handle.Duplicate()
 }
 
 func goldenHistoriesFinish(f *fixture) {
@@ -110,7 +143,7 @@ func goldenHistoriesFinish(f *fixture) {
 	f.advance(day)
 	q.startWorker(f.interpreter)
 	for _, g := range goldens {
-		if result := (&fixture{queue: q, job: g.Job}).finishGolden(); string(result) != string(g.Result) {
+		if result := (&fixture{queue: q, job: g.Job}).finishGolden(g); string(result) != string(g.Result) {
 			f.errorf("%s has returned %s, want %s", g.Job.Path, result, g.Result)
 		}
 	}
@@ -118,8 +151,7 @@ func goldenHistoriesFinish(f *fixture) {
 
 // install enqueues a golden job, writes its record, and snoozes it for a day.
 func (f *fixture) install(g golden) {
-	f.handle = f.enqueue(g.Job)
-	for _, signal := range g.Signals {
+	for _, signal := range f.startGolden(g) {
 		f.signal(signal.Name, signal.Value)
 	}
 	ctx, stop := context.WithCancel(f.context())

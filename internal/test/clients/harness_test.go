@@ -149,6 +149,8 @@ func (r *run) captureOutput() {
 
 func (r *run) usesGRPC() bool { return strings.TrimPrefix(r.language, releasedPrefix) == "go" }
 
+func (r *run) isReleased() bool { return strings.HasPrefix(r.language, releasedPrefix) }
+
 // addressOf returns the address at which a node speaks the driver's protocol.
 func (r *run) addressOf(n *localcluster.Node) string {
 	if r.usesGRPC() {

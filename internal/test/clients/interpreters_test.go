@@ -119,11 +119,20 @@ func (q *queue) killWorker() {
 // enqueue adds a job whose ID is its path.
 func (q *queue) enqueue(job program.Job) client.Handle[string] {
 	q.t.Helper()
-	declared := client.NewQueue(q.Name, client.QueueOptions{})
-	workflow := client.NewWorkflow[program.Job, string](declared, "program", client.TaskOptions{})
-	handle, err := workflow.Using(client.EnqueueOptions{ID: job.Path}).Enqueue(q.context(), q.client, job)
+	handle, err := q.workflow(client.EnqueueOptions{ID: job.Path}).Enqueue(q.context(), q.client, job)
 	q.must(err)
 	return handle
+}
+
+// signalOrStart sends a signal to a job, which it starts unless that is unfinished.
+func (q *queue) signalOrStart(job program.Job, signal program.Signal) (client.Handle[string], error) {
+	workflow := q.workflow(client.EnqueueOptions{ID: job.Path})
+	return workflow.SignalOrStart(q.context(), q.client, signal.Name, signal.Value, job)
+}
+
+func (q *queue) workflow(o client.EnqueueOptions) client.Workflow[program.Job, string] {
+	declared := client.NewQueue(q.Name, client.QueueOptions{})
+	return client.NewWorkflow[program.Job, string](declared, "program", client.TaskOptions{}).Using(o)
 }
 
 func (q *queue) sendSignal(ctx context.Context, id string, signal program.Signal) error {

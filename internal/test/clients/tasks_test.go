@@ -22,12 +22,14 @@ func newTaskRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) [
 	return runs
 }
 
-// The worker of each language runs the jobs that the next language enqueues.
+// The worker of each language runs the jobs that the next language enqueues. The drivers of 0.5.0
+// declare "sum" and "greet" as tasks instead of workflows, so they work only for each other.
 func tasksCrossLanguages(t *testing.T, c *proctest.Cluster) {
 	workers := newTaskRuns(t, c, time.Second)
 	var producers []*run
 	for i, worker := range workers {
-		next := workers[(i+1)%len(workers)]
+		others := slices.Concat(workers[i+1:], workers[:i+1])
+		next := others[slices.IndexFunc(others, func(r *run) bool { return r.isReleased() == worker.isReleased() })]
 		producer := newRun(t, c, next.language)
 		producer.Name, producer.User = worker.Name, worker.User
 		producer.Password = worker.Password
@@ -56,6 +58,34 @@ func tasksCrossLanguages(t *testing.T, c *proctest.Cluster) {
 		if first, _, _ := strings.Cut(record.Error, "\n"); !strings.HasSuffix(first, `declined (in step "charge")`) {
 			r.errorf("the stored error is %q", record.Error)
 		}
+	}
+}
+
+// A unique job keeps its ID until the worker has finished it.
+func uniqueJobsReleaseTheirIDs(t *testing.T, c *proctest.Cluster) {
+	for _, r := range newTaskRuns(t, c, time.Second) {
+		double := client.NewTask[int, int](client.NewQueue(r.Name, client.QueueOptions{}), "double", client.TaskOptions{})
+		unique := double.Using(client.EnqueueOptions{ID: "once", Unique: client.UniqueWhileUnfinished})
+		enqueue := func(n int, wantDuplicate bool) client.Handle[int] {
+			handle, err := unique.Enqueue(r.context(), r.client, n)
+			r.must(err)
+			if handle.Duplicate() != wantDuplicate {
+				r.errorf("the job for %d is a duplicate: %t, want %t", n, handle.Duplicate(), wantDuplicate)
+			}
+			return handle
+		}
+		wantResult := func(handle client.Handle[int], want int) {
+			got, err := handle.Result(r.context())
+			if err != nil || got != want {
+				r.errorf("the job returns %d, %v; want %d", got, err, want)
+			}
+		}
+		enqueue(1, false)
+		duplicate := enqueue(2, true)
+		r.start("serve")
+		wantResult(duplicate, 2)
+		wantResult(enqueue(3, false), 6)
+		r.stop()
 	}
 }
 

@@ -1,5 +1,3 @@
-//lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
-
 package main
 
 import (
@@ -75,10 +73,7 @@ func (d *driver) workflow(ctx context.Context) error {
 	return errors.Join(err, worker.Wait())
 }
 
-func (d *driver) runWorkflow(ctx context.Context, job *client.Event) (string, error) {
-	if job.MessageID != "parent" {
-		return "child", nil
-	}
+func (d *driver) runWorkflow(ctx context.Context, _ *client.Event) (string, error) {
 	d.pass("start")
 	value, err := client.Step(ctx, "draw", func(context.Context) (string, error) {
 		d.pass("in step")
@@ -89,15 +84,6 @@ func (d *driver) runWorkflow(ctx context.Context, job *client.Event) (string, er
 	}
 	fmt.Println("value", value)
 	d.pass("after step")
-	if err := client.Sleep(ctx, "nap", 50*time.Millisecond); err != nil {
-		return "", err
-	}
-	d.pass("after sleep")
-	reply, _, err := client.WaitFor[string](ctx, "approved", 0)
-	if err != nil {
-		return "", err
-	}
-	d.pass("after wait")
 	_, err = client.TxStep(ctx, "charge", func(ctx context.Context, tx *client.Tx) (none, error) {
 		err := add(ctx, tx, d.key("charges"), 1)
 		d.pass("in transaction")
@@ -107,16 +93,11 @@ func (d *driver) runWorkflow(ctx context.Context, job *client.Event) (string, er
 		return "", err
 	}
 	d.pass("after transaction")
-	children, err := client.RunAll[string](ctx, "children", d.Name, group, []client.NewEvent{{}})
-	if err != nil {
-		return "", err
-	}
-	d.pass("after children")
 	if err := client.SetProgress(ctx, 1); err != nil {
 		return "", err
 	}
 	d.pass("after progress")
-	return value + " " + reply + " " + children[0].Value, children[0].Err
+	return value, nil
 }
 
 // pass ends the process without any cleanup if the settings name the point.

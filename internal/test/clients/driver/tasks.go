@@ -1,5 +1,3 @@
-//lint:file-ignore SA1019 The deprecated waits and children of tasks must keep working.
-
 package main
 
 import (
@@ -18,8 +16,8 @@ type none = struct{}
 type tasks struct {
 	c          *client.Client
 	double     client.Task[int, int]
-	sum        client.Task[[]int, int]
-	greet      client.Task[none, string]
+	sum        client.Workflow[[]int, int]
+	greet      client.Workflow[none, string]
 	fail, tick client.Task[none, none]
 }
 
@@ -29,8 +27,8 @@ func (d *driver) tasks() *tasks {
 	return &tasks{
 		c:      d.c,
 		double: client.NewTask[int, int](queue, "double", client.TaskOptions{}),
-		sum:    client.NewTask[[]int, int](queue, "sum", client.TaskOptions{}),
-		greet:  client.NewTask[none, string](queue, "greet", client.TaskOptions{}),
+		sum:    client.NewWorkflow[[]int, int](queue, "sum", client.TaskOptions{}),
+		greet:  client.NewWorkflow[none, string](queue, "greet", client.TaskOptions{}),
 		fail:   client.NewTask[none, none](queue, "fail", client.TaskOptions{Attempts: 2}),
 		tick:   client.NewTask[none, none](queue, "tick", yearly),
 	}
@@ -41,16 +39,16 @@ func (d *driver) serve(ctx context.Context) error {
 	fmt.Println("serving")
 	return d.c.Serve(ctx, client.ServeOptions{Concurrency: concurrency},
 		t.double.Handler(func(_ context.Context, n int) (int, error) { return 2 * n, nil }),
-		t.sum.Handler(func(ctx context.Context, numbers []int) (sum int, err error) {
-			parts, err := t.double.RunAll(ctx, "parts", numbers)
+		t.sum.Handler(func(flow *client.Flow, numbers []int) (sum int, err error) {
+			parts, err := t.double.RunChildren(flow, "parts", numbers)
 			for _, part := range parts {
 				sum += part.Value
 			}
 			return sum, err
 		}),
-		t.greet.Handler(func(ctx context.Context, _ none) (string, error) {
-			name, _, err := client.WaitFor[string](ctx, "name", 0)
-			return "hello " + name, err
+		t.greet.Handler(func(flow *client.Flow, _ none) (string, error) {
+			name, _, err := client.Receive[string](flow, 0, "name")
+			return "hello " + name.Value, err
 		}),
 		t.fail.Handler(func(ctx context.Context, _ none) (none, error) {
 			return client.Step(ctx, "charge", func(context.Context) (none, error) {
