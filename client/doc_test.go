@@ -39,32 +39,3 @@ func TestPackageCommentLeadsWithKeysTasksAndWorkflows(t *testing.T) {
 		t.Errorf("the first headings are %s", got)
 	}
 }
-
-func TestPackageCommentNamesNoDeprecatedFunction(t *testing.T) {
-	p := parseDocumentation(t)
-	functions := p.Funcs
-	for _, typ := range p.Types {
-		functions = append(functions, typ.Funcs...)
-		functions = append(functions, typ.Methods...)
-	}
-	deprecated := 0
-	for _, f := range functions {
-		if !strings.Contains(f.Doc, "\nDeprecated: ") {
-			continue
-		}
-		deprecated++
-		mentions := []string{"[" + f.Name + "]", "client." + f.Name}
-		if f.Recv != "" {
-			typeName, _, _ := strings.Cut(strings.TrimPrefix(f.Recv, "*"), "[")
-			mentions = []string{typeName + "." + f.Name + "]", "." + f.Name + "("}
-		}
-		for _, mention := range mentions {
-			if strings.Contains(p.Doc, mention) {
-				t.Errorf("the package comment has %s, which is deprecated", mention)
-			}
-		}
-	}
-	if deprecated == 0 {
-		t.Error("found no deprecated function")
-	}
-}

@@ -29,8 +29,8 @@ type Event struct {
 	Attempt  uint32
 	Replayed bool // the group had already processed this event, and a replay or redrive sent it again
 	// Failures is the number of earlier deliveries that were nacked or missed their deadline. A new
-	// step, sleep or wait resets it, once no other is in flight. A handler with concurrent steps
-	// should therefore read it only before, inside or after them.
+	// step resets it, once no other is in flight. A handler with concurrent steps should therefore
+	// read it only before, inside or after them.
 	Failures   uint32
 	ReceivedAt time.Time // arrival time, by this machine's clock
 	// Unanswered is the number of earlier deliveries whose member went away or missed the deadline.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
@@ -16,6 +15,12 @@ import (
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
+
+// ChildResult is the outcome of one child of [Task.RunChildren], as [Result] would return it.
+type ChildResult[R any] struct {
+	Value R
+	Err   error
+}
 
 // RunChildren enqueues one child job for each of up to 1,000 arguments, exactly once. It waits
 // until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
@@ -55,7 +60,13 @@ func (f *Flow) checkChildren(q *Queue, children []NewEvent) error {
 	if blocksKey && slices.ContainsFunc(children, hasKey) {
 		return rpcerr.Invalid("in an ordered queue, a child must not have its parent's key, because it could never run")
 	}
-	return checkChildren(children)
+	if len(children) > maxJobsPerRequest {
+		return rpcerr.Invalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest)
+	}
+	if slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }) {
+		return rpcerr.Invalid("a child must not set an ID or Replace, because its parent assigns the IDs")
+	}
+	return nil
 }
 
 // flowChildren implements workflow.Children.
@@ -92,12 +103,8 @@ func (c *flowChildren) Prepare() (*history.Published, workflow.CommitFunc) {
 }
 
 func (c *flowChildren) Check(ctx context.Context, p *history.Published) ([]workflow.ChildState, error) {
-	batch := childBatch{
-		Topic: p.Queue, Prefix: p.IDPrefix, Keys: maps.Collect(slices.All(p.Keys)),
-		group: results.Group{Topic: c.queue.name, Name: QueueGroup},
-	}
-	records := make([]*almanacv1.JobRecord, len(p.Hashes))
-	if _, err := batch.collect(ctx, c.flow.job.sub.c, records); err != nil {
+	records, err := c.endedRecords(ctx, p)
+	if err != nil {
 		return nil, err
 	}
 	found := make([]workflow.ChildState, len(records))
@@ -108,6 +115,38 @@ func (c *flowChildren) Check(ctx context.Context, p *history.Published) ([]workf
 		found[i].Index = i
 	}
 	return found, nil
+}
+
+// endedRecords returns the record of each child that has ended, and nil for each other one.
+func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) ([]*almanacv1.JobRecord, error) {
+	// A fix or a restore can have changed the queue's name since the children were published.
+	group := results.Group{Topic: c.queue.name, Name: QueueGroup}
+	records := make([]*almanacv1.JobRecord, len(p.Hashes))
+	for slices.Contains(records, nil) {
+		var indexes []int
+		var events []*almanacv1.EventRef
+		for i, record := range records {
+			if record == nil {
+				indexes = append(indexes, i)
+				events = append(events, &almanacv1.EventRef{MessageId: p.ID(i), OrderingKey: p.Key(i)})
+			}
+		}
+		response, err := c.flow.job.sub.c.await(ctx, group, events, 0)
+		if err != nil {
+			return nil, err
+		}
+		for _, record := range response.Records {
+			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && group.Topic != p.Queue {
+				return nil, rpcerr.Invalid("the children were published to topic %q, and one is unknown in %q",
+					p.Queue, group.Topic)
+			}
+			records[indexes[record.Index]] = record
+		}
+		if !response.Incomplete {
+			break
+		}
+	}
+	return records, nil
 }
 
 func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {

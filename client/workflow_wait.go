@@ -4,9 +4,13 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
+
+// ErrSuspended matches the error that [Middleware] gets whenever a workflow must wait.
+var ErrSuspended = steps.ErrSuspended
 
 // Sleep pauses the workflow. Its end is fixed when the workflow first reaches it, so a deploy does
 // not move it. The only error is [ErrCancelled].

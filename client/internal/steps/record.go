@@ -1,11 +1,12 @@
-// Package steps stores the steps, sleeps, waits, progress and result of a job in its record. Each
-// attempt has a [Record], whose [Entry.Store] stores a step, and a [Gate], which decides when the
-// attempt must sleep or stop. Values are bytes here; package client encodes them.
+// Package steps stores the steps, progress and result of a job in its record. Each attempt has a
+// [Record], whose [Entry.Store] stores a step, and a [Gate], which decides when the attempt must
+// stop. Values are bytes here; package client encodes them.
 package steps
 
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -37,14 +38,23 @@ type Record struct {
 	loaded *almanacv1.JobRecord
 }
 
-// load returns the job's record. Only the first call reads it from the cluster.
-func (r *Record) load() (_ *almanacv1.JobRecord, err error) {
+// Load returns the record of a task, or [ErrStoredWait]. Only the first call reads it from the
+// cluster.
+func (r *Record) Load() (*almanacv1.JobRecord, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.loaded == nil {
-		r.loaded, err = r.Read(r.Job, false)
+	if r.loaded != nil {
+		return r.loaded, nil
 	}
-	return r.loaded, err
+	record, err := r.Read(r.Job, false)
+	if err != nil {
+		return nil, err
+	}
+	if slices.ContainsFunc(record.Steps, isWait) {
+		return nil, ErrStoredWait
+	}
+	r.loaded = record
+	return record, nil
 }
 
 // Read returns the job's current record or its summary. It retries until ctx ends.
@@ -76,7 +86,7 @@ func (r *Record) reload() (*almanacv1.JobRecord, error) {
 	r.mu.Lock()
 	r.loaded = nil
 	r.mu.Unlock()
-	return r.load()
+	return r.Load()
 }
 
 // Write changes the job's record. It retries until ctx ends.

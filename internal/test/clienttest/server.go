@@ -126,6 +126,7 @@ func Start() *Server {
 	almanacv1.RegisterEventsServer(s.grpc, eventsServer{Server: s})
 	almanacv1.RegisterGroupsServer(s.grpc, groupsServer{s: s})
 	almanacv1.RegisterDeadLettersServer(s.grpc, deadLettersServer{s: s})
+	almanacv1.RegisterRecordsServer(s.grpc, recordsServer{})
 	almanacv1.RegisterClusterServer(s.grpc, clusterServer{s: s})
 	go func() { _ = s.grpc.Serve(s.listener) }() // ends when the server stops
 	return s

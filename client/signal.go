@@ -8,55 +8,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
-	"github.com/almanacdb/almanac/client/internal/steps"
-	"github.com/almanacdb/almanac/client/internal/wire"
 )
-
-// Sleep pauses a job for up to 365 days, counted from the first call with this name. Until then, it
-// returns [ErrSuspended], and the job occupies no worker. Afterwards, the handler runs again from
-// its start, and Sleep returns nil. The rules for ctx and the name are those of [Step].
-//
-// Sleep suspends the job once no step has run for 100 ms, so other goroutines of the handler must
-// do all slow work inside steps. Until then, it blocks, and checks every second whether it is over.
-//
-// Deprecated: Use [Flow.Sleep] in a [Workflow].
-func Sleep(ctx context.Context, name string, d time.Duration) error {
-	w := &almanacv1.RecordWrite{
-		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wire.Millis(max(d, 0))),
-	}
-	_, err := withStep(ctx, steps.KindSleep, name, func(s *step) (bool, error) { return s.Wait(ctx, &s.job.calls, w) })
-	return err
-}
-
-// WaitFor returns the value of the job's signal with this name; see [Events.SendSignal]. Until the
-// signal arrives, it suspends the job as [Sleep] does. If the timeout passes first, `received` is
-// false. A timeout of 0 means none, and a negative one has already passed.
-//
-// Deprecated: Use [Receive] in a [Workflow].
-func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (value T, received bool, err error) {
-	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_WAIT}
-	if timeout != 0 {
-		w.DurationMs = new(wire.Millis(max(timeout, 0)))
-	}
-	value, err = withStep(ctx, steps.KindWait, name, func(s *step) (zero T, _ error) {
-		if signalled, err := s.Wait(ctx, &s.job.calls, w); !signalled || err != nil {
-			return zero, err
-		}
-		signal, err := s.Signal()
-		if err != nil {
-			return zero, err
-		}
-		received = true
-		s.job.sub.c.warnIfLossy(&zero)
-		return decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
-	})
-	return value, received, err
-}
-
-// ErrSuspended matches the error of [Sleep], [WaitFor] and [RunAll] if the job must wait. The
-// handler should return it. Even if it does not, all further steps fail with the same error, and
-// the worker suspends the job. [Middleware] also gets it whenever a workflow must wait.
-var ErrSuspended = steps.ErrSuspended
 
 // SignalOutcome is the result of sending a signal.
 type SignalOutcome string
