@@ -51,10 +51,6 @@ type RangeOptions struct {
 	Limit     int64 // maximum number of keys to return; 0 means no limit
 	KeysOnly  bool
 	CountOnly bool
-	// Read selects the state to read.
-	//
-	// Deprecated: Pass read options to Range as arguments.
-	Read ReadOption
 }
 
 // RangeResult is the result of a range read.
@@ -122,9 +118,6 @@ func (kv *KV) Get(ctx context.Context, key []byte, options ...ReadOption) (*KeyV
 
 // Range reads the keys of a span.
 func (kv *KV) Range(ctx context.Context, span Span, options RangeOptions, read ...ReadOption) (*RangeResult, error) {
-	if options.Read != (ReadOption{}) {
-		read = append([]ReadOption{options.Read}, read...)
-	}
 	r, o := span.rangeRequest(options), mergeReadOptions(read)
 	r.Keyspace = kv.keyspace
 	r.Consistency, r.Revision, r.MaxStalenessMs, r.MaxVersionsBehind = o.consistency, o.revision, o.staleness, o.behind

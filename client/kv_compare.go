@@ -132,8 +132,7 @@ func compareNumber(t almanacv1.Compare_Target, key []byte, r Relation, n int64) 
 // Op is an operation of a transaction.
 type Op struct{ p *almanacv1.Op }
 
-// OpRange reads a span of keys as the transaction sees them. The caller must leave options.Read at
-// its zero value.
+// OpRange reads a span of keys as the transaction sees them.
 func OpRange(span Span, options RangeOptions) Op {
 	return Op{&almanacv1.Op{Op: &almanacv1.Op_Range{Range: span.rangeRequest(options)}}}
 }

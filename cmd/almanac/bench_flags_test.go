@@ -36,14 +36,11 @@ func TestBenchHelpShowsOnlyOwnFlags(t *testing.T) {
 	}
 }
 
-// Every benchmark runs with the flags that its help hides, and has the default batch size that its
-// help states.
-func TestBenchAcceptsHiddenFlags(t *testing.T) {
+func TestBenchHasTheBatchSizeThatItsHelpStates(t *testing.T) {
 	t.Parallel()
 	s := newShell(t)
-	const shared = " --count 20 --keys 10 --clients 2 --api almanac --ids --groups 1 --members 1 --nack-percent 0" +
-		" --hold 0 --ordered=false --duration 10s --over 50ms --pending 0 --due-in 1h -o json"
-	for line, batch := range map[string]int{"kv --op put": 1, "txn": 1, "event --op put": 1, "timer --op put": 100} {
+	const shared = " --count 20 --keys 10 --clients 2 -o json"
+	for line, batch := range map[string]int{"kv --op put": 1, "txn": 1, "event --op put": 1, "timer --over 50ms": 100} {
 		var got struct{ Ops, Batch int }
 		out := s.ok(strings.Fields("bench " + line + shared)...)
 		if err := json.Unmarshal([]byte(out), &got); err != nil || got.Ops != 20 || got.Batch != batch {

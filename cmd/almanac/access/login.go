@@ -43,6 +43,5 @@ or else from a prompt. Save the token in a file, and pass that file to other com
 	cmd.Flags().StringVar(&file, "password-file", "",
 		"file that contains the password. Pass - to read the password from stdin")
 	cli.SpanVar(cmd.Flags(), &ttl, "ttl", time.Hour, "how long the token is valid, at most 8h")
-	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }

@@ -310,7 +310,6 @@ permissions, list them as GRANT arguments.
 	}
 	cli.SpanVar(cmd.Flags(), &ttl, "ttl", 0,
 		"how long the token is valid. With 0, the token never expires")
-	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }
 

@@ -82,7 +82,6 @@ func TestThrottlingOfBackupAndRestore(t *testing.T) {
 	}{
 		{"--no-throttle=false", 0, throttledConcurrency},
 		{"--no-throttle", chunks, maxConcurrency},
-		{"--hurry", chunks, maxConcurrency},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var c cluster

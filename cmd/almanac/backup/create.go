@@ -83,9 +83,7 @@ almanac backup create /mnt/backups --exclude carts`,
 	}
 	cmd.Flags().StringArrayVar(&s.exclude, "exclude", nil,
 		"name of a keyspace or topic to leave out of the backup. May be repeated")
-	cli.Alias(cmd.Flags(), "exclude", "without")
 	cmd.Flags().BoolVar(&s.noThrottle, "no-throttle", false, noThrottleUsage)
-	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	return cmd
 }
 

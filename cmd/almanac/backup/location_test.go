@@ -55,8 +55,8 @@ func TestListShowsClusterAndOmissions(t *testing.T) {
 		wantWarning bool
 	}{
 		"complete":      {nil, nil, "none", `[],"complete":true`, false},
-		"requested":     {carts, []string{"--without=carts"}, "carts", `["carts"],"complete":false`, false},
-		"older node":    {nil, []string{"--without=carts"}, "carts", `["carts"],"complete":false`, false},
+		"requested":     {carts, []string{"--exclude=carts"}, "carts", `["carts"],"complete":false`, false},
+		"older node":    {nil, []string{"--exclude=carts"}, "carts", `["carts"],"complete":false`, false},
 		"not requested": {carts, nil, "carts", `["carts"],"complete":false`, true},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -95,7 +95,6 @@ almanac restore --abort`,
 	cmd.Flags().BoolVar(&r.resume, "resume", false, "continue an interrupted restore instead of starting over")
 	cmd.Flags().BoolVar(&r.noThrottle, "no-throttle", false,
 		"restore at full speed, even if that slows down other clients of the cluster")
-	cli.Alias(cmd.Flags(), "no-throttle", "hurry")
 	cmd.Flags().BoolVar(&r.dry, "dry-run", false, "check that the restore would work, without changing anything")
 	cmd.Flags().BoolVar(&r.abort, "abort", false,
 		"discard the data of all unfinished restores, and end the wait of --for-restore. Omit FROM with this flag")
@@ -111,8 +110,7 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 		return cli.CheckArgs(cmd, args)
 	}
 	conflicting := []string{
-		"backup", "before", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run",
-		keyFileFlag,
+		"backup", "before", "keyspace", "topic", "at", "users", "resume", "no-throttle", "dry-run", keyFileFlag,
 	}
 	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(

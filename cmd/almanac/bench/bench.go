@@ -107,7 +107,11 @@ func NewCommand(a *cli.App) *cobra.Command {
 func newWorkCommand(
 	a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error),
 ) *cobra.Command {
-	f := &benchFlags{}
+	// A benchmark also gets the defaults of the flags that it lacks, which pass the checks.
+	f := &benchFlags{
+		op: "put", api: "almanac", groups: 1, members: 1,
+		duration: 10 * time.Second, over: 5 * time.Second, dueIn: time.Hour,
+	}
 	cmd := &cobra.Command{
 		Use:     work,
 		Example: "almanac bench " + work + " --clients 64",
@@ -135,53 +139,32 @@ func newWorkCommand(
 	return cmd
 }
 
-// hiddenFlags maps each benchmark to the shared flags that it does not use. The help hides these
-// flags. The benchmark still accepts them, because existing scripts may pass them.
-var hiddenFlags = map[string][]string{
-	"kv":    {"ids", "groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
-	"txn":   {"groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
-	"event": {"api", "over", "pending", "due-in"},
-	"timer": {"api", "op", "duration"},
-}
-
 // register adds the flags of a benchmark. The argument work is the benchmark's name.
 func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
-	flags.StringVar(&f.api, "api", "almanac",
-		"API to use: \"almanac\" or \"etcd\". With \"etcd\", you can benchmark any server that implements the "+
-			"etcd v3 API")
 	flags.StringVar(&f.target, "target", "auto", "where to send requests: \"auto\" lets the client choose, \"all\" "+
 		"spreads them evenly over the endpoints, and \"leader\" sends them to the leader of the shard")
 	flags.IntVar(&f.clients, "clients", 16, "number of concurrent clients")
 	flags.IntVar(&f.batch, "batch", 0,
 		"number of operations per request; several key operations form one transaction (default 1)")
 	flags.IntVar(&f.size, "size", 256, "size of each value or payload, in bytes")
-	flags.BoolVar(&f.ids, "ids", false, "give each event a 16-byte message ID")
-	flags.IntVar(&f.groups, "groups", 1, "number of consumer groups, each of which receives all events")
-	flags.IntVar(&f.members, "members", 1, "number of members in each consumer group")
-	flags.IntVar(&f.nacked, "nack-percent", 0, "percentage of events that consumers always reject (nack)")
-	flags.IntVar(&f.held, "hold", 0,
-		"simulate a slow consumer: one member of each group waits 30s before it acks its first N events, where N is "+
-			"this value")
 	flags.IntVar(&f.keys, "keys", 10_000, "number of distinct keys")
-	flags.BoolVar(&f.ordered, "ordered", false,
-		"deliver events that have the same ordering key one at a time, in order")
-	cli.SpanVar(flags, &f.duration, "duration", 10*time.Second,
-		"how long to run. If you pass --count without --duration, there is no time limit")
 	flags.Int64Var(&f.count, "count", 0, "stop after this many operations")
 	flags.Float64Var(&f.rate, "rate", 0,
 		"target number of operations per second across all clients; 0 means as fast as possible")
-	cli.SpanVar(flags, &f.over, "over", 5*time.Second,
-		"length of the period over which the events' due times are spread")
-	flags.Int64Var(&f.pending, "pending", 0,
-		"publish this many events without waiting for their delivery, and report the publish rate and memory use")
-	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "with --pending: how far in the future the first event is due")
 	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
+	if work != "timer" {
+		cli.SpanVar(flags, &f.duration, "duration", f.duration,
+			"how long to run. If you pass --count without --duration, there is no time limit")
+	}
+	if work == "kv" || work == "txn" {
+		flags.StringVar(&f.api, "api", f.api,
+			"API to use: \"almanac\" or \"etcd\". With \"etcd\", you can benchmark any server that implements the "+
+				"etcd v3 API")
+	}
 
-	const orderingKeys = "number of distinct ordering keys. Events get ordering keys only if you pass --keys or " +
-		"--ordered"
 	switch work {
 	case "kv":
-		flags.StringVar(&f.op, "op", "put",
+		flags.StringVar(&f.op, "op", f.op,
 			"operation to measure: \"put\", \"get\", \"mixed\" (half puts, half gets) or \"scan\" (read all keys)")
 		flags.StringVar(&f.consistency, "consistency", "linearizable", keys.Consistencies)
 		flags.IntVar(&f.hot, "hot", 0,
@@ -189,23 +172,38 @@ func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 		flags.Lookup("target").Usage += ". To send all reads to one node, pass its ID"
 	case "txn":
 		flags.StringVar(&f.op, "shape", "transfer", "kind of transaction: transfer, hot or consume")
+		flags.BoolVar(&f.ids, "ids", false, "with --shape consume: give each consumed event a 16-byte message ID")
 		flags.Lookup("batch").Usage = "with --shape consume: number of events per transaction (default: 100)"
-		flags.Lookup("ids").Usage = "with --shape consume: give each consumed event a 16-byte message ID"
 	case "event":
-		flags.StringVar(&f.op, "op", "put", "operation to measure: \"put\" (publish), \"get\" (receive) or \"mixed\" "+
+		f.registerEventFlags(flags)
+		flags.StringVar(&f.op, "op", f.op, "operation to measure: \"put\" (publish), \"get\" (receive) or \"mixed\" "+
 			"(publish and receive concurrently)")
 		flags.BoolVar(&f.timeOrderedIDs, "time-ordered-ids", false,
 			"like --ids, but each ID starts with the current time, as a UUIDv7 does")
-		flags.Lookup("keys").Usage = orderingKeys
 	case "timer":
-		flags.StringVar(&f.op, "op", "put", "has no effect")
-		flags.Lookup("keys").Usage = orderingKeys
+		f.registerEventFlags(flags)
+		cli.SpanVar(flags, &f.over, "over", f.over, "length of the period over which the events' due times are spread")
+		flags.Int64Var(&f.pending, "pending", 0,
+			"publish this many events without waiting for their delivery, and report the publish rate and memory use")
+		cli.SpanVar(flags, &f.dueIn, "due-in", f.dueIn, "with --pending: how far in the future the first event is due")
 		flags.Lookup("batch").Usage = "number of events per publish request (default 100)"
 		flags.Lookup("count").Usage = "number of events (default 10000)"
 	}
-	for _, name := range hiddenFlags[work] {
-		flags.Lookup(name).Hidden = true
-	}
+}
+
+// registerEventFlags adds the flags that `bench event` and `bench timer` share.
+func (f *benchFlags) registerEventFlags(flags *pflag.FlagSet) {
+	flags.BoolVar(&f.ids, "ids", false, "give each event a 16-byte message ID")
+	flags.IntVar(&f.groups, "groups", f.groups, "number of consumer groups, each of which receives all events")
+	flags.IntVar(&f.members, "members", f.members, "number of members in each consumer group")
+	flags.IntVar(&f.nacked, "nack-percent", 0, "percentage of events that consumers always reject (nack)")
+	flags.IntVar(&f.held, "hold", 0,
+		"simulate a slow consumer: one member of each group waits 30s before it acks its first N events, where N is "+
+			"this value")
+	flags.BoolVar(&f.ordered, "ordered", false,
+		"deliver events that have the same ordering key one at a time, in order")
+	flags.Lookup("keys").Usage = "number of distinct ordering keys. Events get ordering keys only if you pass " +
+		"--keys or --ordered"
 }
 
 // node returns the node ID in --target, or 0 if --target is not a node ID.
@@ -263,8 +261,6 @@ func (f *benchFlags) check(work string) error {
 		return cli.Usagef("--hot must be at least --batch and at most --keys; it cannot be combined with --op scan")
 	case f.consistency != "" && f.consistency != "linearizable" && (f.api == "etcd" || f.op == "scan" || f.batch > 1):
 		return cli.Usagef("--consistency cannot be combined with --api etcd, --op scan, or a --batch above 1")
-	case f.api == "etcd" && work != "kv" && work != "txn":
-		return cli.Usagef("--api etcd works only with `bench kv` and `bench txn`, because etcd has no events")
 	case f.clients < 1 || f.batch < 1 || f.keys < 1 || f.size < 0:
 		return cli.Usagef("--clients, --batch and --keys must be at least 1, and --size must not be negative")
 	case work == "kv" && f.batch > f.keys:

@@ -23,14 +23,6 @@ func PlacementFlags(flags *pflag.FlagSet, in, leaders *string) {
 		"as zone=a. An empty value means no preference")
 }
 
-// Alias adds a hidden second name for a flag that is already defined. Both names set the same
-// value, but pflag tracks separately whether each name was passed.
-func Alias(flags *pflag.FlagSet, name, alias string) {
-	f := *flags.Lookup(name)
-	f.Name, f.Shorthand, f.Hidden = alias, "", true
-	flags.AddFlag(&f)
-}
-
 // Given returns the pointer `value` if the user passed the named flag, and nil otherwise.
 func Given[T any](cmd *cobra.Command, flag string, value *T) *T {
 	if cmd.Flags().Changed(flag) {

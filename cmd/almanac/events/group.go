@@ -82,9 +82,8 @@ func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 			"unless you pass --ordered")
 	flags.Uint32Var(&f.window, "window", 10_000,
 		"maximum number of events per partition that can be acked while an earlier event is still unacked")
-	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000,
-		"maximum number of events per partition that may be waiting for a retry; 0 means no limit. The default "+
-			"applies only until an upgrade is finalized")
+	flags.Uint32Var(&f.retryLimit, "retry-limit", 0,
+		"maximum number of events per partition that may be waiting for a retry; 0 means no limit")
 	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
 		"how long to keep events in the dead-letter queue; 0 means until you purge them")
 	flags.Var(&f.maxInFlight, "max-in-flight",

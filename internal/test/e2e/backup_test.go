@@ -48,7 +48,7 @@ func TestASecondBackupSendsLittle(t *testing.T) {
 	}
 	backup := func() (bytes, sent int) {
 		t.Helper()
-		a := c.cli("backup", "create", dir, "--hurry", "-o", "json")
+		a := c.cli("backup", "create", dir, "--no-throttle", "-o", "json")
 		var r struct{ Bytes, SentBytes int }
 		if err := json.Unmarshal([]byte(strings.ReplaceAll(a.out, "sent_bytes", "SentBytes")), &r); a.code != 0 ||
 			err != nil {
@@ -118,10 +118,10 @@ func TestBackupRestoresTopicAndCluster(t *testing.T) {
 	wants(c, "first", "event", "subscribe", "mails", "--group", "g", "--count", "1")
 	ok(c, "backup", "create", dir)
 	part := "s3://" + fakes3.Bucket + "/part"
-	if a := c.cli("backup", "create", part, "--without", "none"); a.code == 0 || !strings.Contains(a.err, `"none"`) {
+	if a := c.cli("backup", "create", part, "--exclude", "none"); a.code == 0 || !strings.Contains(a.err, `"none"`) {
 		t.Errorf("without what does not exist: %s", a.err)
 	}
-	ok(c, "backup", "create", part, "--without", "mails")
+	ok(c, "backup", "create", part, "--exclude", "mails")
 	ok(c, "restore", part, "--keyspace", "shop=copy", "--dry-run")
 	if a := c.cli("restore", part, "--topic", "mails=copy", "--dry-run"); a.code == 0 ||
 		!strings.Contains(a.err, "mails") {

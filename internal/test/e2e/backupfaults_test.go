@@ -151,7 +151,7 @@ func TestRestoresFailAtEachStep(t *testing.T) {
 		return ""
 	})
 	answered := clients.answered.Load()
-	c.ok("backup", "create", place, "--hurry")
+	c.ok("backup", "create", place, "--no-throttle")
 	from, err := archive.Open(place)
 	if err != nil {
 		t.Fatal(err)

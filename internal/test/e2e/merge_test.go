@@ -117,7 +117,7 @@ func TestRangesFollowLoad(t *testing.T) {
 	}
 
 	dir := filepath.Join(t.TempDir(), "backups")
-	c.succeed("backup", "create", dir, "--hurry")
+	c.succeed("backup", "create", dir, "--no-throttle")
 	c.succeed("restore", dir, "--keyspace", "uniform=restored")
 	if onlyUsers("restored") {
 		t.Error("the restore has dropped the automatic boundaries")

@@ -37,7 +37,7 @@ func (c *cluster) warns(want string, args ...string) {
 func (c *cluster) backUp(flags ...string) string {
 	c.t.Helper()
 	dir := filepath.Join(c.t.TempDir(), "backups")
-	c.ok(append([]string{"backup", "create", dir, "--hurry"}, flags...)...)
+	c.ok(append([]string{"backup", "create", dir, "--no-throttle"}, flags...)...)
 	return dir
 }
 
@@ -112,7 +112,7 @@ func TestRestoredGuardsWaitForTheirKeyspace(t *testing.T) {
 	c.scheduleGuarded("mail", "orders")
 	c.scheduleGuarded("sms", "orders")
 	c.scheduleGuarded("plain", "default")
-	whole, partial := c.backUp(), c.backUp("--without", "orders")
+	whole, partial := c.backUp(), c.backUp("--exclude", "orders")
 
 	other := start(t, 1)
 	other.rejects("add --keyspace default", "restore", whole, "--topic", "plain")
@@ -182,7 +182,7 @@ func TestRestoreRejectsGuardsOnEmptyKeyspace(t *testing.T) {
 	c.ok("keyspace", "create", "orders")
 	c.scheduleGuarded("mail", "orders")
 	c.scheduleGuarded("plain", "default")
-	whole, partial := c.backUp(), c.backUp("--without", "default")
+	whole, partial := c.backUp(), c.backUp("--exclude", "default")
 
 	other := start(t, 1)
 	other.ok("keyspace", "create", "orders")

@@ -207,7 +207,7 @@ func TestRestoreNeedsNameAmongBackupsOfSeveralClusters(t *testing.T) {
 	}
 	name := strings.TrimSuffix(manifests[0].Name(), ".json")
 	other := start(t, 1)
-	other.ok("backup", "create", dir, "--hurry")
+	other.ok("backup", "create", dir, "--no-throttle")
 	other.rejects("--backup "+name, "restore", dir)
 	other.ok("restore", dir, "--backup", name)
 	other.ok("kv", "get", "a")

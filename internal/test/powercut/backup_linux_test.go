@@ -83,7 +83,7 @@ func TestBackupRestartsWhenDiskRunsLow(t *testing.T) {
 			t.Error("the node does not notice that its disk is full")
 		})
 	})
-	if said := c.almanac(t, "backup", "create", place, "--hurry"); !strings.Contains(said, "its disk has run low") ||
+	if said := c.almanac(t, "backup", "create", place, "--no-throttle"); !strings.Contains(said, "its disk has run low") ||
 		!strings.Contains(said, "restarting the backup") {
 		t.Errorf("the node has kept its snapshot: %s", said)
 	}
@@ -119,7 +119,7 @@ func TestBackupSurvivesPowerCut(t *testing.T) {
 	for _, kind := range []string{"ext4", "xfs"} {
 		d := newDisk(t, kind)
 		to := filepath.Join(d.dir, "new", "backups")
-		c.almanac(t, "backup", "create", to, "--hurry")
+		c.almanac(t, "backup", "create", to, "--no-throttle")
 		if err := d.cut(); err != nil {
 			t.Fatal(err)
 		}
