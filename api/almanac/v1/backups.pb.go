@@ -657,7 +657,7 @@ type BackupsEndRequest struct {
 	// backup. The cluster then reports its time as that of its last backup.
 	SavedRevision uint64 `protobuf:"varint,3,opt,name=saved_revision,json=savedRevision,proto3" json:"saved_revision,omitempty"`
 	// If the saved backup is one of a regular series, the time between its backups, in milliseconds.
-	// Monitoring uses it to tell when a backup is overdue. It is ignored below feature level 7.
+	// Monitoring uses it to tell when a backup is overdue.
 	IntervalMs    uint64 `protobuf:"varint,4,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -795,8 +795,8 @@ type BackupTarget struct {
 	// BackupsLoadRequest.check is set.
 	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
 	// Whether an event can be restored before the keyspace that its guard (a condition on keys)
-	// reads. The guard then refers to the keyspace by name, and waits until it exists. This requires
-	// support from all nodes. Returned only if BackupsLoadRequest.check is set.
+	// reads. The guard then refers to the keyspace by name, and waits until it exists. It is always
+	// set if BackupsLoadRequest.check is, because the commands of 0.5.0 read it.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

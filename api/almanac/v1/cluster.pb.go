@@ -1027,7 +1027,7 @@ type GroupOverview struct {
 	// The worst state that the group has in any partition.
 	State GroupState `protobuf:"varint,7,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
 	// When the group's newest dead letter was created, in milliseconds since 1970. It is 0 if the
-	// group has none, or if an upgrade from a release without this field has not been finalized.
+	// group has none.
 	LastDeadMs int64 `protobuf:"varint,8,opt,name=last_dead_ms,json=lastDeadMs,proto3" json:"last_dead_ms,omitempty"`
 	// The earliest time from which an unfinished job may run, in milliseconds since 1970. It lies in
 	// the future if all jobs are snoozed or in backoff, and is 0 if there are none.
@@ -2416,7 +2416,7 @@ type RoutesRequest struct {
 	// of topics.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// If set, return only the ranges of these keyspaces and topics. A node then keeps only those
-	// routes up to date, which costs less in a large cluster. Earlier releases ignore this field.
+	// routes up to date, which costs less in a large cluster.
 	Only          *RouteOwners `protobuf:"bytes,2,opt,name=only,proto3" json:"only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

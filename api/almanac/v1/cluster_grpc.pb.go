@@ -126,11 +126,11 @@ type ClusterClient interface {
 	// a rollback. It returns when every node has converted its data directory, and fails with the
 	// names of the nodes that are down or run an earlier release. It is idempotent.
 	Finalize(ctx context.Context, in *FinalizeRequest, opts ...grpc.CallOption) (*FinalizeResponse, error)
-	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
-	// a field that has the option `level`. Releases with a level below 5 lack this call.
+	// Level returns the cluster's feature level, which never falls. A client calls it once to check
+	// the level that it requires, and before it sets a field whose option `level` is higher.
 	Level(ctx context.Context, in *LevelRequest, opts ...grpc.CallOption) (*LevelResponse, error)
 	// Verify makes every node verify the checksums of its files, and returns their progress at once.
-	// To poll, repeat the call with the same ID. It needs a finalized upgrade.
+	// To poll, repeat the call with the same ID.
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
 }
 
@@ -481,11 +481,11 @@ type ClusterServer interface {
 	// a rollback. It returns when every node has converted its data directory, and fails with the
 	// names of the nodes that are down or run an earlier release. It is idempotent.
 	Finalize(context.Context, *FinalizeRequest) (*FinalizeResponse, error)
-	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
-	// a field that has the option `level`. Releases with a level below 5 lack this call.
+	// Level returns the cluster's feature level, which never falls. A client calls it once to check
+	// the level that it requires, and before it sets a field whose option `level` is higher.
 	Level(context.Context, *LevelRequest) (*LevelResponse, error)
 	// Verify makes every node verify the checksums of its files, and returns their progress at once.
-	// To poll, repeat the call with the same ID. It needs a finalized upgrade.
+	// To poll, repeat the call with the same ID.
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }

@@ -203,7 +203,7 @@ type DeadLetterSelection struct {
 	// means no bound.
 	BeforeMs int64 `protobuf:"varint,5,opt,name=before_ms,json=beforeMs,proto3" json:"before_ms,omitempty"`
 	// Select only dead letters whose last failure had this error text. If absent, the error text does
-	// not matter. Nodes that run release 2026-12-20 ignore this filter.
+	// not matter.
 	Error         *string `protobuf:"bytes,6,opt,name=error,proto3,oneof" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -490,8 +490,7 @@ type DeadLettersRedriveRequest struct {
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
 	// Maximum number of events per second; 0 means no limit.
 	Rate uint32 `protobuf:"varint,2,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Count the selected dead letters without redriving them. Warning: nodes that run release
-	// 2026-12-20 ignore this field and perform the redrive.
+	// Count the selected dead letters without redriving them.
 	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -600,8 +599,7 @@ type DeadLettersPurgeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The dead letters to delete.
 	Select *DeadLetterSelection `protobuf:"bytes,1,opt,name=select,proto3" json:"select,omitempty"`
-	// Count the selected dead letters without deleting them. Warning: nodes that run release
-	// 2026-12-20 ignore this field and delete the dead letters.
+	// Count the selected dead letters without deleting them.
 	DryRun        bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

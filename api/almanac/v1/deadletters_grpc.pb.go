@@ -40,8 +40,12 @@ type DeadLettersClient interface {
 	// Redrive delivers dead letters to the group again, as if they had never failed. It streams the
 	// number of events redriven so far. Dead letters that no longer exist are not counted. If the
 	// group's retry list is full, Redrive waits, and fails with "busy" if the list stays full.
+	//
+	// Use Jobs.Change instead. The release after 0.6.0 removes this call.
 	Redrive(ctx context.Context, in *DeadLettersRedriveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersRedriveResponse], error)
 	// Purge deletes dead letters and streams its progress.
+	//
+	// Use Jobs.Change instead. The release after 0.6.0 removes this call.
 	Purge(ctx context.Context, in *DeadLettersPurgeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersPurgeResponse], error)
 }
 
@@ -135,8 +139,12 @@ type DeadLettersServer interface {
 	// Redrive delivers dead letters to the group again, as if they had never failed. It streams the
 	// number of events redriven so far. Dead letters that no longer exist are not counted. If the
 	// group's retry list is full, Redrive waits, and fails with "busy" if the list stays full.
+	//
+	// Use Jobs.Change instead. The release after 0.6.0 removes this call.
 	Redrive(*DeadLettersRedriveRequest, grpc.ServerStreamingServer[DeadLettersRedriveResponse]) error
 	// Purge deletes dead letters and streams its progress.
+	//
+	// Use Jobs.Change instead. The release after 0.6.0 removes this call.
 	Purge(*DeadLettersPurgeRequest, grpc.ServerStreamingServer[DeadLettersPurgeResponse]) error
 	mustEmbedUnimplementedDeadLettersServer()
 }

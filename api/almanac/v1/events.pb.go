@@ -3286,14 +3286,14 @@ type SubscribeOpened struct {
 	// The group's ID. If it differs from the ID on the client's previous stream, the group was
 	// deleted and recreated. In that case, the client must not resend acks from the previous stream.
 	GroupId uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// The cluster supports snoozing, SubscribeOpen.held and responses to SubscribeExtend. That is the
-	// case unless it has an upgrade to finalize.
+	// The cluster supports snoozing, SubscribeOpen.held and responses to SubscribeExtend. It is set
+	// if the stream has a member_id.
 	KeepsEvents bool `protobuf:"varint,4,opt,name=keeps_events,json=keepsEvents,proto3" json:"keeps_events,omitempty"`
 	// See Deliveries.limited.
 	Limited bool `protobuf:"varint,5,opt,name=limited,proto3" json:"limited,omitempty"`
 	// The member keeps the events that its application has taken until their ack deadlines, even
-	// without a stream. That needs a member_id and feature level 6. Otherwise the member loses its
-	// events if their leaders hear nothing of it for 6 s.
+	// without a stream. That needs a member_id. A node of 0.5.0 that has only just started may leave
+	// it unset, and the client should then open another stream.
 	KeepsUntilDeadline bool `protobuf:"varint,6,opt,name=keeps_until_deadline,json=keepsUntilDeadline,proto3" json:"keeps_until_deadline,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -3455,12 +3455,11 @@ type Delivery struct {
 	DeadlineMs int64 `protobuf:"varint,10,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// Set if the group had already settled the event, and a replay or redrive is delivering it again.
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	// Identifies this delivery in UpdateDeliveries, in Settle and in a transaction's ack. Subscribe
-	// sets it only from feature level 6.
+	// Identifies this delivery in UpdateDeliveries and in a transaction's ack.
 	Id string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	// Number of earlier deliveries that ended without an answer, because their member went away or
 	// missed the ack deadline. From 2, the event may be crashing its workers, so a process should run
-	// only one such event at a time. It is 0 below feature level 6.
+	// only one such event at a time.
 	Unanswered    uint32 `protobuf:"varint,13,opt,name=unanswered,proto3" json:"unanswered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4052,8 +4051,7 @@ type DeliveryUpdate struct {
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// Orders the extensions of one delivery, for DELIVERY_ACTION_EXTEND. An extension cannot shorten
 	// the deadline after one with a higher number. If your durations vary, increase this number with
-	// each extension, because a request that has timed out can still arrive later. Below feature
-	// level 6, the number has no effect, because refusing the extension would cost the member its job.
+	// each extension, because a request that has timed out can still arrive later.
 	Sequence      uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4170,186 +4168,10 @@ func (x *UpdateDeliveriesResponse) GetResults() []*Settled {
 	return nil
 }
 
-// SettleRequest acks or nacks deliveries.
-type SettleRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name of the topic.
-	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Name of the group.
-	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The acks and nacks, at most 10,000.
-	Settlements   []*Settlement `protobuf:"bytes,3,rep,name=settlements,proto3" json:"settlements,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SettleRequest) Reset() {
-	*x = SettleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SettleRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SettleRequest) ProtoMessage() {}
-
-func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
-func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
-}
-
-func (x *SettleRequest) GetTopic() string {
-	if x != nil {
-		return x.Topic
-	}
-	return ""
-}
-
-func (x *SettleRequest) GetGroup() string {
-	if x != nil {
-		return x.Group
-	}
-	return ""
-}
-
-func (x *SettleRequest) GetSettlements() []*Settlement {
-	if x != nil {
-		return x.Settlements
-	}
-	return nil
-}
-
-// Settlement is the ack or nack of one delivery. It is a nack if `error` or `delay_ms` is set, and
-// an ack otherwise.
-type Settlement struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The delivery's ID.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Why the member failed to process the event. Setting this field nacks the event.
-	Error *string `protobuf:"bytes,2,opt,name=error,proto3,oneof" json:"error,omitempty"`
-	// Delay before a nacked event is redelivered, in milliseconds. If it is 0 or absent, the group's
-	// retry backoff applies.
-	DelayMs       *int64 `protobuf:"varint,3,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Settlement) Reset() {
-	*x = Settlement{}
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Settlement) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Settlement) ProtoMessage() {}
-
-func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
-func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
-}
-
-func (x *Settlement) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *Settlement) GetError() string {
-	if x != nil && x.Error != nil {
-		return *x.Error
-	}
-	return ""
-}
-
-func (x *Settlement) GetDelayMs() int64 {
-	if x != nil && x.DelayMs != nil {
-		return *x.DelayMs
-	}
-	return 0
-}
-
-// SettleResponse is the response to SettleRequest.
-type SettleResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One result for each settlement, in the same order as in the request.
-	Results       []*Settled `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SettleResponse) Reset() {
-	*x = SettleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SettleResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SettleResponse) ProtoMessage() {}
-
-func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
-func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
-}
-
-func (x *SettleResponse) GetResults() []*Settled {
-	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
 // Settled is the result for one delivery.
 type Settled struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The outcome of the settlement; not set if there is an error.
+	// The outcome of the update; not set if there is an error.
 	Outcome AckOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=almanac.v1.AckOutcome" json:"outcome,omitempty"`
 	// Set if the ack or nack failed, or if its outcome is unknown.
 	Error         *Error `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
@@ -4359,7 +4181,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4371,7 +4193,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4384,7 +4206,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Settled) GetOutcome() AckOutcome {
@@ -4412,7 +4234,7 @@ type AckResults struct {
 
 func (x *AckResults) Reset() {
 	*x = AckResults{}
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4246,7 @@ func (x *AckResults) String() string {
 func (*AckResults) ProtoMessage() {}
 
 func (x *AckResults) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4437,7 +4259,7 @@ func (x *AckResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResults.ProtoReflect.Descriptor instead.
 func (*AckResults) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AckResults) GetResults() []*AckResult {
@@ -4466,7 +4288,7 @@ type EventRef struct {
 
 func (x *EventRef) Reset() {
 	*x = EventRef{}
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4478,7 +4300,7 @@ func (x *EventRef) String() string {
 func (*EventRef) ProtoMessage() {}
 
 func (x *EventRef) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4491,7 +4313,7 @@ func (x *EventRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRef.ProtoReflect.Descriptor instead.
 func (*EventRef) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EventRef) GetPartition() uint32 {
@@ -4556,7 +4378,7 @@ type StoredEvent struct {
 
 func (x *StoredEvent) Reset() {
 	*x = StoredEvent{}
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4568,7 +4390,7 @@ func (x *StoredEvent) String() string {
 func (*StoredEvent) ProtoMessage() {}
 
 func (x *StoredEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4581,7 +4403,7 @@ func (x *StoredEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredEvent.ProtoReflect.Descriptor instead.
 func (*StoredEvent) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *StoredEvent) GetPartition() uint32 {
@@ -4674,7 +4496,7 @@ type EventsGetRequest struct {
 
 func (x *EventsGetRequest) Reset() {
 	*x = EventsGetRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4686,7 +4508,7 @@ func (x *EventsGetRequest) String() string {
 func (*EventsGetRequest) ProtoMessage() {}
 
 func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4699,7 +4521,7 @@ func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetRequest.ProtoReflect.Descriptor instead.
 func (*EventsGetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EventsGetRequest) GetTopic() string {
@@ -4729,7 +4551,7 @@ type EventsGetResponse struct {
 
 func (x *EventsGetResponse) Reset() {
 	*x = EventsGetResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4741,7 +4563,7 @@ func (x *EventsGetResponse) String() string {
 func (*EventsGetResponse) ProtoMessage() {}
 
 func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4754,7 +4576,7 @@ func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetResponse.ProtoReflect.Descriptor instead.
 func (*EventsGetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EventsGetResponse) GetEvent() *StoredEvent {
@@ -4795,7 +4617,7 @@ type EventGroup struct {
 
 func (x *EventGroup) Reset() {
 	*x = EventGroup{}
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4807,7 +4629,7 @@ func (x *EventGroup) String() string {
 func (*EventGroup) ProtoMessage() {}
 
 func (x *EventGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4820,7 +4642,7 @@ func (x *EventGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventGroup.ProtoReflect.Descriptor instead.
 func (*EventGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *EventGroup) GetGroup() string {
@@ -4887,7 +4709,7 @@ type EventFilter struct {
 
 func (x *EventFilter) Reset() {
 	*x = EventFilter{}
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4899,7 +4721,7 @@ func (x *EventFilter) String() string {
 func (*EventFilter) ProtoMessage() {}
 
 func (x *EventFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4912,7 +4734,7 @@ func (x *EventFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventFilter.ProtoReflect.Descriptor instead.
 func (*EventFilter) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EventFilter) GetStates() EventStates {
@@ -4975,7 +4797,7 @@ type EventsListRequest struct {
 
 func (x *EventsListRequest) Reset() {
 	*x = EventsListRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4987,7 +4809,7 @@ func (x *EventsListRequest) String() string {
 func (*EventsListRequest) ProtoMessage() {}
 
 func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5000,7 +4822,7 @@ func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListRequest.ProtoReflect.Descriptor instead.
 func (*EventsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *EventsListRequest) GetTopic() string {
@@ -5047,7 +4869,7 @@ type EventsListResponse struct {
 
 func (x *EventsListResponse) Reset() {
 	*x = EventsListResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5059,7 +4881,7 @@ func (x *EventsListResponse) String() string {
 func (*EventsListResponse) ProtoMessage() {}
 
 func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5072,7 +4894,7 @@ func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListResponse.ProtoReflect.Descriptor instead.
 func (*EventsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EventsListResponse) GetEvents() []*StoredEvent {
@@ -5115,7 +4937,7 @@ type EventsCancelRequest struct {
 
 func (x *EventsCancelRequest) Reset() {
 	*x = EventsCancelRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5127,7 +4949,7 @@ func (x *EventsCancelRequest) String() string {
 func (*EventsCancelRequest) ProtoMessage() {}
 
 func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5140,7 +4962,7 @@ func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *EventsCancelRequest) GetTopic() string {
@@ -5182,7 +5004,7 @@ type EventsCancelResponse struct {
 
 func (x *EventsCancelResponse) Reset() {
 	*x = EventsCancelResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5194,7 +5016,7 @@ func (x *EventsCancelResponse) String() string {
 func (*EventsCancelResponse) ProtoMessage() {}
 
 func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5207,7 +5029,7 @@ func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EventsCancelResponse) GetResults() []*EventChange {
@@ -5233,7 +5055,7 @@ type EventChange struct {
 
 func (x *EventChange) Reset() {
 	*x = EventChange{}
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5245,7 +5067,7 @@ func (x *EventChange) String() string {
 func (*EventChange) ProtoMessage() {}
 
 func (x *EventChange) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5258,7 +5080,7 @@ func (x *EventChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventChange.ProtoReflect.Descriptor instead.
 func (*EventChange) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *EventChange) GetAnswer() EventAnswer {
@@ -5305,7 +5127,7 @@ type EventsRescheduleRequest struct {
 
 func (x *EventsRescheduleRequest) Reset() {
 	*x = EventsRescheduleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5317,7 +5139,7 @@ func (x *EventsRescheduleRequest) String() string {
 func (*EventsRescheduleRequest) ProtoMessage() {}
 
 func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5330,7 +5152,7 @@ func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleRequest.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EventsRescheduleRequest) GetTopic() string {
@@ -5386,7 +5208,7 @@ type EventsRescheduleResponse struct {
 
 func (x *EventsRescheduleResponse) Reset() {
 	*x = EventsRescheduleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5398,7 +5220,7 @@ func (x *EventsRescheduleResponse) String() string {
 func (*EventsRescheduleResponse) ProtoMessage() {}
 
 func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5411,7 +5233,7 @@ func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleResponse.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EventsRescheduleResponse) GetResult() *EventChange {
@@ -5448,7 +5270,7 @@ type EventsCountRequest struct {
 
 func (x *EventsCountRequest) Reset() {
 	*x = EventsCountRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5460,7 +5282,7 @@ func (x *EventsCountRequest) String() string {
 func (*EventsCountRequest) ProtoMessage() {}
 
 func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5473,7 +5295,7 @@ func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountRequest.ProtoReflect.Descriptor instead.
 func (*EventsCountRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *EventsCountRequest) GetTopic() string {
@@ -5537,7 +5359,7 @@ type EventsCountResponse struct {
 
 func (x *EventsCountResponse) Reset() {
 	*x = EventsCountResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5549,7 +5371,7 @@ func (x *EventsCountResponse) String() string {
 func (*EventsCountResponse) ProtoMessage() {}
 
 func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5562,7 +5384,7 @@ func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountResponse.ProtoReflect.Descriptor instead.
 func (*EventsCountResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *EventsCountResponse) GetCounts() []*EventCount {
@@ -5595,7 +5417,7 @@ type EventCount struct {
 
 func (x *EventCount) Reset() {
 	*x = EventCount{}
-	mi := &file_almanac_v1_events_proto_msgTypes[61]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5607,7 +5429,7 @@ func (x *EventCount) String() string {
 func (*EventCount) ProtoMessage() {}
 
 func (x *EventCount) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[61]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5620,7 +5442,7 @@ func (x *EventCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventCount.ProtoReflect.Descriptor instead.
 func (*EventCount) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{61}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EventCount) GetStartMs() int64 {
@@ -5686,7 +5508,7 @@ type EventsCancelWhereRequest struct {
 
 func (x *EventsCancelWhereRequest) Reset() {
 	*x = EventsCancelWhereRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[62]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5698,7 +5520,7 @@ func (x *EventsCancelWhereRequest) String() string {
 func (*EventsCancelWhereRequest) ProtoMessage() {}
 
 func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[62]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5711,7 +5533,7 @@ func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{62}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EventsCancelWhereRequest) GetTopic() string {
@@ -5768,7 +5590,7 @@ type EventsCancelWhereResponse struct {
 
 func (x *EventsCancelWhereResponse) Reset() {
 	*x = EventsCancelWhereResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[63]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5780,7 +5602,7 @@ func (x *EventsCancelWhereResponse) String() string {
 func (*EventsCancelWhereResponse) ProtoMessage() {}
 
 func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[63]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5793,7 +5615,7 @@ func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{63}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EventsCancelWhereResponse) GetCancelled() uint64 {
@@ -5864,7 +5686,7 @@ type EventsReplayRequest struct {
 
 func (x *EventsReplayRequest) Reset() {
 	*x = EventsReplayRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[64]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5876,7 +5698,7 @@ func (x *EventsReplayRequest) String() string {
 func (*EventsReplayRequest) ProtoMessage() {}
 
 func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[64]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5889,7 +5711,7 @@ func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayRequest.ProtoReflect.Descriptor instead.
 func (*EventsReplayRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{64}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *EventsReplayRequest) GetTopic() string {
@@ -5976,8 +5798,7 @@ type EventsReplayResponse struct {
 	// due time of the last deleted event, in milliseconds since 1970.
 	GoneMs int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	// The number of events so far that were not scheduled for redelivery, because they are running
-	// jobs of the group (see JOB_STATE_RUNNING). Replay them after the group has acked them. Until an
-	// upgrade from a release without this field is finalized, `done` counts these events instead.
+	// jobs of the group (see JOB_STATE_RUNNING). Replay them after the group has acked them.
 	Running       uint64 `protobuf:"varint,5,opt,name=running,proto3" json:"running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5985,7 +5806,7 @@ type EventsReplayResponse struct {
 
 func (x *EventsReplayResponse) Reset() {
 	*x = EventsReplayResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[65]
+	mi := &file_almanac_v1_events_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5997,7 +5818,7 @@ func (x *EventsReplayResponse) String() string {
 func (*EventsReplayResponse) ProtoMessage() {}
 
 func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[65]
+	mi := &file_almanac_v1_events_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6010,7 +5831,7 @@ func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayResponse.ProtoReflect.Descriptor instead.
 func (*EventsReplayResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{65}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *EventsReplayResponse) GetEvents() []*StoredEvent {
@@ -6374,19 +6195,6 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\"\n" +
 	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\"I\n" +
 	"\x18UpdateDeliveriesResponse\x12-\n" +
-	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"u\n" +
-	"\rSettleRequest\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\x128\n" +
-	"\vsettlements\x18\x03 \x03(\v2\x16.almanac.v1.SettlementR\vsettlements\"n\n" +
-	"\n" +
-	"Settlement\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x19\n" +
-	"\x05error\x18\x02 \x01(\tH\x00R\x05error\x88\x01\x01\x12\x1e\n" +
-	"\bdelay_ms\x18\x03 \x01(\x03H\x01R\adelayMs\x88\x01\x01B\b\n" +
-	"\x06_errorB\v\n" +
-	"\t_delay_ms\"?\n" +
-	"\x0eSettleResponse\x12-\n" +
 	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"d\n" +
 	"\aSettled\x120\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x16.almanac.v1.AckOutcomeR\aoutcome\x12'\n" +
@@ -6580,7 +6388,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x16EVENT_STEP_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11EVENT_STEP_MINUTE\x10\x01\x12\x13\n" +
 	"\x0fEVENT_STEP_HOUR\x10\x02\x12\x12\n" +
-	"\x0eEVENT_STEP_DAY\x10\x032\x85\v\n" +
+	"\x0eEVENT_STEP_DAY\x10\x032\xc4\n" +
+	"\n" +
 	"\x06Events\x12N\n" +
 	"\vCreateTopic\x12\x1e.almanac.v1.CreateTopicRequest\x1a\x1f.almanac.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -6602,8 +6411,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\aReceive\x12\x1a.almanac.v1.ReceiveRequest\x1a\x1b.almanac.v1.ReceiveResponse\x12K\n" +
 	"\n" +
 	"ReceiveAny\x12\x1d.almanac.v1.ReceiveAnyRequest\x1a\x1e.almanac.v1.ReceiveAnyResponse\x12]\n" +
-	"\x10UpdateDeliveries\x12#.almanac.v1.UpdateDeliveriesRequest\x1a$.almanac.v1.UpdateDeliveriesResponse\x12?\n" +
-	"\x06Settle\x12\x19.almanac.v1.SettleRequest\x1a\x1a.almanac.v1.SettleResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x10UpdateDeliveries\x12#.almanac.v1.UpdateDeliveriesRequest\x1a$.almanac.v1.UpdateDeliveriesResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_events_proto_rawDescOnce sync.Once
@@ -6618,7 +6426,7 @@ func file_almanac_v1_events_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_almanac_v1_events_proto_goTypes = []any{
 	(PublishOutcome)(0),               // 0: almanac.v1.PublishOutcome
 	(StartRule)(0),                    // 1: almanac.v1.StartRule
@@ -6670,161 +6478,154 @@ var file_almanac_v1_events_proto_goTypes = []any{
 	(*UpdateDeliveriesRequest)(nil),   // 47: almanac.v1.UpdateDeliveriesRequest
 	(*DeliveryUpdate)(nil),            // 48: almanac.v1.DeliveryUpdate
 	(*UpdateDeliveriesResponse)(nil),  // 49: almanac.v1.UpdateDeliveriesResponse
-	(*SettleRequest)(nil),             // 50: almanac.v1.SettleRequest
-	(*Settlement)(nil),                // 51: almanac.v1.Settlement
-	(*SettleResponse)(nil),            // 52: almanac.v1.SettleResponse
-	(*Settled)(nil),                   // 53: almanac.v1.Settled
-	(*AckResults)(nil),                // 54: almanac.v1.AckResults
-	(*EventRef)(nil),                  // 55: almanac.v1.EventRef
-	(*StoredEvent)(nil),               // 56: almanac.v1.StoredEvent
-	(*EventsGetRequest)(nil),          // 57: almanac.v1.EventsGetRequest
-	(*EventsGetResponse)(nil),         // 58: almanac.v1.EventsGetResponse
-	(*EventGroup)(nil),                // 59: almanac.v1.EventGroup
-	(*EventFilter)(nil),               // 60: almanac.v1.EventFilter
-	(*EventsListRequest)(nil),         // 61: almanac.v1.EventsListRequest
-	(*EventsListResponse)(nil),        // 62: almanac.v1.EventsListResponse
-	(*EventsCancelRequest)(nil),       // 63: almanac.v1.EventsCancelRequest
-	(*EventsCancelResponse)(nil),      // 64: almanac.v1.EventsCancelResponse
-	(*EventChange)(nil),               // 65: almanac.v1.EventChange
-	(*EventsRescheduleRequest)(nil),   // 66: almanac.v1.EventsRescheduleRequest
-	(*EventsRescheduleResponse)(nil),  // 67: almanac.v1.EventsRescheduleResponse
-	(*EventsCountRequest)(nil),        // 68: almanac.v1.EventsCountRequest
-	(*EventsCountResponse)(nil),       // 69: almanac.v1.EventsCountResponse
-	(*EventCount)(nil),                // 70: almanac.v1.EventCount
-	(*EventsCancelWhereRequest)(nil),  // 71: almanac.v1.EventsCancelWhereRequest
-	(*EventsCancelWhereResponse)(nil), // 72: almanac.v1.EventsCancelWhereResponse
-	(*EventsReplayRequest)(nil),       // 73: almanac.v1.EventsReplayRequest
-	(*EventsReplayResponse)(nil),      // 74: almanac.v1.EventsReplayResponse
-	(*Guard)(nil),                     // 75: almanac.v1.Guard
-	(*RequestId)(nil),                 // 76: almanac.v1.RequestId
-	(*Error)(nil),                     // 77: almanac.v1.Error
-	(*GroupPolicy)(nil),               // 78: almanac.v1.GroupPolicy
-	(GroupMode)(0),                    // 79: almanac.v1.GroupMode
+	(*Settled)(nil),                   // 50: almanac.v1.Settled
+	(*AckResults)(nil),                // 51: almanac.v1.AckResults
+	(*EventRef)(nil),                  // 52: almanac.v1.EventRef
+	(*StoredEvent)(nil),               // 53: almanac.v1.StoredEvent
+	(*EventsGetRequest)(nil),          // 54: almanac.v1.EventsGetRequest
+	(*EventsGetResponse)(nil),         // 55: almanac.v1.EventsGetResponse
+	(*EventGroup)(nil),                // 56: almanac.v1.EventGroup
+	(*EventFilter)(nil),               // 57: almanac.v1.EventFilter
+	(*EventsListRequest)(nil),         // 58: almanac.v1.EventsListRequest
+	(*EventsListResponse)(nil),        // 59: almanac.v1.EventsListResponse
+	(*EventsCancelRequest)(nil),       // 60: almanac.v1.EventsCancelRequest
+	(*EventsCancelResponse)(nil),      // 61: almanac.v1.EventsCancelResponse
+	(*EventChange)(nil),               // 62: almanac.v1.EventChange
+	(*EventsRescheduleRequest)(nil),   // 63: almanac.v1.EventsRescheduleRequest
+	(*EventsRescheduleResponse)(nil),  // 64: almanac.v1.EventsRescheduleResponse
+	(*EventsCountRequest)(nil),        // 65: almanac.v1.EventsCountRequest
+	(*EventsCountResponse)(nil),       // 66: almanac.v1.EventsCountResponse
+	(*EventCount)(nil),                // 67: almanac.v1.EventCount
+	(*EventsCancelWhereRequest)(nil),  // 68: almanac.v1.EventsCancelWhereRequest
+	(*EventsCancelWhereResponse)(nil), // 69: almanac.v1.EventsCancelWhereResponse
+	(*EventsReplayRequest)(nil),       // 70: almanac.v1.EventsReplayRequest
+	(*EventsReplayResponse)(nil),      // 71: almanac.v1.EventsReplayResponse
+	(*Guard)(nil),                     // 72: almanac.v1.Guard
+	(*RequestId)(nil),                 // 73: almanac.v1.RequestId
+	(*Error)(nil),                     // 74: almanac.v1.Error
+	(*GroupPolicy)(nil),               // 75: almanac.v1.GroupPolicy
+	(GroupMode)(0),                    // 76: almanac.v1.GroupMode
 }
 var file_almanac_v1_events_proto_depIdxs = []int32{
-	9,   // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
-	9,   // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
-	9,   // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
-	9,   // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
-	21,  // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
-	75,  // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
-	22,  // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
-	76,  // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
-	25,  // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
-	20,  // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
-	77,  // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
-	0,   // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
-	20,  // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
-	28,  // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
-	30,  // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
-	31,  // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
-	33,  // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
-	35,  // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
-	27,  // 18: almanac.v1.SubscribeRequest.ping:type_name -> almanac.v1.SubscribePing
-	1,   // 19: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
-	78,  // 20: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
-	79,  // 21: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
-	29,  // 22: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
-	20,  // 23: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
-	32,  // 24: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
-	20,  // 25: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
-	20,  // 26: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
-	34,  // 27: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
-	20,  // 28: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
-	20,  // 29: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
-	2,   // 30: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
-	77,  // 31: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
-	38,  // 32: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
-	39,  // 33: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
-	54,  // 34: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
-	77,  // 35: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
-	27,  // 36: almanac.v1.SubscribeResponse.pong:type_name -> almanac.v1.SubscribePing
-	40,  // 37: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
-	20,  // 38: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
-	21,  // 39: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
-	40,  // 40: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
-	44,  // 41: almanac.v1.ReceiveAnyRequest.sources:type_name -> almanac.v1.ReceiveSource
-	46,  // 42: almanac.v1.ReceiveAnyResponse.results:type_name -> almanac.v1.ReceiveResult
-	40,  // 43: almanac.v1.ReceiveResult.events:type_name -> almanac.v1.Delivery
-	77,  // 44: almanac.v1.ReceiveResult.error:type_name -> almanac.v1.Error
-	48,  // 45: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
-	3,   // 46: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
-	53,  // 47: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
-	51,  // 48: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
-	53,  // 49: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
-	2,   // 50: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
-	77,  // 51: almanac.v1.Settled.error:type_name -> almanac.v1.Error
-	36,  // 52: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
-	20,  // 53: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
-	20,  // 54: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
-	20,  // 55: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
-	4,   // 56: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
-	21,  // 57: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
-	75,  // 58: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
-	55,  // 59: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
-	56,  // 60: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
-	59,  // 61: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
-	5,   // 62: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
-	6,   // 63: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
-	21,  // 64: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
-	60,  // 65: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
-	56,  // 66: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
-	55,  // 67: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
-	76,  // 68: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
-	65,  // 69: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
-	7,   // 70: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
-	20,  // 71: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
-	55,  // 72: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
-	76,  // 73: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
-	65,  // 74: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
-	60,  // 75: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
-	8,   // 76: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
-	70,  // 77: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
-	60,  // 78: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
-	60,  // 79: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
-	20,  // 80: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
-	56,  // 81: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
-	10,  // 82: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
-	12,  // 83: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
-	14,  // 84: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
-	16,  // 85: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
-	18,  // 86: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
-	23,  // 87: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
-	57,  // 88: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
-	61,  // 89: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
-	68,  // 90: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
-	63,  // 91: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
-	71,  // 92: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
-	66,  // 93: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
-	73,  // 94: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
-	26,  // 95: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
-	41,  // 96: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
-	43,  // 97: almanac.v1.Events.ReceiveAny:input_type -> almanac.v1.ReceiveAnyRequest
-	47,  // 98: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
-	50,  // 99: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
-	11,  // 100: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
-	13,  // 101: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
-	15,  // 102: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
-	17,  // 103: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
-	19,  // 104: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
-	24,  // 105: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
-	58,  // 106: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
-	62,  // 107: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
-	69,  // 108: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
-	64,  // 109: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
-	72,  // 110: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
-	67,  // 111: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
-	74,  // 112: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
-	37,  // 113: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
-	42,  // 114: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
-	45,  // 115: almanac.v1.Events.ReceiveAny:output_type -> almanac.v1.ReceiveAnyResponse
-	49,  // 116: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
-	52,  // 117: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
-	100, // [100:118] is the sub-list for method output_type
-	82,  // [82:100] is the sub-list for method input_type
-	82,  // [82:82] is the sub-list for extension type_name
-	82,  // [82:82] is the sub-list for extension extendee
-	0,   // [0:82] is the sub-list for field type_name
+	9,  // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,  // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
+	9,  // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,  // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
+	21, // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
+	72, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
+	22, // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
+	73, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
+	25, // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
+	20, // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
+	74, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
+	0,  // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
+	20, // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
+	28, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
+	30, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
+	31, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
+	33, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
+	35, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
+	27, // 18: almanac.v1.SubscribeRequest.ping:type_name -> almanac.v1.SubscribePing
+	1,  // 19: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
+	75, // 20: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
+	76, // 21: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
+	29, // 22: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
+	20, // 23: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
+	32, // 24: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
+	20, // 25: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
+	20, // 26: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
+	34, // 27: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
+	20, // 28: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
+	20, // 29: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
+	2,  // 30: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
+	74, // 31: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
+	38, // 32: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
+	39, // 33: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
+	51, // 34: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
+	74, // 35: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
+	27, // 36: almanac.v1.SubscribeResponse.pong:type_name -> almanac.v1.SubscribePing
+	40, // 37: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
+	20, // 38: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
+	21, // 39: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
+	40, // 40: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
+	44, // 41: almanac.v1.ReceiveAnyRequest.sources:type_name -> almanac.v1.ReceiveSource
+	46, // 42: almanac.v1.ReceiveAnyResponse.results:type_name -> almanac.v1.ReceiveResult
+	40, // 43: almanac.v1.ReceiveResult.events:type_name -> almanac.v1.Delivery
+	74, // 44: almanac.v1.ReceiveResult.error:type_name -> almanac.v1.Error
+	48, // 45: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
+	3,  // 46: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
+	50, // 47: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
+	2,  // 48: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
+	74, // 49: almanac.v1.Settled.error:type_name -> almanac.v1.Error
+	36, // 50: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
+	20, // 51: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
+	20, // 52: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
+	20, // 53: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
+	4,  // 54: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
+	21, // 55: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
+	72, // 56: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
+	52, // 57: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
+	53, // 58: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
+	56, // 59: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
+	5,  // 60: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
+	6,  // 61: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
+	21, // 62: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
+	57, // 63: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
+	53, // 64: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
+	52, // 65: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
+	73, // 66: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
+	62, // 67: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
+	7,  // 68: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
+	20, // 69: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
+	52, // 70: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
+	73, // 71: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
+	62, // 72: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
+	57, // 73: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
+	8,  // 74: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
+	67, // 75: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
+	57, // 76: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
+	57, // 77: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
+	20, // 78: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
+	53, // 79: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
+	10, // 80: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
+	12, // 81: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
+	14, // 82: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
+	16, // 83: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
+	18, // 84: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
+	23, // 85: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
+	54, // 86: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
+	58, // 87: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
+	65, // 88: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
+	60, // 89: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
+	68, // 90: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
+	63, // 91: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
+	70, // 92: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
+	26, // 93: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
+	41, // 94: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
+	43, // 95: almanac.v1.Events.ReceiveAny:input_type -> almanac.v1.ReceiveAnyRequest
+	47, // 96: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
+	11, // 97: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
+	13, // 98: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
+	15, // 99: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
+	17, // 100: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
+	19, // 101: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
+	24, // 102: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
+	55, // 103: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
+	59, // 104: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
+	66, // 105: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
+	61, // 106: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
+	69, // 107: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
+	64, // 108: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
+	71, // 109: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
+	37, // 110: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
+	42, // 111: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
+	45, // 112: almanac.v1.Events.ReceiveAny:output_type -> almanac.v1.ReceiveAnyResponse
+	49, // 113: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
+	97, // [97:114] is the sub-list for method output_type
+	80, // [80:97] is the sub-list for method input_type
+	80, // [80:80] is the sub-list for extension type_name
+	80, // [80:80] is the sub-list for extension extendee
+	0,  // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_events_proto_init() }
@@ -6859,16 +6660,15 @@ func file_almanac_v1_events_proto_init() {
 	}
 	file_almanac_v1_events_proto_msgTypes[32].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[34].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[42].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[57].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[64].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[54].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_events_proto_rawDesc), len(file_almanac_v1_events_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   66,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -36,7 +36,6 @@ const (
 	Events_Receive_FullMethodName          = "/almanac.v1.Events/Receive"
 	Events_ReceiveAny_FullMethodName       = "/almanac.v1.Events/ReceiveAny"
 	Events_UpdateDeliveries_FullMethodName = "/almanac.v1.Events/UpdateDeliveries"
-	Events_Settle_FullMethodName           = "/almanac.v1.Events/Settle"
 )
 
 // EventsClient is the client API for Events service.
@@ -110,13 +109,10 @@ type EventsClient interface {
 	// ReceiveAny is like Receive, but polls several groups in order of priority. A later group fills
 	// only what the earlier ones leave. A group's error does not end the wait for the others, and is
 	// part of the response. Only if all groups are "unavailable" does the call itself fail with that.
-	// Nodes up to 0.2.0 respond with "unimplemented".
 	ReceiveAny(ctx context.Context, in *ReceiveAnyRequest, opts ...grpc.CallOption) (*ReceiveAnyResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
 	UpdateDeliveries(ctx context.Context, in *UpdateDeliveriesRequest, opts ...grpc.CallOption) (*UpdateDeliveriesResponse, error)
-	// Settle is like UpdateDeliveries, but can only ack and nack.
-	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 }
 
 type eventsClient struct {
@@ -327,16 +323,6 @@ func (c *eventsClient) UpdateDeliveries(ctx context.Context, in *UpdateDeliverie
 	return out, nil
 }
 
-func (c *eventsClient) Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SettleResponse)
-	err := c.cc.Invoke(ctx, Events_Settle_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // EventsServer is the server API for Events service.
 // All implementations must embed UnimplementedEventsServer
 // for forward compatibility.
@@ -408,13 +394,10 @@ type EventsServer interface {
 	// ReceiveAny is like Receive, but polls several groups in order of priority. A later group fills
 	// only what the earlier ones leave. A group's error does not end the wait for the others, and is
 	// part of the response. Only if all groups are "unavailable" does the call itself fail with that.
-	// Nodes up to 0.2.0 respond with "unimplemented".
 	ReceiveAny(context.Context, *ReceiveAnyRequest) (*ReceiveAnyResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
 	UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error)
-	// Settle is like UpdateDeliveries, but can only ack and nack.
-	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	mustEmbedUnimplementedEventsServer()
 }
 
@@ -475,9 +458,6 @@ func (UnimplementedEventsServer) ReceiveAny(context.Context, *ReceiveAnyRequest)
 }
 func (UnimplementedEventsServer) UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method UpdateDeliveries not implemented")
-}
-func (UnimplementedEventsServer) Settle(context.Context, *SettleRequest) (*SettleResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
 }
 func (UnimplementedEventsServer) mustEmbedUnimplementedEventsServer() {}
 func (UnimplementedEventsServer) testEmbeddedByValue()                {}
@@ -774,24 +754,6 @@ func _Events_UpdateDeliveries_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Events_Settle_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(SettleRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(EventsServer).Settle(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Events_Settle_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(EventsServer).Settle(ctx, req.(*SettleRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Events_ServiceDesc is the grpc.ServiceDesc for Events service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -850,10 +812,6 @@ var Events_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "UpdateDeliveries",
 			Handler:    _Events_UpdateDeliveries_Handler,
-		},
-		{
-			MethodName: "Settle",
-			Handler:    _Events_Settle_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

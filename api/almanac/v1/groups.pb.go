@@ -324,8 +324,7 @@ type GroupsCreateRequest struct {
 	Policy *GroupPolicy `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Where to push the group's events. If absent, the group has only the members that subscribe.
 	Push *PushSettings `protobuf:"bytes,5,opt,name=push,proto3" json:"push,omitempty"`
-	// If the group already exists, return it unchanged instead of failing. A node of an earlier
-	// release ignores this field, and fails with the reason "already_exists".
+	// If the group already exists, return it unchanged instead of failing.
 	IfNotExists   bool `protobuf:"varint,6,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1317,8 +1316,7 @@ type GroupReset struct {
 	// group then restarts after the last deleted event, and this field holds that event's due time,
 	// in milliseconds since 1970.
 	GoneMs int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
-	// How many of the skipped events `keep_waiting` would keep. Like `woken`, it is 0 until an upgrade
-	// from 0.1.0 is finalized.
+	// How many of the skipped events `keep_waiting` would keep.
 	DroppedWaiting uint64 `protobuf:"varint,6,opt,name=dropped_waiting,json=droppedWaiting,proto3" json:"dropped_waiting,omitempty"`
 	// Number of waiting events after the new cursor. The reset ends their snoozes and backoffs.
 	Woken         uint64 `protobuf:"varint,7,opt,name=woken,proto3" json:"woken,omitempty"`

@@ -44,7 +44,7 @@ const (
 	// A member has postponed the job, and the time of its next attempt has not come.
 	JobState_JOB_STATE_SNOOZED JobState = 7
 	// The job has succeeded, and has a record. This state can only be listed, only alone, and always
-	// with the newest job first. It needs feature level 7.
+	// with the newest job first.
 	JobState_JOB_STATE_SUCCEEDED JobState = 8
 )
 
@@ -184,7 +184,10 @@ type JobSelector struct {
 	// The job last failed before this time.
 	FailedBeforeMs *int64 `protobuf:"varint,10,opt,name=failed_before_ms,json=failedBeforeMs,proto3,oneof" json:"failed_before_ms,omitempty"`
 	// The event is in this partition.
-	Partition     *uint32 `protobuf:"varint,11,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	Partition *uint32 `protobuf:"varint,11,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	// The job is the dead letter with this number; see Job.number. It requires `partition`, and dead
+	// as the only state.
+	Number        *uint64 `protobuf:"varint,12,opt,name=number,proto3,oneof" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -292,6 +295,13 @@ func (x *JobSelector) GetFailedBeforeMs() int64 {
 func (x *JobSelector) GetPartition() uint32 {
 	if x != nil && x.Partition != nil {
 		return *x.Partition
+	}
+	return 0
+}
+
+func (x *JobSelector) GetNumber() uint64 {
+	if x != nil && x.Number != nil {
+		return *x.Number
 	}
 	return 0
 }
@@ -830,7 +840,7 @@ type JobsCountResponse struct {
 	Errors []*JobErrorGroup `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
 	// The token with which to continue; empty if the count is complete.
 	Token []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
-	// How many of the counted jobs are snoozed. Nodes up to 0.2.0 do not report it.
+	// How many of the counted jobs are snoozed.
 	Snoozed       uint64 `protobuf:"varint,4,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1408,7 +1418,7 @@ var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
 const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\x15almanac/v1/jobs.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\xd1\x04\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\x81\x05\n" +
 	"\vJobSelector\x12,\n" +
 	"\x06states\x18\x01 \x03(\x0e2\x14.almanac.v1.JobStateR\x06states\x12 \n" +
 	"\tid_prefix\x18\x02 \x01(\tH\x00R\bidPrefix\x88\x01\x01\x12&\n" +
@@ -1421,7 +1431,9 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x0ffailed_after_ms\x18\t \x01(\x03H\x06R\rfailedAfterMs\x88\x01\x01\x12-\n" +
 	"\x10failed_before_ms\x18\n" +
 	" \x01(\x03H\aR\x0efailedBeforeMs\x88\x01\x01\x12!\n" +
-	"\tpartition\x18\v \x01(\rH\bR\tpartition\x88\x01\x01B\f\n" +
+	"\tpartition\x18\v \x01(\rH\bR\tpartition\x88\x01\x01\x12#\n" +
+	"\x06number\x18\f \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\n" +
+	"H\tR\x06number\x88\x01\x01B\f\n" +
 	"\n" +
 	"_id_prefixB\x0f\n" +
 	"\r_ordering_keyB\n" +
@@ -1433,7 +1445,8 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x10_failed_after_msB\x13\n" +
 	"\x11_failed_before_msB\f\n" +
 	"\n" +
-	"_partition\"\xb1\x03\n" +
+	"_partitionB\t\n" +
+	"\a_number\"\xb1\x03\n" +
 	"\x03Job\x12-\n" +
 	"\x05event\x18\x01 \x01(\v2\x17.almanac.v1.StoredEventR\x05event\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.almanac.v1.JobStateR\x05state\x12\x18\n" +

@@ -30,7 +30,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Jobs lists, counts and changes the jobs of a consumer group. A job is an event that the group has
-// not acked. Until an upgrade is finalized, the states that it adds fail with "unimplemented".
+// not acked.
 type JobsClient interface {
 	// List returns one page of the group's jobs. Jobs are sorted by partition, dead ones last. In a
 	// partition, dead jobs are sorted by number, and the others by position. A job that changes its
@@ -102,7 +102,7 @@ func (c *jobsClient) Change(ctx context.Context, in *JobsChangeRequest, opts ...
 // for forward compatibility.
 //
 // Jobs lists, counts and changes the jobs of a consumer group. A job is an event that the group has
-// not acked. Until an upgrade is finalized, the states that it adds fail with "unimplemented".
+// not acked.
 type JobsServer interface {
 	// List returns one page of the group's jobs. Jobs are sorted by partition, dead ones last. In a
 	// partition, dead jobs are sorted by number, and the others by position. A job that changes its

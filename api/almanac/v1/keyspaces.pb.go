@@ -65,7 +65,7 @@ type Keyspace struct {
 	// The live bytes from which the keyspace rejects new data. 0 means no limit.
 	QuotaBytes uint64 `protobuf:"varint,14,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// The size of the keys and their newest values, counted once regardless of replicas. It can be a
-	// second old, and is 0 while any node runs a release without quotas.
+	// second old.
 	LiveBytes uint64 `protobuf:"varint,15,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
 	// Whether the keyspace is protected against deletion.
 	Protected     bool `protobuf:"varint,16,opt,name=protected,proto3" json:"protected,omitempty"`

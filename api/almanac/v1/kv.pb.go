@@ -2574,8 +2574,8 @@ type CommitResponse struct {
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// One outcome for each event of the `publish` items, in the order of the request: published,
 	// duplicate or replaced. PUBLISH_OUTCOME_UNSPECIFIED means that the event had one of these three
-	// outcomes, but the cluster cannot tell which. That is the case until an upgrade is finalized, and
-	// can be the case for a retry of a commit that had already taken effect.
+	// outcomes, but the cluster cannot tell which. That can be the case for a retry of a commit that
+	// had already taken effect.
 	PublishOutcomes []PublishOutcome `protobuf:"varint,2,rep,packed,name=publish_outcomes,json=publishOutcomes,proto3,enum=almanac.v1.PublishOutcome" json:"publish_outcomes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

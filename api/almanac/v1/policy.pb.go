@@ -104,8 +104,7 @@ type GroupPolicy struct {
 	// Maximum number of events per partition that may be acked while an earlier event is still
 	// unacked; 10,000 by default.
 	Window *uint32 `protobuf:"varint,7,opt,name=window,proto3,oneof" json:"window,omitempty"`
-	// Maximum number of events per partition in the retry list. The default, 0, means no limit, or
-	// 10,000 below feature level 5. A response has the limit that is in force.
+	// Maximum number of events per partition in the retry list. The default, 0, means no limit.
 	RetryLimit *uint32 `protobuf:"varint,8,opt,name=retry_limit,json=retryLimit,proto3,oneof" json:"retry_limit,omitempty"`
 	// If set, no events are delivered to the group.
 	Paused *bool `protobuf:"varint,9,opt,name=paused,proto3,oneof" json:"paused,omitempty"`

@@ -41,11 +41,10 @@ const (
 	RecordAction_RECORD_ACTION_PROGRESS RecordAction = 5
 	// Ack the delivery, and store the optional `value` as the job's result.
 	RecordAction_RECORD_ACTION_FINISH RecordAction = 6
-	// End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED. It needs feature
-	// level 7.
+	// End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED.
 	RecordAction_RECORD_ACTION_CANCEL RecordAction = 7
 	// End a workflow's delivery, replace all its steps with the step "#0", which has `value`, and make
-	// the job ready. It needs `restart`, and feature level 8.
+	// the job ready. It needs `restart`.
 	RecordAction_RECORD_ACTION_RESTART RecordAction = 8
 )
 

@@ -36,7 +36,6 @@ const (
 // topic's retention, counted from the job's end.
 //
 // Values are opaque bytes; the client libraries use JSON. All times are milliseconds since 1970.
-// Until an upgrade to feature level 6 is finalized, every call fails with "unimplemented".
 type RecordsClient interface {
 	// Write changes the records of deliveries. It may be sent to any node, and is safe to retry. Each
 	// write succeeds or fails independently.
@@ -48,8 +47,7 @@ type RecordsClient interface {
 	// permission to publish. It also waits for a missing group, and then fails with "not_found".
 	Await(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (*RecordsAwaitResponse, error)
 	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
-	// stream ends when all jobs have ended or the wait is over. A message may be empty. Nodes up to
-	// 0.2.0 respond with "unimplemented".
+	// stream ends when all jobs have ended or the wait is over. A message may be empty.
 	AwaitAll(ctx context.Context, in *RecordsAwaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsAwaitResponse], error)
 	// Describe returns the current state of one job. It needs the permission to publish, or with
 	// `steps` the permission to subscribe.
@@ -146,7 +144,6 @@ func (c *recordsClient) Signal(ctx context.Context, in *RecordsSignalRequest, op
 // topic's retention, counted from the job's end.
 //
 // Values are opaque bytes; the client libraries use JSON. All times are milliseconds since 1970.
-// Until an upgrade to feature level 6 is finalized, every call fails with "unimplemented".
 type RecordsServer interface {
 	// Write changes the records of deliveries. It may be sent to any node, and is safe to retry. Each
 	// write succeeds or fails independently.
@@ -158,8 +155,7 @@ type RecordsServer interface {
 	// permission to publish. It also waits for a missing group, and then fails with "not_found".
 	Await(context.Context, *RecordsAwaitRequest) (*RecordsAwaitResponse, error)
 	// AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
-	// stream ends when all jobs have ended or the wait is over. A message may be empty. Nodes up to
-	// 0.2.0 respond with "unimplemented".
+	// stream ends when all jobs have ended or the wait is over. A message may be empty.
 	AwaitAll(*RecordsAwaitRequest, grpc.ServerStreamingServer[RecordsAwaitResponse]) error
 	// Describe returns the current state of one job. It needs the permission to publish, or with
 	// `steps` the permission to subscribe.

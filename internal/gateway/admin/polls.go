@@ -12,9 +12,6 @@ func (s *Server) countUnaryEvents(req, resp any) {
 		if received, _ := resp.(*almanacv1.ReceiveResponse); len(received.GetEvents()) > 0 {
 			s.CountDelivered(r.GetTopic(), r.GetGroup(), &almanacv1.Deliveries{Events: received.GetEvents()})
 		}
-	case *almanacv1.SettleRequest:
-		settled, _ := resp.(*almanacv1.SettleResponse)
-		s.countSettled(r.GetTopic(), r.GetGroup(), settled.GetResults())
 	case *almanacv1.UpdateDeliveriesRequest:
 		updated, _ := resp.(*almanacv1.UpdateDeliveriesResponse)
 		s.countSettled(r.GetTopic(), r.GetGroup(), updated.GetResults())

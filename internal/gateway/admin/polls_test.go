@@ -30,10 +30,9 @@ func TestGroupHourCountsPollsAndTransactions(t *testing.T) {
 		{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE}, {Outcome: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING},
 		{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED}, {Error: &almanacv1.Error{}},
 	}
-	call(&almanacv1.SettleRequest{Topic: "t", Group: "g"}, &almanacv1.SettleResponse{Results: results}, nil)
 	call(&almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g"},
 		&almanacv1.UpdateDeliveriesResponse{Results: results}, nil)
-	want("two acks", 2, 2)
+	want("an ack", 2, 1)
 
 	commit := &almanacv1.CommitRequest{Items: []*almanacv1.TxnItem{{Item: &almanacv1.TxnItem_Ack{Ack: &almanacv1.TxnAck{
 		Topic: "t", Group: "g", DeliveryIds: []string{"a"},
@@ -41,7 +40,7 @@ func TestGroupHourCountsPollsAndTransactions(t *testing.T) {
 	}}}}}
 	call(commit, nil, errors.New("conflict"))
 	call(commit, &almanacv1.CommitResponse{}, nil)
-	want("a commit", 2, 5)
+	want("a commit", 2, 4)
 	_ = streamed(s, almanacv1.KV_Stream_FullMethodName, &script{in: []any{&almanacv1.StreamRequest{
 		Calls: []*almanacv1.StreamCall{
 			{Id: 1, Request: &almanacv1.StreamCall_Commit{Commit: commit}},
@@ -50,5 +49,5 @@ func TestGroupHourCountsPollsAndTransactions(t *testing.T) {
 	}}}, &almanacv1.StreamResponse{Replies: []*almanacv1.StreamReply{
 		{Id: 1}, {Id: 2, Response: &almanacv1.StreamReply_Error{Error: &almanacv1.Error{Code: 10}}},
 	}})
-	want("a commit on a stream", 2, 8)
+	want("a commit on a stream", 2, 7)
 }

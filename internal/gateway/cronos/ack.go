@@ -47,6 +47,13 @@ type ack struct {
 	response cronosdb.AckResponse
 }
 
+func (a *ack) update() *almanacv1.DeliveryUpdate {
+	if a.nack == nil {
+		return &almanacv1.DeliveryUpdate{Id: a.id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+	}
+	return &almanacv1.DeliveryUpdate{Id: a.id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, Error: *a.nack}
+}
+
 // maxWaitingAcks limits the acks that a stream has received while it commits the previous ones.
 const maxWaitingAcks = 512
 
@@ -123,11 +130,11 @@ func (s *eventServer) settle(ctx context.Context, batch []*ack) {
 		}
 	}
 	for names, acks := range byGroup {
-		r := &almanacv1.SettleRequest{Topic: names.topic, Group: names.group}
+		r := &almanacv1.UpdateDeliveriesRequest{Topic: names.topic, Group: names.group}
 		for _, a := range acks {
-			r.Settlements = append(r.Settlements, &almanacv1.Settlement{Id: a.id, Error: a.nack})
+			r.Updates = append(r.Updates, a.update())
 		}
-		response, err := s.opts.Settle(ctx, r)
+		response, err := s.opts.UpdateDeliveries(ctx, r)
 		for i, a := range acks {
 			result := &almanacv1.Settled{}
 			if err != nil {

@@ -29,9 +29,11 @@ type Options struct {
 	Now       func() time.Time // reads the wall clock
 	// Timestamp fetches a fresh timestamp from the oracle.
 	Timestamp func(context.Context) (base.Timestamp, error)
-	// Settle is the handler of almanac.v1, without authorization. It checks that a delivery ID
-	// belongs to the named topic and group.
-	Settle func(context.Context, *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error)
+	// UpdateDeliveries is the handler of almanac.v1, without authorization. It checks that a
+	// delivery ID belongs to the named topic and group.
+	UpdateDeliveries func(
+		context.Context, *almanacv1.UpdateDeliveriesRequest,
+	) (*almanacv1.UpdateDeliveriesResponse, error)
 	// Status converts a *fault.Error to a gRPC status error.
 	Status        func(context.Context, error) error
 	Authorizer    *auth.Authorizer

@@ -249,9 +249,11 @@ func (s *Server) Stop() {
 	s.events.receivers.end()
 }
 
-// Settle calls the handler of Events.Settle without authorization, for other APIs.
-func (s *Server) Settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
-	return s.events.Settle(ctx, r)
+// UpdateDeliveries calls the handler of that RPC without authorization, for other APIs.
+func (s *Server) UpdateDeliveries(
+	ctx context.Context, r *almanacv1.UpdateDeliveriesRequest,
+) (*almanacv1.UpdateDeliveriesResponse, error) {
+	return s.events.UpdateDeliveries(ctx, r)
 }
 
 func errStopping() error { return fault.New(fault.Stopped, "the node is shutting down") }

@@ -48,7 +48,6 @@ var Methods = auth.Methods{
 	almanacv1.Events_Count_FullMethodName:            auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_Replay_FullMethodName:           auth.Metered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_Receive_FullMethodName:          auth.Metered(onTopic(rbac.Subscribe)),
-	almanacv1.Events_Settle_FullMethodName:           auth.Unmetered(onTopic(rbac.Subscribe)),
 	almanacv1.Events_UpdateDeliveries_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
 	// The handler authorizes each group, so that a missing permission does not stop the others.
 	almanacv1.Events_ReceiveAny_FullMethodName: auth.Metered(auth.Always()),

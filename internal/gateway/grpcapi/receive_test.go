@@ -111,11 +111,13 @@ func TestSettle(t *testing.T) {
 	}
 	id := func(d wire.Delivery, group base.GroupID) string { return apimsg.IDOf(&d, group).String() }
 	good := id(due(1, 1), 9)
-	resp, err := s.events.Settle(t.Context(),
-		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{
-			{Id: good}, {Id: "made up"}, {Id: id(due(2, 2), 9), Error: new("no"), DelayMs: new(int64(5))},
-			{Id: id(due(1, 3), 10)}, {Id: id(due(1, 4), 9)}, {Id: "C" + good[1:]},
-			{Id: id(due(1, 4), 9), DelayMs: new(int64(-5))},
+	const ack, nack = almanacv1.DeliveryAction_DELIVERY_ACTION_ACK, almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
+	resp, err := s.events.UpdateDeliveries(t.Context(),
+		&almanacv1.UpdateDeliveriesRequest{Topic: "orders", Group: "g", Updates: []*almanacv1.DeliveryUpdate{
+			{Id: good, Action: ack}, {Id: "made up", Action: ack},
+			{Id: id(due(2, 2), 9), Action: nack, Error: "no", DurationMs: 5},
+			{Id: id(due(1, 3), 10), Action: ack}, {Id: id(due(1, 4), 9), Action: ack}, {Id: "C" + good[1:], Action: ack},
+			{Id: id(due(1, 4), 9), Action: nack, DurationMs: -5},
 		}})
 	if err != nil {
 		t.Fatal(err)
@@ -134,20 +136,20 @@ func TestSettle(t *testing.T) {
 		len(settled[1].Failures) != 1 || settled[1].Failures[0].DelayMS != 5 || settled[1].Partition.Partition != 2 {
 		t.Errorf("settled %+v", settled)
 	}
-	for _, of := range []*almanacv1.SettleRequest{{Topic: "other", Group: "g"}, {Topic: "orders", Group: "h"}} {
-		of.Settlements = []*almanacv1.Settlement{{Id: good}}
-		if resp, err := s.events.Settle(t.Context(), of); err != nil || resp.Results[0].Error == nil ||
+	for _, of := range []*almanacv1.UpdateDeliveriesRequest{{Topic: "other", Group: "g"}, {Topic: "orders", Group: "h"}} {
+		of.Updates = []*almanacv1.DeliveryUpdate{{Id: good, Action: ack}}
+		if resp, err := s.events.UpdateDeliveries(t.Context(), of); err != nil || resp.Results[0].Error == nil ||
 			len(settled) != 2 {
 			t.Errorf("as a member of %s of %s: %v, %v", of.Group, of.Topic, resp, err)
 		}
 	}
-	if _, err := s.events.Settle(t.Context(),
-		&almanacv1.SettleRequest{Topic: "orders", Group: "none"}); status.Code(err) != codes.NotFound {
+	if _, err := s.events.UpdateDeliveries(t.Context(),
+		&almanacv1.UpdateDeliveriesRequest{Topic: "orders", Group: "none"}); status.Code(err) != codes.NotFound {
 		t.Error(err)
 	}
 	r.topics = nil // from now on, every lookup in the catalogue fails
-	resp, err = s.events.Settle(t.Context(),
-		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{{Id: good}}})
+	resp, err = s.events.UpdateDeliveries(t.Context(),
+		&almanacv1.UpdateDeliveriesRequest{Topic: "orders", Group: "g", Updates: []*almanacv1.DeliveryUpdate{{Id: good, Action: ack}}})
 	if err != nil || resp.Results[0].Outcome != done {
 		t.Errorf("without the catalogue: %v, %v", resp, err)
 	}

@@ -20,8 +20,12 @@ func selectorOf(m *almanacv1.JobSelector) (s events.Selector, err error) {
 	if err := cmp.Or(checkKnownFields(m), checkFilterValues(m)); err != nil {
 		return s, err
 	}
+	onlyDead := len(states) == 1 && states[0] == events.JobDead
+	if m.Number != nil && (m.Partition == nil || !onlyDead) {
+		return s, fault.New(fault.Invalid, "a dead letter's number requires a partition, and dead as the only state")
+	}
 	s = events.Selector{
-		States: states, Partition: partitionOf(m.Partition), ErrorContains: m.GetErrorContains(),
+		States: states, Partition: partitionOf(m.Partition), Number: m.Number, ErrorContains: m.GetErrorContains(),
 		ErrorPattern: m.ErrorPattern, FailedAfterMS: m.GetFailedAfterMs(), FailedBeforeMS: m.GetFailedBeforeMs(),
 	}
 	if s.FailedBeforeMS != 0 && s.FailedBeforeMS <= s.FailedAfterMS {

@@ -14,26 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Settle implements almanacv1.EventsServer.
-func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
-	q := &almanacv1.UpdateDeliveriesRequest{Topic: r.Topic, Group: r.Group}
-	for _, m := range r.Settlements {
-		u := &almanacv1.DeliveryUpdate{
-			Id: m.GetId(), Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK, DurationMs: m.GetDelayMs(),
-			Error: m.GetError(),
-		}
-		if m != nil && (m.Error != nil || m.DelayMs != nil) {
-			u.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
-		}
-		q.Updates = append(q.Updates, u)
-	}
-	resp, err := s.UpdateDeliveries(ctx, q)
-	if err != nil {
-		return nil, err
-	}
-	return &almanacv1.SettleResponse{Results: resp.Results}, nil
-}
-
 // UpdateDeliveries implements almanacv1.EventsServer.
 func (s *eventsServer) UpdateDeliveries(
 	ctx context.Context, r *almanacv1.UpdateDeliveriesRequest,

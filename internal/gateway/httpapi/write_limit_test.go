@@ -93,7 +93,7 @@ func TestFloodLeavesRoomForWorkersAndOtherWrites(t *testing.T) {
 			do(t, s, "POST", publishURL, publishBody("calm", otherSize), protoType).wants(t, 200, "")
 			padded := "{}" + strings.Repeat(" ", size)
 			for _, method := range []string{
-				almanacv1.Events_UpdateDeliveries_FullMethodName, almanacv1.Events_Settle_FullMethodName,
+				almanacv1.Events_UpdateDeliveries_FullMethodName,
 				almanacv1.Events_Receive_FullMethodName, almanacv1.Records_Write_FullMethodName,
 				almanacv1.Records_Await_FullMethodName,
 			} {

@@ -35,6 +35,7 @@ func (s JobState) String() string {
 type Selector struct {
 	States        []JobState // JobRetrying and JobSucceeded must each be alone
 	Partition     *base.Partition
+	Number        *uint64         // of a dead letter; requires Partition, and JobDead as the only state
 	Event         timeline.Filter // its States are ignored
 	Error         *string         // the whole text of the last error
 	ErrorContains string
@@ -51,6 +52,9 @@ func (s *Selector) only(state JobState) bool { return len(s.States) == 1 && s.St
 
 // matches checks everything except the partition, which instead limits what is read.
 func (s *Selector) matches(j *Job) bool {
+	if s.Number != nil && j.Number != *s.Number {
+		return false
+	}
 	filter := s.Event
 	filter.States = timeline.Cancelled // a cancelled event can still be running or dead
 	return s.has(j.State) && filter.SelectsDue(&j.Event) && s.matchesFailureTime(j.FailedMS) && s.matchesError(j.Error)

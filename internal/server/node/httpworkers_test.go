@@ -84,7 +84,8 @@ func TestNodeServesAThousandPollingWorkers(t *testing.T) {
 		if !ok || protojson.Unmarshal([]byte(body), &got) != nil || len(got.Events) != 1 {
 			t.Fatalf("the poll of worker %d: %s", i, body)
 		}
-		acks[i].send("Events/Settle", fmt.Sprintf(`{"topic":"t","group":"g","settlements":[{"id":%q}]}`, got.Events[0].Id))
+		acks[i].send("Events/UpdateDeliveries",
+			fmt.Sprintf(`{"topic":"t","group":"g","updates":[{"id":%q,"action":"DELIVERY_ACTION_ACK"}]}`, got.Events[0].Id))
 		if body, _ := acks[i].receive(); !strings.Contains(body, "ACK_OUTCOME_DONE") {
 			t.Fatalf("the ack of worker %d: %s", i, body)
 		}

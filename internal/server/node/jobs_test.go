@@ -63,10 +63,20 @@ func (p *polled) check(_ any, err error) {
 	}
 }
 
-func (p *polled) settle(s *almanacv1.Settlement) almanacv1.AckOutcome {
+func ackOf(id string) *almanacv1.DeliveryUpdate {
+	return &almanacv1.DeliveryUpdate{Id: id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+}
+
+func nackOf(id, text string, delayMS int64) *almanacv1.DeliveryUpdate {
+	return &almanacv1.DeliveryUpdate{
+		Id: id, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, Error: text, DurationMs: delayMS,
+	}
+}
+
+func (p *polled) settle(s *almanacv1.DeliveryUpdate) almanacv1.AckOutcome {
 	p.t.Helper()
-	r, err := p.events.Settle(p.ctx,
-		&almanacv1.SettleRequest{Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{s}})
+	r, err := p.events.UpdateDeliveries(p.ctx,
+		&almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{s}})
 	p.check(r, err)
 	return r.GetResults()[0].GetOutcome()
 }
@@ -100,7 +110,7 @@ func TestJobsListPagesThroughRanges(t *testing.T) {
 	} {
 		p := startPolled(t, 40, 10, &almanacv1.GroupPolicy{MaxAttempts: &attempts})
 		for i, d := range p.deliveries[:25] {
-			p.settle(&almanacv1.Settlement{Id: d.GetId(), Error: new(fmt.Sprint(i / 10)), DelayMs: new(int64(600_000))})
+			p.settle(nackOf(d.GetId(), fmt.Sprint(i/10), 600_000))
 		}
 		for _, limit := range []uint32{0, 1, 7} {
 			p.wantJobs(&almanacv1.JobsListRequest{State: almanacv1.JobState_JOB_STATE_RUNNING, Limit: limit},
@@ -147,8 +157,8 @@ func TestLateAckReportsDeadLetter(t *testing.T) {
 	} {
 		p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1)), Mode: mode})
 		d := p.deliveries[0]
-		p.settle(&almanacv1.Settlement{Id: d.GetId(), Error: new("no")})
-		if got := p.settle(&almanacv1.Settlement{Id: d.GetId()}); got != almanacv1.AckOutcome_ACK_OUTCOME_DEAD {
+		p.settle(nackOf(d.GetId(), "no", 0))
+		if got := p.settle(ackOf(d.GetId())); got != almanacv1.AckOutcome_ACK_OUTCOME_DEAD {
 			t.Errorf("%v: the ack returned %v", mode, got)
 		}
 	}
@@ -158,7 +168,7 @@ func TestRetryFindsDeadJobBesideRunningOneWithItsID(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
 	ref := client.EventRef{MessageID: "0"}
-	p.settle(&almanacv1.Settlement{Id: p.deliveries[0].GetId(), Error: new("no")})
+	p.settle(nackOf(p.deliveries[0].GetId(), "no", 0))
 	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "0", Replace: true}))
 	for running := 0; running == 0; {
 		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Max: 1})
@@ -258,15 +268,15 @@ func TestFailureOfAnotherMemberIsExpired(t *testing.T) {
 func TestAckAfterDeletionIsNotFound(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
-	ack := &almanacv1.SettleRequest{
-		Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{{Id: p.deliveries[0].Id}},
+	ack := &almanacv1.UpdateDeliveriesRequest{
+		Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{ackOf(p.deliveries[0].Id)},
 	}
 	p.check(nil, p.Groups.Delete(p.ctx, "t", "g"))
-	if r, err := p.events.Settle(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
+	if r, err := p.events.UpdateDeliveries(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
 		t.Errorf("without the group: %v, %v", r, err)
 	}
 	p.check(nil, p.Events.DeleteTopic(p.ctx, "t"))
-	if r, err := p.events.Settle(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
+	if r, err := p.events.UpdateDeliveries(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
 		t.Errorf("without the topic: %v, %v", r, err)
 	}
 }

@@ -139,8 +139,8 @@ func TestUserInDebtCanStillAckAndRenewButNotRead(t *testing.T) {
 	wantReason(t, "a response above the limit", err, "")
 	_, err = ann.KV.Put(s.ctx, []byte("refused"), nil)
 	wantReason(t, "the next call", err, client.ReasonRateLimited)
-	_, err = events.Settle(s.as("ann"), &almanacv1.SettleRequest{
-		Topic: "mail", Group: "g", Settlements: []*almanacv1.Settlement{{Id: received.Events[0].Id}},
+	_, err = events.UpdateDeliveries(s.as("ann"), &almanacv1.UpdateDeliveriesRequest{
+		Topic: "mail", Group: "g", Updates: []*almanacv1.DeliveryUpdate{ackOf(received.Events[0].Id)},
 	})
 	wantCode(t, "an ack", err, codes.OK)
 	renewals, _ := leases.LeaseKeepAlive(s.as("ann"))

@@ -31,9 +31,9 @@ func TestReceiveAnyReportsEachGroupsError(t *testing.T) {
 	if summary := summarizeResults(&got); summary != "0:0not_found 1:0not_found 2:1" {
 		t.Fatalf("the results are %s", summary)
 	}
-	var acked almanacv1.SettleResponse
-	c.ok("Events/Settle",
-		fmt.Sprintf(`{"topic":"t","group":"g","settlements":[{"id":%q}]}`, got.Results[2].Events[0].Id), &acked)
+	var acked almanacv1.UpdateDeliveriesResponse
+	c.ok("Events/UpdateDeliveries",
+		fmt.Sprintf(`{"topic":"t","group":"g","updates":[{"id":%q,"action":"DELIVERY_ACTION_ACK"}]}`, got.Results[2].Events[0].Id), &acked)
 	if acked.Results[0].Outcome != almanacv1.AckOutcome_ACK_OUTCOME_DONE {
 		t.Errorf("the ack has the result %v", acked.Results[0])
 	}

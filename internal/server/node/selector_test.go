@@ -265,7 +265,7 @@ func TestSelectorMatchesPlainFilter(t *testing.T) {
 func TestJobsChangeRejectsSelectorsThatCouldWiden(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
-	p.settle(&almanacv1.Settlement{Id: p.deliveries[0].Id, Error: new("x")})
+	p.settle(nackOf(p.deliveries[0].Id, "x", 0))
 	dead, future := []almanacv1.JobState{jobDead}, inStates(jobDead)
 	future.ProtoReflect().SetUnknown(append(protowire.AppendTag(nil, 99, protowire.VarintType), 1))
 	for _, s := range []*almanacv1.JobSelector{
@@ -288,7 +288,7 @@ func TestJobsChangeRetriesEachJobOnce(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 8, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
 	for _, d := range p.deliveries {
-		p.settle(&almanacv1.Settlement{Id: d.Id, Error: new("x")})
+		p.settle(nackOf(d.Id, "x", 0))
 	}
 	// At this rate, a batch has one job. It dies again before the next batch.
 	diedAgain := 0

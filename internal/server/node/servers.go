@@ -126,7 +126,8 @@ func newServers(m *member) *servers {
 	limits := s.gateway.Limits()
 	s.cronos = cronos.New(cronos.Options{
 		Events: m.events, Placement: m.router.CallPlacement, Timestamp: m.router.FreshTimestamp,
-		Settle: s.gateway.Settle, Status: s.gateway.Status, Authorizer: m.authorizer, MemoryLimiter: limiter,
+		UpdateDeliveries: s.gateway.UpdateDeliveries, Status: s.gateway.Status,
+		Authorizer: m.authorizer, MemoryLimiter: limiter,
 		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution, NodeID: o.CronosNodeID,
 		Limits: cronos.Limits{
 			PayloadBytes: limits.PayloadBytes, BatchBytes: limits.RequestBytes, BatchEvents: limits.PublishEvents,

@@ -173,7 +173,7 @@ var methods = []string{
 	"/almanac.v1.Events/AlterTopic", "/almanac.v1.Events/Get", "/almanac.v1.Events/List", "/almanac.v1.Events/Count",
 	"/almanac.v1.Events/Cancel",
 	"/almanac.v1.Events/CancelWhere", "/almanac.v1.Events/Reschedule", "/almanac.v1.Events/Replay",
-	"/almanac.v1.Events/Receive", "/almanac.v1.Events/ReceiveAny", "/almanac.v1.Events/Settle",
+	"/almanac.v1.Events/Receive", "/almanac.v1.Events/ReceiveAny", "/almanac.v1.Events/UpdateDeliveries",
 	"/almanac.v1.Groups/Create", "/almanac.v1.Groups/Alter", "/almanac.v1.Groups/List", "/almanac.v1.Groups/Describe",
 	"/almanac.v1.Groups/Reset",
 	"/almanac.v1.Groups/Delete", "/almanac.v1.DeadLetters/List", "/almanac.v1.DeadLetters/Get",

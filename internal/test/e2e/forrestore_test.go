@@ -81,8 +81,9 @@ func TestRestoreFencesDeliveriesOfLostCluster(t *testing.T) {
 
 	c := startForRestore(t)
 	c.mustRun("restore", dir)
-	r, err := almanacv1.NewEventsClient(c.Client.Conn()).Settle(ctx,
-		&almanacv1.SettleRequest{Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{{Id: old}}})
+	ack := &almanacv1.DeliveryUpdate{Id: old, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+	r, err := almanacv1.NewEventsClient(c.Client.Conn()).UpdateDeliveries(ctx,
+		&almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{ack}})
 	if err != nil || r.Results[0].Outcome != almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED {
 		t.Fatalf("the ack from the lost cluster: %v, %v", r, err)
 	}

@@ -774,22 +774,6 @@ class UpdateDeliveriesResponse(Message):
     results: MutableSequence[Settled]
     def __init__(self, *, results: Iterable[Settled] | None = ...) -> None: ...
 
-class SettleRequest(Message):
-    topic: b.str
-    group: b.str
-    settlements: MutableSequence[Settlement]
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., settlements: Iterable[Settlement] | None = ...) -> None: ...
-
-class Settlement(Message):
-    id: b.str
-    error: b.str
-    delay_ms: b.int
-    def __init__(self, *, id: b.str | None = ..., error: b.str | None = ..., delay_ms: b.int | None = ...) -> None: ...
-
-class SettleResponse(Message):
-    results: MutableSequence[Settled]
-    def __init__(self, *, results: Iterable[Settled] | None = ...) -> None: ...
-
 class Settled(Message):
     outcome: b.int
     error: Error
@@ -967,7 +951,6 @@ class Events:
     Receive: _Method[ReceiveRequest, ReceiveResponse]
     ReceiveAny: _Method[ReceiveAnyRequest, ReceiveAnyResponse]
     UpdateDeliveries: _Method[UpdateDeliveriesRequest, UpdateDeliveriesResponse]
-    Settle: _Method[SettleRequest, SettleResponse]
 
 # almanac/v1/groups.proto
 GROUP_STATE_UNSPECIFIED: Final = 0
@@ -1728,7 +1711,8 @@ class JobSelector(Message):
     failed_after_ms: b.int
     failed_before_ms: b.int
     partition: b.int
-    def __init__(self, *, states: Iterable[b.int] | None = ..., id_prefix: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., from_ms: b.int | None = ..., to_ms: b.int | None = ..., error_contains: b.str | None = ..., error_pattern: b.str | None = ..., failed_after_ms: b.int | None = ..., failed_before_ms: b.int | None = ..., partition: b.int | None = ...) -> None: ...
+    number: b.int
+    def __init__(self, *, states: Iterable[b.int] | None = ..., id_prefix: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., from_ms: b.int | None = ..., to_ms: b.int | None = ..., error_contains: b.str | None = ..., error_pattern: b.str | None = ..., failed_after_ms: b.int | None = ..., failed_before_ms: b.int | None = ..., partition: b.int | None = ..., number: b.int | None = ...) -> None: ...
 
 class Job(Message):
     event: StoredEvent

@@ -429,7 +429,7 @@ export type BackupsEndRequest = Message<"almanac.v1.BackupsEndRequest"> & {
 
   /**
    * If the saved backup is one of a regular series, the time between its backups, in milliseconds.
-   * Monitoring uses it to tell when a backup is overdue. It is ignored below feature level 7.
+   * Monitoring uses it to tell when a backup is overdue.
    *
    * @generated from field: uint64 interval_ms = 4;
    */
@@ -554,8 +554,8 @@ export type BackupTarget = Message<"almanac.v1.BackupTarget"> & {
 
   /**
    * Whether an event can be restored before the keyspace that its guard (a condition on keys)
-   * reads. The guard then refers to the keyspace by name, and waits until it exists. This requires
-   * support from all nodes. Returned only if BackupsLoadRequest.check is set.
+   * reads. The guard then refers to the keyspace by name, and waits until it exists. It is always
+   * set if BackupsLoadRequest.check is, because the commands of 0.5.0 read it.
    *
    * @generated from field: bool guards_can_wait = 12;
    */

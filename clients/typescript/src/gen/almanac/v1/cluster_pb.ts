@@ -629,7 +629,7 @@ export type GroupOverview = Message<"almanac.v1.GroupOverview"> & {
 
   /**
    * When the group's newest dead letter was created, in milliseconds since 1970. It is 0 if the
-   * group has none, or if an upgrade from a release without this field has not been finalized.
+   * group has none.
    *
    * @generated from field: int64 last_dead_ms = 8;
    */
@@ -1433,7 +1433,7 @@ export type RoutesRequest = Message<"almanac.v1.RoutesRequest"> & {
 
   /**
    * If set, return only the ranges of these keyspaces and topics. A node then keeps only those
-   * routes up to date, which costs less in a large cluster. Earlier releases ignore this field.
+   * routes up to date, which costs less in a large cluster.
    *
    * @generated from field: almanac.v1.RouteOwners only = 2;
    */
@@ -3184,8 +3184,8 @@ export const Cluster: GenService<{
     output: typeof FinalizeResponseSchema;
   },
   /**
-   * Level returns the cluster's feature level, which never falls. A client calls it before it sets
-   * a field that has the option `level`. Releases with a level below 5 lack this call.
+   * Level returns the cluster's feature level, which never falls. A client calls it once to check
+   * the level that it requires, and before it sets a field whose option `level` is higher.
    *
    * @generated from rpc almanac.v1.Cluster.Level
    */
@@ -3196,7 +3196,7 @@ export const Cluster: GenService<{
   },
   /**
    * Verify makes every node verify the checksums of its files, and returns their progress at once.
-   * To poll, repeat the call with the same ID. It needs a finalized upgrade.
+   * To poll, repeat the call with the same ID.
    *
    * @generated from rpc almanac.v1.Cluster.Verify
    */

@@ -129,7 +129,7 @@ export type DeadLetterSelection = Message<"almanac.v1.DeadLetterSelection"> & {
 
   /**
    * Select only dead letters whose last failure had this error text. If absent, the error text does
-   * not matter. Nodes that run release 2026-12-20 ignore this filter.
+   * not matter.
    *
    * @generated from field: optional string error = 6;
    */
@@ -262,8 +262,7 @@ export type DeadLettersRedriveRequest = Message<"almanac.v1.DeadLettersRedriveRe
   rate: number;
 
   /**
-   * Count the selected dead letters without redriving them. Warning: nodes that run release
-   * 2026-12-20 ignore this field and perform the redrive.
+   * Count the selected dead letters without redriving them.
    *
    * @generated from field: bool dry_run = 3;
    */
@@ -313,8 +312,7 @@ export type DeadLettersPurgeRequest = Message<"almanac.v1.DeadLettersPurgeReques
   select?: DeadLetterSelection | undefined;
 
   /**
-   * Count the selected dead letters without deleting them. Warning: nodes that run release
-   * 2026-12-20 ignore this field and delete the dead letters.
+   * Count the selected dead letters without deleting them.
    *
    * @generated from field: bool dry_run = 2;
    */
@@ -423,6 +421,8 @@ export const DeadLetters: GenService<{
    * number of events redriven so far. Dead letters that no longer exist are not counted. If the
    * group's retry list is full, Redrive waits, and fails with "busy" if the list stays full.
    *
+   * Use Jobs.Change instead. The release after 0.6.0 removes this call.
+   *
    * @generated from rpc almanac.v1.DeadLetters.Redrive
    */
   redrive: {
@@ -432,6 +432,8 @@ export const DeadLetters: GenService<{
   },
   /**
    * Purge deletes dead letters and streams its progress.
+   *
+   * Use Jobs.Change instead. The release after 0.6.0 removes this call.
    *
    * @generated from rpc almanac.v1.DeadLetters.Purge
    */

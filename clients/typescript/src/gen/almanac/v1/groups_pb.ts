@@ -177,8 +177,7 @@ export type GroupsCreateRequest = Message<"almanac.v1.GroupsCreateRequest"> & {
   push?: PushSettings | undefined;
 
   /**
-   * If the group already exists, return it unchanged instead of failing. A node of an earlier
-   * release ignores this field, and fails with the reason "already_exists".
+   * If the group already exists, return it unchanged instead of failing.
    *
    * @generated from field: bool if_not_exists = 6;
    */
@@ -746,8 +745,7 @@ export type GroupReset = Message<"almanac.v1.GroupReset"> & {
   goneMs: bigint;
 
   /**
-   * How many of the skipped events `keep_waiting` would keep. Like `woken`, it is 0 until an upgrade
-   * from 0.1.0 is finalized.
+   * How many of the skipped events `keep_waiting` would keep.
    *
    * @generated from field: uint64 dropped_waiting = 6;
    */

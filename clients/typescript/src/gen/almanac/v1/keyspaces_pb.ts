@@ -131,7 +131,7 @@ export type Keyspace = Message<"almanac.v1.Keyspace"> & {
 
   /**
    * The size of the keys and their newest values, counted once regardless of replicas. It can be a
-   * second old, and is 0 while any node runs a release without quotas.
+   * second old.
    *
    * @generated from field: uint64 live_bytes = 15;
    */

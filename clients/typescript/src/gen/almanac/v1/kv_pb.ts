@@ -1428,8 +1428,8 @@ export type CommitResponse = Message<"almanac.v1.CommitResponse"> & {
   /**
    * One outcome for each event of the `publish` items, in the order of the request: published,
    * duplicate or replaced. PUBLISH_OUTCOME_UNSPECIFIED means that the event had one of these three
-   * outcomes, but the cluster cannot tell which. That is the case until an upgrade is finalized, and
-   * can be the case for a retry of a commit that had already taken effect.
+   * outcomes, but the cluster cannot tell which. That can be the case for a retry of a commit that
+   * had already taken effect.
    *
    * @generated from field: repeated almanac.v1.PublishOutcome publish_outcomes = 2;
    */

@@ -79,8 +79,7 @@ export type GroupPolicy = Message<"almanac.v1.GroupPolicy"> & {
   window?: number | undefined;
 
   /**
-   * Maximum number of events per partition in the retry list. The default, 0, means no limit, or
-   * 10,000 below feature level 5. A response has the limit that is in force.
+   * Maximum number of events per partition in the retry list. The default, 0, means no limit.
    *
    * @generated from field: optional uint32 retry_limit = 8;
    */

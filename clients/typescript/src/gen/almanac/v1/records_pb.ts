@@ -807,8 +807,7 @@ export enum RecordAction {
   FINISH = 6,
 
   /**
-   * End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED. It needs feature
-   * level 7.
+   * End a workflow that is cancelling, and give it the status JOB_STATUS_CANCELLED.
    *
    * @generated from enum value: RECORD_ACTION_CANCEL = 7;
    */
@@ -816,7 +815,7 @@ export enum RecordAction {
 
   /**
    * End a workflow's delivery, replace all its steps with the step "#0", which has `value`, and make
-   * the job ready. It needs `restart`, and feature level 8.
+   * the job ready. It needs `restart`.
    *
    * @generated from enum value: RECORD_ACTION_RESTART = 8;
    */
@@ -1051,7 +1050,6 @@ export const StepStateSchema: GenEnum<StepState> = /*@__PURE__*/
  * topic's retention, counted from the job's end.
  *
  * Values are opaque bytes; the client libraries use JSON. All times are milliseconds since 1970.
- * Until an upgrade to feature level 6 is finalized, every call fails with "unimplemented".
  *
  * @generated from service almanac.v1.Records
  */
@@ -1091,8 +1089,7 @@ export const Records: GenService<{
   },
   /**
    * AwaitAll is like Await, but continues after the first ends. It sends each job once, and the
-   * stream ends when all jobs have ended or the wait is over. A message may be empty. Nodes up to
-   * 0.2.0 respond with "unimplemented".
+   * stream ends when all jobs have ended or the wait is over. A message may be empty.
    *
    * @generated from rpc almanac.v1.Records.AwaitAll
    */
