@@ -54,11 +54,6 @@ func (s awaitStream) SendMsg(m any) error {
 }
 
 func TestResultSharesAFewPolls(t *testing.T) {
-	t.Run("streams", func(t *testing.T) { testSharedPolls(t, true) })
-	t.Run("older node", func(t *testing.T) { testSharedPolls(t, false) })
-}
-
-func testSharedPolls(t *testing.T, hasStreams bool) {
 	j := startJobs(t)
 	var open sync.Map
 	note := func(ctx context.Context, request any) (jobs int) {
@@ -72,14 +67,11 @@ func testSharedPolls(t *testing.T, hasStreams bool) {
 	streams := grpc.WithChainStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn,
 		method string, start grpc.Streamer, o ...grpc.CallOption,
 	) (grpc.ClientStream, error) {
-		if !hasStreams {
-			method = strings.Replace(method, "AwaitAll", "Unknown", 1)
-		}
 		s, err := start(ctx, d, conn, method, o...)
 		return awaitStream{s, func(request any) { note(ctx, request) }}, err
 	})
 	j.intercept(func(ctx context.Context, request any, send func() error) error {
-		if jobs := note(ctx, request); jobs > 1 && hasStreams {
+		if jobs := note(ctx, request); jobs > 1 {
 			t.Errorf("a unary call awaits %d jobs, and would be repeated after each result", jobs)
 		}
 		return send()

@@ -8,9 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/almanacdb/almanac/client"
 )
 
@@ -121,16 +118,4 @@ func TestSuspensionOverridesAndReportsTheErrorOfMiddleware(t *testing.T) {
 	background(t, func(ctx context.Context) error { return w.c.Serve(ctx, o, sleeps) })
 	w.await(w.start(), snoozed)
 	w.wantWarnings("unrelated")
-}
-
-func TestStepNamesTheMissingFeatureLevel(t *testing.T) {
-	j := startJobs(t)
-	j.intercept(func(context.Context, any, func() error) error {
-		return status.Error(codes.Unimplemented, "unknown service")
-	})
-	j.work(1, func(ctx context.Context, _ *client.Event) (string, error) { return failingStep(ctx, "ask") })
-	j.publish("j")
-	if got := j.awaitStatus("j", backoff).Error; !strings.Contains(got, "feature level 6") {
-		t.Errorf("the job failed with %q", got)
-	}
 }

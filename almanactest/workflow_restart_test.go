@@ -124,26 +124,6 @@ func (w *workflows) restartsOnce(flow *client.Flow, run int) (int, error) {
 	return w.workflow.Restart(flow, 1)
 }
 
-func TestRestartIsSnoozedUntilAnUpgrade(t *testing.T) {
-	w := startWorkflows(t)
-	var upgraded atomic.Bool
-	w.intercept(func(_, reply any, send func() error) error {
-		err := send()
-		if r, ok := reply.(*almanacv1.LevelResponse); ok && !upgraded.Load() {
-			r.Level = 7
-		}
-		return err
-	})
-	w.serve(w.workflow.Handler(w.restartsOnce))
-	h := w.start()
-	equal(t, w.await(h, snoozed).Failures, 0)
-	w.wantWarnings("feature level 8")
-	upgraded.Store(true)
-	w.Advance(time.Minute)
-	w.wantResult(h, 1)
-	w.wantEffects("run0 run1")
-}
-
 func TestRestartEndsItsDeliveryIfItIsRefused(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*almanacv1.RecordWrite)

@@ -142,35 +142,21 @@ func TestWorkflowTakesOverTheNameAndCronRuleOfATask(t *testing.T) {
 }
 
 func TestWorkflowIsSnoozedUntilAnUpgrade(t *testing.T) {
-	for warning, change := range map[string]func(reply any){
-		"feature level 7": func(reply any) {
-			if r, ok := reply.(*almanacv1.LevelResponse); ok {
-				r.Level = 6
-			}
-		},
-		"unknown version: 2": func(reply any) {
-			if r, ok := reply.(*almanacv1.RecordsLoadResponse); ok && len(r.Records) > 0 {
-				r.Records[0].Steps = []*almanacv1.JobStep{{Name: "#0", Value: []byte(`{"version":2}`)}}
-			}
-		},
-	} {
-		t.Run(warning, func(t *testing.T) {
-			w := startWorkflows(t)
-			var upgraded atomic.Bool
-			w.intercept(func(_, reply any, send func() error) error {
-				if !upgraded.Load() {
-					defer change(reply)
-				}
-				return send()
-			})
-			h := w.run(func(*client.Flow) error { return nil })
-			equal(t, w.await(h, snoozed).Failures, 0)
-			w.wantWarnings(warning)
-			upgraded.Store(true)
-			w.Advance(time.Minute)
-			w.wantResult(h, 1)
-		})
-	}
+	w := startWorkflows(t)
+	var upgraded atomic.Bool
+	w.intercept(func(_, reply any, send func() error) error {
+		err := send()
+		if r, ok := reply.(*almanacv1.RecordsLoadResponse); ok && len(r.Records) > 0 && !upgraded.Load() {
+			r.Records[0].Steps = []*almanacv1.JobStep{{Name: "#0", Value: []byte(`{"version":2}`)}}
+		}
+		return err
+	})
+	h := w.run(func(*client.Flow) error { return nil })
+	equal(t, w.await(h, snoozed).Failures, 0)
+	w.wantWarnings("unknown version: 2")
+	upgraded.Store(true)
+	w.Advance(time.Minute)
+	w.wantResult(h, 1)
 }
 
 func TestWorkflowDoesNotReplayItsProgress(t *testing.T) {

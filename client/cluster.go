@@ -8,7 +8,6 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
-	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
@@ -310,15 +309,8 @@ func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setti
 // rollback. It returns when every node has converted its data directory. It is idempotent.
 func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
 	response := new(almanacv1.FinalizeResponse)
-	err := k.c.pool.CallNewerNode(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName,
-		&almanacv1.FinalizeRequest{}, response, ReasonUnimplemented)
-	if ReasonOf(err) == ReasonUnimplemented {
-		return nil, &Error{
-			Reason:  ReasonInvalid,
-			Message: "cannot finalize the upgrade: every node that the client reached still runs the old release",
-			Remedy:  rpcerr.RemedyFinalize,
-		}
-	}
+	err := k.c.pool.Unary(ctx, retry.Rerunnable, almanacv1.Cluster_Finalize_FullMethodName,
+		&almanacv1.FinalizeRequest{}, response)
 	if err != nil {
 		return nil, err
 	}

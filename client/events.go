@@ -283,7 +283,7 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 }
 
 // ForceCancel is like [Events.Cancel], but ends workflows at once. They neither clean up nor cancel
-// their children. It needs feature level 7.
+// their children.
 func (e *Events) ForceCancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
 	return e.cancel(ctx, topic, refs, true)
 }

@@ -18,21 +18,17 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	if r.GetIfNotExists() {
 		class = retry.Rerunnable
 	}
-	switch err := g.c.pool.Unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); {
-	case r.GetIfNotExists() && ReasonOf(err) == ReasonAlreadyExists: // an earlier release ignores the field
-		existing, err := g.Describe(ctx, r.GetTopic(), r.GetGroup())
-		return existing.GetGroup(), err
-	case err != nil:
+	if err := g.c.pool.Unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
 		return nil, err
-	case r.GetIfNotExists() && !response.GetCreated():
+	}
+	if r.GetIfNotExists() && !response.GetCreated() {
 		object := fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic())
 		g.c.warnIfDifferent(object, r, response.GetGroup())
 		if r.GetStart() != nil && response.GetOtherStart() {
 			g.c.warnOnce(object + " exists with another start, and continues from its position")
 		}
-		return response.GetGroup(), nil
 	}
-	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
+	return response.GetGroup(), nil
 }
 
 // Alter changes the policy or the push settings of a group.
@@ -41,19 +37,7 @@ func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*a
 	if err := g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
-	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
-}
-
-// checkPush detects that a node of an earlier release has ignored the push settings of a request.
-func checkPush(requested *almanacv1.PushSettings, got *almanacv1.Group) error {
-	if requested.GetUrl()+requested.GetSecret() == "" || got.GetPushUrl() != "" {
-		return nil
-	}
-	return &Error{
-		Reason:  ReasonUnimplemented,
-		Message: "the node does not support push delivery, so the group exists but does not push its events",
-		Remedy:  "upgrade all nodes, and then set the URL with `almanac group alter --push`",
-	}
+	return response.GetGroup(), nil
 }
 
 // List returns the groups of a topic, sorted by name.

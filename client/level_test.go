@@ -22,7 +22,7 @@ import (
 // its own type, and one of them may set a field of level 9.
 func futureRequest(t *testing.T, setNewField bool) proto.Message {
 	options := &descriptorpb.FieldOptions{}
-	proto.SetExtension(options, almanacv1.E_Level, uint32(9))
+	proto.SetExtension(options, almanacv1.E_Level, uint32(10))
 	file, err := protodesc.NewFile(&descriptorpb.FileDescriptorProto{
 		Name: new("future.proto"), Syntax: new("proto3"),
 		MessageType: []*descriptorpb.DescriptorProto{{Name: new("Future"), Field: []*descriptorpb.FieldDescriptorProto{
@@ -47,17 +47,15 @@ func futureRequest(t *testing.T, setNewField bool) proto.Message {
 	return request
 }
 
-// levelledCluster accepts every Set. With level 0, it lacks the call Level, like earlier releases.
+// levelledCluster accepts every Set.
 type levelledCluster struct {
 	almanacv1.UnimplementedClusterServer
 	level        uint32
 	asked, calls atomic.Int32
 }
 
-func (s *levelledCluster) Level(ctx context.Context, r *almanacv1.LevelRequest) (*almanacv1.LevelResponse, error) {
-	if s.asked.Add(1); s.level == 0 {
-		return s.UnimplementedClusterServer.Level(ctx, r)
-	}
+func (s *levelledCluster) Level(context.Context, *almanacv1.LevelRequest) (*almanacv1.LevelResponse, error) {
+	s.asked.Add(1)
 	return &almanacv1.LevelResponse{Level: s.level}, nil
 }
 
@@ -71,7 +69,7 @@ func (s *levelledCluster) Routes(*almanacv1.RoutesRequest, almanacv1.Cluster_Rou
 }
 
 func TestClientSendsNewFieldsOnlyAtTheirLevel(t *testing.T) {
-	for _, level := range []uint32{0, 8, 9} {
+	for _, level := range []uint32{9, 10} {
 		cluster := &levelledCluster{level: level}
 		c := openService(t, func(s *grpc.Server) { almanacv1.RegisterClusterServer(s, cluster) })
 		set := func(request proto.Message) error {
@@ -87,9 +85,9 @@ func TestClientSendsNewFieldsOnlyAtTheirLevel(t *testing.T) {
 			t.Fatal(err)
 		}
 		results := []error{set(futureRequest(t, true)), stream.SendMsg(futureRequest(t, true))}
-		if level == 9 {
+		if level == 10 {
 			if err := errors.Join(results...); err != nil || cluster.asked.Load() != 1 || cluster.calls.Load() != 2 {
-				t.Errorf("at level 9: %v, after %d questions", err, cluster.asked.Load())
+				t.Errorf("at level 10: %v, after %d questions", err, cluster.asked.Load())
 			}
 			continue
 		}

@@ -27,7 +27,7 @@ func TestHungLoginBlocksOnlyItsOwnCall(t *testing.T) {
 		}
 		return stream.SendMsg(&almanacv1.LoginResponse{Token: "token", LastsMs: time.Hour.Milliseconds()})
 	})
-	f := &slowEvents{level6: true, user: "ann", options: []grpc.ServerOption{firstLoginHangs}}
+	f := &slowEvents{user: "ann", options: []grpc.ServerOption{firstLoginHangs}}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		joined.Store(true)
 		time.AfterFunc(time.Millisecond, func() { _ = s.Extend(time.Hour, e) })

@@ -14,11 +14,13 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/transport"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 func TestWorkerOutlastsAnyStatusOfAProxy(t *testing.T) {
 	node := grpc.NewServer()
-	almanacv1.RegisterEventsServer(node, &slowEvents{level6: true})
+	almanacv1.RegisterEventsServer(node, &slowEvents{})
+	almanacv1.RegisterClusterServer(node, clienttest.Cluster{})
 	statuses := []int{http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound}
 	var failures atomic.Int64 // number of the next requests that the proxy rejects
 	proxy := &http.Server{Protocols: new(http.Protocols)}

@@ -11,7 +11,7 @@ const (
 	UniqueInWindow Uniqueness = iota
 	// UniqueWhileUnfinished ignores that window. The ID stays taken until every group has finished
 	// its event, or until that is cancelled, purged or expired. A dead event keeps its ID. The new
-	// event needs an ID, and must not set Replace. The cluster must have feature level 9.
+	// event needs an ID, and must not set Replace.
 	//
 	// The client's own retries never publish a second event, even if the first has been finished
 	// meanwhile. A new call after an error with ReasonUnknownOutcome can do so.

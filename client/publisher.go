@@ -5,7 +5,6 @@ import (
 	"context"
 	"hash/fnv"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -33,8 +32,6 @@ type Publisher struct {
 	events *Events
 	topic  string
 	o      PublisherOptions
-
-	supportsUnique atomic.Bool // the cluster is known to support UniqueWhileUnfinished
 
 	mu               sync.Mutex
 	shards           []publisherShard // each has at most one request in flight
@@ -84,8 +81,7 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 
 // Publish queues an event, and blocks while the buffer is full. It returns an error if ctx ends
 // first, or if the event is invalid. The event's slices belong to the Publisher until the event's
-// outcome is known. For the first event that sets Unique, Publish also waits until the cluster has
-// confirmed its feature level.
+// outcome is known.
 //
 // The optional callback done receives the outcome. The callback should return quickly, and may
 // publish other events.
@@ -95,11 +91,6 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 	request := &almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}
 	if e := checkEvents(request, []NewEvent{event}); e != nil {
 		return e
-	}
-	if event.Unique == UniqueWhileUnfinished {
-		if err := p.requireUnique(ctx); err != nil {
-			return err
-		}
 	}
 	size := transport.EventBytes(proto)
 	if err := p.waitUntil(ctx, func() bool { return p.held == 0 || p.held+size <= p.o.Buffer }); err != nil {
@@ -118,22 +109,6 @@ func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Publi
 		default:
 		}
 	}
-	return nil
-}
-
-// requireUnique returns an error unless the cluster supports UniqueWhileUnfinished. Without this
-// check, the client would later refuse a whole batch, including the events of other callers.
-func (p *Publisher) requireUnique(ctx context.Context) error {
-	if p.supportsUnique.Load() {
-		return nil
-	}
-	pool := p.events.c.pool
-	ctx, cancel := pool.WithTimeout(ctx)
-	defer cancel()
-	if err := pool.CheckLevel(ctx, &almanacv1.NewEvent{UniqueWhileUnfinished: true}); err != nil {
-		return err
-	}
-	p.supportsUnique.Store(true)
 	return nil
 }
 

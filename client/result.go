@@ -103,9 +103,7 @@ func (c *Client) pollResults(
 	ctx context.Context, g results.Group, events []*almanacv1.EventRef, deliver func(*almanacv1.JobRecord),
 ) error {
 	if len(events) > 1 {
-		if err := c.awaitAll(ctx, g, events, deliver); ReasonOf(err) != ReasonUnimplemented {
-			return err
-		}
+		return c.awaitAll(ctx, g, events, deliver)
 	}
 	response, err := c.await(ctx, g, events, resultPollWait)
 	for _, record := range response.GetRecords() {

@@ -46,8 +46,7 @@ func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value [
 }
 
 // ForwardSignal is like [Tx.SendSignalBytes] for a signal that has waited elsewhere since it was
-// sent. It beats a later timeout, unless a worker has already stored that. A time other than zero
-// needs feature level 8.
+// sent. It beats a later timeout, unless a worker has already stored that.
 func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []byte, sent time.Time) error {
 	r := &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: value}
 	if !sent.IsZero() {

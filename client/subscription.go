@@ -11,7 +11,6 @@ import (
 	"github.com/almanacdb/almanac/client/internal/holds"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/session"
-	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/updates"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
@@ -238,16 +237,6 @@ func (s *Subscription) takeUnfinished() (batches [][]*Event) {
 	return batches
 }
 
-// requireRecords fails if the cluster is below feature level 6.
-func (s *Subscription) requireRecords() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.session.KeepsUntilDeadline() {
-		return steps.ErrNoRecords()
-	}
-	return nil
-}
-
 // A member leaves by ending a stream, which returns its events to the group. If that stream fails,
 // the member opens another one as usual, and ends that.
 
@@ -295,7 +284,7 @@ func (s *Subscription) Close(ctx context.Context) error {
 // mustLeave reports whether events may wait for their deadlines unless a stream ends normally. The
 // inbox cannot tell, because it lacks those that were lost with a stream. The caller must hold
 // s.mu.
-func (s *Subscription) mustLeave() bool { return s.prefetch.started && s.session.KeepsUntilDeadline() }
+func (s *Subscription) mustLeave() bool { return s.prefetch.started }
 
 // closeDelay returns how long Close waits for the end of the stream.
 func (s *Subscription) closeDelay() time.Duration {

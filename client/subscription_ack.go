@@ -59,8 +59,7 @@ type NackOptions struct {
 	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy
 	GiveUp bool          // the failure is permanent: dead-letter the events immediately
 	Error  string        // shown with the dead letter; the cluster keeps the first 1,024 bytes
-	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery. Nack
-	// rejects it while the cluster has an upgrade to finalize.
+	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery.
 	Snooze bool
 }
 
@@ -90,13 +89,6 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	defer s.mu.Unlock()
 	if err := s.session.Err(); err != nil {
 		return err
-	}
-	if o.Snooze && !s.session.KeepsEvents() {
-		return &Error{
-			Reason:  ReasonUnimplemented,
-			Message: "the cluster does not support snoozing until its upgrade is finalized",
-			Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
-		}
 	}
 	n := &acks.Nack{DelayMS: wire.Millis(o.Delay), GiveUp: o.GiveUp, Snooze: o.Snooze, Error: o.Error}
 	for _, e := range events {
@@ -196,7 +188,7 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	var last *almanacv1.Ack
 	for i, e := range events {
 		if e.Topic != s.options.Topic || e.group != s.options.Group ||
-			e.groupID != 0 && s.session.GroupID() != 0 && e.groupID != s.session.GroupID() {
+			(e.groupID != 0 && e.groupID != s.session.GroupID()) {
 			return &Error{
 				Reason: ReasonInvalid,
 				Message: fmt.Sprintf("event %d does not belong to the subscription of group %s to topic %s",

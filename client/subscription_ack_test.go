@@ -29,11 +29,9 @@ type slowEvents struct {
 	prefetch                 int // 2 by default
 	user                     string
 	nodes                    []string // the addresses that the client discovers
-	level6                   bool
+	startsLate               bool     // the first stream is that of a node of 0.5.0 before its first heartbeat
 	frozen                   atomic.Bool
-	lacksLeader              atomic.Bool // it sends other data in place of pongs
 	left                     atomic.Bool // the client has ended a stream normally
-	extendsOnStream          bool
 	failsUpdates             bool
 	full                     atomic.Bool // new connections time out
 	streams, nacked, updated atomic.Int64
@@ -57,7 +55,7 @@ func (c forgettableConn) Write(b []byte) (int, error) {
 const slowCommit = 3 * time.Second
 
 func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
-	f.streams.Add(1)
+	knowsLevel := f.streams.Add(1) > 1 || !f.startsLate
 	opened := time.Now()
 	var commits sync.WaitGroup
 	defer commits.Wait()
@@ -83,17 +81,12 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 			return nil
 		case m.GetOpen() != nil:
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
-				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: f.level6},
+				Opened: &almanacv1.SubscribeOpened{KeepsEvents: knowsLevel, KeepsUntilDeadline: knowsLevel},
 			}})
-		case m.GetPing() != nil && f.lacksLeader.Load():
-			data := &almanacv1.Error{Message: strings.Repeat("x", 4<<10)}
-			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Notice{Notice: data}})
 		case m.GetPing() != nil:
 			f.pings.Add(1)
 			pong := &almanacv1.SubscribePing{Token: uint64(time.Since(opened).Milliseconds())}
 			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
-		case m.GetExtend() != nil && f.extendsOnStream:
-			confirm(m.GetExtend().GetAckId(), almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED)
 		case m.GetNacks() != nil:
 			nack := m.GetNacks().GetNacks()[0]
 			f.nacked.Add(int64(len(nack.Positions)))
@@ -104,7 +97,7 @@ func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 		}
 		for range m.GetCredit().GetCredits() {
 			d := &almanacv1.Delivery{Attempt: 1, Position: &almanacv1.Position{Sequence: next}}
-			if f.level6 {
+			if knowsLevel {
 				d.Id = strconv.FormatUint(next, 10)
 			}
 			next++
@@ -134,9 +127,7 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 	synctest.Test(t, func(t *testing.T) {
 		port, server := bufconn.Listen(1<<20), grpc.NewServer(append(f.options, grpc.WaitForHandlers(true))...)
 		almanacv1.RegisterEventsServer(server, f)
-		if f.nodes != nil {
-			almanacv1.RegisterClusterServer(server, nodeList{addresses: f.nodes})
-		}
+		almanacv1.RegisterClusterServer(server, nodeList{addresses: f.nodes})
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()
 		c := must[*Client](t)(Open(t.Context(), Options{User: f.user, DialOptions: []grpc.DialOption{
@@ -194,7 +185,7 @@ func TestUnconfirmedNacksAreBounded(t *testing.T) {
 }
 
 func TestLateAckIsRepeatedBesideItsStream(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		if err := errors.Join(s.Ack(e), s.Flush(within(t, defaultAckTimeout/3))); err != nil {
 			t.Error(err)
@@ -207,7 +198,7 @@ func TestLateAckIsRepeatedBesideItsStream(t *testing.T) {
 
 func TestAckIsRepeatedBeforeItsDeadline(t *testing.T) {
 	const left = 2 * time.Second
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		<-time.After(defaultAckTimeout - left)
 		if err := errors.Join(s.Ack(e), s.Flush(within(t, left))); err != nil {
@@ -217,21 +208,17 @@ func TestAckIsRepeatedBeforeItsDeadline(t *testing.T) {
 }
 
 func TestHoldSignalsBeforeAnotherMemberCanStart(t *testing.T) {
-	for level6, keptFor := range map[bool]time.Duration{
-		false: membertime.Session - membertime.Refresh/2, true: defaultAckTimeout,
-	} {
-		f := &slowEvents{level6: level6}
-		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-			f.frozen.Store(true)
-			began := time.Now()
-			ctx, stop := s.Hold(within(t, time.Minute), e)
-			defer stop()
-			<-ctx.Done()
-			if took := time.Since(began); took >= keptFor || took < keptFor*2/3 {
-				t.Errorf("the member keeps its event for %v, but the signal came after %v", keptFor, took)
-			}
-		})
-	}
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		f.frozen.Store(true)
+		began := time.Now()
+		ctx, stop := s.Hold(within(t, time.Minute), e)
+		defer stop()
+		<-ctx.Done()
+		if took := time.Since(began); took >= defaultAckTimeout || took < defaultAckTimeout*2/3 {
+			t.Errorf("the member keeps its event for %v, but the signal came after %v", defaultAckTimeout, took)
+		}
+	})
 }
 
 func TestNextSkipsEventsThatMayHaveMoved(t *testing.T) {
@@ -248,7 +235,7 @@ func TestNextSkipsEventsThatMayHaveMoved(t *testing.T) {
 }
 
 func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
-	f := &slowEvents{}
+	f := &slowEvents{failsUpdates: true}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		_ = s.Ack(e)
 		err := s.Close(within(t, 5*time.Second))
@@ -260,7 +247,7 @@ func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
 
 func TestCloseLeavesThroughANewStreamIfItsOwnIsSilent(t *testing.T) {
 	for pause := time.Duration(0); pause < membertime.Session; pause += 200 * time.Millisecond {
-		f := &slowEvents{level6: true}
+		f := &slowEvents{}
 		f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 			f.forgotten.Store(f.dials.Load())
 			<-time.After(pause)
@@ -272,7 +259,7 @@ func TestCloseLeavesThroughANewStreamIfItsOwnIsSilent(t *testing.T) {
 }
 
 func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		s.mu.Lock()
 		streamHandler{s}.deliver([]*almanacv1.Delivery{{Partition: 1, Attempt: 1, DeadlineMs: time.Hour.Milliseconds()}})

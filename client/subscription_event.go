@@ -37,7 +37,7 @@ type Event struct {
 	Unanswered uint32
 
 	group      string
-	groupID    uint64 // 0 if the node did not report it
+	groupID    uint64 // 0 if the application has made up the event
 	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
 	taken      uint64 // how many events the application received from the subscription before this one
 	job        *job   // nil unless a worker runs the event

@@ -91,7 +91,7 @@ func (s *Subscription) confirmStart(job context.Context, e *Event) {
 	s.inbox.pruneSuspects()
 	// The report of a start normally lags. A crash before it counts against the oldest event of the
 	// stream, so an event that crashes at once would never become a suspect itself.
-	besideSuspect := len(s.inbox.suspects) > 0 && s.session.KeepsEvents()
+	besideSuspect := len(s.inbox.suspects) > 0
 	if d := s.inbox.deliveryOf(e); d != nil {
 		s.holds.ConfirmStart(job, &d.Lease, besideSuspect, confirmationTimeout)
 	}
@@ -115,6 +115,6 @@ func (s *Subscription) mayHaveLost(events []*Event) bool {
 	now := time.Now()
 	return slices.ContainsFunc(events, func(e *Event) bool {
 		d := s.inbox.deliveryOf(e)
-		return d == nil || !now.Before(d.ConfirmedUntil()) || s.session.TimesOut(d.ReachedAt)
+		return d == nil || !now.Before(d.ConfirmedUntil())
 	})
 }

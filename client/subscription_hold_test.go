@@ -18,7 +18,7 @@ import (
 
 func TestHoldSignalsBeforeAShortenedDeadline(t *testing.T) {
 	const short = 3 * time.Second
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		f.frozen.Store(true)
 		var sent []*updates.Update
@@ -56,7 +56,7 @@ func TestExtensionDoesNotHideAStall(t *testing.T) {
 }
 
 func TestLateAnswerDoesNotSilentlyEndALaterDelivery(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
 		must[*Event](t)(s.Next(t.Context()))
 		<-time.After(defaultAckTimeout - time.Second)
@@ -83,7 +83,7 @@ func TestConsumeGivesBackABatchWhoseRangeDoesNotRespond(t *testing.T) {
 		<-stream.Context().Done()
 		return stream.Context().Err()
 	})
-	f := &slowEvents{options: []grpc.ServerOption{hang}} // It confirms neither commits nor extensions.
+	f := &slowEvents{failsUpdates: true, options: []grpc.ServerOption{hang}} // It confirms no commit and no extension.
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		var started []uint64
 		var failures []ConsumeFailure
@@ -111,7 +111,7 @@ type laggingStream struct {
 func (s laggingStream) Lagging() bool { return time.Now().Before(s.until) }
 
 func TestUnconfirmedStartFreesItsSlot(t *testing.T) {
-	f := &slowEvents{level6: true, failsUpdates: true}
+	f := &slowEvents{failsUpdates: true}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		const lag = 8 * time.Second
 		s.mu.Lock()
@@ -137,7 +137,7 @@ func TestHoldEndsWithItsSubscription(t *testing.T) {
 		"subscription": func(s *Subscription) error { return s.Close(context.Background()) },
 		"client":       func(s *Subscription) error { return s.c.Close() },
 	} {
-		f := &slowEvents{level6: true}
+		f := &slowEvents{}
 		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 			before, stop := s.Hold(t.Context(), e)
 			defer stop()
@@ -155,11 +155,11 @@ func TestHoldEndsWithItsSubscription(t *testing.T) {
 }
 
 func TestExtendWorksAfterAReconnectShortlyBeforeTheDeadline(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		<-time.After(defaultAckTimeout - time.Second)
 		s.mu.Lock()
-		s.inbox.restart(time.Now(), true)
+		s.inbox.restart(time.Now())
 		s.mu.Unlock()
 		err := s.Extend(time.Hour, e)
 		<-time.After(time.Second / 2)
@@ -170,7 +170,7 @@ func TestExtendWorksAfterAReconnectShortlyBeforeTheDeadline(t *testing.T) {
 }
 
 func TestConsumeStartsNothingAfterItsDeadline(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		began := time.Now()
 		f.frozen.Store(true)
@@ -190,7 +190,7 @@ func TestConsumeStartsNothingAfterItsDeadline(t *testing.T) {
 }
 
 func TestLostDeliveryDoesNotAffectItsSuccessor(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, lost *Event) {
 		must[*Event](t)(s.Next(t.Context()))
 		<-time.After(defaultAckTimeout - time.Second)
@@ -210,7 +210,10 @@ func TestLostDeliveryDoesNotAffectItsSuccessor(t *testing.T) {
 func TestManyJobsOutlastSlowCommits(t *testing.T) {
 	const jobs = 5000
 	slow := grpc.UnaryInterceptor(
-		func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+		func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if _, isLevel := request.(*almanacv1.LevelRequest); isLevel {
+				return next(ctx, request)
+			}
 			select {
 			case <-ctx.Done():
 			case <-time.After(slowCommit):
@@ -219,7 +222,7 @@ func TestManyJobsOutlastSlowCommits(t *testing.T) {
 			n := len(request.(*almanacv1.UpdateDeliveriesRequest).Updates)
 			return &almanacv1.UpdateDeliveriesResponse{Results: slices.Repeat(extended, n)}, nil
 		})
-	f := &slowEvents{level6: true, options: []grpc.ServerOption{slow}}
+	f := &slowEvents{options: []grpc.ServerOption{slow}}
 	f.run(t, func(t *testing.T, first *Subscription, _ *Event) {
 		o := SubscribeOptions{Topic: "t", Group: "g", Prefetch: jobs}
 		s := must[*Subscription](t)(first.c.Events.Subscribe(t.Context(), o))

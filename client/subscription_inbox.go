@@ -74,9 +74,9 @@ func newInbox(prefetch int) inbox {
 }
 
 // restart prepares the inbox for a new stream. It drops the queued and the expired deliveries,
-// because the server redelivers them to this or another member. If the member keeps the other
-// events, they keep their credits too.
-func (b *inbox) restart(now time.Time, kept bool) {
+// because the server redelivers them to this or another member. The other events keep their
+// credits.
+func (b *inbox) restart(now time.Time) {
 	for _, d := range b.held {
 		if d.state == deliveryQueued || d.Expired(now) {
 			b.remove(d, deliveryLost)
@@ -89,7 +89,6 @@ func (b *inbox) restart(now time.Time, kept bool) {
 	b.reported = 0
 	b.demand.wanted, b.demand.reported = 0, nil
 	for _, d := range b.held {
-		d.usesCredit = d.usesCredit && kept
 		if d.usesCredit {
 			b.granted++
 		}
@@ -155,7 +154,6 @@ func (b *inbox) expire(now time.Time) {
 func (b *inbox) arrive(d *delivery, acked bool) {
 	id := d.event.id()
 	d.ID = id
-	d.ReachedAt = d.event.ReceivedAt
 	d.usesCredit = true
 	d.Allowed = b.timeout
 	if len(b.queue) == 0 {

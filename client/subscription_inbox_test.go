@@ -110,7 +110,7 @@ func (m *inboxModel) Pass(t *rapid.T) {
 func (m *inboxModel) Expire(*rapid.T) { m.b.expire(m.now) }
 
 func (m *inboxModel) Restart(t *rapid.T) {
-	m.b.restart(m.now, rapid.Bool().Draw(t, "kept"))
+	m.b.restart(m.now)
 	m.credits = 0
 	m.Credit(t)
 }

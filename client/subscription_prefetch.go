@@ -137,11 +137,9 @@ func (p *prefetcher) drain() {
 	p.returnQueued()
 }
 
-// returnQueued gives the prefetched events back to the group. If the
-// cluster cannot do that without counting a failure, they wait for Close. The caller must hold
-// p.mu.
+// returnQueued gives the prefetched events back to the group. The caller must hold p.mu.
 func (p *prefetcher) returnQueued() {
-	for p.session.KeepsEvents() {
+	for {
 		e := p.inbox.next(time.Now())
 		if e == nil {
 			return
@@ -202,7 +200,7 @@ func (p *prefetcher) returnSurplus() {
 	defer p.mu.Unlock()
 	b, now := p.inbox, time.Now()
 	b.demand.watching = false
-	if p.surplusLimit() == 0 || len(b.queue) == 0 || !p.session.KeepsEvents() || p.session.Err() != nil {
+	if p.surplusLimit() == 0 || len(b.queue) == 0 || p.session.Err() != nil {
 		return
 	}
 	if left := p.surplusLimit() - now.Sub(b.queue[0].event.ReceivedAt); left > 0 {

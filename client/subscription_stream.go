@@ -18,9 +18,8 @@ type streamHandler struct{ *Subscription }
 // server will redeliver them.
 func (s streamHandler) Connecting() []*almanacv1.HeldEvent {
 	held := s.heldEvents()
-	s.inbox.restart(time.Now(), s.session.KeepsEvents())
+	s.inbox.restart(time.Now())
 	s.updates.Restart()
-	s.holds.Restart()
 	s.acks.Restart()
 	return held
 }
@@ -28,12 +27,9 @@ func (s streamHandler) Connecting() []*almanacv1.HeldEvent {
 func (s streamHandler) Opened(opened *almanacv1.SubscribeOpened) {
 	s.prefetch.setLimited(opened.GetLimited())
 	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
-	if s.session.KeepsEvents() {
-		// An extension may have been lost with the last stream, and so may the event.
-		s.holds.DropQueued()
-		for _, d := range s.inbox.held {
-			s.holds.Repeat(&d.Lease, time.Now(), 0)
-		}
+	// An extension may have been lost with the last node, and so may the event.
+	for _, d := range s.inbox.held {
+		s.holds.Repeat(&d.Lease, time.Now(), 0)
 	}
 }
 
@@ -47,9 +43,7 @@ func (s streamHandler) Received(response *almanacv1.SubscribeResponse) *Error {
 		s.prefetch.setLimited(r.Deliveries.GetLimited())
 	case *almanacv1.SubscribeResponse_AckResults:
 		for _, result := range r.AckResults.GetResults() {
-			if s.holds.Settle(result) {
-				s.prefetch.signal()
-			} else if e := s.acks.Settle(result); e != nil {
+			if e := s.acks.Settle(result); e != nil {
 				return e
 			}
 		}
@@ -61,32 +55,22 @@ func (s streamHandler) Outgoing(report bool) []*almanacv1.SubscribeRequest {
 	if report {
 		s.inbox.expire(time.Now())
 	}
-	// Below feature level 5, the server extends only deliveries that it knows to be taken.
-	credit := s.prefetch.outgoingCredit(report || s.holds.HasQueued())
-	return slices.Concat(credit, s.acks.Outgoing(), s.holds.Outgoing())
+	return slices.Concat(s.prefetch.outgoingCredit(report), s.acks.Outgoing())
 }
 
+// Disconnected drops the prefetched events, which other members may get before the next stream.
 func (s streamHandler) Disconnected() {
-	if s.session.KeepsEvents() { // Other members may get the prefetched events before the next stream opens.
-		s.inbox.restart(time.Now(), true)
-	}
+	s.inbox.restart(time.Now())
 }
 
 func (s streamHandler) Failed() { s.inbox.notifyAllLost() }
 
 func (s streamHandler) Tick() {
 	s.acks.RepeatLate(s.inbox.timeout)
-	if !s.session.KeepsUntilDeadline() {
-		for _, d := range s.inbox.held {
-			if s.session.TimesOut(d.ReachedAt) {
-				d.NotifyLost()
-			}
-		}
-	}
 	s.releaseIfCloseWaits()
 }
 
-func (s streamHandler) Load() (held, queued int) { return len(s.inbox.held), len(s.inbox.queue) }
+func (s streamHandler) Queued() int { return len(s.inbox.queue) }
 
 func (s streamHandler) Finished(streamFailed bool) bool {
 	if streamFailed && s.mustLeave() {
@@ -153,7 +137,7 @@ func (s streamHandler) event(d *almanacv1.Delivery, now time.Time) Event {
 // range may be unavailable. Normally the end of the stream does that.
 func (s streamHandler) releaseIfCloseWaits() {
 	closeWaits := s.session.Closing() && s.acks.Len() > 0
-	if !closeWaits || !s.session.KeepsEvents() || time.Since(s.closedAt) < membertime.NodeSilence {
+	if !closeWaits || time.Since(s.closedAt) < membertime.NodeSilence {
 		return
 	}
 	s.prefetch.returnQueued()

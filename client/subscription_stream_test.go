@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // freezingEvents delivers one event on the first stream, and confirms no ping. It never opens the
@@ -26,7 +25,7 @@ func (f *freezingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) erro
 	switch open := m.GetOpen(); open.GetReconnects() {
 	case 0:
 		_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
-			Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, AckTimeoutMs: 600_000},
+			Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: true, AckTimeoutMs: 600_000},
 		}})
 		_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
 			Deliveries: &almanacv1.Deliveries{Events: []*almanacv1.Delivery{{Attempt: 1}}},
@@ -73,7 +72,7 @@ func (f *echoingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error
 			return nil
 		case m.GetOpen() != nil:
 			_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
-				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true},
+				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: true},
 			}})
 		case m.GetPing().GetToken() != 0:
 			select {
@@ -106,32 +105,18 @@ func TestIdleMemberEchoesPongs(t *testing.T) {
 	}
 }
 
-func TestBelowLevel6OnlyAJobsLeaderPostponesItsSignal(t *testing.T) {
-	for name, c := range map[string]struct{ lacksLeader, extends, signalled bool }{
-		"all leaders respond":      {},
-		"another leader is silent": {lacksLeader: true, extends: true},
-		"its leader is silent":     {lacksLeader: true, signalled: true},
-	} {
-		f := &slowEvents{extendsOnStream: c.extends}
-		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-			f.lacksLeader.Store(c.lacksLeader)
-			ctx, stop := s.Hold(t.Context(), e)
-			defer stop()
-			for _, wait := range []time.Duration{membertime.Session - membertime.Refresh, 3 * membertime.Session} {
-				<-time.After(wait)
-				if signalled := ctx.Err() != nil; signalled != c.signalled {
-					t.Errorf("%s: after another %v, the handler's context has the error %v", name, wait, ctx.Err())
-				}
-				if moved := f.streams.Load() > 1; moved != c.lacksLeader {
-					t.Errorf("%s: the member has opened %d streams", name, f.streams.Load())
-				}
-			}
-		})
-	}
+func TestMemberLeavesANodeThatDoesNotKnowItsLevelYet(t *testing.T) {
+	f := &slowEvents{startsLate: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		if n := f.streams.Load(); n != 2 {
+			t.Errorf("the member has opened %d streams", n)
+		}
+		wantHeld(t, s, e)
+	})
 }
 
 func TestMemberPingsAsSoonAsItsStreamOpens(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, _ *Subscription, _ *Event) {
 		if f.pings.Load() == 0 {
 			t.Error("the member has a job, but its node does not know that it pings")
@@ -140,7 +125,7 @@ func TestMemberPingsAsSoonAsItsStreamOpens(t *testing.T) {
 }
 
 func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, first *Event) {
 		s.prefetch.withhold(1)
 		f.forgotten.Store(f.dials.Load())
@@ -154,7 +139,7 @@ func TestReconnectKeepsTheWithheldCreditsOfALimitedGroup(t *testing.T) {
 
 // Behind a load balancer, the two connections lead to different nodes.
 func TestBytesOfAnotherConnectionDoNotKeepAStreamAlive(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
 		<-time.After(time.Second) // A younger connection is not replaced.
 		f.forgotten.Store(f.dials.Load())

@@ -14,25 +14,24 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/updates"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 // Behind a load balancer, only a new connection reaches another node.
 func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
-	for _, sendsUpdates := range []bool{false, true} {
-		f := &slowEvents{level6: sendsUpdates}
-		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-			f.frozen.Store(true)
-			_ = s.Ack(e)
-			<-time.After(defaultAckTimeout / 2)
-			if n := f.dials.Load(); n < 3 {
-				t.Errorf("%d streams and %d updates have used %d connections", f.streams.Load(), f.updated.Load(), n)
-			}
-		})
-	}
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		f.frozen.Store(true)
+		_ = s.Ack(e)
+		<-time.After(defaultAckTimeout / 2)
+		if n := f.dials.Load(); n < 3 {
+			t.Errorf("%d streams and %d updates have used %d connections", f.streams.Load(), f.updated.Load(), n)
+		}
+	})
 }
 
 func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
-	f := &slowEvents{level6: true, nodes: []string{DefaultEndpoint}}
+	f := &slowEvents{nodes: []string{DefaultEndpoint}}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		if err := errors.Join(s.Ack(e), s.Flush(within(t, time.Minute))); err != nil {
 			t.Fatal(err)
@@ -51,11 +50,14 @@ func TestSilentConnectionsToTheOnlyNodeAreReplaced(t *testing.T) {
 
 // nodeList reports nodes without any routes.
 type nodeList struct {
-	almanacv1.UnimplementedClusterServer
+	clienttest.Cluster
 	addresses []string
 }
 
 func (l nodeList) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
+	if l.addresses == nil {
+		return l.Cluster.Routes(nil, stream)
+	}
 	m := &almanacv1.RoutesResponse{Complete: true}
 	for i, address := range l.addresses {
 		m.Nodes = append(m.Nodes, &almanacv1.Node{NodeId: uint64(i + 1), Address: address})
@@ -77,7 +79,7 @@ func wantHeld(t *testing.T, s *Subscription, e *Event) {
 }
 
 func TestMemberNeedsNoNewConnection(t *testing.T) {
-	f := &slowEvents{level6: true, nodes: []string{DefaultEndpoint}}
+	f := &slowEvents{nodes: []string{DefaultEndpoint}}
 	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
 		f.full.Store(true)
 		f.frozen.Store(true)
@@ -87,7 +89,7 @@ func TestMemberNeedsNoNewConnection(t *testing.T) {
 }
 
 func TestExtensionsSkipNodesBehindAFirewall(t *testing.T) {
-	f := &slowEvents{level6: true}
+	f := &slowEvents{}
 	for i := range 9 {
 		f.nodes = append(f.nodes, fmt.Sprintf("hidden%d:7400", i))
 	}
@@ -118,6 +120,10 @@ func (o overload) unary(ctx context.Context, m any, _ *grpc.UnaryServerInfo, nex
 	request, ok := m.(*almanacv1.UpdateDeliveriesRequest)
 	if !ok {
 		return next(ctx, m)
+	}
+	if o.onStream {
+		<-ctx.Done()
+		return nil, ctx.Err()
 	}
 	var sequences []uint64
 	for _, u := range request.Updates {
@@ -177,7 +183,6 @@ func (s overloadedStream) RecvMsg(m any) error {
 func (o overload) answerBacklog(t *testing.T, nack bool) (unconfirmed int) {
 	f := &slowEvents{
 		prefetch: 15 * updates.MinWindow,
-		level6:   !o.onStream,
 		options:  []grpc.ServerOption{grpc.UnaryInterceptor(o.unary), grpc.StreamInterceptor(o.stream)},
 	}
 	f.run(t, func(t *testing.T, s *Subscription, first *Event) {

@@ -51,7 +51,7 @@ func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHand
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the retries of cron rules
 	byName := map[string]*servedQueue{}
-	w := newWorker(&work, true, func(e *Event) jobPlan { return byName[e.Topic].plan(ctx, e, o.Middleware) })
+	w := newWorker(&work, func(e *Event) jobPlan { return byName[e.Topic].plan(ctx, e, o.Middleware) })
 	var groups []SubscribeOptions
 	for i, q := range queues {
 		if err := c.awaitCluster(ctx, func() error { return q.setUp(ctx) }); err != nil {

@@ -410,7 +410,7 @@ type CommitResult struct {
 	Revision uint64
 	// Publishes has the outcome of each event that was passed to Tx.Publish, in order: PublishDone,
 	// PublishDuplicate or PublishReplaced. It is 0 if the cluster cannot tell which one applies.
-	// That happens until an upgrade is finalized, and if a lost response forced a retry.
+	// That happens if a lost response forced a retry.
 	Publishes []PublishOutcome
 }
 
@@ -427,7 +427,7 @@ func (t *transaction) committed(r *almanacv1.CommitResponse) uint64 {
 			events += len(t.eventOps[i].item.GetPublish().GetEvents())
 		}
 		result := CommitResult{Revision: r.GetRevision(), Publishes: make([]PublishOutcome, events)}
-		if outcomes := r.GetPublishOutcomes(); len(outcomes) == events { // an earlier release reports none
+		if outcomes := r.GetPublishOutcomes(); len(outcomes) == events {
 			for i, o := range outcomes {
 				result.Publishes[i] = PublishOutcome(o)
 			}

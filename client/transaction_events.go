@@ -46,8 +46,6 @@ func (tx *Tx) Cancel(topic string, refs ...EventRef) error {
 // CancelIfUnfinished does what [Events.Cancel] does, when the transaction commits. It also stops
 // events that are queued, snoozed, in backoff or dead, and skips those that do not exist. A job
 // that is already running is not delivered again.
-//
-// It requires that an upgrade from 0.1.0 has been finalized.
 func (tx *Tx) CancelIfUnfinished(topic string, refs ...EventRef) error {
 	return tx.cancel(topic, refs, &almanacv1.TxnItem{IfUnfinished: true})
 }

@@ -57,7 +57,7 @@ var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their t
 // When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
 // and returns nil. It returns an error if the subscription fails, or [ErrWorkerStuck].
 func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
-	return e.work(ctx, o, false, func(j *job) ([]byte, error) { return nil, handler(j, j.event) })
+	return e.work(ctx, o, func(j *job) ([]byte, error) { return nil, handler(j, j.event) })
 }
 
 // WorkWithResults is like [Events.Work], but stores the handler's value together with the ack, for
@@ -65,7 +65,7 @@ func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.C
 func WorkWithResults[R any](
 	ctx context.Context, c *Client, o WorkOptions, handler func(context.Context, *Event) (R, error),
 ) error {
-	return c.Events.work(ctx, o, true, func(j *job) ([]byte, error) {
+	return c.Events.work(ctx, o, func(j *job) ([]byte, error) {
 		result, err := handler(j, j.event)
 		if err != nil {
 			return nil, err
@@ -74,12 +74,12 @@ func WorkWithResults[R any](
 	})
 }
 
-func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler func(*job) ([]byte, error)) error {
+func (e *Events) work(ctx context.Context, o WorkOptions, handler func(*job) ([]byte, error)) error {
 	if err := o.check(); err != nil {
 		return err
 	}
 	plan := jobPlan{run: handler, timeout: o.Timeout, maxAttempts: o.Policy.GetMaxAttempts()}
-	w := newWorker(&o, results, func(*Event) jobPlan { return plan })
+	w := newWorker(&o, func(*Event) jobPlan { return plan })
 	return w.serve(ctx, e.c, o.SubscribeOptions)
 }
 
@@ -101,8 +101,7 @@ type verdict struct {
 func (v *verdict) Unwrap() error { return v.error }
 
 // Snooze returns an error that makes [Events.Work] run the event again after the delay. That counts
-// neither as a failure nor as a delivery, unless the cluster has an upgrade to finalize.
-// A delay of more than 365 days fails the attempt instead.
+// neither as a failure nor as a delivery. A delay of more than 365 days fails the attempt instead.
 func Snooze(delay time.Duration) error {
 	if delay > maxNackDelay {
 		return rpcerr.Invalid("a snooze must not exceed 365 days, but is %v", delay)

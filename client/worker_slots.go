@@ -32,7 +32,6 @@ const maxLateBytes = 4 << 20
 type worker struct {
 	concurrency int
 	stopTimeout time.Duration
-	results     bool // its jobs store results
 	plan        func(*Event) jobPlan
 
 	source      *eventSource
@@ -60,8 +59,8 @@ type jobPlan struct {
 	ordered  bool            // the job blocks its ordering key
 }
 
-func newWorker(o *WorkOptions, results bool, plan func(*Event) jobPlan) *worker {
-	return &worker{concurrency: max(o.Concurrency, 1), stopTimeout: o.StopTimeout, results: results, plan: plan}
+func newWorker(o *WorkOptions, plan func(*Event) jobPlan) *worker {
+	return &worker{concurrency: max(o.Concurrency, 1), stopTimeout: o.StopTimeout, plan: plan}
 }
 
 // serve joins groups, runs their events until the worker stops, and leaves them.
@@ -121,9 +120,6 @@ func (w *worker) join(ctx context.Context, c *Client, groups []SubscribeOptions)
 			return subs, err
 		}
 		subs = append(subs, s)
-	}
-	if w.results {
-		return subs, subs[0].requireRecords()
 	}
 	return subs, nil
 }
@@ -202,12 +198,9 @@ func (w *worker) handle(ctx context.Context, s *Subscription, e *Event) (abandon
 		defer awaitAnswer(s, e) // The next suspect may crash the process.
 		return w.run(ctx, s, e)
 	}
-	err := snoozeSuspect(s, e)
-	if ReasonOf(err) == ReasonUnimplemented { // A nack would count against the event.
-		return w.run(ctx, s, e)
-	}
+	snoozeSuspect(s, e)
 	s.c.warnOnce(suspectWarning)
-	return nil // Any other error has ended the subscription, which Work reports.
+	return nil
 }
 
 // run calls the handler, and acks or nacks the event. Its result is that of handle.
@@ -344,15 +337,14 @@ func (e *Event) suspect() bool { return e.Unanswered >= suspectThreshold }
 
 // snoozeSuspect postpones a suspect while another one runs. The delay grows, so that a long wait
 // costs few writes. Its jitter separates the events.
-func snoozeSuspect(s *Subscription, e *Event) error {
+func snoozeSuspect(s *Subscription, e *Event) {
 	mean := min(time.Duration(e.Attempt)*suspectDelayPerAttempt, maxSuspectDelay)
 	if err := s.Nack(NackOptions{Snooze: true, Delay: retry.Jitter(mean, 0.5, 1.5)}, e); err != nil {
-		return err
+		return // The subscription has ended, which Work reports.
 	}
 	suspectSnoozes.RLock()
 	defer suspectSnoozes.RUnlock()
 	awaitAnswer(s, e)
-	return nil
 }
 
 // awaitSuspectSnoozes waits for the snoozes that are in flight, which a crash would lose.

@@ -7,7 +7,7 @@ import (
 )
 
 // Workflow is the declaration of a job that can sleep, receive signals, run children and clean up
-// after a failure or a cancel. It is enqueued and served like a [Task], and needs feature level 7.
+// after a failure or a cancel. It is enqueued and served like a [Task].
 //
 // A workflow behaves as its function would if it ran once, in a process that may pause but never
 // dies. While it waits, it occupies no worker. Afterwards, a worker runs the function from its

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
@@ -31,17 +30,9 @@ func (j *job) runWorkflow(ctx context.Context, attempts uint32, function func(*F
 }
 
 func (j *job) attemptWorkflow(ctx context.Context, attempts uint32, function func(*Flow) error) error {
-	supported, err := j.sub.c.pool.HasLevel(ctx, workflow.Level)
-	if err != nil {
-		return err
-	}
-	if !supported {
-		return j.snoozeUnsupported(fmt.Sprintf("workflows need feature level %d, which the cluster lacks, "+
-			"so this worker snoozes them; %s", workflow.Level, rpcerr.RemedyFinalize))
-	}
 	flow := &Flow{job: j}
 	flow.ctx = context.WithValue(ctx, flowKey{}, flow)
-	err = workflow.Run(flow.ctx, workflowJob{j}, attempts, func(a *workflow.Attempt) error {
+	err := workflow.Run(flow.ctx, workflowJob{j}, attempts, func(a *workflow.Attempt) error {
 		flow.attempt = a
 		return function(flow)
 	})
@@ -52,7 +43,7 @@ func (j *job) attemptWorkflow(ctx context.Context, attempts uint32, function fun
 	if errors.Is(err, workflow.ErrYield) {
 		return &verdict{err, NackOptions{Snooze: true}}
 	}
-	return j.checkRestart(ctx, err)
+	return err
 }
 
 // yielded reports whether the job is a workflow that continues in a new attempt, without a failure.

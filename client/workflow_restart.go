@@ -1,13 +1,8 @@
 package client
 
 import (
-	"context"
-	"errors"
-	"fmt"
 	"reflect"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 )
@@ -18,7 +13,7 @@ import (
 //
 // The function then starts again with this argument, of up to 255 KiB as JSON, and an empty
 // history. The job keeps its ID, its unread signals and a pending cancel, and its result is that of
-// the last run. Steps get new idempotency keys. Below feature level 8, the job is snoozed instead.
+// the last run. Steps get new idempotency keys.
 //
 // The error is nil, so that no compensation runs. Deferred functions run first, and may make any
 // call but [Receive]. If the function has already seen [ErrCancelled], the job ends as cancelled.
@@ -54,22 +49,4 @@ func runFunction[A, R any](flow *Flow, f func(*Flow, A) (R, error)) (zero R, _ e
 		return zero, a.Halt(workflow.Misuse("the workflow has called Restart, but has not returned its values"))
 	}
 	return result, err
-}
-
-// checkRestart returns the error that ends an attempt, unless that is a restart which the cluster
-// does not support.
-func (j *job) checkRestart(ctx context.Context, end error) error {
-	s, ok := errors.AsType[*steps.Suspension](end)
-	if !ok || s.Write.Action != almanacv1.RecordAction_RECORD_ACTION_RESTART {
-		return end
-	}
-	supported, err := j.sub.c.pool.HasLevel(ctx, workflow.RestartLevel)
-	if err != nil {
-		return err
-	}
-	if !supported {
-		return j.snoozeUnsupported(fmt.Sprintf("the restart of a workflow needs feature level %d, which the cluster "+
-			"lacks, so this worker snoozes such jobs; %s", workflow.RestartLevel, rpcerr.RemedyFinalize))
-	}
-	return end
 }

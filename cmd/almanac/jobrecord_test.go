@@ -7,10 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -120,24 +116,5 @@ func TestEventSignalRejectsBadInput(t *testing.T) {
 		if r := s.run(strings.Fields("event signal t " + line)...); r.code != code {
 			t.Errorf("%s: %+v", line, r)
 		}
-	}
-}
-
-func TestEventGetWorksWithoutRecordsService(t *testing.T) {
-	t.Parallel()
-	s := recordShell(t)
-	s.ok("event", "signal", "t", "ok", "--id", "j")
-	s.dial = append(s.dial, grpc.WithChainUnaryInterceptor(func(
-		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
-		options ...grpc.CallOption,
-	) error {
-		if method == almanacv1.Records_Describe_FullMethodName || method == almanacv1.Cluster_Level_FullMethodName {
-			return status.Error(codes.Unimplemented, "unknown method")
-		}
-		return invoke(ctx, method, in, out, conn, options...)
-	}))
-	s.wantJob("text", `\ngroups .*\n$`)
-	if r := s.run("event", "get", "t", "--id", "other"); !strings.Contains(r.err, "(not_found)") {
-		t.Errorf("%+v", r)
 	}
 }

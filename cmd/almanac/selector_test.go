@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -71,6 +69,7 @@ func TestSelectorRejectsAmbiguousFlags(t *testing.T) {
 	for _, step := range [][2]string{
 		{"event retry --state dead --key a --key b", "--key must not be repeated"},
 		{"event cancel --state ready --state backoff --all", "--state must not be repeated"},
+		{"event list --state running --state dead", "--state must not be repeated"},
 		{"event list --state dead --task a --task b", "must not be repeated"},
 		{"dlq purge --error-contains a --error-contains route", "must not be repeated"},
 		{"event retry --key a --older-than 1h", "--key alone"},
@@ -81,7 +80,6 @@ func TestSelectorRejectsAmbiguousFlags(t *testing.T) {
 		}
 	}
 	s.jobs("pending,backoff", "--from", "14:00", "--to", "tomorrow 9:00", "--header", "a=1", "--header", "b=2")
-	s.jobs("running", "--state", "dead")
 	s.ok("event", "list", "t", "--key", "a", "--key", "b", "--from", weekday)
 }
 
@@ -118,29 +116,34 @@ func TestPurgeKeepsJobThatDiesDuringPrompt(t *testing.T) {
 	}
 }
 
-func TestBulkCommandsWarnOnEarlierRelease(t *testing.T) {
-	t.Parallel()
-	s, _ := jobsShell(t)
-	s.terminal = true
+// pretendLevel makes later commands see a cluster with this feature level.
+func (s *shell) pretendLevel(level uint32) {
 	s.dial = append(s.dial, grpc.WithChainUnaryInterceptor(func(
 		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
 		options ...grpc.CallOption,
 	) error {
-		switch out := out.(type) {
-		case *almanacv1.LevelResponse:
-			out.Level = 5
+		if out, ok := out.(*almanacv1.LevelResponse); ok {
+			out.Level = level
 			return nil
-		case *almanacv1.JobsChangeResponse, *almanacv1.JobsCountResponse:
-			return status.Error(codes.Unimplemented, "unknown method")
 		}
 		return invoke(ctx, method, in, out, conn, options...)
 	}))
-	for line, want := range map[string]string{
-		"event cancel t --id-prefix r":                  "already due were left alone",
-		"group reset t --group g --to latest --dry-run": "drops any waiting jobs",
-		"dlq purge t --group g":                         "group g cannot be undone",
+}
+
+func TestOnlyCommandsOfOperatorsWorkBelowLevel9(t *testing.T) {
+	t.Parallel()
+	s, _ := jobsShell(t)
+	s.pretendLevel(8)
+	for _, line := range []string{"cluster status", "cluster nodes", "cluster finalize --yes"} {
+		s.ok(strings.Fields(line)...)
+	}
+	for _, line := range []string{
+		"kv get k", "event cancel t --id-prefix r", "group reset t --group g --to latest --dry-run",
+		"dlq purge t --group g", "dlq purge t --group g --partition 0 --number 0",
 	} {
-		if r := s.input("y\n", strings.Fields(line)...); r.code != 0 || !strings.Contains(r.err, want) {
+		r := s.run(strings.Fields(line)...)
+		namesRemedy := strings.Contains(r.err, "upgrade all nodes to 0.5.0, and then run `almanac cluster finalize`")
+		if r.code != cli.ExitError || !strings.Contains(r.err, "has feature level 8") || !namesRemedy {
 			t.Errorf("%s: %+v", line, r)
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 
 	"github.com/almanacdb/almanac/client"
@@ -17,17 +16,6 @@ func (w *window) enter(selector, text string) {
 	w.t.Helper()
 	w.until(fmt.Sprintf(`{ const i = document.querySelector(%q); i.value = %q; i.dispatchEvent(new Event("input")) }`,
 		selector, text))
-}
-
-// pretendLevel5 makes later pages see a cluster whose upgrade from 0.1.0 is not finalized.
-func (w *window) pretendLevel5() {
-	const script = `{ const real = fetch;
-		fetch = (url, o) => url.endsWith("Cluster/Level") ? Response.json({ level: 5 }) : real(url, o) }`
-	_, err := chromedp.Call(w.ctx, page.AddScriptToEvaluateOnNewDocument,
-		page.AddScriptToEvaluateOnNewDocumentParams{Source: script})
-	if err != nil {
-		w.t.Fatal(err)
-	}
 }
 
 func TestIncident(t *testing.T) {
@@ -107,20 +95,18 @@ func TestIncident(t *testing.T) {
 	w.press(`[data-tab="all"]`)
 	w.shows("#errors tbody tr:first-child", "201")
 
-	// Before an upgrade is finalized, one tab has all jobs that wait for another attempt.
+	// A link selects a tab, and a nack without a text still shows as a failure.
 	member, err = api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "mail", Group: "send"})
 	w.check(member, err)
 	e, err := member.Next(ctx)
 	w.check(e, err)
 	w.check(nil, member.Nack(client.NackOptions{Delay: time.Hour}, e))
 	w.check(nil, member.Close(ctx))
-	w.pretendLevel5()
 	w.goTo("/ui/group?topic=mail&name=send&jobs=backoff")
-	w.shows(`#tabs [aria-pressed="true"]`, "Retrying")
+	w.shows(`#tabs [aria-pressed="true"]`, "Backoff")
 	w.shows("#list tbody", "unconfirmed")
-	w.until(`document.querySelectorAll("#tabs button:not([hidden])").length === 3`)
 	w.press("#list a")
-	w.shows("#status", "Retrying")
+	w.shows("#status", "Backoff")
 	w.shows("#error", "no error reported")
 	w.checkNoBrowserErrors()
 }

@@ -16,16 +16,10 @@ import (
 // application learns that it has lost an event.
 const maxHoldInterval = 10 * time.Second
 
-// retryDelay is the time after which an extension that has failed on the stream is repeated.
-const retryDelay = time.Second
-
 // Stream is the part of a subscription's session that a Keeper uses.
 type Stream interface {
-	KeepsEvents() bool // the cluster confirms extensions
 	Lagging() bool
 	Err() error // not nil once the subscription has ended
-	NextAckID() uint64
-	Wake() // makes the stream call Outgoing
 }
 
 // Keeper extends the leases of a subscription. All exported fields are required. Its callers must
@@ -37,10 +31,6 @@ type Keeper struct {
 	Update      func(partition uint32, u *updates.Update) // sends an extension beside the stream
 	Active      func(now time.Time)                       // an extension has shown that the application makes progress
 	Refused     func(*Lease)                              // the cluster has taken back the event of a running lease
-
-	// Below feature level 6, the stream carries the extensions.
-	queued   []extension
-	inFlight map[uint64][]extension // by ack ID
 }
 
 // Holder is one reason to keep extending the deadlines of events.

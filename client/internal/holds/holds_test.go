@@ -17,14 +17,11 @@ const ackDeadline = 30 * time.Second
 
 type stream struct{ lagging bool }
 
-func (stream) KeepsEvents() bool { return true }
-func (s stream) Lagging() bool   { return s.lagging }
-func (stream) Err() error        { return nil }
-func (stream) NextAckID() uint64 { return 1 }
-func (stream) Wake()             {}
+func (s stream) Lagging() bool { return s.lagging }
+func (stream) Err() error      { return nil }
 
 // start returns a running lease, and a keeper whose updates succeed for the given time.
-func start(deliveryID string, healthyFor time.Duration) (*Keeper, *Lease) {
+func start(healthyFor time.Duration) (*Keeper, *Lease) {
 	began := time.Now()
 	k := &Keeper{
 		Mu: new(sync.Mutex), Stream: stream{}, Active: func(time.Time) {},
@@ -35,8 +32,7 @@ func start(deliveryID string, healthyFor time.Duration) (*Keeper, *Lease) {
 			}
 		},
 	}
-	k.Restart()
-	l := &Lease{Receipt: wire.Receipt{Attempt: 1, DeliveryID: deliveryID}, Allowed: ackDeadline}
+	l := &Lease{Receipt: wire.Receipt{Attempt: 1, DeliveryID: "id"}, Allowed: ackDeadline}
 	l.Start(began)
 	return k, l
 }
@@ -44,7 +40,7 @@ func start(deliveryID string, healthyFor time.Duration) (*Keeper, *Lease) {
 func TestHoldLastsUntilJustBeforeTheLastConfirmedDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		k, l := start("id", time.Hour)
+		k, l := start(time.Hour)
 		job, lose := context.WithCancel(t.Context())
 		k.Mu.Lock()
 		k.Hold(l, &Holder{Lost: lose}, began)
@@ -56,23 +52,27 @@ func TestHoldLastsUntilJustBeforeTheLastConfirmedDeadline(t *testing.T) {
 	})
 }
 
-func TestStreamSendsTheLatestExtensionOfAnEvent(t *testing.T) {
-	k, l := start("", 0)
+func TestOnlyTheLatestExtensionOfAnEventIsSent(t *testing.T) {
+	k, l := start(0)
+	var queued []*updates.Update
+	k.Update = func(_ uint32, u *updates.Update) { queued = append(queued, u) }
 	for _, by := range []time.Duration{time.Hour, time.Second, time.Hour} {
 		k.Extend(l, time.Now(), by)
 	}
 	var sent []int64
-	for _, request := range k.Outgoing() {
-		sent = append(sent, request.GetExtend().GetByMs())
+	for _, u := range queued {
+		if u.Wanted() {
+			sent = append(sent, u.Message.DurationMs)
+		}
 	}
 	if !slices.Equal(sent, []int64{time.Hour.Milliseconds()}) {
-		t.Errorf("the stream extends the deadline by %v ms", sent)
+		t.Errorf("the member extends the deadline by %v ms", sent)
 	}
 }
 
 func TestConfirmedStartKeepsALongerDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		k, l := start("id", time.Hour)
+		k, l := start(time.Hour)
 		k.AckDeadline = func() time.Duration { return 3 * time.Second }
 		k.Stream = stream{lagging: true}
 		k.Mu.Lock()

@@ -11,8 +11,7 @@ import (
 // Lease is the right of a member to process an event until its ack deadline.
 type Lease struct {
 	ID           wire.EventID
-	wire.Receipt           // of the latest delivery of this event
-	ReachedAt    time.Time // when the event's leader is last known to have heard of this member
+	wire.Receipt // of the latest delivery of this event
 	// Allowed is the group's ack deadline when the event was sent, or the length of its last
 	// extension.
 	Allowed time.Duration

@@ -148,9 +148,6 @@ type Refusal struct {
 	LastSequence int64
 }
 
-// RemedyFinalize is the advice for a feature that the cluster's level lacks.
-const RemedyFinalize = "upgrade all nodes, and then run `almanac cluster finalize`"
-
 // RejectedFor returns the reason code of err. If one event caused a commit to be rejected, it
 // returns that event's reason code instead.
 func RejectedFor(err error) Reason {

@@ -47,7 +47,7 @@ func (h *heartbeat) notePong(token uint64, now time.Time) {
 // Lagging reports whether the stream is so far behind that its prefetched events may have gone to
 // other members. The caller must hold s.mu.
 func (s *Session) Lagging() bool {
-	return s.keepsUntilDeadline && time.Since(s.heartbeat.sentAt) > membertime.NodeSilence
+	return time.Since(s.heartbeat.sentAt) > membertime.NodeSilence
 }
 
 // mayBeCut reports whether a proxy may have stopped forwarding the client's messages. Only a pong
@@ -87,7 +87,7 @@ func (s *Session) watch(ctx context.Context, patience time.Duration) (silent boo
 		silent = silence >= membertime.NodeSilence
 		s.heartbeat.responded = false
 		// A last ping could echo a late pong, and so promise to stay.
-		s.heartbeat.pingDue = s.keepsEvents && !silent
+		s.heartbeat.pingDue = s.joinedBefore() && !silent
 		s.Wake()
 		s.mu.Unlock()
 	}
@@ -97,21 +97,16 @@ func (s *Session) watch(ctx context.Context, patience time.Duration) (silent boo
 // showsLife reports whether to stay with a node that has sent so many bytes since the last ping. On
 // a slow link, its pongs wait behind deliveries. The caller must hold s.mu.
 func (s *Session) showsLife(bytes uint64) bool {
-	held, _ := s.handler.Load()
 	switch {
-	case s.heartbeat.responded || !s.keepsEvents:
+	case s.heartbeat.responded || !s.joinedBefore():
 		return true
 	case s.heartbeat.mayBeCut():
-		return false
-	case !s.keepsUntilDeadline && held > 0:
-		// Below feature level 6, a node withholds its pongs when a leader is about to take its
-		// events back. The other leaders may still deliver.
 		return false
 	case s.heartbeat.via.Proxied.Load():
 		// A proxy sends control frames itself, and the main connection also carries other nodes'
 		// data.
 		return s.heartbeat.via != s.node && bytes >= minDataBytes
-	case s.keepsUntilDeadline && s.heartbeat.opened: // The node ends the stream if it reaches no leader.
+	case s.heartbeat.opened: // The node ends the stream if it reaches no leader.
 		return bytes > 0
 	}
 	return bytes >= minDataBytes
@@ -126,20 +121,7 @@ func (s *Session) outgoingPing() []*almanacv1.SubscribeRequest {
 	if !h.pingDue {
 		return nil
 	}
-	_, queued := s.handler.Load()
-	ping := &almanacv1.SubscribePing{Token: h.token, Active: h.extended || queued == 0}
+	ping := &almanacv1.SubscribePing{Token: h.token, Active: h.extended || s.handler.Queued() == 0}
 	h.pingDue, h.extended = false, false
 	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: ping}}}
-}
-
-// TimesOut reports whether a cluster below feature level 6 is about to give an event to
-// another member. An open stream proves nothing, because its node may not reach the event's leader.
-// That leader last heard of the member at reachedAt.
-// The caller must hold s.mu.
-func (s *Session) TimesOut(reachedAt time.Time) bool {
-	const limit = membertime.Session - membertime.Contact - membertime.Ping
-	if s.keepsUntilDeadline || !s.keepsEvents {
-		return false
-	}
-	return time.Since(s.reachedAllAt) >= limit && time.Since(reachedAt) >= limit
 }

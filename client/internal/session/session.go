@@ -36,8 +36,8 @@ type Handler interface {
 	Failed()
 	// Tick is called once per ping interval, even while there is no stream.
 	Tick()
-	// Load returns the numbers of unanswered events, and of deliveries that wait to be taken.
-	Load() (held, queued int)
+	// Queued returns the number of deliveries that wait to be taken.
+	Queued() int
 	// Finished reports whether the member has left, and needs no further stream.
 	Finished(streamFailed bool) bool
 }
@@ -52,7 +52,7 @@ type Session struct {
 	opened  chan struct{} // closed once the member has joined the group
 
 	mu        *sync.Mutex
-	groupID   uint64 // 0 if no node has reported it
+	groupID   uint64 // 0 until the member has joined
 	memberID  uint64 // identifies this member across its streams
 	streams   uint32 // number of streams opened so far
 	lastAckID uint64
@@ -60,12 +60,9 @@ type Session struct {
 	err       *rpcerr.Error
 	streamErr *rpcerr.Error
 
-	keepsEvents        bool
-	keepsUntilDeadline bool
-	node               *transport.Server // of the current or the last stream
-	heartbeat          heartbeat
-	reachedAllAt       time.Time // below feature level 6, when a pong last showed contact with all leaders
-	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
+	node           *transport.Server // of the current or the last stream
+	heartbeat      heartbeat
+	silentOpenings int // number of nodes in a row that were silent before they opened their stream
 }
 
 // New returns a session that shares a mutex with its handler.
@@ -169,14 +166,8 @@ func (s *Session) NextAckID() uint64 {
 	return s.lastAckID
 }
 
-// GroupID returns 0 if no node has reported the group's ID.
+// GroupID returns the ID of the group that the member has joined.
 func (s *Session) GroupID() uint64 { return s.groupID }
-
-// KeepsEvents returns that field of the latest almanacv1.SubscribeOpened.
-func (s *Session) KeepsEvents() bool { return s.keepsEvents }
-
-// KeepsUntilDeadline returns that field of the latest almanacv1.SubscribeOpened.
-func (s *Session) KeepsUntilDeadline() bool { return s.keepsUntilDeadline }
 
 // Route returns the node of the latest stream, and its connection unless that has failed.
 func (s *Session) Route() (node, via *transport.Server) {

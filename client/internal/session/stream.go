@@ -80,11 +80,20 @@ func (s *Session) runStream(
 			Reason: rpcerr.ReasonInternal, Message: "the server did not confirm that the subscription joined the group",
 		}
 	}
+	if !opened.GetKeepsUntilDeadline() {
+		// A node of 0.5.0 assumes a low level until its first heartbeat. Its deliveries would then
+		// lack the IDs that extensions and steps need.
+		return &rpcerr.Error{
+			Reason:  rpcerr.ReasonUnavailable,
+			Message: "the node does not know the cluster's feature level yet",
+			Remedy:  "check `almanac cluster status`, and retry",
+		}
+	}
 	s.mu.Lock()
 	s.groupID = cmp.Or(s.groupID, opened.GetGroupId())
 	// If the group ID has changed, the group was deleted and recreated. The new group must not
 	// receive the old group's acks.
-	if id := opened.GetGroupId(); id != 0 && id != s.groupID {
+	if opened.GetGroupId() != s.groupID {
 		s.mu.Unlock()
 		return &rpcerr.Error{
 			Reason:  rpcerr.ReasonNotFound,
@@ -109,14 +118,7 @@ func (s *Session) runStream(
 // adopt takes over the settings that the server has reported. The caller must hold s.mu.
 func (s *Session) adopt(opened *almanacv1.SubscribeOpened) {
 	s.heartbeat.opened, s.heartbeat.responded = true, true
-	if !s.keepsEvents { // The pings begin only now.
-		s.reachedAllAt = time.Now()
-	}
-	s.keepsEvents = opened.GetKeepsEvents()
-	s.keepsUntilDeadline = opened.GetKeepsUntilDeadline()
-	if s.keepsEvents {
-		s.heartbeat.pingDue = true // A node notices a client's silence only after its first ping.
-	}
+	s.heartbeat.pingDue = true // A node notices a client's silence only after its first ping.
 	s.handler.Opened(opened)
 }
 
@@ -221,7 +223,7 @@ func (s *Session) handleResponse(ctx context.Context, response *almanacv1.Subscr
 	if ctx.Err() != nil {
 		return nil
 	}
-	if s.keepsUntilDeadline && !s.heartbeat.mayBeCut() { // DialOptions may hide the connection's bytes.
+	if !s.heartbeat.mayBeCut() { // DialOptions may hide the connection's bytes.
 		s.heartbeat.responded = true
 	}
 	switch r := response.GetResponse().(type) {
@@ -229,7 +231,6 @@ func (s *Session) handleResponse(ctx context.Context, response *almanacv1.Subscr
 		s.adopt(r.Opened)
 	case *almanacv1.SubscribeResponse_Pong:
 		s.heartbeat.notePong(r.Pong.GetToken(), time.Now())
-		s.reachedAllAt = s.heartbeat.sentAt
 	default:
 		return s.handler.Received(response)
 	}

@@ -68,9 +68,6 @@ func (r *Record) Read(ctx context.Context, summary bool) (*almanacv1.JobRecord, 
 		err := r.Pool.Persist(ctx, 0, func(ctx context.Context, s *transport.Server) *rpcerr.Error {
 			return s.Unary(ctx, almanacv1.Records_Load_FullMethodName, request, response)
 		})
-		if rpcerr.ReasonOf(err) == rpcerr.ReasonUnimplemented {
-			return nil, ErrNoRecords()
-		}
 		if err != nil {
 			return nil, err
 		}
@@ -120,15 +117,6 @@ func (r *Record) Write(ctx context.Context, w *almanacv1.RecordWrite) (outcome a
 		return 0, Unstorable(err)
 	}
 	return outcome, err
-}
-
-// ErrNoRecords returns the error for a cluster below feature level 6.
-func ErrNoRecords() *rpcerr.Error {
-	return &rpcerr.Error{
-		Reason:  rpcerr.ReasonUnimplemented,
-		Message: "the steps and results of jobs need feature level 6, which the cluster lacks",
-		Remedy:  rpcerr.RemedyFinalize,
-	}
 }
 
 // unstorableError says that the job's record cannot take a write. A retry would only repeat the

@@ -3,91 +3,117 @@ package transport
 import (
 	"context"
 	"fmt"
-	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 )
 
+// MinLevel is the feature level that the client requires, which is that of release 0.5.0.
+const MinLevel = 9
+
 // levelTimeout limits the call that asks for the cluster's feature level.
 const levelTimeout = 5 * time.Second
 
-// checkLevel returns an error if a request sets a field that a node of the cluster might ignore.
+// minLevelOf returns the level that a method needs whatever its request is. An operator must be
+// able to inspect, form and finalize a cluster at any level, which also takes a login.
+func minLevelOf(method string) uint32 {
+	if method == almanacv1.KV_Stream_FullMethodName {
+		return 0 // Each call on that stream is checked. It also reports the time for request IDs.
+	}
+	name, isAlmanac := strings.CutPrefix(method, "/almanac.v1.")
+	service, _, _ := strings.Cut(name, "/")
+	if !isAlmanac || service == "Cluster" || service == "Access" || service == "Dev" {
+		return 0
+	}
+	return MinLevel
+}
+
+// checkLevel returns an error if the cluster is below minLevel, or if the request sets a field that
+// one of its nodes might ignore.
 //
 // It is not enough that this server knows the field, because the server could be rolled back before
 // the request arrives. The cluster's feature level, in contrast, never falls.
-func (s *Server) checkLevel(ctx context.Context, request any) *rpcerr.Error {
-	m, ok := request.(proto.Message)
-	if !ok || needsNoLevel(m) {
+func (s *Server) checkLevel(ctx context.Context, minLevel uint32, request any) *rpcerr.Error {
+	needed := minLevel
+	var field protoreflect.FullName
+	if m, ok := request.(proto.Message); ok && !needsOnlyMinLevel(m) {
+		needed, field = almanacv1.RequiredLevel(m)
+		needed = max(needed, minLevel)
+	}
+	if needed <= s.level.Load() {
 		return nil
 	}
-	needed, field := almanacv1.RequiredLevel(m)
-	reached, e := s.hasLevel(ctx, needed)
-	if reached {
+	level, e := s.awaitLevel(ctx, needed)
+	switch {
+	case e != nil:
+	case level >= needed:
 		return nil
-	}
-	if e == nil {
+	case level < MinLevel:
 		e = &rpcerr.Error{
 			Reason:  rpcerr.ReasonUnimplemented,
-			Message: fmt.Sprintf("the field %s needs feature level %d, which the cluster lacks", field, needed),
-			Remedy:  rpcerr.RemedyFinalize,
+			Message: fmt.Sprintf("the cluster has feature level %d, but this client needs level %d", level, MinLevel),
+			Remedy:  "upgrade all nodes to 0.5.0, and then run `almanac cluster finalize`",
+		}
+	default:
+		e = &rpcerr.Error{
+			Reason:  rpcerr.ReasonUnimplemented,
+			Message: fmt.Sprintf("the field %s needs feature level %d, but the cluster has %d", field, needed, level),
+			Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
 		}
 	}
 	return rpcerr.MarkNotSent(e)
 }
 
-// hasLevel asks the server for the cluster's feature level, unless that is known to suffice.
-func (s *Server) hasLevel(ctx context.Context, needed uint32) (bool, *rpcerr.Error) {
-	if needed <= s.level.Load() {
-		return true, nil
+// awaitLevel asks the server for the cluster's feature level. Concurrent calls share one request,
+// which therefore does not end with ctx.
+func (s *Server) awaitLevel(ctx context.Context, needed uint32) (uint32, *rpcerr.Error) {
+	shared := s.levelRequests.DoChan(fmt.Sprint(needed), func() (any, error) {
+		return s.requestLevel(context.WithoutCancel(ctx), needed)
+	})
+	select {
+	case <-ctx.Done():
+		return 0, rpcerr.FromContext(ctx.Err())
+	case result := <-shared:
+		if result.Err != nil {
+			own := *rpcerr.FromStatus(result.Err) // Each call changes its error.
+			return 0, &own
+		}
+		return result.Val.(uint32), nil
 	}
+}
+
+func (s *Server) requestLevel(ctx context.Context, needed uint32) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, levelTimeout)
 	defer cancel()
+	// A node that has only just started waits until it has learnt of that level.
+	request := &almanacv1.LevelRequest{AtLeast: needed}
 	response := new(almanacv1.LevelResponse)
-	e := s.Unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
-	if e != nil && e.Reason != rpcerr.ReasonUnimplemented { // releases up to level 4 lack the call
-		return false, e
+	e := s.Unary(ctx, almanacv1.Cluster_Level_FullMethodName, request, response)
+	if e != nil && e.Reason == rpcerr.ReasonDeadline { // The callers may have time for another node.
+		return 0, s.errNoResponse()
 	}
-	if response.Level < needed {
-		return false, nil
+	if e != nil {
+		return 0, e
 	}
-	s.level.Store(response.Level)
-	return true, nil
+	// A late response can lower this value, which only costs another request.
+	s.level.Store(max(s.level.Load(), response.Level))
+	return response.Level, nil
 }
 
-// HasLevel reports whether the cluster has reached a feature level. It retries until ctx ends.
-func (p *Pool) HasLevel(ctx context.Context, needed uint32) (reached bool, err error) {
-	err = p.Persist(ctx, 0, func(ctx context.Context, s *Server) (e *rpcerr.Error) {
-		reached, e = s.hasLevel(ctx, needed)
-		return e
-	})
-	return reached, err
-}
-
-// CheckLevel returns the error with which the client would refuse to send a message, because the
-// cluster lacks the feature level of one of its fields. It retries until ctx ends.
-func (p *Pool) CheckLevel(ctx context.Context, m proto.Message) error {
-	return p.Persist(ctx, 0, func(ctx context.Context, s *Server) *rpcerr.Error { return s.checkLevel(ctx, m) })
-}
-
-// needsNoLevel recognizes the most frequent requests without reflection, which is slow.
-func needsNoLevel(request proto.Message) bool {
-	switch r := request.(type) {
-	case *almanacv1.StreamCall:
-		return r.GetTxn() == nil && r.GetCommit() == nil && needsNoLevel(r.GetPublish())
-	case *almanacv1.PublishRequest:
-		return !slices.ContainsFunc(r.GetEvents(), mayNeedLevel)
+// needsOnlyMinLevel recognizes the most frequent requests without reflection, which is slow.
+func needsOnlyMinLevel(request proto.Message) bool {
+	switch request.(type) {
+	case *almanacv1.StreamCall, *almanacv1.PublishRequest:
+		return true
 	}
 	return false
-}
-
-func mayNeedLevel(e *almanacv1.NewEvent) bool {
-	return e.GetOnlyIf() != nil || e.GetUniqueWhileUnfinished()
 }
 
 // levelStream checks the level of each message that it sends, and ends at the first that fails.
@@ -100,7 +126,7 @@ type levelStream struct {
 
 // SendMsg implements grpc.ClientStream.
 func (s *levelStream) SendMsg(m any) error {
-	if e := s.server.checkLevel(s.ctx, m); e != nil {
+	if e := s.server.checkLevel(s.ctx, 0, m); e != nil {
 		s.failed.Store(e)
 		_ = s.CloseSend() // the server then ends the stream, which wakes the receiver
 		return e

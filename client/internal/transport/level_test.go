@@ -50,13 +50,15 @@ func setFields(m protoreflect.Message, depth int) (all []protoreflect.Message) {
 	return all
 }
 
-func TestNeedsNoLevelAgreesWithTheAPI(t *testing.T) {
+func TestNeedsOnlyMinLevelAgreesWithTheAPI(t *testing.T) {
 	levelled := 0
 	for _, call := range setFields(new(almanacv1.StreamCall).ProtoReflect(), 6) {
-		if level, field := almanacv1.RequiredLevel(call.Interface()); level > 0 {
-			if levelled++; needsNoLevel(call.Interface()) {
-				t.Errorf("needsNoLevel overlooks the field %s", field)
-			}
+		level, field := almanacv1.RequiredLevel(call.Interface())
+		if level > 0 {
+			levelled++
+		}
+		if level > MinLevel && needsOnlyMinLevel(call.Interface()) {
+			t.Errorf("needsOnlyMinLevel overlooks the field %s", field)
 		}
 	}
 	if levelled == 0 {

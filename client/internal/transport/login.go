@@ -41,8 +41,7 @@ const loginPatience = 2 * time.Second
 func (a *authenticator) attachToken(
 	ctx context.Context, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
-	// Send no token with a login, because older servers reject a login that carries an expired
-	// token.
+	// A login has no token, and would otherwise wait for itself.
 	if method == almanacv1.Access_Login_FullMethodName {
 		return ctx, nil
 	}

@@ -43,7 +43,8 @@ type Options struct {
 	Certs, Token, User, Password string
 	Insecure                     bool
 
-	auth *authenticator
+	auth  *authenticator
+	level *atomic.Uint32 // see Server.level
 }
 
 // Pool holds the connections to one cluster, and chooses among them.
@@ -92,6 +93,7 @@ func Open(opts Options) (*Pool, error) {
 		opts.Pause = retry.Pause
 	}
 	opts.auth = &authenticator{token: opts.Token, user: opts.User, password: opts.Password}
+	opts.level = new(atomic.Uint32)
 	p := &Pool{Options: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*Server)}
 	p.reads, p.writes = window.New(), window.New()
 	p.hedgeCredit.Store(maxHedgeCredit)

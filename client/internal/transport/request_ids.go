@@ -15,8 +15,7 @@ import (
 // random client ID and a number. The upper bits of the number are the cluster's time, which servers
 // report on the KV stream.
 type requestIDs struct {
-	timeKnown   chan struct{} // closed once a server has reported the time
-	unsupported chan struct{} // closed if the server is too old to report the time
+	timeKnown chan struct{} // closed once a server has reported the time
 
 	mu     sync.Mutex
 	client uint64 // the random client ID
@@ -26,7 +25,7 @@ type requestIDs struct {
 }
 
 func newRequestIDs() *requestIDs {
-	return &requestIDs{timeKnown: make(chan struct{}), unsupported: make(chan struct{})}
+	return &requestIDs{timeKnown: make(chan struct{})}
 }
 
 // counterBits is the width of the counter in the lower bits of a request number.
@@ -78,12 +77,6 @@ func (r *requestIDs) assign(
 		case <-r.timeKnown:
 		case <-m.Ended():
 			return m.Failure()
-		case <-r.unsupported:
-			return &rpcerr.Error{
-				Reason:  rpcerr.ReasonUnimplemented,
-				Message: "the node's version does not report the cluster's time, which this client needs for writes",
-				Remedy:  rpcerr.RemedyOf(rpcerr.ReasonUnimplemented),
-			}
 		case <-ctx.Done():
 			return rpcerr.MarkNotSent(rpcerr.Interrupted(ctx.Err(), &rpcerr.Error{
 				Message: "the server does not know the cluster's time, because the system range (range 1) has had no " +

@@ -168,13 +168,6 @@ func (p *Pool) follow(ctx context.Context) {
 				n--
 				continue
 			}
-			// The node is too old to support the Routes RPC. The client then cannot generate
-			// request IDs either: they contain the cluster's time, which such a node does not
-			// report.
-			if e.Reason == rpcerr.ReasonUnimplemented {
-				close(p.requests.unsupported)
-				return
-			}
 			if e.Reason != rpcerr.ReasonUnauthenticated { // expired credentials are not the node's fault
 				p.failOver(s)
 			}

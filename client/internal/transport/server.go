@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
@@ -42,8 +43,10 @@ type Server struct {
 	probing    atomic.Bool   // see Pool.probe
 	worked     atomic.Bool   // a connection has been ready
 	Proxied    atomic.Bool   // a response has come through an HTTP proxy
-	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
 	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds
+
+	level         *atomic.Uint32 // the cluster's feature level as far as it is known; all servers share it
+	levelRequests singleflight.Group
 
 	opening sync.Mutex // held while mux is replaced
 	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
@@ -51,7 +54,7 @@ type Server struct {
 }
 
 func newServer(address string, requests *requestIDs, opts Options) (*Server, error) {
-	s := &Server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
+	s := &Server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth, level: opts.level}
 	s.reconnector.init(address)
 	dial := s.dial
 	if len(opts.DialOptions) > 0 {
@@ -74,7 +77,7 @@ func newServer(address string, requests *requestIDs, opts Options) (*Server, err
 				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
 				o ...grpc.CallOption,
 			) error {
-				if e := s.checkLevel(ctx, r); e != nil {
+				if e := s.checkLevel(ctx, minLevelOf(method), r); e != nil {
 					return e
 				}
 				ctx, err := opts.auth.attachToken(ctx, method, conn)
@@ -89,6 +92,9 @@ func newServer(address string, requests *requestIDs, opts Options) (*Server, err
 				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
 				o ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
+				if e := s.checkLevel(ctx, minLevelOf(method), nil); e != nil {
+					return nil, e
+				}
 				withToken, err := opts.auth.attachToken(ctx, method, conn)
 				if err != nil {
 					return nil, err

@@ -144,8 +144,21 @@ func (s *Server) loginRejected(m *mux.Mux) {
 func (s *Server) begin(
 	ctx context.Context, m *mux.Mux, left time.Duration, call *almanacv1.StreamCall,
 ) (*mux.Flight, *rpcerr.Error) {
-	if e := s.checkLevel(ctx, call); e != nil {
+	if s.level.Load() >= MinLevel && needsOnlyMinLevel(call) {
+		return m.Begin(ctx, left, call)
+	}
+	checking := ctx
+	if left != 0 { // ctx may lack the call's deadline.
+		var cancel context.CancelFunc
+		checking, cancel = context.WithTimeout(ctx, left)
+		defer cancel()
+	}
+	began := time.Now()
+	if e := s.checkLevel(checking, MinLevel, call); e != nil {
 		return nil, e
+	}
+	if left > 0 {
+		left = max(left-time.Since(began), time.Millisecond)
 	}
 	return m.Begin(ctx, left, call)
 }

@@ -15,6 +15,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/transport"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 )
 
 // cluster confirms updates on all nodes but "hung:1".
@@ -36,6 +37,7 @@ func TestSenderPassesAHungNodeAndRemembersTheNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		port, server := bufconn.Listen(1<<16), grpc.NewServer()
 		almanacv1.RegisterEventsServer(server, cluster{})
+		almanacv1.RegisterClusterServer(server, clienttest.Cluster{})
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()
 		dial := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return port.Dial() })

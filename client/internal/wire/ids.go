@@ -32,7 +32,7 @@ func (id EventID) Before(o EventID) bool {
 // Receipt identifies one of an event's deliveries.
 type Receipt struct {
 	Attempt    uint32
-	DeliveryID string // empty below feature level 6
+	DeliveryID string // empty if the subscription does not hold the delivery
 }
 
 // OrLater returns the later of two receipts, or r if they have the same attempt.

@@ -18,9 +18,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// Level is the feature level that workflows need.
-const Level = 7
-
 // Call is a step, transaction, sleep, receive or batch of children. Each kind uses some fields.
 type Call struct {
 	Kind history.Kind

@@ -9,9 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// RestartLevel is the feature level that a restart needs.
-const RestartLevel = 8
-
 // Payload returns the arguments of the current run, given those with which the job was enqueued.
 func (a *Attempt) Payload(first []byte) []byte {
 	if a.run.Run == 0 {

@@ -8,7 +8,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // abortTimeout is the extra time that `almanac restore --abort` gets beyond the request timeout.
@@ -34,10 +33,6 @@ func abortRestores(ctx context.Context, a *cli.App, c *client.Client, confirmed 
 	response, err := c.Backups.Load(ctx, &almanacv1.BackupsLoadRequest{Abort: true})
 	if err != nil {
 		return err
-	}
-	if response.GetAborted() == nil {
-		return fault.New(fault.Unimplemented, "the node's version does not support aborting a restore").
-			WithRemedy("upgrade all nodes; alternatively, finish the restore by running it again")
 	}
 	var list []*cli.Record
 	for _, o := range response.GetAborted().GetOwners() {

@@ -157,13 +157,6 @@ func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive
 	for _, o := range m.GetOmitted() {
 		list = append(list, archive.Owner{Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId()})
 	}
-	// An older node does not report what it excluded, so use the names from --exclude. A name may
-	// refer to a keyspace or a topic, so record it as both.
-	if len(list) == 0 {
-		for _, name := range s.exclude {
-			list = append(list, archive.Owner{Keyspace: name}, archive.Owner{Topic: name})
-		}
-	}
 	return list
 }
 

@@ -110,13 +110,6 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	}
 	for i := range w.targets {
 		t := &w.targets[i]
-		if t.Name == t.owner.Keyspace && t.Name != "default" && !t.Complete && !t.GuardsCanWait {
-			if same, _ := w.sameCluster(ctx); same {
-				w.warn(
-					"some nodes run an earlier release; until all nodes are upgraded, event guards (delivery "+
-						"conditions) in existing topics will treat keyspace %q as empty", t.Name)
-			}
-		}
 		if t.owner.Topic == "" || t.Complete {
 			continue
 		}
@@ -166,11 +159,6 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 			"event guards (delivery conditions) in topic %q will read the restored keyspace %q instead of keyspace %q",
 			topic.Name, k.restored.Name, k.owner.Keyspace)
 	case k.restored != nil:
-	case k.existing == 0 && !topic.GuardsCanWait:
-		return fault.New(fault.Invalid, "topic %q has event guards (delivery conditions) on keyspace %q, which does "+
-			"not exist; some nodes run an earlier release that cannot wait for a missing keyspace", topic.Name,
-			k.owner.Keyspace).
-			WithRemedy("restore or create the keyspace first, or upgrade all nodes")
 	case k.existing == 0:
 		w.warn("topic %q has event guards (delivery conditions) on keyspace %q, which does not exist; the guarded "+
 			"events are not delivered until you create the keyspace or restore it with --keyspace %[3]s", topic.Name,

@@ -56,7 +56,6 @@ func TestListShowsClusterAndOmissions(t *testing.T) {
 	}{
 		"complete":      {nil, nil, "none", `[],"complete":true`, false},
 		"requested":     {carts, []string{"--exclude=carts"}, "carts", `["carts"],"complete":false`, false},
-		"older node":    {nil, []string{"--exclude=carts"}, "carts", `["carts"],"complete":false`, false},
 		"not requested": {carts, nil, "carts", `["carts"],"complete":false`, true},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -26,7 +26,6 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 	for i := range min(len(checked), len(w.targets)) {
 		t := &w.targets[i]
 		t.Note, t.Complete, t.ErasesUntil = checked[i].GetNote(), checked[i].GetComplete(), checked[i].GetErasesUntil()
-		t.GuardsCanWait = checked[i].GetGuardsCanWait()
 	}
 	if err := w.checkChunks(ctx, dry); err != nil {
 		return err

@@ -131,9 +131,6 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 
 // queueRecord returns the record of a queue's job, or nil if that is not available.
 func queueRecord(ctx context.Context, c *client.Client, topic string, ref client.EventRef) *almanacv1.JobRecord {
-	if belowLevel(ctx, c, recordsLevel) {
-		return nil
-	}
 	record, _ := c.Records.Describe(ctx,
 		&almanacv1.RecordsDescribeRequest{Topic: topic, Group: client.QueueGroup, Event: refMessage(ref)})
 	return record
@@ -213,7 +210,7 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 }
 
 // noteDueMatches warns of the matching events that a cancel of pending events leaves to run. If it
-// cannot count them, which needs a finalized upgrade and another permission, it warns without a
+// cannot count them, which needs another permission, it warns without a
 // count.
 //
 // It counts jobs and not events, because retention may have left a waiting job with only a copy.
@@ -226,10 +223,6 @@ func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic str
 	groups, err := c.Groups.List(ctx, topic)
 	if err != nil {
 		a.Note(uncounted)
-		return
-	}
-	if len(groups) > 0 && belowLevel(ctx, c, waitingLevel) {
-		a.Note(uncounted + ", because the upgrade is not finalized. To cancel one, pass --id")
 		return
 	}
 	for _, g := range groups {

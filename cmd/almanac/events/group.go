@@ -512,11 +512,7 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 				}
 				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).
 					Num("again", int64(again)).Num("skipped", int64(skipped))
-				if belowLevel(cmd.Context(), c, waitingLevel) {
-					fmt.Fprintln(a.Err, uncountedWaitingJobs)
-				} else {
-					reportWaitingJobs(a.Err, r, partitions, dryRun)
-				}
+				reportWaitingJobs(a.Err, r, partitions, dryRun)
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
 					done = "a reset of " + cli.Printable([]byte(name)) + " would do this"
@@ -534,9 +530,6 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }
-
-const uncountedWaitingJobs = "warning: the reset drops any waiting jobs before that point, and ends the snoozes and " +
-	"backoffs after it; counting or keeping them needs a finalized upgrade"
 
 // reportWaitingJobs warns about the waiting jobs that a reset affects, and adds their numbers to r.
 func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset, dryRun bool) {

@@ -22,15 +22,10 @@ type jobRecord struct {
 func readJobRecords(
 	ctx context.Context, c *client.Client, topic string, groups []string, ref client.EventRef,
 ) (records []jobRecord, err error) {
-	if belowLevel(ctx, c, recordsLevel) {
-		return nil, nil
-	}
 	for _, group := range groups {
 		described, err := c.Records.Describe(ctx,
 			&almanacv1.RecordsDescribeRequest{Topic: topic, Group: group, Event: refMessage(ref), Steps: true})
 		switch r := (jobRecord{described, group}); {
-		case client.ReasonOf(err) == client.ReasonUnimplemented:
-			return nil, nil
 		case client.ReasonOf(err) == client.ReasonNotFound: // The group was just deleted.
 		case err != nil:
 			return nil, err

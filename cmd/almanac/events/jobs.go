@@ -27,9 +27,6 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, li
 	if limit > 0 {
 		r.Limit = uint32(min(limit, jobsPerPage))
 	}
-	if f.isPlainList(cmd) {
-		r.State, r.Selector = s.States[0], nil // this form also works before an upgrade is finalized
-	}
 	if omitsDeletedEvents(s) {
 		a.Note("--task, --key and --header omit the succeeded jobs whose events retention has deleted; " +
 			"to include them, filter by --id-prefix or by time instead")

@@ -82,13 +82,6 @@ func (f *selectorFlags) readsJobs(cmd *cobra.Command) bool {
 	return (isJobState && f.state != "pending") || anyGiven(cmd, "group") || anyGiven(cmd, failureFilters...)
 }
 
-// isPlainList reports whether the command is an `event list --group` that release 0.1.0 accepts
-// too.
-func (f *selectorFlags) isPlainList(cmd *cobra.Command) bool {
-	return cmd.Name() == "list" && slices.Contains([]string{"running", "retrying", "dead"}, f.state) &&
-		!anyGiven(cmd, jobFilters...)
-}
-
 func anyGiven(cmd *cobra.Command, flags ...string) bool {
 	return slices.ContainsFunc(flags, cmd.Flags().Changed)
 }
@@ -186,7 +179,7 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed {
 		return nil, cli.Usagef("selecting the jobs of a group requires --state, which is %s", jobStatesText)
 	}
-	if err := rejectRepeated(cmd, "state"); err != nil && !f.isPlainList(cmd) {
+	if err := rejectRepeated(cmd, "state"); err != nil {
 		return nil, cli.Usagef("--state must not be repeated; pass %s", jobStatesText)
 	}
 	for name := range strings.SplitSeq(f.state, ",") {

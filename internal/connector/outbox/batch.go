@@ -66,7 +66,7 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	case opReschedule:
 		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
 	case opSignal:
-		return tx.ForwardSignal(topic, ref, r.signalName(), r.event.Payload, r.signalTime)
+		return tx.ForwardSignal(topic, ref, r.signalName(), r.event.Payload, r.calledAt)
 	}
 	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
 }

@@ -5,15 +5,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/history"
-	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/test/proctest"
-	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // seeded returns the payloads of the events that have a seed. No response shows seeds, but a filter
@@ -118,24 +119,29 @@ func TestSignalCountsFromItsCall(t *testing.T) {
 	})
 }
 
-func TestRelayAddsOnlyTheOriginThatAClusterSupports(t *testing.T) {
-	tier.Long(t)
-	for release, wantSeeds := range map[string]int{"df54e383": 0, "ff9d1a3f": 1} { // 0.2.0 and 0.3.0
-		t.Run(release, func(t *testing.T) {
-			f := newFixture(t)
-			binary := proctest.BuildRelease(t, release)
-			cluster := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 1})
-			cluster.Form()
-			f.client = cluster.Client
-			f.relay = f.newRelay(f.client)
-			f.createTopic("jobs", client.TopicOptions{})
-			f.exec(`SELECT almanac.publish('jobs', 'job', 'a', 'k'); SELECT almanac.signal('jobs', 'a', 'paid', '1', 'k')`)
-			seed := f.rowIDs()[0]
-			f.drain("jobs")
-			f.wantSignals("jobs", "a", map[string]string{"paid": "1"})
-			if got := f.seeded("jobs", seed); len(got) != wantSeeds {
-				t.Errorf("the seeded events are %v", got)
-			}
-		})
+func TestRelayKeepsItsRowsUntilTheClusterIsFinalized(t *testing.T) {
+	f := newFixture(t)
+	var finalized atomic.Bool
+	unfinalized := grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		o ...grpc.CallOption,
+	) error {
+		if r, ok := reply.(*almanacv1.LevelResponse); ok && !finalized.Load() {
+			r.Level = 8
+			return nil
+		}
+		return invoke(ctx, method, request, reply, conn, o...)
+	})
+	c, err := client.Open(f.ctx,
+		client.Options{Endpoints: []string{f.node.Endpoint()}, DialOptions: []grpc.DialOption{unfinalized}})
+	check(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	f.exec(`SELECT almanac.publish('jobs', 'job', 'a', 'k')`)
+	f.relay = f.newRelay(c)
+	if _, _, err := f.relay.relayBatch(f.ctx, "jobs", 1); client.ReasonOf(err) != client.ReasonUnimplemented {
+		t.Errorf("below level 9, the relay reports %v", err)
 	}
+	finalized.Store(true)
+	f.drain("jobs")
+	f.wantPayloads("jobs", "job")
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -45,7 +44,6 @@ type Relay struct {
 	inFlight *semaphore.Weighted
 	counters counters
 	now      func() time.Time
-	level    atomic.Uint32 // the cluster's last known feature level
 
 	keepsBatches bool // if false, the relay never touches almanac.outbox_applied
 
@@ -196,9 +194,7 @@ func (r *Relay) relayBatch(ctx context.Context, topic string, limit int) (relaye
 	if err := l.prune(ctx, topic, &h, r.now()); err != nil {
 		return 0, false, err
 	}
-	if err := r.addOrigins(ctx, rows); err != nil {
-		return 0, false, err
-	}
+	addSeeds(rows)
 	b, receipt, err := l.apply(ctx, topic, h, l.withinRate(ctx, topic, rows))
 	if err != nil {
 		return 0, false, err

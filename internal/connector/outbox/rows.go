@@ -41,9 +41,7 @@ type row struct {
 	calledAt  time.Time
 	event     client.NewEvent
 
-	// The relay adds these to the call if the cluster supports them.
-	seed       string
-	signalTime time.Time
+	seed string // the relay adds it to the call
 
 	result  result // takes effect when the row's batch commits
 	failure string // the error of a failed row

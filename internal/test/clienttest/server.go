@@ -38,8 +38,8 @@ type Faults struct {
 	// Lose simulates a lost reply on the KV stream. It is called after a call has taken effect. If
 	// it returns true, the server drops the reply and breaks all streams.
 	Lose func(*almanacv1.StreamCall) bool
-	// Unary is called before each unary RPC, with the full gRPC method name. If it returns an
-	// error, the RPC fails with that error.
+	// Unary is called before each unary RPC but Cluster.Level, with the full gRPC method name. If
+	// it returns an error, the RPC fails with that error.
 	Unary func(method string, request any) error
 	// Publish intercepts each published event. If it returns a result, the server reports that
 	// result and does not publish the event.
@@ -75,7 +75,7 @@ type Server struct {
 	RangeList    []*almanacv1.RangeInfo
 	ChainList    []*almanacv1.Chain
 	// RouteList and NodeList together form the response of the Routes RPC. If RouteList is nil,
-	// that RPC fails as unimplemented.
+	// that RPC never responds.
 	RouteList []*almanacv1.Route
 
 	listener *bufconn.Listener
@@ -178,7 +178,7 @@ var errBroken = status.Error(codes.Unavailable, "the connection broke")
 func (s *Server) intercept(
 	ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler,
 ) (any, error) {
-	if s.Faults.Unary != nil {
+	if s.Faults.Unary != nil && info.FullMethod != almanacv1.Cluster_Level_FullMethodName {
 		if err := s.Faults.Unary(info.FullMethod, request); err != nil {
 			return nil, err
 		}
@@ -226,9 +226,25 @@ func withStatus(e *almanacv1.Error) error {
 	return st.Err()
 }
 
+// Cluster is the part of the Cluster service that each client calls by itself.
+type Cluster struct {
+	almanacv1.UnimplementedClusterServer
+}
+
+// Level reports the lowest feature level that the client accepts.
+func (Cluster) Level(context.Context, *almanacv1.LevelRequest) (*almanacv1.LevelResponse, error) {
+	return &almanacv1.LevelResponse{Level: 9}, nil
+}
+
+// Routes never responds, so that the client keeps to its endpoints.
+func (Cluster) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
+	<-stream.Context().Done()
+	return nil
+}
+
 // clusterServer is the Cluster service. It returns the responses that the test has set.
 type clusterServer struct {
-	almanacv1.UnimplementedClusterServer
+	Cluster
 	s *Server
 }
 
@@ -271,7 +287,7 @@ func (c clusterServer) ChangeChain(
 
 func (c clusterServer) Routes(_ *almanacv1.RoutesRequest, stream almanacv1.Cluster_RoutesServer) error {
 	if c.s.RouteList == nil {
-		return status.Error(codes.Unimplemented, "the fake server of package clienttest does not provide routes")
+		return c.Cluster.Routes(nil, stream)
 	}
 	if err := stream.Send(&almanacv1.RoutesResponse{
 		Changed: c.s.RouteList, Nodes: c.s.NodeList, Complete: true,

@@ -73,6 +73,7 @@ type session struct {
 	held          []*almanacv1.Delivery // deliveries that the client has neither acked nor nacked, in order
 	pauseNotified bool                  // the client has been notified that the group is paused
 
+	opened  time.Time
 	sending sync.Mutex
 	stream  almanacv1.Events_SubscribeServer
 }
@@ -97,6 +98,7 @@ func (s *Server) Subscribe(stream almanacv1.Events_SubscribeServer) error {
 	defer x.release()
 	opened := &almanacv1.SubscribeOpened{
 		Partitions: x.t.info.GetPartitions(), AckTimeoutMs: uint32(x.g.info.GetPolicy().GetAckDeadlineMs()),
+		KeepsEvents: true, KeepsUntilDeadline: true,
 	}
 	if err := x.send(&almanacv1.SubscribeResponse{
 		Response: &almanacv1.SubscribeResponse_Opened{Opened: opened},
@@ -157,6 +159,7 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 	g.members++
 	return &session{
 		s: s, t: t, g: g, credits: open.GetCredits(), reportsTaken: open.GetTellsTaken(), stream: stream,
+		opened: time.Now(),
 	}, nil
 }
 
@@ -295,6 +298,7 @@ func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery 
 	p.attempts++
 	d.Attempt, d.Failures, d.Replayed = p.attempts, p.failures, p.replayed
 	d.Generation, d.DeadlineMs = x.g.generations[e.GetPartition()], x.g.info.GetPolicy().GetAckDeadlineMs()
+	d.Id = deliveryID(d)
 	x.claimed, x.held = append(x.claimed, e), append(x.held, d)
 	return d
 }
@@ -303,7 +307,7 @@ func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery 
 // It starts the ack deadlines of those deliveries. The caller must hold mu.
 func (x *session) took(n uint64) {
 	for x.taken < n && len(x.claimed) > 0 {
-		if p := x.g.at(x.claimed[0]); p.holder == x {
+		if p := x.g.at(x.claimed[0]); p.holder == x && p.untilMS == 0 {
 			p.untilMS = time.Now().UnixMilli() + x.g.info.GetPolicy().GetAckDeadlineMs()
 		}
 		x.claimed = x.claimed[1:]
@@ -337,7 +341,10 @@ func (x *session) listen() error {
 			x.t.wake()
 			x.s.mu.Unlock()
 		}
-		x.extend(r.GetExtend())
+		if r.GetPing() != nil {
+			pong := &almanacv1.SubscribePing{Token: uint64(time.Since(x.opened).Milliseconds())}
+			_ = x.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
+		}
 		for _, nack := range r.GetNacks().GetNacks() {
 			results := &almanacv1.AckResults{Results: []*almanacv1.AckResult{x.nack(nack)}}
 			_ = x.send(&almanacv1.SubscribeResponse{
@@ -404,6 +411,14 @@ func (x *session) nack(nack *almanacv1.Nack) *almanacv1.AckResult {
 	return x.settle(nack, func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome {
 		if attempt <= p.failed {
 			return almanacv1.AckOutcome_ACK_OUTCOME_ALREADY
+		}
+		if nack.GetSnooze() {
+			p.holder = nil
+			p.failed = p.attempts
+			p.untaken++
+			p.nextMS = time.Now().UnixMilli() + nack.GetDelayMs()
+			p.standing = almanacv1.EventStanding_EVENT_STANDING_RETRYING
+			return almanacv1.AckOutcome_ACK_OUTCOME_RETRYING
 		}
 		p.nacks++
 		return x.g.fail(e, nack)
@@ -475,19 +490,4 @@ func (x *session) upTo(ack *almanacv1.Ack) *almanacv1.Ack {
 		}
 	}
 	return out
-}
-
-func (x *session) extend(m *almanacv1.SubscribeExtend) {
-	x.s.mu.Lock()
-	defer x.s.mu.Unlock()
-	if m != nil {
-		x.movedMS, x.stalled = time.Now().UnixMilli(), false
-	}
-	for _, at := range m.GetPositions() {
-		if i, ok := x.t.search(at); ok {
-			if p := x.g.at(x.t.events[i]); p.holder == x && p.untilMS > 0 {
-				p.untilMS = time.Now().UnixMilli() + m.GetByMs()
-			}
-		}
-	}
 }

@@ -76,7 +76,7 @@ const actions = {
   },
   retry: {
     verb: 'Retry', text: 'The job will run now, instead of after its backoff.', work: runNow,
-    applies: job => job.status === 'backoff' || job.status === 'retrying',
+    applies: job => job.status === 'backoff',
   },
   wake: {
     verb: 'Wake', text: 'The job will run now. That ends a snooze, but not a sleep or a wait for a signal.', work: runNow,

@@ -40,15 +40,6 @@ export const unlessMissing = response => response.catch(e => {
   throw e;
 });
 
-let level = 0;
-
-// hasLevel reports whether the cluster has reached a feature level. A call that needs a higher level
-// takes two seconds to fail, which would slow its polling loop down to once a minute.
-export async function hasLevel(needed) {
-  if (level < needed) level = (await call('Cluster/Level')).level ?? 0;
-  return level >= needed;
-}
-
 // lastOverview is the latest result of overview.
 export let lastOverview = {};
 

@@ -1,10 +1,7 @@
 // The backlog of a consumer group: its jobs that could run now. The lag and the oldest due time of
 // Groups/Describe also cover the retry list, in which a job may be snoozed for months.
-import { call, hasLevel, lastOverview } from './api.js';
+import { call, lastOverview } from './api.js';
 import { int, now } from './words.js';
-
-// jobStatesLevel is the feature level from which a node tells ready jobs from snoozed ones.
-export const jobStatesLevel = 6;
 
 // A count reads every job, so a backlog that is known to exceed maxCounted stays a lower bound.
 const maxCounted = 1000;
@@ -21,7 +18,7 @@ function earliest(times) {
 // could run. That time is 0 if unknown, because the overview has only the groups furthest behind.
 export async function backlogOf(topic, group, partitions) {
   const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0);
-  if (!sum('retrying') || !await hasLevel(jobStatesLevel)) {
+  if (!sum('retrying')) {
     return { count: sum('lag'), more: partitions.some(p => p.lagMore), since: earliest(partitions.map(p => +p.oldestMs)) };
   }
   const surveyed = +lastOverview.groups?.find(g => g.topic === topic && g.group === group)?.readySinceMs;
@@ -40,7 +37,6 @@ export async function backlogOf(topic, group, partitions) {
 export async function countStates(topic, group, partitions, backlog) {
   const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0);
   const dead = { count: sum('dead') };
-  if (!await hasLevel(jobStatesLevel)) return { dead };
   const scan = (...states) => call('Jobs/Count', { topic, group, selector: { states } });
   const [{ counts: [pending] = [] }, running, postponed] = await Promise.all([
     call('Events/Count', { topic }),

@@ -1,9 +1,8 @@
 // Counts and changes of all jobs that a selector matches. Both take a series of calls.
 import { cleanupFields, isForced } from './actions.js';
-import { call, hasLevel, Failure } from './api.js';
+import { call, Failure } from './api.js';
 import { confirmAction } from './ask.js';
 import { queueGroup } from './links.js';
-import { workflowsLevel } from './record.js';
 import { $, render, int, plural } from './words.js';
 
 // maxErrorGroups limits the memory of a count if most errors are unique.
@@ -114,7 +113,7 @@ export async function changeJobs(name, selection, description, refresh) {
     return;
   }
   report('');
-  const offersForce = name === 'cancel' && selection.group === queueGroup && await hasLevel(workflowsLevel).catch(() => false);
+  const offersForce = name === 'cancel' && selection.group === queueGroup;
   const question = `${verb} ${plural(preview.changed, 'job')}`;
   confirmAction({
     title: question + '?', verb: question, danger, fields: offersForce ? cleanupFields : fields,

@@ -1,8 +1,8 @@
 // The page of a queue or another consumer group. It shows why delivery is blocked, if it is, the jobs by
 // state, and the progress in each partition.
-import { call, hasLevel, poll, overview, requireFound, Failure } from './api.js';
+import { call, poll, overview, requireFound, Failure } from './api.js';
 import { confirmAction } from './ask.js';
-import { backlogOf, countStates, formatCount, jobStatesLevel, readySince } from './backlog.js';
+import { backlogOf, countStates, formatCount, readySince } from './backlog.js';
 import { states } from './events.js';
 import { updateJobs } from './jobs.js';
 import { groupOfPage, link, queueGroup, receiverName } from './links.js';
@@ -132,11 +132,9 @@ $('#reset').addEventListener('click', () => confirmAction({
     const atMs = parseTime(f['Reset to (UTC)']);
     if (!(atMs > 0)) throw new Failure('enter a time in the format 2026-12-24 18:00');
     const { partitions = [] } = await call('Groups/Reset', { topic, group, to: { atMs }, dryRun: true }), sum = k => partitions.reduce((n, p) => n + +(p[k] ?? 0), 0);
-    const mayDropUncounted = sum('skipped') && !await hasLevel(jobStatesLevel);
     return () => confirmAction({
       title: `Reset to ${formatTimestamp(atMs)} UTC?`, verb: 'Reset', danger: true,
       text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'waiting event')} would be skipped.`
-        + (mayDropUncounted ? ' That may include jobs that are snoozed, in backoff or behind a key.' : '')
         + (sum('droppedWaiting') ? ` That includes ${plural(sum('droppedWaiting'), 'job')} snoozed, in backoff or behind a key. To keep those, use almanac group reset --keep-waiting.` : ''),
       async work() {
         await call('Groups/Reset', { topic, group, to: { atMs } });

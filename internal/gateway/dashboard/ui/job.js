@@ -1,10 +1,10 @@
 // The page of one job: its status, what it waits for, its error, its steps, its arguments and its result.
 import { actionButtons, confirmJobAction } from './actions.js';
-import { call, hasLevel, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
+import { call, poll, overview, requireFound, unlessMissing, Failure } from './api.js';
 import { argumentsText, headerText, isWorkflow, prettyJSON, taskName, withoutEnvelope } from './events.js';
 import { formatPlace, groupLink, groupOfPage, groupURL, link, parentLink, parsePlace, queueGroup, queueLink } from './links.js';
 import { findJobs, isOpenWait, isUnfinished, isWork, readJob, statusBadge, updateChildren } from './record.js';
-import { retryFrom, rewindableRows, rewindLevel } from './rewind.js';
+import { retryFrom, rewindableRows } from './rewind.js';
 import { countDead, rowID, stepsView, visibleChildren } from './steps.js';
 import { $, el, render, decodeBytes, fact, formatDuration, formatElapsed, formatUTC, int, now, pageURL, plural, printable, topicLink } from './words.js';
 
@@ -39,13 +39,6 @@ async function locate() {
 // listedStates maps an event's standing to the state under which Jobs/List has it.
 const listedStates = { EVENT_STANDING_IN_FLIGHT: 'running', EVENT_STANDING_RETRYING: 'retrying', EVENT_STANDING_DEAD: 'dead' };
 
-// statusOfEvent serves a cluster that has no records, because its upgrade is not finalized.
-function statusOfEvent(event, standing) {
-  if (!event) return 'unknown';
-  if (event.state !== 'EVENT_STATE_DUE') return event.state === 'EVENT_STATE_PENDING' ? 'pending' : 'cancelled';
-  return listedStates[standing] ?? (standing === 'EVENT_STANDING_ACKED' ? 'finished' : 'ready');
-}
-
 // statusOfDeleted asks for a job by its ID, which outlasts an event that was cancelled before its due time.
 async function statusOfDeleted(event) {
   const [latest] = id && event.handle ? await findJobs(topic, group, id) : [];
@@ -66,15 +59,14 @@ const load = poll(requireFound(async () => {
   if (stored) reference = { partition: stored.partition ?? 0, handle: stored.handle };
   const event = reference ?? wanted;
   const standing = groups.find(g => g.group === group)?.standing;
-  const record = await readJob(topic, group, event) ?? { status: statusOfEvent(stored, standing) };
+  const record = await readJob(topic, group, event);
   if (record.status === 'unknown') {
     render($('#status'));
     record.status = await statusOfDeleted(event);
   }
-  await updateChildren((record.rows ?? []).flatMap(childrenToLoad));
-  const canRewind = record.hasHistory && await hasLevel(rewindLevel);
+  await updateChildren(record.rows.flatMap(childrenToLoad));
   job = {
-    ...record, topic, group, event, stored, canRewind, listedState: listedStates[standing],
+    ...record, topic, group, event, stored, listedState: listedStates[standing],
     name: printable((stored ? stored.messageId : id) || formatPlace(event)),
     isWorkflow: stored ? isWorkflow(stored) : record.hasHistory,
   };
@@ -88,7 +80,7 @@ const attemptVersion = () => [job.listedState, job.status, job.failures, job.end
 
 // loadAttempt adds what only a listing reports. That may scan many jobs, so it runs once for each state.
 const loadAttempt = poll(async () => {
-  if (!job?.listedState || attempt.version || (job.listedState === 'retrying' && job.rows)) return;
+  if (!job?.listedState || attempt.version || job.listedState === 'retrying') return;
   const version = attemptVersion(), isDead = job.listedState === 'dead';
   const { partition = 0, position, messageId } = job.stored;
   const selector = { states: ['JOB_STATE_' + job.listedState.toUpperCase()], partition, idPrefix: messageId, fromMs: position.dueMs, toMs: +position.dueMs + 1 };

@@ -2,13 +2,12 @@
 // them, and a table groups them by their last error. The user can retry, cancel or purge one job,
 // or all selected ones.
 import { actionButtons, confirmJobAction } from './actions.js';
-import { call, hasLevel, poll, Failure } from './api.js';
-import { jobStatesLevel } from './backlog.js';
+import { call, poll, Failure } from './api.js';
 import { changeJobs, countJobs } from './bulk.js';
 import { argumentsText, eventName, isWorkflow, taskName } from './events.js';
 import { formatPlace, groupOfPage, jobURL, link } from './links.js';
 import { pager } from './pages.js';
-import { findJobs, stateName, statusBadge, workflowsLevel } from './record.js';
+import { findJobs, stateName, statusBadge } from './record.js';
 import { parseSearch } from './search.js';
 import { addWaits } from './waits.js';
 import { $, $$, el, render, int, plural, formatDuration, formatElapsed, formatUTC, printable, now } from './words.js';
@@ -61,7 +60,6 @@ const tabs = {
     columns: [argumentsColumn.with(2, 'wide'), ['Waits for', waitsCell, 'waits'], ['Wakes at the latest', j => isEndless(j) ? 'no timeout' : fromNow(j.nextAttemptMs)]],
   },
   backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', changes: ['retry', 'cancel'], columns: retryColumns },
-  retrying: { none: 'No job is waiting for another attempt.', changes: [], columns: retryColumns },
   dead: { none: 'No job is dead.', changes: ['retry', 'purge'], columns: [errorColumn, failuresColumn, ['Died', j => ago(j.diedMs)]] },
   succeeded: {
     none: 'No succeeded job is stored. A job is listed here if it has a result, a step or progress.', changes: [],
@@ -70,11 +68,6 @@ const tabs = {
 };
 
 const allStates = ['pending', 'ready', 'running', 'backoff', 'snoozed', 'dead'];
-
-// Below jobStatesLevel, a node lists only three states, and changes only dead jobs in bulk.
-let hasAllStates = true, hasSucceeded = true;
-const offeredTabs = () => hasAllStates ? ['all', ...allStates, ...(hasSucceeded ? ['succeeded'] : [])] : ['running', 'retrying', 'dead'];
-const offeredChanges = () => hasAllStates || tab === 'dead' ? tabs[tab].changes : [];
 
 let tab; // undefined until firstTab or the user has chosen one
 let pattern = null; // the selected group of errors; null selects all of them
@@ -96,7 +89,7 @@ function describeSelection(states) {
 }
 
 const idOf = ({ event: e, number, diedMs }) => [e.partition, e.position.dueMs, e.position.sequence, number, diedMs].join('/');
-const isRejection = e => e instanceof Failure && ['not_found', 'invalid_argument', 'unimplemented'].includes(e.reason);
+const isRejection = e => e instanceof Failure && ['not_found', 'invalid_argument'].includes(e.reason);
 const pages = pager($('#job-pages'), () => load());
 
 // readPage fills the current page, which takes several calls if few jobs match.
@@ -135,10 +128,9 @@ const load = poll(async () => {
 // only rule states out: a retrying job may be in backoff, running, ready or snoozed.
 async function firstTab({ dead, retrying, inFlight, unfinished }) {
   const wanted = parameters.get('jobs');
-  if (offeredTabs().includes(wanted)) return wanted;
+  if (Object.hasOwn(tabs, wanted)) return wanted;
   if (dead && !['retrying', 'backoff', 'snoozed'].includes(wanted)) return 'dead';
-  if (!hasAllStates) return inFlight && !retrying ? 'running' : 'retrying';
-  const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying, succeeded: hasSucceeded };
+  const possible = { backoff: retrying, running: inFlight, ready: unfinished, snoozed: retrying, succeeded: true };
   for (const name of Object.keys(possible).filter(name => possible[name])) {
     const { jobs } = await call('Jobs/List', { topic, group, selector: { states: ['JOB_STATE_' + name.toUpperCase()] }, limit: 1, payloadBytes: 1 });
     if (jobs) return name;
@@ -148,16 +140,13 @@ async function firstTab({ dead, retrying, inFlight, unfinished }) {
 
 $('#search').value = parameters.get('search') ?? '';
 
-// updateJobs receives the group's numbers of jobs, and a function that reloads them. It selects a tab
-// at first, and again if a finalized upgrade removes the current one.
+// updateJobs receives the group's numbers of jobs, and a function that reloads them. Its first call
+// selects a tab.
 export async function updateJobs(counts, reload) {
   reloadCounts = reload;
-  hasAllStates = await hasLevel(jobStatesLevel).catch(() => hasAllStates);
-  hasSucceeded = await hasLevel(workflowsLevel).catch(() => hasSucceeded);
-  for (const b of $$('#tabs button')) b.hidden = !offeredTabs().includes(b.dataset.tab);
-  if (offeredTabs().includes(tab)) return;
+  if (tab) return;
   const first = await firstTab(counts).catch(() => 'all'); // the list reports a lasting failure
-  if (offeredTabs().includes(tab)) return;
+  if (tab) return;
   tab = first;
   restart();
 }
@@ -167,7 +156,7 @@ function restart() {
   listed = new Map();
   counted = false;
   for (const b of $$('#tabs button')) b.setAttribute('aria-pressed', b.dataset.tab === tab);
-  for (const b of $$('#bulk button')) b.hidden = !offeredChanges().includes(b.dataset.change);
+  for (const b of $$('#bulk button')) b.hidden = !tabs[tab].changes.includes(b.dataset.change);
   $('#matches').hidden = true;
   render($('#no-jobs'), 'Searching…');
   pages.restart();

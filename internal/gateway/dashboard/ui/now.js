@@ -18,9 +18,8 @@ const hasNoKeys = () => fetch('/v1/kv/default/?limit=1').then(async a => a.ok &&
 const isUncounted = t => t.pending?.estimated && !+t.pending.count;
 
 // waitingTime returns how long the oldest runnable job has waited, or '' if no job could run now.
-// Nodes of an earlier release report only the oldest due time.
-function waitingTime({ readySinceMs, oldestMs }) {
-  const since = +(readySinceMs ?? oldestMs ?? 0);
+function waitingTime({ readySinceMs }) {
+  const since = +(readySinceMs ?? 0);
   return since && since <= now() ? formatDuration(now() - since) : '';
 }
 

@@ -9,22 +9,17 @@
 //   signals     the names that it waits for
 //   children    the jobs that it has started, as { queue, event, status, text, end }
 //   attempts, start, errorType     for a step of a workflow; start is that of its last attempt
-import { call, hasLevel, Failure } from './api.js';
+import { call, Failure } from './api.js';
 import { childOf, readHistory } from './history.js';
 import { parsePlace, queueGroup } from './links.js';
 import { el, decodeBytes, parseJSON, printable } from './words.js';
-
-const recordsLevel = 6;
-
-// workflowsLevel is the feature level from which a cluster has workflows, and lists succeeded jobs.
-export const workflowsLevel = 7;
 
 // maxLoadedJobs is the limit of one call of Records/Load.
 const maxLoadedJobs = 1000;
 
 const statusOf = record => record.status.replace('JOB_STATUS_', '').toLowerCase();
 
-export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff', 'snoozed', 'retrying'].includes(status);
+export const isUnfinished = status => ['pending', 'ready', 'running', 'backoff', 'snoozed'].includes(status);
 
 export const isOpenWait = row => row.state === 'sleeping' || row.state === 'waiting';
 
@@ -74,8 +69,7 @@ function taskRow({ name, state, value, atMs, untilMs = 0 }, { steps, signals = [
   return { ...row, open: true, state: isSleep ? 'sleeping' : 'waiting', signals: isSleep ? undefined : [name] };
 }
 
-// describe returns the response of Records/Describe, or null if the cluster has no records yet.
-const describe = async request => await hasLevel(recordsLevel) ? call('Records/Describe', request) : null;
+const describe = request => call('Records/Describe', request);
 
 function signalState(signal, index, steps, history) {
   if (history) return history.received.has(index) ? 'read' : 'unread';
@@ -96,10 +90,10 @@ export function rowsOf(record) {
   return { hasHistory: !!history, restart: history?.restart, rows: [...steps, ...signals].toSorted((a, b) => a.at - b.at) };
 }
 
-// readJob returns a JobRecord with the fields of rowsOf, or null if the cluster has no records yet.
+// readJob returns a JobRecord with the fields of rowsOf.
 export async function readJob(topic, group, event) {
-  const { record } = await describe({ topic, group, event, steps: true }) ?? {};
-  return record ? { ...record, ...rowsOf(record), status: statusOf(record) } : null;
+  const { record } = await describe({ topic, group, event, steps: true });
+  return { ...record, ...rowsOf(record), status: statusOf(record) };
 }
 
 // loadRecords returns the records of Records/Load. They only add to a page, so a failure returns none.
@@ -118,7 +112,7 @@ export async function loadRecords(request) {
 // Jobs with different ordering keys can share an ID. The first is the latest, and has a status.
 export async function findJobs(topic, group, text) {
   const withStatus = (event, record) => ({ ...event, status: statusOf(record), cancelling: record.cancelling });
-  const { record, matches = [] } = await describe({ topic, group, event: { messageId: text }, anyOrderingKey: true }) ?? {};
+  const { record, matches = [] } = await describe({ topic, group, event: { messageId: text }, anyOrderingKey: true });
   const named = matches.map(match => ({ ...match, messageId: text }));
   if (named.length) return named.with(0, withStatus(named[0], record));
   const event = parsePlace(text);
@@ -136,7 +130,7 @@ export async function updateChildren(children) {
   for (const child of children) Object.assign(child, succeededChildren.get(childKey(child)));
   const others = children.filter(child => !succeededChildren.has(childKey(child)));
   for (const [topic, list] of Map.groupBy(others.slice(-maxLoadedJobs), child => child.queue)) {
-    const request = { topic, group: queueGroup, events: list.map(child => child.event), summary: await hasLevel(workflowsLevel) };
+    const request = { topic, group: queueGroup, events: list.map(child => child.event), summary: true };
     const records = await loadRecords(request);
     for (const record of records.filter(r => statusOf(r) !== 'unknown')) {
       const child = list[record.index ?? 0];

@@ -6,14 +6,11 @@ import { readJob } from './record.js';
 import { countDead } from './steps.js';
 import { el, formatClock, formatDate, formatDuration, plural, printable, year } from './words.js';
 
-// rewindLevel is the feature level from which a cluster can rewind workflows.
-export const rewindLevel = 8;
-
 const rewindableStates = ['dead', 'backoff', 'snoozed', 'ready'];
 
 // rewindableRows returns the last row of each call, because a step has one for each time that it ran.
-export function rewindableRows({ canRewind, status, rows = [] }) {
-  if (!canRewind || !rewindableStates.includes(status)) return new Set();
+export function rewindableRows({ hasHistory, status, rows = [] }) {
+  if (!hasHistory || !rewindableStates.includes(status)) return new Set();
   const byCall = new Map(rows.filter(row => row.call).map(row => [row.call, row]));
   return new Set(byCall.values());
 }

@@ -47,8 +47,8 @@ export function listSchedules(topic) {
       page = await call('Schedules/List', { topic, after, limit: schedulesPerPage });
     } catch (e) {
       if (!(e instanceof Failure)) throw e;
-      // The call fails if the user lacks the permission or if the cluster is partly upgraded. The
-      // rest of the page still works, so the error must not reach the page's banner.
+      // The call fails if the user lacks the permission. The rest of the page still works, so the
+      // error must not reach the page's banner.
       render(note, el('span', { class: 'late' }, 'This list could not be updated. ' + e.message));
       return;
     }
