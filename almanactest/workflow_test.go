@@ -120,8 +120,10 @@ func TestWorkflowCompensatesAfterTheLastAttempt(t *testing.T) {
 }
 
 func (w *workflows) redrive() {
-	all := &almanacv1.DeadLetterSelection{Topic: "mail", Group: client.QueueGroup}
-	equal(w.t, w.c.DeadLetters.Redrive(w.ctx, all, 0, nil), nil)
+	must(w.c.Jobs.Change(w.ctx, &almanacv1.JobsChangeRequest{
+		Topic: "mail", Group: client.QueueGroup, Action: almanacv1.JobAction_JOB_ACTION_RETRY,
+		Selector: &almanacv1.JobSelector{States: []almanacv1.JobState{almanacv1.JobState_JOB_STATE_DEAD}},
+	}, nil))(w.t)
 }
 
 func TestWorkflowRetryRepeatsOnlyTheFailedStep(t *testing.T) {

@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
-// DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group.
+// DeadLetters inspects the dead-letter queue of a consumer group. [Jobs.Change] redrives and purges
+// dead letters.
 type DeadLetters struct{ c *Client }
 
 // List iterates over the dead letters that match the selection s. They are sorted by partition, and
@@ -60,37 +61,4 @@ func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection)
 		return nil, err
 	}
 	return response.GetLetter(), nil
-}
-
-// Redrive delivers the selected dead letters to the group again. If rate is positive, it redrives
-// at most that many per second. It waits while the group's retry list is full.
-//
-// The callback `progress` receives the number of dead letters redriven so far. After an error, call
-// Redrive again to continue with the remaining dead letters.
-func (d *DeadLetters) Redrive(
-	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
-) error {
-	r := &almanacv1.DeadLettersRedriveRequest{Select: s, Rate: uint32(max(rate, 0))}
-	return d.c.resumeWithProgress(ctx, progress, func(s *transport.Server, report func(uint64)) *Error {
-		_, e := transport.Streamed(ctx, almanacv1.NewDeadLettersClient(s.Conn).Redrive, r,
-			func(piece *almanacv1.DeadLettersRedriveResponse) bool {
-				report(piece.GetDone())
-				return true
-			})
-		return e
-	})
-}
-
-// Purge deletes the selected dead letters. It calls the progress function with the number deleted
-// so far.
-func (d *DeadLetters) Purge(ctx context.Context, s *almanacv1.DeadLetterSelection, progress func(done uint64)) error {
-	r := &almanacv1.DeadLettersPurgeRequest{Select: s}
-	return d.c.resumeWithProgress(ctx, progress, func(s *transport.Server, report func(uint64)) *Error {
-		_, e := transport.Streamed(ctx, almanacv1.NewDeadLettersClient(s.Conn).Purge, r,
-			func(piece *almanacv1.DeadLettersPurgeResponse) bool {
-				report(piece.GetDone())
-				return true
-			})
-		return e
-	})
 }

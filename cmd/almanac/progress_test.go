@@ -27,10 +27,6 @@ func (s *broken) RecvMsg(m any) error {
 	switch m := m.(type) {
 	case *almanacv1.EventsCancelWhereResponse:
 		m.Cancelled, m.Token = 3, []byte{1}
-	case *almanacv1.DeadLettersRedriveResponse:
-		m.Done = 3
-	case *almanacv1.DeadLettersPurgeResponse:
-		m.Done = 3
 	}
 	return nil
 }
@@ -45,6 +41,20 @@ func TestInterruptedCommandReportsProgress(t *testing.T) {
 	) (grpc.ClientStream, error) {
 		stream, err := call(ctx, d, c, method, o...)
 		return &broken{ClientStream: stream}, err
+	}), grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, c *grpc.ClientConn, call grpc.UnaryInvoker,
+		o ...grpc.CallOption,
+	) error {
+		batch, isChange := out.(*almanacv1.JobsChangeResponse)
+		if !isChange {
+			return call(ctx, method, in, out, c, o...)
+		}
+		if len(in.(*almanacv1.JobsChangeRequest).Token) > 0 {
+			return status.Error(codes.Canceled, "interrupted")
+		}
+		batch.Changed = 3
+		batch.Token = []byte{1}
+		return nil
 	}))
 	for _, x := range []struct{ args, done, shown string }{
 		{"event cancel t --all", "cancelled 3 events\n", "3 events"},

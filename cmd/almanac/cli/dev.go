@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -32,8 +33,21 @@ func (a *App) DevAdvance(ctx context.Context, c *client.Client, to *almanacv1.De
 }
 
 func devError(err error) error {
-	if err == nil {
-		return nil
+	if status.Code(err) == codes.Unimplemented && len(status.Convert(err).Details()) == 0 {
+		return &client.Error{
+			Reason:  client.ReasonUnimplemented,
+			Message: "this is an ordinary node, whose time cannot be changed",
+			Remedy:  "start a development node with `almanac dev`",
+		}
+	}
+	return CallError(err, "check the time with `almanac dev now`")
+}
+
+// CallError converts the error of a call on [client.Client.Conn], which may be nil. The remedy
+// applies if the node has not responded.
+func CallError(err error, remedy string) error {
+	if _, converted := errors.AsType[*client.Error](err); converted || err == nil {
+		return err
 	}
 	s := status.Convert(err)
 	for _, d := range s.Details() {
@@ -41,13 +55,8 @@ func devError(err error) error {
 			return &client.Error{Reason: client.Reason(d.GetReason()), Message: s.Message(), Remedy: d.GetRemedy()}
 		}
 	}
-	e := &client.Error{
-		Reason: client.ReasonUnavailable, Message: s.Message(), Remedy: "check the time with `almanac dev now`",
-	}
+	e := &client.Error{Reason: client.ReasonUnavailable, Message: s.Message(), Remedy: remedy}
 	switch s.Code() {
-	case codes.Unimplemented:
-		e.Reason, e.Message = client.ReasonUnimplemented, "this is an ordinary node, whose time cannot be changed"
-		e.Remedy = "start a development node with `almanac dev`"
 	case codes.DeadlineExceeded:
 		e.Reason = client.ReasonDeadline
 	case codes.Canceled:

@@ -43,17 +43,12 @@ func (f *bulkFlags) addForLetters(flags *pflag.FlagSet) {
 	trackRepeats(flags)
 }
 
-// needsSelector reports whether a command on dead letters has flags beyond letterFlags. Without
-// them, it uses the DeadLetters service, which nodes of earlier releases have too.
-func needsSelector(cmd *cobra.Command) bool {
-	return anyGiven(cmd, jobFilters...) || anyGiven(cmd, "state", "dry-run")
-}
-
 // changeWithLetters is like change, for a command that also has letterFlags.
 func (f *bulkFlags) changeWithLetters(
 	cmd *cobra.Command, a *cli.App, topic string, letters *letterFlags, action almanacv1.JobAction, done string,
 ) error {
-	if anyGiven(cmd, "number") {
+	hasFilters := anyGiven(cmd, jobFilters...) || anyGiven(cmd, "state", "dry-run", "from-step")
+	if anyGiven(cmd, "number") && hasFilters {
 		return cli.Usagef("--number identifies one dead letter, so it cannot be combined with filters or --dry-run")
 	}
 	if anyGiven(cmd, "older-than") && anyGiven(cmd, "failed-before") {
@@ -69,6 +64,7 @@ func (f *bulkFlags) changeWithLetters(
 		return err
 	}
 	s.Partition = selection.Partition
+	s.Number = selection.Number
 	if selection.BeforeMs != 0 {
 		s.FailedBeforeMs = &selection.BeforeMs
 	}
@@ -102,7 +98,7 @@ func (f *bulkFlags) change(
 			return err
 		}
 		meter := cli.NewMeter(a)
-		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
+		result, err := changeJobs(cmd.Context(), a, c, request, func(n uint64) { meter.Show(n, label) })
 		meter.Clear()
 		if err != nil && (result.Changed+result.Cancelling == 0 || f.dryRun) {
 			return err

@@ -161,10 +161,7 @@ the rest.`,
 		Example: "almanac dlq redrive reminders --group mail --rate 100",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if needsSelector(cmd) {
-				return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_RETRY, "redriven")
-			}
-			return f.redrive(cmd, a, args[0], "redriven", bulk.rate)
+			return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_RETRY, "redriven")
 		},
 	}
 	f.add(cmd)
@@ -190,70 +187,22 @@ command is interrupted, run it again to purge the rest.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			a.NoteMinutes(cmd.Flags(), "older-than")
 			doing := "purging dead letters of group " + cli.Printable([]byte(f.group))
-			if a.Interactive() && !bulk.yes && !bulk.dryRun && !anyGiven(cmd, "number") {
+			if anyGiven(cmd, "number") {
+				if err := a.Confirm(bulk.yes || bulk.dryRun, false, doing); err != nil {
+					return err
+				}
+			} else if a.Interactive() && !bulk.yes && !bulk.dryRun {
 				bulk.confirm = func(jobs uint64) error {
 					return a.Confirm(jobs == 0, false, fmt.Sprintf("%s (%s)", doing, eventCount(jobs)))
 				}
 			}
-			if needsSelector(cmd) || bulk.confirm != nil {
-				err := bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_PURGE, "purged")
-				if needsSelector(cmd) || client.ReasonOf(err) != client.ReasonUnimplemented {
-					return err
-				}
-				// A node of an earlier release has no dry run, but it can purge.
-			}
-			if err := a.Confirm(bulk.yes, false, doing); err != nil {
-				return err
-			}
-			return f.change(cmd, a, args[0], "purged",
-				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-					return c.DeadLetters.Purge(cmd.Context(), s, progress)
-				})
+			return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_PURGE, "purged")
 		},
 	}
 	f.add(cmd)
 	bulk.addForLetters(cmd.Flags())
 	cli.YesFlag(cmd, &bulk.yes)
 	return cmd
-}
-
-// redrive redrives the selected dead letters. `done` is the verb with which it reports their
-// number.
-func (f *letterFlags) redrive(cmd *cobra.Command, a *cli.App, topic, done string, rate int) error {
-	if rate < 0 {
-		return cli.Usagef("--rate must not be negative")
-	}
-	return f.change(cmd, a, topic, done,
-		func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-			return c.DeadLetters.Redrive(cmd.Context(), s, rate, progress)
-		})
-}
-
-// change redrives or purges the selected dead letters, using the callback `do`. It prints how many
-// dead letters were processed, even if the callback fails partway. `done` is the verb for that
-// message, such as "purged".
-func (f *letterFlags) change(
-	cmd *cobra.Command, a *cli.App, topic, done string,
-	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,
-) error {
-	s, err := f.selection(cmd, topic)
-	if err != nil {
-		return err
-	}
-	return a.With(cmd.Context(), func(c *client.Client) error {
-		return a.RunWithCount(done, (&cli.Record{}).Str("topic", topic).Str("group", f.group),
-			func(progress func(uint64)) error {
-				begun := false
-				err := do(c, s, func(n uint64) {
-					begun = n > 0
-					progress(n)
-				})
-				if err != nil && begun {
-					return cli.Partial(err, "")
-				}
-				return err
-			})
-	})
 }
 
 func letterRecord(topic string, d *almanacv1.DeadLetter) *cli.Record {

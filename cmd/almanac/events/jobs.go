@@ -217,21 +217,22 @@ almanac event retry orders --group workers --id 17 --from-step ship --discard al
 				return cli.Usage(errors.New("no job is specified"),
 					"pass --id, --at-position or --state; to retry all dead letters, pass --state dead")
 			case !one:
-				return letters.redrive(cmd, a, args[0], "retried", bulk.rate)
+				bulk.state = "dead"
+				return bulk.changeWithLetters(cmd, a, args[0], &letters,
+					almanacv1.JobAction_JOB_ACTION_RETRY, "retried")
 			}
 			ref.partition = letters.partition
 			event, err := ref.ref(cmd)
 			if err != nil {
 				return err
 			}
-			return letters.change(cmd, a, args[0], "retried",
-				func(c *client.Client, _ *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-					if err := c.Jobs.Retry(cmd.Context(), args[0], letters.group, event); err != nil {
-						return err
-					}
-					progress(1)
-					return nil
-				})
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				if err := c.Jobs.Retry(cmd.Context(), args[0], letters.group, event); err != nil {
+					return err
+				}
+				r := (&cli.Record{}).Str("topic", args[0]).Str("group", letters.group).Num("retried", 1)
+				return a.Emit(a.Out, r, "1 retried")
+			})
 		},
 	}
 	letters.add(cmd)

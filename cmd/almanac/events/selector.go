@@ -176,7 +176,7 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 	if f.group == "" {
 		return nil, cli.Usagef("selecting jobs by their state or their failure requires --group")
 	}
-	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed {
+	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed && f.state == flag.DefValue {
 		return nil, cli.Usagef("selecting the jobs of a group requires --state, which is %s", jobStatesText)
 	}
 	if err := rejectRepeated(cmd, "state"); err != nil {

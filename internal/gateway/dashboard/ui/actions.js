@@ -1,20 +1,22 @@
 // The dialogs that change one job. The job is given as { topic, group, event, name, status, cancelling,
 // isWorkflow, letter, rows, error }, where event is an EventRef, and letter the number of its dead letter.
-import { call, callStream, Failure } from './api.js';
+import { call, Failure } from './api.js';
 import { confirmAction } from './ask.js';
 import { isOpenWait, isUnfinished } from './record.js';
 import { el, printable, toBase64 } from './words.js';
 
 // changeLetter redrives or purges one dead letter.
-async function changeLetter(method, { topic, group, event, letter }) {
-  const parts = await callStream(method, { select: { topic, group, partition: event.partition, number: letter } }, null);
-  if (!+parts.at(-1)?.done) throw new Failure('the dead letter no longer exists, or its event was cancelled');
+async function changeLetter(action, { topic, group, event, letter }) {
+  const selector = { states: ['JOB_STATE_DEAD'], partition: event.partition, number: letter };
+  const { changed, left = [] } = await call('Jobs/Change', { topic, group, selector, action });
+  if (left[0]?.reason === 'retry_list_full') throw new Failure("the group's retry list is full", 'try again later');
+  if (!+changed) throw new Failure('the dead letter no longer exists, or its event was cancelled');
 }
 
 async function runNow(job) {
   const { topic, group, event, letter } = job;
   if (letter === undefined) await call('Jobs/Retry', { topic, group, event });
-  else await changeLetter('DeadLetters/Redrive', job);
+  else await changeLetter('JOB_ACTION_RETRY', job);
   return 'The job is ready to run.';
 }
 
@@ -100,7 +102,7 @@ const actions = {
   purge: {
     verb: 'Purge', danger: true, text: 'The job can then no longer be retried. This cannot be undone.',
     applies: job => job.letter !== undefined,
-    work: job => changeLetter('DeadLetters/Purge', job).then(() => 'Purged 1 job.'),
+    work: job => changeLetter('JOB_ACTION_PURGE', job).then(() => 'Purged 1 job.'),
   },
 };
 
