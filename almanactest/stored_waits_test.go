@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -139,7 +139,9 @@ func TestStepPostponesAFirstDeliveryWithAStoredWait(t *testing.T) {
 func TestWorkerPostponesAJobWhoseRecordItCannotRead(t *testing.T) {
 	j := startJobs(t)
 	j.store("j", stepWrite("1"))
-	j.intercept(func(context.Context, any, func() error) error { return status.Error(codes.PermissionDenied, "no") })
+	j.intercept(func(context.Context, any, func() error) error {
+		return clienttest.StatusError(codes.InvalidArgument, string(client.ReasonInvalid), "broken")
+	})
 	j.work(1, func(context.Context, *client.Event) (string, error) { return "", client.GiveUp(nil) })
 	record := j.advance("j")
 	equal(t, record.Status, snoozed)

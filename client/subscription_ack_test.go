@@ -225,7 +225,10 @@ func TestNextSkipsEventsThatMayHaveMoved(t *testing.T) {
 	for frozen, pause := range map[bool]time.Duration{true: membertime.Session / 2, false: 2 * defaultAckTimeout} {
 		f := &slowEvents{}
 		f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
-			f.frozen.Store(frozen)
+			if frozen {
+				f.forgotten.Store(f.dials.Load())
+				f.full.Store(true)
+			}
 			<-time.After(pause)
 			if e, _ := s.Next(within(t, time.Second)); e != nil && e.Position.Sequence == 2 {
 				t.Errorf("after %v, the application got its prefetched event", pause)

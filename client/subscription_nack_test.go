@@ -124,8 +124,8 @@ func TestExtensionSurvivesReconnect(t *testing.T) {
 			}
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if d := s.inbox.held[e.id()]; d == nil || d.Attempt != 2 {
-				t.Errorf("deadline %v: the delivery is %+v; want one more attempt, due to the reconnect", deadline, d)
+			if d := s.inbox.held[e.id()]; d == nil || d.Attempt != 1 {
+				t.Errorf("deadline %v: the delivery is %+v; want the first attempt", deadline, d)
 			}
 		})
 	}

@@ -10,10 +10,11 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// freezingEvents delivers one event on the first stream, and confirms no ping. It never opens the
-// second stream, and reports the claims of the third.
+// freezingEvents delivers one event, and then ends its stream. It never opens the second stream,
+// and reports the claims of the third.
 type freezingEvents struct {
 	almanacv1.UnimplementedEventsServer
+	taken   chan struct{} // closing it ends the first stream
 	claimed chan int
 }
 
@@ -30,6 +31,8 @@ func (f *freezingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) erro
 		_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
 			Deliveries: &almanacv1.Deliveries{Events: []*almanacv1.Delivery{{Attempt: 1}}},
 		}})
+		<-f.taken
+		return nil
 	case 2:
 		f.claimed <- len(open.GetHeld())
 	}
@@ -39,7 +42,7 @@ func (f *freezingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) erro
 
 func TestMemberLeavesANodeThatDoesNotOpenItsStream(t *testing.T) {
 	t.Parallel()
-	f := &freezingEvents{claimed: make(chan int, 1)}
+	f := &freezingEvents{taken: make(chan struct{}), claimed: make(chan int, 1)}
 	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterEventsServer(s, f) })
 	sub, err := c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"})
 	if err != nil {
@@ -48,6 +51,7 @@ func TestMemberLeavesANodeThatDoesNotOpenItsStream(t *testing.T) {
 	if _, err := sub.Next(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+	close(f.taken)
 	select {
 	case n := <-f.claimed:
 		if n != 1 {

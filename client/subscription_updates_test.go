@@ -152,8 +152,8 @@ func (s overloadedStream) RecvMsg(m any) error {
 		GetAckId() uint64
 		GetPositions() []*almanacv1.Position
 	}
-	request := m.(*almanacv1.SubscribeRequest)
-	switch r := request.Request.(type) {
+	request, _ := m.(*almanacv1.SubscribeRequest)
+	switch r := request.GetRequest().(type) {
 	case *almanacv1.SubscribeRequest_Acks:
 		batch = r.Acks.Acks[0]
 	case *almanacv1.SubscribeRequest_Nacks:

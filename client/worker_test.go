@@ -153,7 +153,7 @@ func TestWorkerLimitsLateAnswersByNumberAndBytes(t *testing.T) {
 				stall := func([]byte) { <-ctx.Done() } // The answer waits for this write.
 				return make([]byte, size), j.progress.Set(nil, stall)
 			}
-			w := newWorker(&o, false, func(*Event) jobPlan { return jobPlan{run: run} })
+			w := newWorker(&o, func(*Event) jobPlan { return jobPlan{run: run} })
 			err := w.serve(ctx, c, o.SubscribeOptions)
 			if late := started.Load() - slots; err != nil || late != wantLate {
 				t.Errorf("%d results of %d bytes left their slots, want %d; error: %v", late, size, wantLate, err)

@@ -159,7 +159,7 @@ func TestEventRetryDoesNotCountCancelledDeadLetter(t *testing.T) {
 	if list := s.jobs("dead"); !strings.Contains(list, " cancelled ") {
 		t.Errorf("the dead jobs are %q", list)
 	}
-	s.want(s.retry("--partition", "0").out, "0 retried\n")
+	s.want(s.retry("--partition", "0").out, "0 retried; matched but left alone: 1 cancelled\n")
 }
 
 func TestEventListKeepsCancelledJobThatBlocksItsKey(t *testing.T) {

@@ -157,10 +157,26 @@ func (s *Server) join(stream almanacv1.Events_SubscribeServer, open *almanacv1.S
 		return nil, invalid("the group already exists with a different policy")
 	}
 	g.members++
-	return &session{
+	x := &session{
 		s: s, t: t, g: g, credits: open.GetCredits(), reportsTaken: open.GetTellsTaken(), stream: stream,
 		opened: time.Now(),
-	}, nil
+	}
+	for _, held := range open.GetHeld() {
+		x.claim(held)
+	}
+	return x, nil
+}
+
+// claim gives the session a delivery from an earlier stream, unless the event has moved on.
+func (x *session) claim(held *almanacv1.HeldEvent) {
+	i, ok := x.t.search(held.GetPosition())
+	if !ok || held.GetGeneration() != x.g.generations[held.GetPartition()] {
+		return
+	}
+	p := x.g.at(x.t.events[i])
+	if !p.settled() && p.attempts == held.GetAttempt() && p.failed < p.attempts {
+		p.holder = x
+	}
 }
 
 func (x *session) send(r *almanacv1.SubscribeResponse) error {

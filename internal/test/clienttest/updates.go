@@ -19,7 +19,8 @@ func deliveryID(d *almanacv1.Delivery) string {
 func parseDeliveryID(id string) (*almanacv1.Ack, error) {
 	at := new(almanacv1.Position)
 	ack := &almanacv1.Ack{Positions: []*almanacv1.Position{at}, Attempts: make([]uint32, 1)}
-	_, err := fmt.Sscanf(id, deliveryIDFormat, &ack.Partition, &ack.Generation, &at.DueMs, &at.Sequence, &ack.Attempts[0])
+	_, err := fmt.Sscanf(id, deliveryIDFormat,
+		&ack.Partition, &ack.Generation, &at.DueMs, &at.Sequence, &ack.Attempts[0])
 	return ack, err
 }
 
