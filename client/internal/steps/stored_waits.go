@@ -33,10 +33,7 @@ func listsChildren(value []byte) bool {
 	if !bytes.Contains(value, []byte(`refix"`)) { // This spares most values their decoding.
 		return false
 	}
-	var object map[string]json.RawMessage
-	if json.Unmarshal(value, &object) != nil {
-		return false
-	}
+	object := decodeObject(value)
 	for _, list := range childLists {
 		matches := object[list.topic] != nil && object[list.size] != nil && quotedIDPrefix.Match(object[list.prefix])
 		for name := range object {
@@ -51,4 +48,12 @@ func listsChildren(value []byte) bool {
 		}
 	}
 	return false
+}
+
+// decodeObject returns the members of a JSON object, or nil for any other value.
+func decodeObject(value []byte) (object map[string]json.RawMessage) {
+	if json.Unmarshal(value, &object) != nil {
+		return nil
+	}
+	return object
 }
