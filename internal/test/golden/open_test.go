@@ -61,7 +61,7 @@ func openAll(t *testing.T, list []release) {
 					}
 					return ""
 				})
-				compare(t, readResults(t, resultsPath(r.origin().name, nodes)), a.lines)
+				compare(t, withoutDefaultRetryLimit(readResults(t, resultsPath(r.origin().name, nodes))), a.lines)
 				if r, err := a.c.Cluster.Finalize(poll.Context(t, 20*time.Second)); err != nil || !r.GetChanged() {
 					t.Fatalf("the finalization returned %v, %v", r, err)
 				}
@@ -78,6 +78,16 @@ func readResults(t *testing.T, path string) []string {
 		t.Fatal(err)
 	}
 	return strings.Split(strings.TrimSuffix(string(results), "\n"), "\n")
+}
+
+// withoutDefaultRetryLimit adapts the results of a cluster below feature level 5, whose groups had
+// a retry limit by default. Such a cluster rises to the last release's level at its first start,
+// and that removes the default. No scenario sets a limit.
+func withoutDefaultRetryLimit(results []string) []string {
+	for i, line := range results {
+		results[i] = strings.Replace(line, `"retryLimit":10000,`, `"retryLimit":0,`, 1)
+	}
+	return results
 }
 
 // compare reports the first result that differs.
