@@ -15,7 +15,7 @@ def contents(values):
     return [(type(v), v.args, vars(v)) if isinstance(v, BaseException) else v for v in values]
 
 
-@pytest.mark.parametrize(("release", "count"), [("0.2.0", 20), ("0.3.0", 24), ("0.4.0", 24)])
+@pytest.mark.parametrize(("release", "count"), [("0.2.0", 20), ("0.3.0", 24), ("0.4.0", 24), ("0.5.0", 27)])
 def test_pickles_of_a_release_load(release, count):
     loaded = pickle.loads((PICKLES / f"{release}.pickle").read_bytes())
     assert contents(loaded) == contents(all_samples()[:count])
@@ -28,6 +28,25 @@ def test_pickled_call_of_0_2_0_can_be_enqueued(proxied):
     queue.task(name="double")(lambda n: 2 * n)
     with proxied.start_serving([queue]):
         assert queue.enqueue_many([call])[0].result(60) == 42
+
+
+def test_pickled_calls_of_0_5_0_stay_unique(almanac):
+    """The file holds unique calls of `double(21)` and `chat("pickled")`, whose ID is "chat"."""
+    calls = pickle.loads((PICKLES / "0.5.0-calls.pickle").read_bytes())
+    queue = almanac.queue("pickled-unique")
+    queue.task(name="double")(lambda n: 2 * n)
+
+    @queue.workflow()
+    def chat(flow, greeting):
+        return [greeting, flow.receive("message").value]
+
+    doubled, _ = queue.enqueue_many(calls)
+    assert [handle.duplicate for handle in queue.enqueue_many(calls)] == [True, True]
+    joined = chat.using(id="chat").signal_or_start("message", "hello", "ignored")
+    with almanac.start_serving([queue]):
+        assert doubled.result(60) == 42
+        assert joined.result(60) == ["pickled", "hello"]
+    assert [handle.duplicate for handle in queue.enqueue_many(calls)] == [False, False]
 
 
 def test_pickle_loads_before_the_package_is_imported():

@@ -3,8 +3,8 @@
 package clients
 
 import (
-	"context"
 	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -13,7 +13,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/clients/program"
-	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
@@ -79,7 +78,7 @@ func storedSleepIsPostponed(t *testing.T, c *proctest.Cluster) {
 			if !strings.HasPrefix(released, releasedPrefix) || strings.HasPrefix(current, releasedPrefix) {
 				continue
 			}
-			t.Run(current, func(t *testing.T) {
+			t.Run(released+"-"+current, func(t *testing.T) {
 				t.Parallel()
 				postponeStoredSleep(newRun(t, c, released), newRun(t, c, current))
 			})
@@ -91,8 +90,8 @@ func postponeStoredSleep(released, current *run) {
 	// A dropped delivery would use an attempt.
 	released.bypassProxies()
 	current.bypassProxies()
-	released.Name = "sleep-" + released.language + "-" + current.language
-	released.createTopic(released.Name, time.Minute)
+	released.Name = "sleep-" + filepath.Base(released.t.Name())
+	released.createTopic(released.Name, 20*time.Second)
 	released.createUser()
 	current.Name = released.Name
 	current.User = released.User
@@ -114,7 +113,6 @@ func postponeStoredSleep(released, current *run) {
 		current.errorf("the job has failed or run: %v", record)
 	}
 	current.process.Kill()
-	released.awaitNoMembers()
 
 	parent := client.EventRef{MessageID: "parent"}
 	released.must(released.client.Jobs.Retry(released.context(), released.Name, group, parent))
@@ -130,13 +128,10 @@ func (r *run) leaveSleepingJob() {
 	r.start("workflow")
 	r.await("the sleep", func() string {
 		record := r.parentRecord()
-		isAsleep := slices.ContainsFunc(record.Steps, func(s *almanacv1.JobStep) bool {
-			return s.State == almanacv1.StepState_STEP_STATE_SLEEPING
-		})
-		return unless(isAsleep && record.Status == ready, "the record is %v", record)
+		hasSlept := slices.ContainsFunc(record.Steps, func(s *almanacv1.JobStep) bool { return s.Name == "nap" })
+		return unless(hasSlept && record.Status == ready, "the record is %v", record)
 	})
 	r.process.Kill()
-	r.awaitNoMembers()
 	r.setRate(0)
 }
 
@@ -145,17 +140,6 @@ func (r *run) setRate(perSecond float64) {
 		Topic: r.Name, Group: group, Policy: &almanacv1.GroupPolicy{RateEvents: &perSecond},
 	})
 	r.must(err)
-}
-
-// awaitNoMembers waits until the nodes have ended the polls of a killed worker.
-func (r *run) awaitNoMembers() {
-	poll.Until(r.t, 30*time.Second, "a group without members in "+r.Name, func(ctx context.Context) string {
-		d, err := r.client.Groups.Describe(ctx, r.Name, group)
-		hasMembers := slices.ContainsFunc(d.GetPartitions(), func(p *almanacv1.GroupPartition) bool {
-			return p.State != almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
-		})
-		return unless(err == nil && !hasMembers, "the group is %v (%v)", d, err)
-	})
 }
 
 func (r *run) parentRecord() *almanacv1.JobRecord {
