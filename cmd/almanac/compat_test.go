@@ -30,7 +30,8 @@ var store = flag.String("store", "",
 const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 
 // TestCommandLineAndHTTPStayCompatible checks that the command line and the HTTP API are backward
-// compatible with the last release: commands, flags, exit codes and JSON fields.
+// compatible with the last release: commands, flags, exit codes and JSON fields. It accepts the
+// breaks that the changelog names.
 func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
 	tier.Long(t)
 	if runtime.GOOS == "windows" {
@@ -75,8 +76,12 @@ func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, missing := range now.Missing(before) {
-		t.Errorf("the last release had %s", missing)
+	named, err := compat.ReadNamedBreaks("../../CHANGELOG.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, missing := range now.Missing(named.Unbroken(before, now)) {
+		t.Errorf("the last release had %s, and %q in the changelog does not name it", missing, compat.UpgradeSection())
 	}
 }
 

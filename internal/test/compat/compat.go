@@ -1,6 +1,7 @@
 // Package compat extracts the public interface of an almanac binary: the commands, flags, exit
 // codes and response fields of its command line and HTTP API. Tests use it to check that the
-// current version is backward compatible with the last release.
+// current version is backward compatible with the last release, apart from the breaks that the
+// changelog names.
 package compat
 
 import (

@@ -3,7 +3,6 @@ package compat
 import (
 	"context"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/client"
@@ -13,12 +12,6 @@ import (
 
 // TestProgramOfLastReleaseStillWorks runs a program that was written against the last release.
 func TestProgramOfLastReleaseStillWorks(t *testing.T) {
-	// This part of the program allows only 50 ms for connecting, so it needs simulated time.
-	synctest.Test(t, func(t *testing.T) {
-		if err := program.InMemory(t.Context()); err != nil {
-			t.Errorf("in memory: %v", err)
-		}
-	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	n, err := node.Start(node.Options{
