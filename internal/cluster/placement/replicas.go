@@ -141,8 +141,8 @@ func (t *term) callReplicas(
 func (t *term) removeReplica(
 	d *base.RangeDescriptor, r base.ReplicaDescriptor, timeout time.Duration, done func(error),
 ) {
-	t.call(r.Node, wire.MethodReplicaRemove, d.Range, wire.Encode(&wire.ReplicaRemove{Range: d.Range, Replica: r.Replica}),
-		timeout, done)
+	body := wire.Encode(&wire.ReplicaRemove{Range: d.Range, Replica: r.Replica})
+	t.call(r.Node, wire.MethodReplicaRemove, d.Range, body, timeout, done)
 }
 
 // forgetDropped garbage-collects the catalogue records of dropped ranges.

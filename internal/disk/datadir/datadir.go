@@ -25,8 +25,8 @@ import (
 // needs no conversion as long as its decoder still supports it.
 const (
 	// Format is the format of a directory until Dir.Finalize raises it. That includes a new
-	// directory, because its node may join a cluster that still runs an earlier release. The journal
-	// and Pebble must write only what the release of the directory's format can read.
+	// directory, because its node may join a cluster that still runs an earlier release. The
+	// journal and Pebble must write only what the release of the directory's format can read.
 	Format = 10
 	// FinalFormat is the newest format that this binary supports.
 	FinalFormat = 16

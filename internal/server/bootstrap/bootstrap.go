@@ -323,7 +323,8 @@ func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membershi
 	}
 	if level := m.Level(); n.Level < level {
 		return nil, fault.New(fault.Unimplemented,
-			"the cluster uses feature level %d, which the version of Almanac on node %s does not support", level, n.Peer).
+			"the cluster uses feature level %d, which the version of Almanac on node %s does not support",
+			level, n.Peer).
 			WithRemedy("upgrade Almanac on that node")
 	}
 	founder := func(k base.NodeDescriptor) bool { return k.Peer == n.Peer && k.Instance == n.Instance }

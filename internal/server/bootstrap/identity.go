@@ -41,7 +41,7 @@ type Identity struct {
 	AwaitsRestore bool
 }
 
-// IsFounder reports whether the node, with its present data, is one of those that formed the cluster.
+// IsFounder reports whether the node, with its present data, has formed the cluster.
 func (id *Identity) IsFounder() bool {
 	return slices.ContainsFunc(id.Bootstrap.Nodes, func(n base.NodeDescriptor) bool {
 		return n.Node == id.Node && n.Instance == id.Instance

@@ -39,8 +39,9 @@ func (f *Bootstrapper) RegisterUnconverted(s grpc.ServiceRegistrar, id *Identity
 	methods := []grpc.MethodDesc{
 		method("Describe", func(context.Context, *struct{}) (*describeReply, error) { return reply, nil }),
 	}
+	reject := func(context.Context, *struct{}) (*struct{}, error) { return nil, reason }
 	for _, name := range []string{"Init", "Offer", "Register", "ConfirmRebuild"} {
-		methods = append(methods, method(name, func(context.Context, *struct{}) (*struct{}, error) { return nil, reason }))
+		methods = append(methods, method(name, reject))
 	}
 	s.RegisterService(&grpc.ServiceDesc{ServiceName: serviceName, HandlerType: (*any)(nil), Methods: methods}, f)
 }

@@ -31,7 +31,8 @@ func (s *stores) mustAskPeers(id *bootstrap.Identity) bool {
 // waitUnconverted starts the servers of a member that is in Node.upgrade.
 func (n *Node) waitUnconverted(id *bootstrap.Identity) {
 	reason := fault.New(fault.Unavailable,
-		"node %d has the data of an earlier release, and waits for a majority of the nodes to run this release", id.Node).
+		"node %d has the data of an earlier release, and waits for a majority of the nodes to run this release",
+		id.Node).
 		WithRemedy("start the other nodes with this release")
 	peer := grpc.NewServer(peerServerOptions(n.Address())...)
 	n.bootstrapper.RegisterUnconverted(peer, id, reason)
@@ -69,7 +70,7 @@ func (s *stores) convertIfProven(id *bootstrap.Identity) error {
 func checkClusterLevel(level uint32) error {
 	if level > 0 && level < command.MinLevel {
 		return fault.New(fault.Invalid,
-			"a rolling upgrade must start from 0.5.0, finalized, which has feature level %d, but the cluster has level %d",
+			"a rolling upgrade must start from 0.5.0, finalized (feature level %d), but the cluster has level %d",
 			command.MinLevel, level).WithRemedy(bootstrap.UpgradeRemedy)
 	}
 	return command.Supports(level, "the cluster")
@@ -87,7 +88,7 @@ func (h *heartbeats) awaitConversion(ctx context.Context) bool {
 			return false
 		case <-h.beaten:
 		case <-time.After(levelLogInterval):
-			h.node.opts.Logger.Warn("this node has joined, but serves only once the cluster has reported its feature level",
+			h.node.opts.Logger.Warn("this node has joined, but waits for the cluster to report its feature level",
 				"remedy", "check `almanac cluster status`; the other nodes must run 0.5.0 or this release")
 		}
 	}

@@ -190,7 +190,7 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 }
 
 // timeField returns the field that is encoded after the value. A signal has no duration, and below
-// SentTimeLevel it has 0 in that place.
+// feature level 8 it has 0 in that place.
 func (w *RecordWrite) timeField() *int64 {
 	if w.Action == ActionSignal {
 		return &w.SentMS

@@ -23,8 +23,6 @@ const (
 	WorkflowLevel = 7
 	// RewriteLevel is the feature level that introduced the restarts and rewinds of workflows.
 	RewriteLevel = 8
-	// SentTimeLevel is the feature level that introduced RecordWrite.SentMS.
-	SentTimeLevel = 8
 	// FailedCleanupLevel is the feature level from which a repeated cancel spares a dead workflow.
 	FailedCleanupLevel = 9
 	// KeptEventLevel is the feature level from which the record of a long job keeps its event.
