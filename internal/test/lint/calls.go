@@ -179,7 +179,9 @@ var exitCalls = map[string][]string{
 }
 
 // testCommands are the programs that tests run, and that need an exit status.
-var testCommands = []string{"internal/test/mutation/gotest", "internal/test/clients/driver"}
+var testCommands = []string{
+	"internal/test/mutation/gotest", "internal/test/clients/driver", "internal/test/compat/unnamed",
+}
 
 // Exits checks that only code in cmd/ terminates the process, and that other code panics only for a
 // violated invariant.
