@@ -279,7 +279,7 @@ func (a *App) Details(r *Record) error {
 
 // DropEmpty removes the columns that have no value in any row.
 func DropEmpty(records []*Record) []*Record {
-	for i := len(records[0].fields) - 1; i >= 0; i-- {
+	for i := range slices.Backward(records[0].fields) {
 		if !slices.ContainsFunc(records, func(r *Record) bool { return r.fields[i].text != "-" }) {
 			for _, r := range records {
 				r.fields = slices.Delete(r.fields, i, i+1)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -21,17 +22,17 @@ func SpanText(d time.Duration) string {
 		return strconv.FormatFloat(d.Round(100*time.Millisecond).Seconds(), 'f', -1, 64) + "s"
 	}
 	d = d.Round(time.Second)
-	text := ""
+	var text strings.Builder
 	for _, unit := range []struct {
 		name string
 		size time.Duration
 	}{{"d", 24 * time.Hour}, {"h", time.Hour}, {"m", time.Minute}, {"s", time.Second}} {
 		if n := d / unit.size; n > 0 {
-			text += strconv.FormatInt(int64(n), 10) + unit.name
+			text.WriteString(strconv.FormatInt(int64(n), 10) + unit.name)
 			d -= n * unit.size
 		}
 	}
-	return text
+	return text.String()
 }
 
 // span implements a command-line flag that holds a duration. The help text formats the flag's

@@ -85,8 +85,7 @@ type outputError struct{ cause error }
 
 func (e outputError) Error() string {
 	cause := e.cause
-	var file *fs.PathError
-	if errors.As(cause, &file) {
+	if file, ok := errors.AsType[*fs.PathError](cause); ok {
 		cause = file.Err
 	}
 	return "cannot write the result: " + cause.Error()

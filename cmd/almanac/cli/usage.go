@@ -75,7 +75,7 @@ func CheckArgs(cmd *cobra.Command, args []string) error {
 // missingFlag returns the first required flag that the user did not pass, or "". The command's
 // usage line determines which flags are required.
 func missingFlag(cmd *cobra.Command) string {
-	for _, word := range strings.Fields(cmd.Use) {
+	for word := range strings.FieldsSeq(cmd.Use) {
 		if name, ok := strings.CutPrefix(word, "--"); ok && !cmd.Flags().Changed(name) {
 			return word
 		}

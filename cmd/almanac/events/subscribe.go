@@ -205,8 +205,7 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		received, f.count, cli.SpanText(f.timeout)); received == 0 {
 		e.Message = fmt.Sprintf("received no events in %s", cli.SpanText(f.timeout))
 	}
-	var notice *client.Error
-	if errors.As(s.Notice(), &notice) {
+	if notice, ok := errors.AsType[*client.Error](s.Notice()); ok {
 		e.Message, e.Remedy = e.Message+": "+notice.Message, notice.Remedy
 	} else {
 		e.Message += nextDue(closing, c, topic)

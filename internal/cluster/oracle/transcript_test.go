@@ -45,7 +45,7 @@ func TestTranscripts(t *testing.T) {
 			case "step-down":
 				o.StepDown()
 			case "sampled":
-				for _, line := range strings.Fields(d.Input) {
+				for line := range strings.FieldsSeq(d.Input) {
 					var node uint64
 					var wall int64
 					if _, err := fmt.Sscanf(line, "%d:%d", &node, &wall); err != nil {

@@ -3,6 +3,7 @@ package store
 import (
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -237,8 +238,8 @@ func descriptor(id base.RangeID, ks base.KeyspaceID, nodes ...base.NodeID) base.
 
 func (c *cluster) create(d base.RangeDescriptor) {
 	c.t.Helper()
-	for i := len(d.Replicas) - 1; i >= 0; i-- {
-		if err := c.members[d.Replicas[i].Node-1].store.CreateReplica(d, base.MaxTimestamp); err != nil {
+	for _, v := range slices.Backward(d.Replicas) {
+		if err := c.members[v.Node-1].store.CreateReplica(d, base.MaxTimestamp); err != nil {
 			c.t.Fatal(err)
 		}
 	}

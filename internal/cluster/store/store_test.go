@@ -116,9 +116,7 @@ func TestTimestampsRiseAndAreNeverGivenTwice(t *testing.T) {
 	var wg sync.WaitGroup
 	for _, m := range c.members {
 		for range 4 {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				last := base.Timestamp(0)
 				for n := 1; n <= 20; n++ {
 					first := m.stamps(n)
@@ -135,7 +133,7 @@ func TestTimestampsRiseAndAreNeverGivenTwice(t *testing.T) {
 					}
 					last = first + base.Timestamp(n-1)
 				}
-			}()
+			})
 		}
 	}
 	wg.Wait()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"strings"
 	"sync"
 	"testing"
@@ -117,9 +118,7 @@ func (w *headWorld) step(t *rapid.T) {
 		if err := b.b.Commit(false); err != nil {
 			t.Fatal(err)
 		}
-		for k, v := range b.sets {
-			w.newest[k] = v
-		}
+		maps.Copy(w.newest, b.sets)
 	case what == 5 && len(w.batches) == 0: // a range is removed, or replaced by a snapshot
 		b := w.e.NewBatch(false)
 		lower := headPrefix(key)

@@ -40,7 +40,7 @@ func TestJournalDetectsLossOfNewestFile(t *testing.T) {
 			fs := vfs.NewCrashableMem()
 			j := openTestJournal(t, fs, Options{SegmentBytes: 4000})
 			defer j.Close()
-			for _, key := range strings.Split("abcdefg", "") {
+			for key := range strings.SplitSeq("abcdefg", "") {
 				putSynced(t, j, key, make([]byte, 1000))
 			}
 			newest := j.path(j.active.number)
@@ -189,7 +189,7 @@ func TestJournalDetectsTruncationAfterKill(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	j := openTestJournal(t, fs, Options{})
 	defer j.Close()
-	for _, key := range strings.Split("abcdefg", "") {
+	for key := range strings.SplitSeq("abcdefg", "") {
 		putSynced(t, j, key, make([]byte, 1000))
 	}
 	newest := j.path(j.active.number)

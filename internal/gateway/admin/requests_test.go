@@ -277,7 +277,7 @@ func TestRequestLabelsAreBounded(t *testing.T) {
 	if _, err := kv.Get(context.Background(), &almanacv1.GetRequest{}); status.Code(err) != codes.Unimplemented {
 		t.Fatal(err)
 	}
-	for c := codes.Code(0); c < 500; c++ {
+	for c := range codes.Code(500) {
 		call1(s, almanacv1.KV_Put_FullMethodName, nil, nil, status.Error(c, ""))
 	}
 	families, err := s.registry.Gather()

@@ -109,8 +109,7 @@ func (s *errorEncoder) message(err error) *almanacv1.Error {
 		Reason: f.Kind.String(), Remedy: strings.ToValidUTF8(remedy(f), "\uFFFD"), RangeId: uint64(f.Range),
 		RetryAfterMs: f.RetryAfterMS,
 	}
-	var r *itemRejection
-	if errors.As(err, &r) {
+	if r, ok := errors.AsType[*itemRejection](err); ok {
 		detail.Refused = r.item
 	}
 	// Include routes only while access control is disabled, because range boundaries are keys that

@@ -23,8 +23,8 @@ func normal(v reflect.Value) {
 			normal(v.Elem())
 		}
 	case reflect.Struct:
-		for i := range v.NumField() {
-			normal(v.Field(i))
+		for _, field := range v.Fields() {
+			normal(field)
 		}
 	case reflect.Slice:
 		if v.Len() == 0 {

@@ -603,7 +603,7 @@ func TestWatchFailsOnceItsVersionsMayBeCollected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for received := 0; received < 10; received++ {
+	for range 10 {
 		if u := r.next(); fault.KindOf(u.Err) == fault.Compacted {
 			return
 		}

@@ -30,7 +30,7 @@ func chained(text string) *Chain {
 // recorded returns record 8, which would follow that of chained.
 func recorded(text string) *replication.Configuration {
 	next := &replication.Configuration{Epoch: 8, Term: 5}
-	for _, word := range strings.Fields(text) {
+	for word := range strings.FieldsSeq(text) {
 		r := base.ReplicaDescriptor{
 			Role: base.RoleServing, Replica: base.ReplicaID(word[0] - '0'), Node: base.NodeID(word[0]-'0') + 10,
 			Instance: 1,

@@ -59,7 +59,7 @@ func TestChainKeepsRequestedLength(t *testing.T) {
 			step(s)
 			more = s.Record == nil || s.More
 		}
-		for i := 0; i < 9; i++ {
+		for range 9 {
 			next := v.Pass(minute).Chains()
 			if len(next) == 0 {
 				return

@@ -113,7 +113,7 @@ func TestChainStates(t *testing.T) {
 		if list[0].State != x.state || x.waits == "" && list[0].Waits != "" {
 			t.Errorf("%s: it is %s, %q", x.what, list[0].State, list[0].Waits)
 		}
-		for _, part := range strings.Split(x.waits, "|") {
+		for part := range strings.SplitSeq(x.waits, "|") {
 			if !strings.Contains(list[0].Waits, part) {
 				t.Errorf("%s: %q, want %q", x.what, list[0].Waits, part)
 			}

@@ -3,6 +3,7 @@ package raft
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -484,12 +485,7 @@ func (c *cluster) isolate(id base.ReplicaID, others ...base.ReplicaID) {
 }
 
 func contains(ids []base.ReplicaID, id base.ReplicaID) bool {
-	for _, i := range ids {
-		if i == id {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(ids, id)
 }
 
 func (c *cluster) heal() { clear(c.cut) }

@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -43,11 +44,9 @@ func TestDamagedStoresAreRepaired(t *testing.T) {
 	var workers sync.WaitGroup
 	for i := range keyClients {
 		s := proctest.Almanac{KV: c.NewClient(client.Options{}).KV}
-		workers.Add(1)
-		go func() {
-			defer workers.Done()
+		workers.Go(func() {
 			l.work(ctx, s, i)
-		}()
+		})
 	}
 	c.progress(l, 400)
 	for i, pattern := range []string{"journal/*.log", "state/*.sst", "journal/*.log", "state/MANIFEST-*"} {
@@ -195,9 +194,7 @@ func (c *cluster) holdsAll(l *keyLoad, n *localcluster.Node) {
 	c.t.Helper()
 	l.mu.Lock()
 	kept := make(map[string]string, len(l.kept))
-	for k, v := range l.kept {
-		kept[k] = v
-	}
+	maps.Copy(kept, l.kept)
 	l.mu.Unlock()
 	cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
 	// after this the node has applied all earlier writes

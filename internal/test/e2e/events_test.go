@@ -295,11 +295,9 @@ func killUnderEvents(t *testing.T, protocol string) {
 	members := l.join(memberCtx, 2)
 	var publishers sync.WaitGroup
 	for i := range 3 {
-		publishers.Add(1)
-		go func() {
-			defer publishers.Done()
+		publishers.Go(func() {
 			l.keepPublishing(publishCtx, i)
-		}()
+		})
 	}
 	c.delivers(l, 300)
 	t.Logf("highest lateness before any kill: %v", l.takeWorst())
@@ -347,11 +345,9 @@ func (l *eventLoad) join(ctx context.Context, n int) <-chan error {
 	ended := make(chan error, n)
 	var members sync.WaitGroup
 	for i := range n {
-		members.Add(1)
-		go func() {
-			defer members.Done()
+		members.Go(func() {
 			ended <- l.member(ctx, fmt.Sprint(i+1))
-		}()
+		})
 	}
 	go func() {
 		members.Wait()

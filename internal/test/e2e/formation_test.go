@@ -230,9 +230,7 @@ func (c *cluster) initAll(nodes []*localcluster.Node) string {
 	for _, n := range nodes {
 		for range 3 {
 			cl := c.NewClient(client.Options{Endpoints: []string{n.Address}})
-			all.Add(1)
-			go func() {
-				defer all.Done()
+			all.Go(func() {
 				r, err := cl.Cluster.Init(ctx)
 				if err != nil {
 					c.t.Errorf("init at node %d: %v", n.Index, err)
@@ -240,7 +238,7 @@ func (c *cluster) initAll(nodes []*localcluster.Node) string {
 				mu.Lock()
 				seen[r.GetClusterId()]++
 				mu.Unlock()
-			}()
+			})
 		}
 	}
 	all.Wait()

@@ -171,11 +171,9 @@ func TestKeysUnderKill(t *testing.T) {
 		case i%2 == 1:
 			s = proctest.OptimisticStore{Almanac: proctest.Almanac{KV: own.KV}, Client: own}
 		}
-		workers.Add(1)
-		go func() {
-			defer workers.Done()
+		workers.Go(func() {
 			l.work(ctx, s, i)
-		}()
+		})
 	}
 	began := time.Now()
 	c.progress(l, 200)

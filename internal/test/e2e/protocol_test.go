@@ -97,11 +97,9 @@ func TestProtocolSwitchUnderLoad(t *testing.T) {
 			go keys.count(calm, etcd, key) // etcd's client repeats no write whose node dies
 		}
 	}
-	keys.clients.Add(1)
-	go func() {
-		defer keys.clients.Done()
+	keys.clients.Go(func() {
 		events.keepPublishing(running, 0)
-	}()
+	})
 	change := func(to string, flags ...string) {
 		t.Helper()
 		for _, args := range [][]string{{"keyspace", "alter", "k"}, {"topic", "alter", eventTopic}} {

@@ -159,7 +159,7 @@ func TestWatchesAndLeasesSurviveKillsAndPauses(t *testing.T) {
 	watchers.Wait()
 
 	var writes []lincheck.KeyChange
-	for _, name := range strings.Split("0123456789~", "") {
+	for name := range strings.SplitSeq("0123456789~", "") {
 		for v, err := range own.KV.History(ctx, []byte("w/"+name)) {
 			check(err)
 			writes = append(writes, lincheck.KeyChange{

@@ -87,7 +87,7 @@ func (a *inspector) keys(ctx context.Context, keyspace string) {
 	if err != nil || revisions == nil {
 		a.t.Fatalf("%s: %v %v", revisionsKey, revisions, err)
 	}
-	for _, r := range strings.Fields(string(revisions.Value)) {
+	for r := range strings.FieldsSeq(string(revisions.Value)) {
 		var at uint64
 		if _, err := fmt.Sscan(r, &at); err != nil {
 			a.t.Fatal(err)

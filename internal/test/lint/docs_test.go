@@ -55,7 +55,7 @@ func TestEveryPackageIsOnTheMap(t *testing.T) {
 	}
 	listed := make(map[string]bool)
 	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z/]+)` \\| ([^|]*) \\|").FindAllStringSubmatch(text, -1) {
-		for _, name := range strings.Fields(row[2]) {
+		for name := range strings.FieldsSeq(row[2]) {
 			dir := row[1] + "/" + strings.Trim(name, "`")
 			if listed[dir] = true; !exists[dir] {
 				t.Errorf("ARCHITECTURE.md lists %s, which does not exist", dir)

@@ -95,7 +95,7 @@ func grouped(n int64) string {
 }
 
 func size(n int64) string {
-	for _, unit := range strings.Fields("B KiB MiB GiB") {
+	for unit := range strings.FieldsSeq("B KiB MiB GiB") {
 		if n%1024 != 0 {
 			return fmt.Sprintf("%d %s", n, unit)
 		}

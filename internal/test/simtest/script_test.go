@@ -120,7 +120,7 @@ func (s *script) play(t *testing.T, path string) (hash uint64) {
 	t.Run(fmt.Sprintf("shift=%d,dies=%d", s.shift, s.diesAt), func(t *testing.T) {
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
 			var out strings.Builder
-			for _, line := range strings.Split(d.FullCmd()+"\n"+d.Input, "\n") {
+			for line := range strings.SplitSeq(d.FullCmd()+"\n"+d.Input, "\n") {
 				words := strings.Fields(line)
 				if len(words) == 0 {
 					continue
@@ -282,7 +282,7 @@ func (s *script) nodes(names string) ([]*node, error) {
 		return s.w.nodes, nil
 	}
 	var ns []*node
-	for _, name := range strings.Split(names, ",") {
+	for name := range strings.SplitSeq(names, ",") {
 		n, err := s.node(name)
 		if err != nil {
 			return nil, err
@@ -467,7 +467,7 @@ func (s *script) lead(a args) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	for _, name := range strings.Split(a.at(0), ",") {
+	for name := range strings.SplitSeq(a.at(0), ",") {
 		serves := func() bool {
 			v := n.store.Replica(rangeNamed(name))
 			return v != nil && v.IsLeader && v.Serving

@@ -109,7 +109,7 @@ func (w *World) partitionsOf(r base.RangeID) []base.PartitionID {
 
 func partitionsIn(s base.Span) []base.PartitionID {
 	var ids []base.PartitionID
-	for p := base.Partition(0); p < partitions; p++ {
+	for p := range base.Partition(partitions) {
 		if id := partition(p); s.ContainsKey(keys.Partition(id)) {
 			ids = append(ids, id)
 		}
