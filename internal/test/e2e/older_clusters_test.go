@@ -100,7 +100,6 @@ func (u *upgrading) loseVolume(n *localcluster.Node) {
 	}
 }
 
-
 // awaitReplacement waits until the cluster has repaired the ranges of a lost node, and removed it.
 func (u *upgrading) awaitReplacement(lost string) {
 	u.t.Helper()
