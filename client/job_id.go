@@ -1,12 +1,13 @@
 package client
 
 import (
-	"fmt"
-	"math/rand/v2"
-	"time"
+	"encoding/hex"
+	"uuid"
 )
 
-// newJobID returns 32 hexadecimal digits: the time in milliseconds, and 80 random bits.
+// newJobID returns a UUIDv7 as 32 hexadecimal digits, the form that all clients use. It starts with
+// the time, which keeps the index of IDs compact.
 func newJobID() string {
-	return fmt.Sprintf("%012x%04x%016x", time.Now().UnixMilli(), rand.N(1<<16), rand.Uint64())
+	id := uuid.NewV7()
+	return hex.EncodeToString(id[:])
 }
