@@ -8,8 +8,10 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 const (
@@ -54,7 +56,7 @@ func (s *service) run(ctx context.Context) error {
 	defer cancel()
 	maintenance.Go(func() { s.maintain(ctx) })
 
-	var backoff time.Duration
+	var delay time.Duration
 	var rejectedAt time.Time // when authentication first failed after the last backup
 	for ctx.Err() == nil {
 		if needsNewCredentials(err) {
@@ -67,14 +69,14 @@ func (s *service) run(ctx context.Context) error {
 		}
 		next := began.Add(s.interval)
 		if err == nil {
-			backoff = 0
+			delay = 0
 			rejectedAt = time.Time{}
 		} else {
-			backoff = s.nextBackoff(backoff)
-			next = time.Now().Add(backoff)
-			s.log.Error("backup failed", cli.ErrorAttr(err), "retry_in", cli.SpanText(backoff))
+			delay = s.nextBackoff(delay)
+			next = time.Now().Add(delay)
+			s.log.Error("backup failed", cli.ErrorAttr(err), "retry_in", cli.SpanText(delay))
 		}
-		if !sleepUntil(ctx, next) {
+		if !wait.Sleep(ctx, time.Until(next)) {
 			break
 		}
 		began = time.Now()
@@ -99,10 +101,8 @@ func needsNewCredentials(err error) bool {
 // nextBackoff doubles the delay after a failure. The limit is the interval, but at least a minute
 // and at most an hour.
 func (s *service) nextBackoff(previous time.Duration) time.Duration {
-	if previous == 0 {
-		return min(firstRetryDelay, s.interval)
-	}
-	return min(2*previous, max(s.interval, time.Minute), time.Hour)
+	limit := min(max(s.interval, time.Minute), time.Hour)
+	return backoff.Next(previous, min(firstRetryDelay, s.interval), limit)
 }
 
 // backUp takes one backup. It connects each time, and so picks up renewed certificates and a
@@ -142,7 +142,7 @@ func (s *service) maintain(ctx context.Context) {
 				s.log.Error("verification failed", cli.ErrorAttr(err))
 			}
 		}
-		if !sleepUntil(ctx, began.Add(pruneInterval)) {
+		if !wait.Sleep(ctx, time.Until(began.Add(pruneInterval))) {
 			return
 		}
 	}
@@ -201,13 +201,4 @@ func (s *service) verify(ctx context.Context) error {
 	}
 	s.log.Info("backups verified", "intact", intact, "unusable", unusable)
 	return nil
-}
-
-// sleepUntil waits until the given time. It returns false if ctx ends first.
-func sleepUntil(ctx context.Context, t time.Time) bool {
-	select {
-	case <-time.After(time.Until(t)):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }

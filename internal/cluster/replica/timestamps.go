@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -194,7 +195,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 func (l *leaderState) retryFetch(now clock.Mono, a timestampFetch, err error) {
 	s := &l.fetches
 	s.lastErr = err
-	s.backoff = min(max(2*s.backoff, minFetchBackoff), maxFetchBackoff)
+	s.backoff = backoff.Next(s.backoff, minFetchBackoff, maxFetchBackoff)
 	s.retryAt = now.Add(s.backoff)
 	l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
 	l.reads.awaitingTimestamp = append(a.reads, l.reads.awaitingTimestamp...)

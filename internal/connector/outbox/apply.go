@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // Almanac reports one refusal for each attempt. After maxLargeAttempts, a batch shrinks to
@@ -28,7 +29,7 @@ func (l ledger) apply(ctx context.Context, topic string, from head, rows []*row)
 		// and so repeat it forever. A single row makes the next refusals cheap.
 		if attempt > 1 && client.ReasonOf(err) == client.ReasonRateLimited && ctx.Err() == nil {
 			rows = rows[:1]
-			sleep(ctx, minRetryDelay)
+			wait.Sleep(ctx, minRetryDelay)
 			continue
 		}
 		rows, err = avoidRejection(rows, b, err)

@@ -109,7 +109,7 @@ func TestRelayStopsWithRevokedToken(t *testing.T) {
 func TestBackoffToleratesBriefRejections(t *testing.T) {
 	rejected := &client.Error{Reason: client.ReasonUnauthenticated}
 	start := time.Now()
-	var b backoff
+	var b retryState
 	if b.giveUp(rejected, start) || b.giveUp(rejected, start.Add(credentialsTimeout-1)) {
 		t.Error("the relay gives up before the timeout")
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/network/wait"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -144,7 +145,7 @@ func (d *deployment) injectFaults(random *rand.Rand, relays []*localcluster.Proc
 	node := d.cluster.Nodes[0]
 	for _, fault := range random.Perm(tier.Size(d.t, 24, 240)) {
 		d.awaitProgress(relays...)
-		sleep(d.ctx, time.Duration(random.IntN(100))*time.Millisecond)
+		wait.Sleep(d.ctx, time.Duration(random.IntN(100))*time.Millisecond)
 		i := random.IntN(2)
 		victim, other := relays[i], relays[1-i]
 		switch fault % 12 {
@@ -157,7 +158,7 @@ func (d *deployment) injectFaults(random *rand.Rand, relays []*localcluster.Proc
 		case 2:
 			// A commit may be in flight when its relay dies.
 			node.Pause()
-			sleep(d.ctx, 200*time.Millisecond)
+			wait.Sleep(d.ctx, 200*time.Millisecond)
 			victim.Kill()
 			node.Resume()
 		case 3, 4, 5, 6:

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 const (
@@ -87,7 +88,7 @@ func (r *Relay) pruneKeptPeriodically(ctx context.Context) {
 		for _, topic := range topics {
 			r.reportPruning(ctx, r.pruneKept(ctx, topic))
 		}
-		sleep(ctx, pruneInterval)
+		wait.Sleep(ctx, pruneInterval)
 	}
 }
 

@@ -12,6 +12,8 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/backoff"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // DefaultPollInterval is the default of Options.PollInterval.
@@ -113,7 +115,7 @@ func (r *Relay) checkSides(ctx context.Context) error {
 // poll gives each topic that has rows a goroutine, so that a held topic delays no other.
 func (r *Relay) poll(ctx context.Context, group *errgroup.Group) error {
 	var draining sync.Map // the topics that have a goroutine
-	var retry backoff
+	var retry retryState
 	for ctx.Err() == nil {
 		backlogs, err := r.db.backlogs(ctx)
 		if err != nil && ctx.Err() == nil {
@@ -136,7 +138,7 @@ func (r *Relay) poll(ctx context.Context, group *errgroup.Group) error {
 				return r.drain(ctx, b.Topic)
 			})
 		}
-		sleep(ctx, r.opts.PollInterval)
+		wait.Sleep(ctx, r.opts.PollInterval)
 	}
 	return nil
 }
@@ -144,7 +146,7 @@ func (r *Relay) poll(ctx context.Context, group *errgroup.Group) error {
 // drain relays a topic until it has caught up. An error stops the relay.
 func (r *Relay) drain(ctx context.Context, topic string) error {
 	limit := maxBatchRows
-	var retry backoff
+	var retry retryState
 	for {
 		relayed, more, err := r.relayBatch(ctx, topic, limit)
 		// If few rows fit into a batch, reading many for the next one would be wasted work.
@@ -210,16 +212,16 @@ func (r *Relay) ledger(ctx context.Context) (ledger, error) {
 	return ledger{client: r.client, keyspace: r.opts.Keyspace, outboxID: id}, err
 }
 
-// backoff is the state of a series of failed attempts.
-type backoff struct {
+// retryState is the state of a series of failed attempts.
+type retryState struct {
 	delay      time.Duration // doubles with each wait
 	rejectedAt time.Time     // when authentication first failed
 }
 
-func (b *backoff) reset() { *b = backoff{} }
+func (b *retryState) reset() { *b = retryState{} }
 
 // giveUp records a failure, and reports whether further attempts are useless.
-func (b *backoff) giveUp(err error, now time.Time) bool {
+func (b *retryState) giveUp(err error, now time.Time) bool {
 	if !needsNewCredentials(err) {
 		_, disagree := errors.AsType[*disagreement](err)
 		return disagree
@@ -230,14 +232,7 @@ func (b *backoff) giveUp(err error, now time.Time) bool {
 	return now.Sub(b.rejectedAt) >= credentialsTimeout
 }
 
-func (b *backoff) wait(ctx context.Context) {
-	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)
-	sleep(ctx, b.delay)
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
+func (b *retryState) wait(ctx context.Context) {
+	b.delay = backoff.Next(b.delay, minRetryDelay, maxRetryDelay)
+	wait.Sleep(ctx, b.delay)
 }

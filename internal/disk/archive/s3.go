@@ -19,6 +19,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
@@ -192,7 +193,8 @@ const (
 // retry sends a request until it succeeds or fails permanently, with exponential backoff.
 func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) error {
 	var expired <-chan time.Time
-	delay, redirected := 100*time.Millisecond, false
+	var delay time.Duration
+	redirected := false
 	for attempt := 1; ; attempt++ {
 		err := request(b.client.Load())
 		var response minio.ErrorResponse
@@ -218,13 +220,13 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 		if expired == nil {
 			expired = time.After(retryTimeout)
 		}
+		delay = backoff.Next(delay, 100*time.Millisecond, 2*time.Second)
 		select {
 		case <-expired:
 			return b.explain(ctx, err)
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-time.After(delay):
-			delay = min(2*delay, 2*time.Second)
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -52,19 +53,19 @@ type passwords struct {
 	dummyHash func() []byte
 
 	mu       sync.Mutex
-	backoffs map[loginSource]backoff
+	backoffs map[loginSource]loginBackoff
 }
 
 type loginSource struct{ user, host string }
 
-type backoff struct {
+type loginBackoff struct {
 	until time.Time
 	next  time.Duration
 }
 
 func newPasswords() *passwords {
 	return &passwords{
-		slots: make(chan struct{}, 2), backoffs: make(map[loginSource]backoff),
+		slots: make(chan struct{}, 2), backoffs: make(map[loginSource]loginBackoff),
 		dummyHash: sync.OnceValue(func() []byte {
 			hash, _ := bcrypt.GenerateFromPassword([]byte(rand.Text()), bcrypt.DefaultCost)
 			return hash
@@ -158,8 +159,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 			}
 		}
 	}
-	next := min(max(2*last, initialBackoff), maxBackoff)
-	p.backoffs[by] = backoff{until: now.Add(next), next: next}
+	next := backoff.Next(last, initialBackoff, maxBackoff)
+	p.backoffs[by] = loginBackoff{until: now.Add(next), next: next}
 	return wrongPassword(by.user)
 }
 

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
@@ -28,9 +29,6 @@ const (
 // snoozes returns how many earlier deliveries of an event have ended without a nack. Only a few of
 // them can have had another end than a snooze.
 func snoozes(d *wire.Delivery) uint32 { return d.Attempt - min(d.Attempt, d.Failures+1) }
-
-// backoff returns the delay that follows a failure of an event with n earlier snoozes.
-func backoff(n uint32) time.Duration { return min(minBackoff<<min(n, 6), maxBackoff) }
 
 // health is what a sender knows about its target.
 type health struct {
@@ -66,7 +64,7 @@ func (h *health) note(d *wire.Delivery, v verdict) verdict {
 	if v.rest = min(h.downFor(), maxRest); v.throttled {
 		v.rest = max(v.rest, minBackoff)
 	}
-	v.retryAfter = max(v.retryAfter, backoff(n))
+	v.retryAfter = max(v.retryAfter, backoff.Nth(int(n), minBackoff, maxBackoff))
 	if !h.down() {
 		h.downSince = now
 	}

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // inFlightLimit returns how many events the sender may hold. The caller must hold s.mu.
@@ -18,7 +20,7 @@ func (s *sender) pace(ctx context.Context) bool {
 		if delay == 0 {
 			return true
 		}
-		sleep(ctx, nil, delay)
+		wait.Sleep(ctx, delay)
 	}
 	return false
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/wait"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/session"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -199,7 +200,7 @@ func (s *sender) keepExtending(ctx context.Context, j *job) (stop func()) {
 			if outcomes, err := s.sub.Extend(ctx, []wire.Claim{claim}); err == nil && outcomes[0] != timeline.Extended {
 				j.abandon()
 			}
-			sleep(ctx, nil, extendInterval)
+			wait.Sleep(ctx, extendInterval)
 		}
 	})
 	return func() { first.Stop(); cancel() }

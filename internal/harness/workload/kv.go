@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"sync/atomic"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // Store is the target of a key-value workload, accessed through either Almanac's or etcd's API. A
@@ -123,7 +125,7 @@ func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 			for {
 				err := k.Stores[i%len(k.Stores)].Put(ctx, keys, k.Values.Value(random.Int64()))
 				if isBusyRejection(err) && ctx.Err() == nil {
-					pause(ctx, 10*time.Millisecond)
+					wait.Sleep(ctx, 10*time.Millisecond)
 					continue
 				}
 				if err != nil {

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // HoldTime is how long a group member waits before it acks an event that the workload delays on
@@ -117,7 +118,7 @@ func (m *member) ackLater(ctx context.Context, held []*client.Event) error {
 	if err := m.Extend(2*HoldTime, held...); err != nil {
 		return err
 	}
-	pause(ctx, HoldTime)
+	wait.Sleep(ctx, HoldTime)
 	return m.Ack(held...)
 }
 

@@ -20,6 +20,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // Request is a function that sends one request with n operations. It returns the number of
@@ -90,9 +91,9 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	}
 	if l.OnMeasureBoundary != nil {
 		wg.Go(func() {
-			pause(ctx, l.Warmup)
+			wait.Sleep(ctx, l.Warmup)
 			l.OnMeasureBoundary()
-			pause(ctx, l.Duration)
+			wait.Sleep(ctx, l.Duration)
 			l.OnMeasureBoundary()
 		})
 	}
@@ -179,7 +180,7 @@ func (r *run) client(ctx context.Context, i int) {
 			}
 		}
 		if err != nil {
-			pause(ctx, 10*time.Millisecond)
+			wait.Sleep(ctx, 10*time.Millisecond)
 		}
 	}
 	r.mu.Lock()
@@ -223,25 +224,13 @@ func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Ti
 		return start, false
 	}
 	due := start.Add(after)
-	pause(ctx, time.Until(due))
+	wait.Sleep(ctx, time.Until(due))
 	return due, ctx.Err() == nil
 }
 
 // isBusyRejection reports whether err is a backpressure error from Almanac or etcd.
 func isBusyRejection(err error) bool {
 	return client.ReasonOf(err) == client.ReasonBusy || errors.Is(err, rpctypes.ErrTooManyRequests)
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	if d <= 0 {
-		return
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
 }
 
 // progress prints one line per second to w, until the caller calls the returned function. The

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // A load performs the requested number of operations with any batch size, and counts failures
@@ -103,7 +104,7 @@ func TestOpenLoopMeasuresFromScheduledTime(t *testing.T) {
 		return func(ctx context.Context, _ *rand.Rand, _ int) (int, error) {
 			if !stalled {
 				stalled = true
-				pause(ctx, 50*time.Millisecond)
+				wait.Sleep(ctx, 50*time.Millisecond)
 			}
 			return 1, nil
 		}
@@ -180,7 +181,7 @@ func TestLoadExcludesWarmup(t *testing.T) {
 					if time.Since(began) < 2*time.Second {
 						took = time.Second / 10 // would lift the rate if it counted
 					}
-					pause(ctx, took-time.Millisecond)
+					wait.Sleep(ctx, took-time.Millisecond)
 					return 1, nil
 				}
 			},
@@ -255,7 +256,7 @@ func TestOpenLoopReportsUnsentOperations(t *testing.T) {
 			l := Load{Clients: 1, Batch: 1, Rate: 100, Duration: 500 * time.Millisecond}
 			l.Request = func(int) Request {
 				return func(ctx context.Context, _ *rand.Rand, _ int) (int, error) {
-					pause(ctx, latency)
+					wait.Sleep(ctx, latency)
 					return 1, nil
 				}
 			}

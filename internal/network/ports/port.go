@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/socket"
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
@@ -257,7 +258,7 @@ func temporary(err error) bool {
 
 // backOff sleeps with exponential backoff. It returns false if the listener was closed.
 func (u *portListener) backOff(wait *time.Duration) bool {
-	*wait = min(max(2*(*wait), 5*time.Millisecond), time.Second)
+	*wait = backoff.Next(*wait, 5*time.Millisecond, time.Second)
 	select {
 	case <-time.After(*wait):
 		return true

@@ -7,6 +7,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
@@ -99,11 +100,9 @@ func permanent(err error) bool {
 // backoff returns how long to wait after the given number of consecutive failures. It uses
 // exponential backoff with jitter: the time doubles with each failure, and half of it is random.
 func (l *link) backoff(failures int, err error) time.Duration {
-	d := backoffMax
+	d := backoff.Nth(failures, backoffMin, backoffMax)
 	if permanent(err) {
 		d = backoffRejected
-	} else if failures < 6 {
-		d = min(d, backoffMin<<failures)
 	}
 	return d/2 + time.Duration(l.t.opts.Rand()*float64(d/2))
 }

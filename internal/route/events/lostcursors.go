@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
@@ -52,7 +53,7 @@ func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) 
 // cursor, retention could delete unacked events. A node calls it once at startup. It retries until
 // it succeeds or ctx ends.
 func (g *Gateway) RestoreLostCursors(ctx context.Context) {
-	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
+	for n := 0; ; n++ {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
 			// The conversion from data format 1 sets the dedup window to WhilePending. Users can
@@ -61,7 +62,7 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}
 		}
-		if err == nil || sleep(ctx, pause) != nil {
+		if err == nil || sleep(ctx, backoff.Nth(n, 100*time.Millisecond, time.Minute)) != nil {
 			return
 		}
 	}

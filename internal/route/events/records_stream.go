@@ -11,9 +11,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wait"
 )
 
 // "Waiting for results" in timeline/RECORDS.md explains this file.
@@ -175,7 +177,7 @@ func (s *endedStream) readPage(
 	ctx, waiting context.Context, jobs []*queriedJob, bytes int,
 ) (found []Record, unread []*queriedJob, err error) {
 	_, releaseMemory := admission.Checkpoint(ctx)
-	for delay := minBusyDelay; ; delay = min(2*delay, maxBusyDelay) {
+	for delay := minBusyDelay; ; delay = backoff.Next(delay, minBusyDelay, maxBusyDelay) {
 		found, unread, err = s.readRange(ctx, jobs, bytes)
 		if fault.KindOf(err) != fault.Busy {
 			return found, unread, err
@@ -184,10 +186,8 @@ func (s *endedStream) readPage(
 		if err := s.keepAlive(); err != nil {
 			return nil, nil, err
 		}
-		select {
-		case <-waiting.Done():
+		if !wait.Sleep(waiting, delay/2+rand.N(delay/2)) {
 			return nil, nil, err
-		case <-time.After(delay/2 + rand.N(delay/2)):
 		}
 	}
 }

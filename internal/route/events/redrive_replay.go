@@ -5,10 +5,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wait"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -74,7 +76,7 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 		case now().Sub(lastProgress) > retryListFullTimeout:
 			return retryListFull(l.Partition.Partition)
 		default:
-			pause = min(max(2*pause, 50*time.Millisecond), time.Second)
+			pause = backoff.Next(pause, 50*time.Millisecond, time.Second)
 		}
 	}
 	return nil
@@ -98,10 +100,8 @@ func left[T any](items []T, outcomes []timeline.Outcome) (rest []T) {
 }
 
 func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
+	if !wait.Sleep(ctx, d) {
 		return fault.Wrap(fault.Cancelled, ctx.Err(), "the request was cancelled")
-	case <-time.After(d):
-		return nil
 	}
+	return nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -505,7 +506,7 @@ const maxPause = 100 * time.Millisecond
 // retry schedules another attempt with exponential backoff. The first retry has no delay if the
 // error led to a better route (see correctsRoute).
 func (q *Request) retry(cause error) {
-	d := 5 * time.Millisecond << min(q.attempt, 6)
+	d := backoff.Nth(q.attempt, 5*time.Millisecond, maxPause)
 	atOnce := q.attempt == 0 && correctsRoute(cause)
 	q.attempt++
 	q.scheduleAttempt(d, atOnce, cause)
@@ -515,7 +516,7 @@ func (q *Request) retry(cause error) {
 // delay is meant to let the lock's holder finish. Most transactions need two replication round
 // trips for that.
 func (q *Request) retryAfterLock(cause error) {
-	d := 2 * time.Millisecond << min(q.lockRetries, 6)
+	d := backoff.Nth(q.lockRetries, 2*time.Millisecond, maxPause)
 	q.lockRetries++
 	if q.lockRetries == 1 {
 		q.lockAt = q.router.store.Clock().Coarse()
@@ -533,7 +534,6 @@ func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	if !hidesLock {
 		q.lastErr = cause
 	}
-	d = min(d, maxPause)
 	d = min(d/2+q.router.opts.Random(d), q.currentDeadline().Sub(q.router.store.Clock().Mono()))
 	switch {
 	case q.steps != nil && atOnce:

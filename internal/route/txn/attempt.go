@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/route/router"
@@ -125,7 +126,7 @@ func (x *transaction) markInFlight() bool {
 // close, it ends the request. Otherwise it schedules another attempt, with exponential backoff.
 func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
-	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)
+	d := backoff.Nth(x.attempts, 2*time.Millisecond, maxPause)
 	x.attempts++
 	x.inFlight = false
 	x.lastErr = v.Cause

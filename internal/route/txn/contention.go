@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
@@ -50,7 +51,7 @@ func (t *Transactions) contend(
 		if !granted && !r.Pause(ctx, pause) {
 			break
 		}
-		pause = min(2*pause, maxPause)
+		pause = backoff.Next(pause, firstPause, maxPause)
 	}
 	if mustRelease {
 		t.releaseInBackground(reservation)

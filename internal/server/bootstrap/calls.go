@@ -12,9 +12,11 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/almanacdb/almanac/internal/core/backoff"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/network/wait"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
@@ -137,12 +139,8 @@ type Dial func(ctx context.Context, addr string) (net.Conn, error)
 func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (*Rep, error) {
 	out := &wrapperspb.BytesValue{}
 	err := invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
-	for pause := 50 * time.Millisecond; status.Code(err) == codes.Unavailable &&
-		pause < 200*time.Millisecond; pause *= 2 {
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause):
-		}
+	for n := 0; n < 2 && status.Code(err) == codes.Unavailable; n++ {
+		wait.Sleep(ctx, backoff.Nth(n, 50*time.Millisecond, 100*time.Millisecond))
 		err = invoke(ctx, dial, addr, name, wrapperspb.Bytes(encode(req)), out)
 	}
 	if status.Code(err) == codes.Unimplemented {

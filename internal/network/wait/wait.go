@@ -1,0 +1,19 @@
+// Package wait provides a cancellable sleep in real time, such as the pause between two attempts of
+// a request.
+package wait
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep waits for d, or until ctx ends. It reports whether ctx is still active.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	if d > 0 {
+		select {
+		case <-time.After(d):
+		case <-ctx.Done():
+		}
+	}
+	return ctx.Err() == nil
+}
