@@ -24,8 +24,10 @@ import (
 type s3Config struct {
 	endpoint *url.URL
 	region   string // empty if the S3 client must discover the region
-	caBundle string // a file with additional CA certificates, or empty
-	env      config.EnvConfig
+	// baseEndpoint is the endpoint that is configured for all services, or empty.
+	baseEndpoint string
+	caBundle     string // a file with additional CA certificates, or empty
+	env          config.EnvConfig
 }
 
 // loadS3Config resolves each setting as the AWS CLI does: the environment overrides the profile.
@@ -46,6 +48,9 @@ func loadS3Config(ctx context.Context) (c s3Config, err error) {
 	fromProfile, _, _ := profile.GetServiceBaseEndpoint(ctx, "S3")
 	ignored, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, []any{c.env, profile})
 	endpoint := cmp.Or(fromEnv, c.env.BaseEndpoint, fromProfile, profile.BaseEndpoint)
+	if !ignored {
+		c.baseEndpoint = cmp.Or(c.env.BaseEndpoint, profile.BaseEndpoint)
+	}
 	if endpoint == "" || ignored {
 		endpoint = "https://s3.amazonaws.com"
 	}
@@ -78,7 +83,8 @@ func (c s3Config) loadProfile(ctx context.Context) (config.SharedConfig, error) 
 	switch {
 	case missing && c.profileName() != config.DefaultSharedConfigProfile:
 		return profile, fault.New(fault.Invalid, "the AWS profile %q does not exist", c.profileName()).
-			WithRemedy("set AWS_PROFILE to a profile in ~/.aws/config or ~/.aws/credentials, or unset it")
+			WithRemedy("set AWS_PROFILE to a profile in ~/.aws/config or ~/.aws/credentials, or unset it and " +
+				"AWS_DEFAULT_PROFILE")
 	case err != nil && !missing:
 		return profile, fault.Wrap(fault.Invalid, err, "the AWS profile %q is not valid", c.profileName()).
 			WithRemedy("correct it, or set AWS_PROFILE to another profile")

@@ -2,6 +2,7 @@ package archive
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -12,7 +13,9 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/stscreds"
 	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
+	"github.com/aws/aws-sdk-go-v2/service/sts"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
@@ -64,6 +67,7 @@ func (c s3Config) profileKeys(ctx context.Context) (aws.Credentials, error) {
 		// With defaults_mode = auto, loading alone would ask the metadata service.
 		config.WithEC2IMDSClientEnableState(imds.ClientDisabled),
 		config.WithDefaultRegion("us-east-1"), // STS needs a region to assume a role.
+		config.WithAssumeRoleCredentialOptions(c.useBaseEndpoint),
 		config.WithProcessCredentialOptions(func(o *processcreds.Options) { o.Timeout = credentialProcessTimeout }),
 	}
 	if c.caBundle != "" {
@@ -86,6 +90,18 @@ func (c s3Config) profileKeys(ctx context.Context) (aws.Credentials, error) {
 		return aws.Credentials{}, errNoKeys
 	}
 	return loaded.Credentials.Retrieve(ctx)
+}
+
+// useBaseEndpoint sends the request for a role to the endpoint for all services, unless STS has one
+// of its own. The SDK creates that client before it reads the setting, and would ask Amazon.
+func (c s3Config) useBaseEndpoint(o *stscreds.AssumeRoleOptions) {
+	client, ok := o.Client.(*sts.Client)
+	if !ok || c.baseEndpoint == "" {
+		return
+	}
+	options := client.Options()
+	options.BaseEndpoint = cmp.Or(options.BaseEndpoint, &c.baseEndpoint)
+	o.Client = sts.New(options)
 }
 
 // usesMachine reports whether a provider would ask the metadata service of the machine or the

@@ -132,3 +132,21 @@ func TestS3AsksMetadataServiceOnlyIfToldTo(t *testing.T) {
 		t.Errorf("the key is %q, %v", keys.AccessKeyID, err)
 	}
 }
+
+func TestS3AssumesRoleAtTheConfiguredEndpoint(t *testing.T) {
+	mock := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, "<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>role</AccessKeyId>"+
+			"<SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>"+
+			"<Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>")
+	}))
+	defer mock.Close()
+	withoutKeysInEnvironment(t)
+	t.Setenv("AWS_ENDPOINT_URL", mock.URL)
+	setFile(t, "AWS_CONFIG_FILE", "[default]\nrole_arn = arn:aws:iam::123456789012:role/r\n"+
+		"source_profile = base\n[profile base]\naws_access_key_id = base\naws_secret_access_key = s\n")
+	b, err := openBucket(place)
+	must(t, err)
+	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.AccessKeyID != "role" {
+		t.Errorf("the key is %q, %v", keys.AccessKeyID, err)
+	}
+}
