@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+import uvloop
 from workflows import TIMEOUT, error_of
 
 from almanac import AlmanacError, AsyncAlmanac, JobError, StepError
@@ -249,7 +250,8 @@ def test_hung_thread_does_not_block_a_queued_call(node, name, released, limit, c
     assert run_with_executor(main, released).startswith("almanac-executor")
 
 
-def test_worker_survives_more_hung_calls_than_asyncio_has_threads(node, name, released):
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_worker_survives_more_hung_calls_than_the_loop_has_threads(node, name, released, run):
     count = 33
 
     async def hang():
@@ -272,7 +274,7 @@ def test_worker_survives_more_hung_calls_than_asyncio_has_threads(node, name, re
             finally:
                 released.set()
 
-    assert asyncio.run(main()) == 7
+    assert run(main()) == 7
 
 
 def test_worker_keeps_the_executor_of_the_application(node, name, released):

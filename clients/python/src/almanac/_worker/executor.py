@@ -24,13 +24,19 @@ _STUCK_TIMEOUT = 60
 _probed_at: dict[asyncio.AbstractEventLoop, float] = {}
 
 
+def _is_implicit(loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> bool:
+    """Report whether a thread belongs to an executor that the loop has created by itself."""
+    # A loop does not reveal its executor. asyncio names the threads of its own, but uvloop doesn't.
+    prefix = "asyncio_" if isinstance(loop, asyncio.BaseEventLoop) else "ThreadPoolExecutor-"
+    return thread.name.startswith(prefix)
+
+
 def enlarge() -> None:
-    """Replace the running loop's executor, if asyncio has created it."""
+    """Replace the running loop's executor, if the loop has created it."""
     loop = asyncio.get_running_loop()
 
     def replace(thread: asyncio.Future[threading.Thread]) -> None:
-        # A loop does not reveal its executor, but asyncio names the threads of its own.
-        if not thread.cancelled() and not thread.exception() and thread.result().name.startswith("asyncio_"):
+        if not thread.cancelled() and not thread.exception() and _is_implicit(loop, thread.result()):
             loop.set_default_executor(ThreadPoolExecutor(_MAX_THREADS, "almanac-executor"))
 
     with suppress(RuntimeError):  # The executor was shut down.
