@@ -85,3 +85,16 @@ func TestSelectorRejectsANumberThatIsAmbiguous(t *testing.T) {
 		}
 	}
 }
+
+func TestRedriveFailsIfTheRetryListIsFull(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "workers", "--retry-limit", "2")
+	s.ok("event", "publish", "t", "letter", "--count", "5")
+	s.ok("event", "subscribe", "t", "--group", "workers", "--nack", "--give-up", "--count", "5")
+	r := s.run("dlq", "redrive", "t", "--group", "workers")
+	if r.code != 1 || !strings.Contains(r.out, "2 redriven") || !strings.Contains(r.err, "no room for 3") {
+		t.Errorf("%+v", r)
+	}
+}

@@ -108,9 +108,22 @@ func (f *bulkFlags) change(
 		}
 		if err != nil {
 			err = cli.Partial(err, f.repeatRemedy())
+		} else if !f.dryRun {
+			err = checkRoom(&result)
 		}
 		return errors.Join(err, f.report(a, topic, &result, done, label))
 	})
+}
+
+// checkRoom returns an error if a retry has found no room for some jobs. A script might otherwise
+// take them for done, and purge them.
+func checkRoom(result *client.JobsChanged) error {
+	left := result.Left["retry_list_full"]
+	if left == 0 {
+		return nil
+	}
+	return cli.Partial(fmt.Errorf("the group's retry list has no room for %d of the selected jobs", left),
+		"repeat the command when fewer jobs are retrying, or raise the group's --retry-limit")
 }
 
 // preview makes a dry run first if the user must know its result.

@@ -174,7 +174,8 @@ var lineOptions = json.JoinOptions(
 	json.RejectUnknownMembers(true), json.MatchCaseInsensitiveNames(true), jsonv1.ParseBytesWithLooseRFC4648(true))
 
 const (
-	oneObjectPerLine = "write exactly one JSON object per line; `jq -c . FILE` reformats a file, and " +
+	oneObjectPerLine = "write exactly one JSON object per line, with each field once and no broken escape; " +
+		"`jq -c . FILE` reformats a file, and " +
 		"`jq -c '.[]' FILE` an array"
 	eventFields = "use the strings payload or payload_base64, id, key, at or in, unique and only_if, the object " +
 		"of strings headers, the boolean replace, and the integer expect_last"
