@@ -76,6 +76,7 @@ type Server struct {
 	tracing    atomic.Pointer[tracing]         // nil until SetTracer
 	slow       slowLog
 	stopping   atomic.Bool
+	waiting    atomic.Pointer[fault.Error] // see SetWaiting
 	registry   *prometheus.Registry
 	metrics    *metrics
 	history    *history
@@ -184,6 +185,9 @@ func deniedStatus(err error) int {
 // SetStopping marks the node as shutting down. From then on, the node reports that it is healthy
 // but not ready, so that load balancers stop sending it requests.
 func (s *Server) SetStopping() { s.stopping.Store(true) }
+
+// SetWaiting gives the reason why a node that belongs to a cluster has not started as a member yet.
+func (s *Server) SetWaiting(reason *fault.Error) { s.waiting.Store(reason) }
 
 // Metrics returns the source of all metrics.
 func (s *Server) Metrics() prometheus.Gatherer { return s.registry }

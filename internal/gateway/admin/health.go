@@ -113,6 +113,9 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 	}
 	m := s.joined()
 	if m == nil {
+		if reason := s.waiting.Load(); reason != nil {
+			return []string{explain(reason)}
+		}
 		return []string{
 			"this node has not joined a cluster yet; create one with: almanac init --endpoints " + s.opts.Address(),
 		}

@@ -36,6 +36,7 @@ type Bootstrapper struct {
 	warned            sync.Map // see warnOnce
 	member            atomic.Pointer[Member]
 	deciding          sync.Mutex // serializes the operations that can give this node an identity
+	callers           callers    // the nodes that have asked this one during AwaitRelease
 }
 
 // Member holds what a node needs in order to admit other nodes, once it has joined a cluster

@@ -22,6 +22,12 @@ import (
 
 const serviceName = "almanac.peer.v1.Formation"
 
+type describeRequest struct {
+	// From is the caller's peer address, or empty. A node that waits in AwaitRelease may know no
+	// other way to the caller.
+	From string `json:"from,omitempty"`
+}
+
 type describeReply struct {
 	Node    base.NodeDescriptor  `json:"node"` // the ID is 0 until the node has joined
 	Cluster base.ClusterID       `json:"cluster"`
@@ -171,9 +177,14 @@ func invoke(ctx context.Context, dial Dial, addr, name string, in, out *wrappers
 
 // describe fetches the descriptor and the cluster ID of the node at addr.
 func describe(ctx context.Context, dial Dial, addr string) (*describeReply, error) {
+	return describeFrom(ctx, dial, addr, "")
+}
+
+// describeFrom is like the function describe, but also tells the node the caller's peer address.
+func describeFrom(ctx context.Context, dial Dial, addr, from string) (*describeReply, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	return call[describeReply](ctx, dial, addr, "Describe", struct{}{})
+	return call[describeReply](ctx, dial, addr, "Describe", describeRequest{From: from})
 }
 
 // describeFounder is like the function describe, but for a node listed in --join. It fails if the

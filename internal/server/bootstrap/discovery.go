@@ -114,6 +114,13 @@ func (f *Bootstrapper) warnOnce(key, message string, fields ...any) {
 	}
 }
 
+// warnSilent logs once why an address does not answer.
+func (f *Bootstrapper) warnSilent(addr, message string, err error) {
+	if time.Since(f.started) > 2*time.Second { // nodes that start together need some time
+		f.warnOnce(addr, message, "peer", addr, "err", err, "remedy", fault.As(err).Remedy)
+	}
+}
+
 // joinAddresses returns the addresses in --join, and those that its lookups find now.
 func (f *Bootstrapper) joinAddresses(ctx context.Context) []string {
 	return append(f.resolve(ctx), f.joins...)
@@ -127,9 +134,7 @@ func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) 
 			isSelf := candidateOf(rep.Node) == candidateOf(f.self.Descriptor())
 			return isSelf || found(rep)
 		}
-		if time.Since(f.started) > 2*time.Second { // nodes that start together need some time
-			f.warnOnce(addr, "an address in --join does not respond as a node", "peer", addr, "err", err)
-		}
+		f.warnSilent(addr, "an address in --join does not respond as a node", err)
 		return true
 	})
 }
@@ -152,7 +157,7 @@ func (f *Bootstrapper) describeAll(
 			break
 		}
 		asking.Go(func() error {
-			rep, err := describe(ctx, f.dialAnyHost, addr)
+			rep, err := describeFrom(ctx, f.dialAnyHost, addr, f.address())
 			mu.Lock()
 			defer mu.Unlock()
 			if ctx.Err() == nil && !report(addr, rep, err) {

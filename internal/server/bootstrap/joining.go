@@ -160,12 +160,12 @@ func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDesc
 // find queries one address from --join. It returns true if a node responds and belongs to a
 // cluster.
 func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
-	rep, err := describe(ctx, f.dial, addr)
+	rep, err := describeFrom(ctx, f.dial, addr, f.address())
 	return err == nil && f.learnFrom(rep, learn)
 }
 
 // learnFrom records the addresses in a peer's description. It returns false if the peer belongs to
-// no cluster.
+// no cluster, or has not started as a member yet.
 func (f *Bootstrapper) learnFrom(rep *describeReply, learn func([]base.NodeDescriptor)) bool {
 	if rep.Cluster.IsZero() {
 		return false
@@ -179,6 +179,9 @@ func (f *Bootstrapper) learnFrom(rep *describeReply, learn func([]base.NodeDescr
 					"empty --data-dir")
 		}
 		return true
+	}
+	if rep.Node.Incarnation == (base.Incarnation{}) {
+		return false // The peer is in AwaitRelease, and a new address needs a newer incarnation.
 	}
 	if rep.Node.Node != id.Node {
 		learn([]base.NodeDescriptor{rep.Node})

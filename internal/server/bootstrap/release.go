@@ -3,6 +3,7 @@ package bootstrap
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -27,6 +28,26 @@ const UpgradeRemedy = "either start this node with the cluster's current release
 	"to 0.5.0, run `almanac cluster finalize`, and then upgrade to this release; or stop all nodes, and then " +
 	"start them all with this release"
 
+// callers is a set of at most maxResolved peer addresses. It is safe for concurrent use.
+type callers struct {
+	mu        sync.Mutex
+	addresses []string
+}
+
+func (c *callers) add(addr string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if addr != "" && len(c.addresses) < maxResolved && !slices.Contains(c.addresses, addr) {
+		c.addresses = append(c.addresses, addr)
+	}
+}
+
+func (c *callers) list() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.addresses)
+}
+
 // RegisterUnconverted is like Register, for a member that is in AwaitRelease. Such a node tells
 // others who it is and which release it runs, and rejects all other calls with `reason`.
 func (f *Bootstrapper) RegisterUnconverted(s grpc.ServiceRegistrar, id *Identity, reason error) {
@@ -36,9 +57,11 @@ func (f *Bootstrapper) RegisterUnconverted(s grpc.ServiceRegistrar, id *Identity
 	self.Instance = id.Instance
 	self.Incarnation = base.Incarnation{}
 	reply := &describeReply{Node: self, Cluster: id.Bootstrap.Cluster, System: id.System, Level: command.Level}
-	methods := []grpc.MethodDesc{
-		method("Describe", func(context.Context, *struct{}) (*describeReply, error) { return reply, nil }),
+	describe := func(_ context.Context, req *describeRequest) (*describeReply, error) {
+		f.callers.add(req.From)
+		return reply, nil
 	}
+	methods := []grpc.MethodDesc{method("Describe", describe)}
 	reject := func(context.Context, *struct{}) (*struct{}, error) { return nil, reason }
 	for _, name := range []string{"Init", "Offer", "Register", "ConfirmRebuild"} {
 		methods = append(methods, method(name, reject))
@@ -79,8 +102,12 @@ func (f *Bootstrapper) missingVoters(ctx context.Context, id *Identity) (missing
 	system := id.System
 	answered := map[base.NodeID]bool{id.Node: true}
 	// A majority does not end the round, because a slower answer may come from an earlier release.
-	f.describeAll(ctx, f.peerAddresses(ctx, id), func(_ string, reply *describeReply, callErr error) bool {
-		if callErr != nil || reply.Cluster != id.Bootstrap.Cluster {
+	f.describeAll(ctx, f.peerAddresses(ctx, id), func(addr string, reply *describeReply, callErr error) bool {
+		if callErr != nil {
+			f.warnSilent(addr, "a peer does not answer", callErr)
+			return true
+		}
+		if reply.Cluster != id.Bootstrap.Cluster {
 			return true
 		}
 		if reply.Level < command.Level {
@@ -112,9 +139,10 @@ func (f *Bootstrapper) missingVoters(ctx context.Context, id *Identity) (missing
 	return missing, nil
 }
 
-// peerAddresses returns the last known addresses of the other nodes, and those that --join finds.
+// peerAddresses returns the last known addresses of the other nodes, those that --join finds, and
+// those of the nodes that have asked this one.
 func (f *Bootstrapper) peerAddresses(ctx context.Context, id *Identity) []string {
-	addresses := f.joinAddresses(ctx)
+	addresses := append(f.joinAddresses(ctx), f.callers.list()...)
 	for _, n := range NewDirectory(id.Bootstrap.Nodes, id.Known).List() {
 		if n.Node != id.Node && n.Peer != "" {
 			addresses = append(addresses, n.Peer)

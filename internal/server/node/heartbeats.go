@@ -90,11 +90,11 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		h.expelled()
 		return nil
 	}
+	if err := h.checkResponse(reply, err); err != nil {
+		h.node.failure.set(err)
+		return err
+	}
 	if err == nil {
-		if err := checkClusterLevel(reply.Level); err != nil {
-			h.node.failure.set(err)
-			return err
-		}
 		h.checkClock(sentMS, reply.Clock)
 		h.succession.Learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)

@@ -2,12 +2,15 @@ package node
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
@@ -33,7 +36,8 @@ func (n *Node) waitUnconverted(id *bootstrap.Identity) {
 	reason := fault.New(fault.Unavailable,
 		"node %d has the data of an earlier release, and waits for a majority of the nodes to run this release",
 		id.Node).
-		WithRemedy("start the other nodes with this release")
+		WithRemedy("start the other nodes with this release; if they run, see this node's log")
+	n.admin.SetWaiting(reason)
 	peer := grpc.NewServer(peerServerOptions(n.Address())...)
 	n.bootstrapper.RegisterUnconverted(peer, id, reason)
 	n.serveWaiting(grpcapi.NewUnavailable(reason), peer)
@@ -76,20 +80,50 @@ func checkClusterLevel(level uint32) error {
 	return command.Supports(level, "the cluster")
 }
 
+// refuseToJoin returns the error with which a node exits that has joined an older cluster.
+func refuseToJoin(node base.NodeID, cause error) error {
+	return fault.Wrap(fault.Invalid, cause, "this new node cannot serve the cluster that it has joined").
+		WithRemedy("%s. This node holds no data yet, so empty its directory if the cluster's release rejects it; "+
+			"to do without the node, run `almanac cluster remove %d`", bootstrap.UpgradeRemedy, node)
+}
+
+// checkResponse returns an error if the outcome of a heartbeat shows that this node must not serve
+// its cluster.
+func (h *heartbeats) checkResponse(reply *wire.HeartbeatReply, failure error) error {
+	isNew := !h.node.stores.converted()
+	if failure != nil {
+		// The releases before 0.1.0 cannot decode a heartbeat.
+		if isNew && fault.KindOf(failure) == fault.Corrupt {
+			return refuseToJoin(h.store.Node(), errors.New("the cluster runs a release before 0.1.0"))
+		}
+		return nil
+	}
+	err := checkClusterLevel(reply.Level)
+	if isNew && fault.KindOf(err) == fault.Invalid {
+		return refuseToJoin(h.store.Node(), err)
+	}
+	return err
+}
+
 // levelLogInterval is how often a new node logs that it is still waiting for the cluster's level.
 const levelLogInterval = 10 * time.Second
 
 // awaitConversion waits until the heartbeats have converted the data directory. It returns false if
 // ctx is done first.
 func (h *heartbeats) awaitConversion(ctx context.Context) bool {
+	reason := fault.New(fault.Unavailable,
+		"this node has joined, but waits for the cluster to report its feature level").
+		WithRemedy("check `almanac cluster status`; the other nodes must run 0.5.0 or this release")
+	warnings := time.NewTicker(levelLogInterval)
+	defer warnings.Stop()
 	for !h.node.stores.converted() {
+		h.node.admin.SetWaiting(reason)
 		select {
 		case <-ctx.Done():
 			return false
 		case <-h.beaten:
-		case <-time.After(levelLogInterval):
-			h.node.opts.Logger.Warn("this node has joined, but waits for the cluster to report its feature level",
-				"remedy", "check `almanac cluster status`; the other nodes must run 0.5.0 or this release")
+		case <-warnings.C:
+			h.node.opts.Logger.Warn(reason.Text, "remedy", reason.Remedy)
 		}
 	}
 	return true

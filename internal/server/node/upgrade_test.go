@@ -4,6 +4,7 @@ import (
 	"context"
 	"io/fs"
 	"maps"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -58,6 +59,9 @@ func TestMemberWithOlderDataChangesNothingWithoutAMajority(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "waits for a majority") {
 		t.Errorf("a client gets %v", err)
 	}
+	if _, body, _ := ask(t.Context(), first, http.MethodGet, "/readyz"); !strings.Contains(body, "waits for a majority") {
+		t.Errorf("/readyz says %q", body)
+	}
 	stop(first)
 	if !maps.Equal(before, directoryContents(t, options[0].DataDir)) {
 		t.Error("the node has changed its data directory")
@@ -71,6 +75,21 @@ func TestMemberWithOlderDataChangesNothingWithoutAMajority(t *testing.T) {
 	if !last.stores.converted() {
 		t.Error("the last node serves with its old format")
 	}
+}
+
+// All addresses have changed, and the first node has no --join, so it can only be found.
+func TestMemberWithOlderDataAsksTheNodesThatAskIt(t *testing.T) {
+	t.Parallel()
+	options := stopWithOlderFormat(t)
+	moved := freeAddresses(t, 3)
+	for i := range options {
+		options[i].Peer = moved[i]
+		options[i].Join = moved[:1]
+	}
+	options[0].Join = nil
+	nodes := startAll(t, options)
+	members(t, nodes)
+	wantValue(t, connect(t, nodes[0]), "k", "v")
 }
 
 // Only the log store shows that such a node has peers.

@@ -52,6 +52,18 @@ func TestOlderClustersNeedAStop(t *testing.T) {
 	}
 }
 
+// Such a cluster cannot decode the heartbeat, and so never reports its level.
+func TestNewNodeRefusesAClusterWithPositionalMessages(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	u := startRelease(t, 1, level4)
+	added, err := u.Add()
+	if err != nil {
+		t.Fatal(err)
+	}
+	u.exitsWithBothWays(added)
+}
+
 // runOld runs a command of the cluster's release.
 func (u *upgrading) runOld(args ...string) {
 	u.t.Helper()

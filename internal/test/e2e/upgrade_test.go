@@ -24,6 +24,8 @@ const (
 	level8 = "60bc6db5"
 	// level7 is the commit of 0.3.0, the release with feature level 7.
 	level7 = "ff9d1a3f"
+	// level4 is the commit of the last release with feature level 4.
+	level4 = "d69513a0"
 	// level3 is the commit of the last release with feature level 3.
 	level3 = "e2b8bb57"
 )
