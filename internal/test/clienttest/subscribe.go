@@ -195,7 +195,8 @@ func (x *session) release() {
 			continue
 		}
 		p.holder = nil
-		if slices.Contains(x.claimed, e) {
+		// An extension starts the deadline too, and may arrive before the report of the take.
+		if slices.Contains(x.claimed, e) && p.untilMS == 0 {
 			x.g.uncount(p)
 		} else if policy := x.g.info.GetPolicy(); p.attempts-p.untaken >= policy.GetMaxDeliveries() {
 			x.g.deadLetter(e, almanacv1.DeadReason_DEAD_REASON_DELIVERIES)
