@@ -10,7 +10,7 @@ import (
 // JoinRanges subscribes to a topic that lies in these ranges, of so many partitions each, without
 // asking a catalogue.
 func (g *Gateway) JoinRanges(
-	t catalogue.Topic, group catalogue.Group, ranges []base.RangeDescriptor, each int,
+	t catalogue.Topic, group catalogue.Group, ranges []base.RangeDescriptor, each int, who subscription.Identity,
 ) *subscription.Subscription {
 	var list [][]base.Partition
 	for i, d := range ranges {
@@ -20,7 +20,7 @@ func (g *Gateway) JoinRanges(
 			list[i] = append(list[i], base.Partition(i*each+p))
 		}
 	}
-	return g.Subscriptions.Start(t, group, list, subscription.Scope{})
+	return g.Subscriptions.Start(t, group, list, subscription.Scope{Identity: who})
 }
 
 // PartitionsSpan returns the span of some of a topic's partitions.

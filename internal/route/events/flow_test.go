@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/test/bufconn"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -40,6 +41,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/clienttest"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/mutation"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -230,9 +232,9 @@ type faces struct {
 }
 
 func (f faces) Subscribe(
-	context.Context, string, string, events.NewGroup, subscription.Identity,
+	_ context.Context, _, _ string, _ events.NewGroup, who subscription.Identity,
 ) (subscriber.Subscription, error) {
-	return f.w.events.JoinRanges(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
+	return f.w.events.JoinRanges(flowTopic, theGroup, f.w.ranges, flowPartitions, who), nil
 }
 
 func (f faces) RangeOf(_ context.Context, p base.PartitionID) (base.RangeID, error) {
@@ -259,12 +261,13 @@ type gatewayNode struct{ grpcapi.Node }
 func (gatewayNode) ClientAddress(base.NodeID) string { return "" }
 
 // eventsOnly registers only the service Events, because this world has no routes for clients to
-// watch.
+// watch. A stand-in for the service Cluster reports the feature level.
 type eventsOnly struct{ *grpc.Server }
 
 func (s eventsOnly) RegisterService(service *grpc.ServiceDesc, implementation any) {
 	if service.ServiceName == "almanac.v1.Events" {
 		s.Server.RegisterService(service, implementation)
+		almanacv1.RegisterClusterServer(s.Server, clienttest.Cluster{})
 	}
 }
 
