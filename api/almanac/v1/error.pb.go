@@ -35,7 +35,7 @@ type ErrorDetail struct {
 	// The range that the error is about; 0 if none.
 	RangeId uint64 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The routes of the affected ranges, as far as the responding node knows them. Set only for
-	// errors about where keys are stored, such as "cross_range".
+	// errors about where keys are stored, such as "wrong_range".
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
 	// How long to wait before a retry, in milliseconds. It is set for "rate_limited", and for the
 	// "unknown_outcome" of a write that is still queued in an overloaded range.

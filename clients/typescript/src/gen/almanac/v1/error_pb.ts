@@ -50,7 +50,7 @@ export type ErrorDetail = Message<"almanac.v1.ErrorDetail"> & {
 
   /**
    * The routes of the affected ranges, as far as the responding node knows them. Set only for
-   * errors about where keys are stored, such as "cross_range".
+   * errors about where keys are stored, such as "wrong_range".
    *
    * @generated from field: repeated almanac.v1.Route routes = 5;
    */
