@@ -37,7 +37,7 @@ func (c *Call) streamAttempt(
 ) (*almanacv1.StreamReply, *rpcerr.Error) {
 	p := c.Pool
 	if c.ID != nil {
-		if e := p.requests.assign(ctx, deadline, m, c.ID); e != nil {
+		if e := p.requests.assign(ctx, deadline, s, m, MinLevel, c.ID); e != nil {
 			return nil, e
 		}
 	}

@@ -58,9 +58,9 @@ func (r *requestIDs) now() int64 {
 
 // assign fills in the request ID, unless an earlier attempt has already done so. A request ID
 // contains the cluster's time. If the client does not know that time yet, assign waits until a
-// server reports it on the stream m.
+// server reports it on the stream m to the server s. The request needs the feature level minLevel.
 func (r *requestIDs) assign(
-	ctx context.Context, deadline time.Time, m *mux.Mux, id *almanacv1.RequestId,
+	ctx context.Context, deadline time.Time, s *Server, m *mux.Mux, minLevel uint32, id *almanacv1.RequestId,
 ) *rpcerr.Error {
 	if id.Number != 0 {
 		return nil
@@ -72,6 +72,10 @@ func (r *requestIDs) assign(
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, deadline)
 			defer cancel()
+		}
+		// A node that is far too old never reports the time, so the wait would hide the cause.
+		if e := s.checkLevel(ctx, minLevel, nil); e != nil {
+			return e
 		}
 		select {
 		case <-r.timeKnown:

@@ -16,7 +16,7 @@ func TestRequestIDsFollowClusterTime(t *testing.T) {
 		r.observeTime(ms)
 		for range 100 {
 			id := &almanacv1.RequestId{}
-			if e := r.assign(t.Context(), time.Time{}, nil, id); e != nil {
+			if e := r.assign(t.Context(), time.Time{}, nil, nil, MinLevel, id); e != nil {
 				t.Fatal(e)
 			}
 			name := [2]uint64{id.GetClientId(), id.GetNumber()}

@@ -95,7 +95,7 @@ func (c *Call) unaryWriteAttempt(
 		return err
 	}
 	deadline, _ := ctx.Deadline()
-	if err := c.Pool.requests.assign(ctx, deadline, m, c.ID); err != nil {
+	if err := c.Pool.requests.assign(ctx, deadline, s, m, minLevelOf(method), c.ID); err != nil {
 		return err
 	}
 	return c.watchUnary(ctx, s, writeCheckInterval, func() bool { return c.checkWrite(s) }, method, request, response)
