@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/test/bufconn"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -260,14 +259,16 @@ type gatewayNode struct{ grpcapi.Node }
 
 func (gatewayNode) ClientAddress(base.NodeID) string { return "" }
 
-// eventsOnly registers only the service Events, because this world has no routes for clients to
-// watch. A stand-in for the service Cluster reports the feature level.
-type eventsOnly struct{ *grpc.Server }
+// workerServices registers only the services that a worker needs. This world has no routes for
+// clients to watch, so a stand-in for the service Cluster reports the feature level.
+type workerServices struct{ *grpc.Server }
 
-func (s eventsOnly) RegisterService(service *grpc.ServiceDesc, implementation any) {
-	if service.ServiceName == "almanac.v1.Events" {
+func (s workerServices) RegisterService(service *grpc.ServiceDesc, implementation any) {
+	switch service.ServiceName {
+	case "almanac.v1.Events", "almanac.v1.Records":
 		s.Server.RegisterService(service, implementation)
-		almanacv1.RegisterClusterServer(s.Server, clienttest.Cluster{})
+	case "almanac.v1.Cluster":
+		s.Server.RegisterService(service, clienttest.Cluster{})
 	}
 }
 
@@ -426,7 +427,7 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 		server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
 		}))
-		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(eventsOnly{server})
+		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(workerServices{server})
 		running.Go(func() { _ = server.Serve(w.conn) })
 
 		w.publish(events)

@@ -23,7 +23,7 @@ type listeners map[string]*bufconn.Listener
 
 func clientAddress(id base.NodeID) string { return fmt.Sprintf("n%d:2", id) }
 
-// serveClients starts the service Events on every node.
+// serveClients starts the services for workers on every node.
 func (w *world) serveClients() (_ listeners, stop func()) {
 	ports := listeners{}
 	var servers []*grpc.Server
@@ -32,10 +32,10 @@ func (w *world) serveClients() (_ listeners, stop func()) {
 		server := grpc.NewServer(grpc.WaitForHandlers(true),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second}))
 		grpcapi.New(grpcapi.Options{
-			Events: grpcapi.EventsOf(g), Groups: events.Groups{Gateway: g},
+			Events: grpcapi.EventsOf(g), Groups: events.Groups{Gateway: g}, Records: g,
 			UntilIsolated: g.Subscriptions.UntilIsolated,
 			Node:          gatewayNode{},
-		}).Register(eventsOnly{server})
+		}).Register(workerServices{server})
 		go func() { _ = server.Serve(port) }()
 		ports[clientAddress(n.id)] = port
 		servers = append(servers, server)
