@@ -68,7 +68,13 @@ func TestOverload(t *testing.T) {
 			c.prepareOverload()
 			elections := c.countLogged("leads range")
 			var overload tally
+			began := time.Now()
 			overloaded := c.measure(kind, kind.callers, 7*time.Second, 10*time.Second, &overload)
+			if kind.name == "etcd" {
+				// That client holds no call back, so hundreds of its responses arrive at once. The
+				// rate of the whole run does not depend on whether such a burst is just in time.
+				overloaded = float64(overload.writes.Load()) / time.Since(began).Seconds()
+			}
 			recovered := c.measure(kind, saturatingCallers, 5*time.Second, 3*time.Second, new(tally))
 			t.Logf("%.0f writes per second with %d callers, and then %.0f with %d",
 				overloaded, kind.callers, recovered, saturatingCallers)
