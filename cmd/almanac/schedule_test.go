@@ -1,8 +1,6 @@
 package main
 
 import (
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -85,19 +83,9 @@ func TestScheduleWithNoOverlapDoesNotPileUpAndSurvivesARestore(t *testing.T) {
 			t.Errorf("topic %s has %d runs, want %d", topic, got, want)
 		}
 	}
-	backUp := func(wantFormat string) (dir string) {
-		t.Helper()
-		dir = t.TempDir()
-		sh.ok("backup", "create", dir, "--no-throttle")
-		manifests, _ := filepath.Glob(filepath.Join(dir, "backups", "*.json"))
-		manifest, _ := os.ReadFile(manifests[0])
-		contains(string(manifest), `"format":`+wantFormat)
-		return dir
-	}
 	sh.ok("topic", "create", "t", "--partitions", "1")
 	sh.ok("group", "create", "t", "--group", "g")
 	sh.ok("schedule", "put", "t", "s", "--cron", "@hourly")
-	backUp("2")
 	contains(sh.ok("schedule", "put", "t", "s", "--cron", "@hourly", "--no-overlap"), "2090-01-01 01:00:00")
 	wantRuns("t", 0)
 	contains(node.Next().UTC().String(), "2090-01-01 01:00")
@@ -106,7 +94,8 @@ func TestScheduleWithNoOverlapDoesNotPileUpAndSurvivesARestore(t *testing.T) {
 	wantRuns("t", 1)
 	contains(sh.ok("schedule", "show", "t", "s", "-o", "json"), `"skipped":6,"no_overlap":true`)
 
-	dir := backUp("5")
+	dir := t.TempDir()
+	sh.ok("backup", "create", dir, "--no-throttle")
 	sh.ok("event", "subscribe", "t", "--group", "g", "--count", "1")
 	node.Advance(3 * time.Hour)
 	wantRuns("t", 2)

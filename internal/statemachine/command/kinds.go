@@ -170,6 +170,7 @@ var kinds = [...]kind{
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
 	KindLoad: withBody(kind{
 		name: "restored records", raisesClock: true, loads: true, level: LoadLevel, grows: loadGrows,
+		changedAt: levels{10}, // The records may follow the rules of that level.
 	},
 		encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],

@@ -50,6 +50,15 @@ type upgrading struct {
 	check func()
 }
 
+// backUpAtTheNewLevel returns the location of a backup with the topic "t", from a new cluster.
+func backUpAtTheNewLevel(t *testing.T) string {
+	source, location := start(t, 1), t.TempDir()
+	source.mustRun("topic", "create", "t")
+	source.mustRun("backup", "create", location, "--no-throttle")
+	source.Terminate(source.Nodes[0])
+	return location
+}
+
 // useReleasedFeatures runs the commands of the last release that its other users here omit.
 func (u *upgrading) useReleasedFeatures() {
 	for _, command := range []string{
@@ -308,9 +317,11 @@ func (u *upgrading) wantFailure(a answer, texts ...string) {
 // TestUpgradeCanBeRolledBack follows docs/operating/upgrades.md in both directions, under load.
 func TestUpgradeCanBeRolledBack(t *testing.T) {
 	t.Parallel()
-	// These commands must fail until the upgrade is finalized, and then succeed.
-	var gated [][]string
 	u := startOldCluster(t, 3)
+	newer := backUpAtTheNewLevel(t)
+	// These commands must fail until the upgrade is finalized, and then succeed.
+	gated := [][]string{{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"}}
+	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
 	u.startLoad()
 	u.useReleasedFeatures()
 	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
