@@ -19,8 +19,7 @@ import (
 type cancelFlags struct {
 	ref refFlags
 	bulkFlags
-	all  bool
-	file string
+	all bool
 }
 
 func newEventCancelCommand(a *cli.App) *cobra.Command {
@@ -52,9 +51,6 @@ it again to cancel the remaining events.
 To also cancel events that are due, select a consumer group's jobs with --group and --state. The
 group only selects: the events are cancelled for all groups. A running job may still finish.
 
-To cancel exactly the events that "almanac event list -o json" has written to a file, pass --file.
-The events are cancelled for all groups, whether they are pending or due.
-
 A workflow that has started is asked to cancel, and is "cancelling" until a worker has run its
 cleanup. Its result is handed_out. With --force, it ends at once, and neither cleans up nor cancels
 its children.`,
@@ -63,9 +59,6 @@ almanac event cancel reminders --id-prefix order-17/ --dry-run
 almanac event cancel reminders --group mail --state pending,ready,backoff --header release=41`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("file") {
-				return f.cancelListed(cmd, a, args[0])
-			}
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
@@ -90,8 +83,6 @@ almanac event cancel reminders --group mail --state pending,ready,backoff --head
 		"select jobs by their state in this consumer group. The cancel still affects all groups")
 	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)
 	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic, or all jobs in --state")
-	cmd.Flags().StringVar(&f.file, "file", "",
-		"cancel the events in this output of \"almanac event list -o json\". Pass - to read from stdin")
 	cmd.Flags().BoolVar(&f.force, "force", false, "end started workflows at once, without their cleanup")
 	trackRepeats(cmd.Flags())
 	return cmd

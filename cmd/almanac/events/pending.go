@@ -160,7 +160,6 @@ func parseHeaders(flags []string) (headers []client.Header, err error) {
 func newEventListCommand(a *cli.App) *cobra.Command {
 	var f selectorFlags
 	var limit int
-	var movable bool
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
 		Short: "List the events of a topic, or the jobs of a consumer group",
@@ -184,13 +183,7 @@ Each job also shows its task, its attempt number, its number of failures and its
 run a retrying or dead job now, use "almanac event retry".
 
 To copy events, list them with -o json and without --group, and pass that output to
-"almanac event publish --file". To move a group's jobs, add --movable to --state pending,ready. It
-prints their events in the same form, and omits each job that must finish in its own topic:
-  - It has started, is prefetched, has a signal, or waits in the retry list behind its key.
-  - It is the child of a workflow, or the run of a schedule.
-  - It has no message ID, or a newer job has the same ID and key.
-  - Its condition was already checked, is hidden, or cannot be written as --only-if.
-Pause the group first, or a listed job can still start.`,
+"almanac event publish --file".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all
 almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'
@@ -199,9 +192,6 @@ almanac event list reminders --group mail --state succeeded --limit 20`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
 				return cli.Usagef("--limit must be at least 1")
-			}
-			if movable {
-				return listMovable(cmd, a, args[0], &f, limit)
 			}
 			if f.readsJobs(cmd) {
 				return listJobs(cmd, a, args[0], &f, limit)
@@ -229,9 +219,6 @@ almanac event list reminders --group mail --state succeeded --limit 20`,
 	}
 	f.addForReading(cmd, "list")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
-	cmd.Flags().BoolVar(&movable, "movable", false,
-		"with --group, list only the jobs that can move to another topic, in the form that \"almanac event "+
-			"publish --file\" reads")
 	return cmd
 }
 

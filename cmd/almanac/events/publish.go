@@ -94,7 +94,7 @@ their field "position". A copy keeps the ID, key, headers, payload, condition an
 due now if that time has passed. It gets new idempotency keys, and no steps or signals. A line is
 rejected if its event is cancelled or skipped, or its condition is hidden or was already checked.
 Unless it comes from stdin or a pipe, the whole listing is checked for that before anything is
-published. A copy is also rejected if a different or cancelled event has its ID in the topic.
+published. As with any event, a copy whose ID is taken in the topic is a duplicate.
 
 If the topic has a rate limit, the command slows down to stay within the limit.`,
 		Example: `almanac event publish reminders 'call back' --in 5s
@@ -277,9 +277,6 @@ func (p *publisher) send(ctx context.Context) error {
 		return nil
 	}
 	results := p.publish(ctx)
-	if p.copying {
-		p.rejectFalseDuplicates(ctx, results)
-	}
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
