@@ -4270,7 +4270,7 @@ func (x *AckResults) GetResults() []*AckResult {
 }
 
 // EventRef identifies an event in one of two ways. Either set `partition` and `handle`, or set
-// `message_id`. With `message_id`, also set `ordering_key` if the event has one.
+// `message_id`, with either `ordering_key` or `search` if the event may have a key.
 type EventRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's partition. It is not used if `message_id` is set.
@@ -4280,8 +4280,13 @@ type EventRef struct {
 	// The message ID. It identifies the event only while the topic remembers the ID for
 	// deduplication.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// The event's ordering key, if it has one. It determines the event's partition.
-	OrderingKey   []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// The event's ordering key, if it has one. Events with different keys can share a message ID.
+	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// If `ordering_key` is empty, and no event without a key has the message ID, look for the ID
+	// under all keys. The call fails with "invalid_argument" if several keys have it. Do not set this
+	// for an event that is known to have no key, because the search could find an unrelated one.
+	// In a JSON request it defaults to true. It has no effect below feature level 10.
+	Search        *bool `protobuf:"varint,5,opt,name=search,proto3,oneof" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4342,6 +4347,13 @@ func (x *EventRef) GetOrderingKey() []byte {
 		return x.OrderingKey
 	}
 	return nil
+}
+
+func (x *EventRef) GetSearch() bool {
+	if x != nil && x.Search != nil {
+		return *x.Search
+	}
+	return false
 }
 
 // StoredEvent is an event as it is stored in a topic.
@@ -6201,13 +6213,15 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05error\x18\x02 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"=\n" +
 	"\n" +
 	"AckResults\x12/\n" +
-	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\x98\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\xc8\x01\n" +
 	"\bEventRef\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06handle\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06handle\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x03 \x01(\tR\tmessageId\x12!\n" +
-	"\fordering_key\x18\x04 \x01(\fR\vorderingKey\"\x9d\x03\n" +
+	"\fordering_key\x18\x04 \x01(\fR\vorderingKey\x12#\n" +
+	"\x06search\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x06search\x88\x01\x01B\t\n" +
+	"\a_search\"\x9d\x03\n" +
 	"\vStoredEvent\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12,\n" +
@@ -6660,6 +6674,7 @@ func file_almanac_v1_events_proto_init() {
 	}
 	file_almanac_v1_events_proto_msgTypes[32].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[34].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[43].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[54].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}

@@ -788,7 +788,8 @@ class EventRef(Message):
     handle: Position
     message_id: b.str
     ordering_key: b.bytes
-    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ...) -> None: ...
+    search: b.bool
+    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ...) -> None: ...
 
 class StoredEvent(Message):
     partition: b.int
