@@ -21,10 +21,10 @@ func TestScheduleNextPrintsRunsAcrossDaylightSaving(t *testing.T) {
 }
 
 func TestScheduleNextPrintsNotesToStderr(t *testing.T) {
-	next := []string{"schedule", "next", "--cron", "0 0 9 ? * 2", "--tz", "EST", "--from", "2027-07-01", "--count", "1"}
+	next := []string{"schedule", "next", "--cron", "0 0 9 9 * 2", "--tz", "EST", "--from", "2027-07-01", "--count", "1"}
 	r := newShell(t).run(next...)
 	if r.out != "Tue 2027-07-06 09:00:00 EST\n" || strings.Count(r.err, "note: ") != 2 ||
-		!strings.Contains(r.err, "Quartz") || !strings.Contains(r.err, "America/New_York") {
+		!strings.Contains(r.err, "Spring") || !strings.Contains(r.err, "America/New_York") {
 		t.Errorf("got %+v", r)
 	}
 	if r = newShell(t).run(append(next, "-o", "json")...); strings.Count(r.err, `{"note":"`) != 2 {
