@@ -67,8 +67,9 @@ checked at the due time, and the event is delivered only if the condition holds.
 time, you can still cancel or reschedule the event. The keys are read from the keyspace given by
 --keyspace. For the syntax, see "almanac txn --help".
 
-In a condition, values compare as bytes, not as numbers. Every comparison with the value of a
-missing key is false, even with !=. To test that a key does not exist, write "KEY absent".
+In a condition, values compare as bytes, so a number after "value <" or "value >" must be in
+quotes. Every comparison with the value of a missing key is false, even with !=. To test that a
+key does not exist, write "KEY absent".
 
 Conditional publishing: --expect takes a sequence number. Each published event gets a position
 in its partition, such as 1797518888444-5. The number after the dash is the event's sequence
