@@ -84,7 +84,7 @@ func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 		"maximum number of events per partition that can be acked while an earlier event is still unacked")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 0,
 		"maximum number of events per partition that may be waiting for a retry; 0 means no limit")
-	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
+	cli.RetentionVar(flags, &f.letters, "dead-retention", 0,
 		"how long to keep events in the dead-letter queue; 0 means until you purge them")
 	flags.Var(&f.maxInFlight, "max-in-flight",
 		"maximum number of events that the whole group holds at a time; 0 means no limit")
@@ -184,7 +184,6 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			if err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err
@@ -268,7 +267,6 @@ almanac group alter reminders --group mail --rate-events 100 --max-in-flight 20`
 			if err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err

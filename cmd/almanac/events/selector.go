@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // jobStates maps the values that --state takes together with --group.
@@ -216,23 +217,25 @@ func failureTime(text string, zone *time.Location) (*int64, error) {
 	return new(t.UnixMilli()), err
 }
 
-// noteFutureFailures warns if --failed-before is a time of day that has not come yet, and reports
-// whether it is. A user who types 23:59 after midnight probably means the day before.
-func (f *selectorFlags) noteFutureFailures(a *cli.App) bool {
+// rejectComingTimeOfDay rejects a --failed-before that is a time of day that has not come yet. A
+// user who types 23:59 after midnight probably means the day before. The node checks all other
+// times, because the cluster's clock can differ from ours.
+func (f *selectorFlags) rejectComingTimeOfDay() error {
+	if !timetext.IsTimeOfDay(f.failedBefore) {
+		return nil
+	}
 	zone, err := cli.ZoneNamed(f.tz)
-	if err != nil || f.failedBefore == "" {
-		return false
+	if err != nil {
+		return err
 	}
 	now := time.Now()
 	today, err := cli.ParsePast(f.failedBefore, now, zone)
 	if err != nil || !today.After(now) {
-		return false
+		return err
 	}
-	dayBefore, err := cli.ParsePast("yesterday "+f.failedBefore, now, zone)
-	if err != nil { // The user has stated a day.
-		return false
-	}
-	a.Note(fmt.Sprintf("--failed-before %s is still to come, so it also selects the jobs that have just failed; "+
-		"for the day before, write %s", today.Format(time.RFC3339), dayBefore.Format(time.RFC3339)))
-	return true
+	return cli.Usage(
+		fmt.Errorf("--failed-before %s is still to come, so it would also select the jobs that have just failed",
+			today.Format(time.RFC3339)),
+		fmt.Sprintf("if you mean yesterday, write --failed-before %s; to select all jobs, omit the flag",
+			today.AddDate(0, 0, -1).Format(time.RFC3339)))
 }

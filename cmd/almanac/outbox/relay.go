@@ -22,7 +22,6 @@ const (
 type relayFlags struct {
 	source  database
 	http    string
-	yes     bool
 	options outbox.Options
 }
 
@@ -46,20 +45,15 @@ errors.`,
 		Example: "  almanac outbox relay --keyspace outbox --keep-applied 1d --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if a.NoteMinutes(cmd.Flags(), "keep-applied") {
-				if err := a.Confirm(f.yes, false, "deleting the older applied rows"); err != nil {
-					return err
-				}
-			}
 			return f.run(cmd.Context(), a)
 		},
 	}
 	f.source.flag(cmd)
-	cli.YesFlag(cmd, &f.yes)
+	cli.YesFlag(cmd, new(bool))
 	cli.KeyspaceVar(cmd.Flags(), &f.options.Keyspace)
 	cli.SpanVar(cmd.Flags(), &f.options.PollInterval, "poll-interval", outbox.DefaultPollInterval,
 		"pause between two searches for new rows")
-	cli.SpanVar(cmd.Flags(), &f.options.KeepApplied, "keep-applied", 0,
+	cli.RetentionVar(cmd.Flags(), &f.options.KeepApplied, "keep-applied", 0,
 		"how long PostgreSQL keeps applied rows for a replay, such as 1d; by default, it keeps none")
 	cmd.Flags().StringVar(&f.http, "http", "",
 		"`address` on which to serve /healthz and /metrics without authentication, such as 127.0.0.1:7403")

@@ -42,6 +42,7 @@ type jobsServer struct {
 	*errorEncoder
 	jobs   Jobs
 	memory *admission.MemoryLimiter
+	now    func() time.Time
 }
 
 // List implements almanacv1.JobsServer.
