@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -81,7 +82,7 @@ func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ e
 		return nil, rpcerr.Invalid("at least one handler is required")
 	}
 	for _, h := range handlers {
-		if err := h.check(); err != nil {
+		if err := cmp.Or(h.check(), h.checkCronWeekdays()); err != nil {
 			return nil, err
 		}
 		i := slices.IndexFunc(queues, func(q *servedQueue) bool { return q.name == h.queue.name })

@@ -281,6 +281,9 @@ func (tx *Tx) Put(key, value []byte) error {
 
 // Delete deletes all keys in a span, as the transaction sees them.
 func (tx *Tx) Delete(ctx context.Context, span Span) error {
+	if err := checkDelete(span.deleteRequest()); err != nil {
+		return err
+	}
 	if !span.prefix && !span.toEnd && len(span.end) == 0 {
 		return tx.delete(span.key)
 	}
