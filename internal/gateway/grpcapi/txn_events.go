@@ -61,7 +61,7 @@ func (s *transactionsServer) eventItemOf(
 		a.Op, err = stepOp(o.Step)
 	case *almanacv1.TxnItem_Signal:
 		a.Topic, a.resultName = o.Signal.GetTopic(), recordOutcomeName
-		a.Signal, err = signalOf(o.Signal)
+		a.Signal, err = signalOp(o.Signal)
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
 		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }

@@ -272,6 +272,10 @@ func drawBody(t *rapid.T, k Kind) any {
 			if w.Action == timeline.ActionSignal {
 				w.DurationMS = 0
 				w.SentMS = rapid.Int64Min(0).Draw(t, "sent")
+				w.Start = rapid.SampledFrom([][]byte{nil, []byte(`{"args":1}`)}).Draw(t, "start")
+			}
+			if w.Action == timeline.ActionFinish && rapid.Bool().Draw(t, "workflow") {
+				w.Finish = &timeline.Finish{Run: rapid.Uint32().Draw(t, "run"), Signals: []uint32{0, 300}}
 			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")

@@ -38,7 +38,7 @@ func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
 func (w *waitingWorld) env() Env {
 	level := uint32(WaitingLevel)
 	if w.workflows {
-		level = FailedCleanupLevel
+		level = UnreadSignalsLevel
 	}
 	return NewEnv(w.v, at(w.nowMS), &w.policy, level, true)
 }

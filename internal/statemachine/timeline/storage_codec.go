@@ -42,6 +42,8 @@ const (
 	entryFormat     = 1
 
 	jobRecordFormatWorkflow = 2 // adds the flags of a workflow
+	jobRecordFormatFlags    = 3 // has a byte of flags, which announce further fields
+	entryFormatStart        = 2 // adds the start of a signal
 )
 
 // appendMeta appends a partition's meta record.

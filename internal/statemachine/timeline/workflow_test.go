@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/order")}}
@@ -18,6 +19,7 @@ var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/or
 type modelWorkflow struct {
 	workflow   bool
 	signals    []RecordWrite
+	carried    int // the number of signals for which a finish has restarted the job
 	cancelling bool
 	wakeMS     int64 // the end of the current suspension
 }
@@ -61,6 +63,9 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 	} else {
 		w.senders++
 		signal.Sender = base.RequestID{Client: 1, Number: uint64(w.nowMS)<<base.RequestBits + w.senders}
+		if rapid.Bool().Draw(t, "start") {
+			signal.Start = history.NewStart(fmt.Append(nil, w.senders))
+		}
 		w.want(Done, j.now, signal)
 	}
 	j.signals = append(j.signals, signal)

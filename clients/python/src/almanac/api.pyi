@@ -1943,6 +1943,7 @@ RECORD_OUTCOME_WAITING: Final = 3
 RECORD_OUTCOME_ELAPSED: Final = 4
 RECORD_OUTCOME_SIGNALLED: Final = 5
 RECORD_OUTCOME_LATE: Final = 6
+RECORD_OUTCOME_RESTARTED: Final = 7
 JOB_STATUS_UNSPECIFIED: Final = 0
 JOB_STATUS_PENDING: Final = 1
 JOB_STATUS_READY: Final = 2
@@ -1971,7 +1972,13 @@ class RecordWrite(Message):
     awaited: MutableSequence[b.str]
     suspension: WorkflowSuspension
     restart: WorkflowRestart
-    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ...) -> None: ...
+    finish: WorkflowFinish
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ..., finish: WorkflowFinish | None = ...) -> None: ...
+
+class WorkflowFinish(Message):
+    run: b.int
+    signals: MutableSequence[b.int]
+    def __init__(self, *, run: b.int | None = ..., signals: Iterable[b.int] | None = ...) -> None: ...
 
 class WorkflowRestart(Message):
     steps: b.int
@@ -2076,7 +2083,8 @@ class RecordsSignalRequest(Message):
     value: b.bytes
     request_id: RequestId
     sent_ms: b.int
-    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ..., sent_ms: b.int | None = ...) -> None: ...
+    start: b.bytes
+    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ..., sent_ms: b.int | None = ..., start: b.bytes | None = ...) -> None: ...
 
 class RecordsSignalResponse(Message):
     outcome: b.int
