@@ -20,7 +20,7 @@ export type QueueOptions = Retries &
   Optional<{
     /** How long finished jobs and their results are kept. The default is 7 days, and 0 is forever. */
     retention: Duration;
-    /** How long dead jobs are kept. The default is 30 days. */
+    /** How long dead jobs are kept. By default, and with 0, they stay until they are purged. */
     deadRetention: Duration;
   }>;
 
@@ -52,7 +52,7 @@ export interface Definition {
   handler?: TaskHandler<unknown[], unknown, unknown>;
 }
 
-export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d", deadRetention: "30d" };
+export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d" };
 
 export const maxRetryDelay = millis("365d");
 
