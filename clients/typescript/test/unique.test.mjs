@@ -23,7 +23,7 @@ test("a unique job keeps its ID until it ends, and then all handles follow the n
 });
 
 test("a dead job keeps its ID beyond the window, and the handle shows that", async (t) => {
-  const { queue, serve } = fixture(t, node.client, { dedupWindow: "1m" });
+  const { queue, serve } = fixture(t, node.client, { dedupWindow: "1min" });
   const task = queue.task("t", () => raise(new GiveUp("no"))).using(unique);
   serve();
   await awaitStatus(await task.enqueue(), "dead");

@@ -19,6 +19,7 @@ from almanac._events.job import WORKFLOW_PREFIX, Job
 from almanac._events.limits import MAX_DELAY_MS, Limits
 from almanac._tasks.backend import Backend
 from almanac._tasks.conversion import PLAIN, Converter
+from almanac._tasks.cron import check_weekdays
 from almanac._tasks.format import CRON_HEADER, GROUP
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 
@@ -381,6 +382,7 @@ def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
         if stated := options.keys() & CRON_OPTIONS:
             raise ValueError(f"`{min(stated)}` needs `cron`")
         return None
+    check_weekdays(options["cron"])
     headers = encode_headers({"task": task, CRON_HEADER: "1"})
     return api.ScheduleDefinition(
         cron=options["cron"],
