@@ -36,8 +36,8 @@ const (
 	maxHeaderBytes = 4 << 20
 )
 
-// addSeed gives a job that a workflow's step enqueues the same idempotency keys in each run of that
-// step. It skips the jobs that deduplication does not treat as one, which must not share keys.
+// addSeed gives a job that a step enqueues the same idempotency keys in each run of that step.
+// It skips the jobs that deduplication does not treat as one, which must not share keys.
 func addSeed(e *NewEvent, stepKey string) {
 	isSeed := func(h Header) bool { return h.Name == history.HeaderSeed }
 	reusesID := e.Replace || e.Unique == UniqueWhileUnfinished

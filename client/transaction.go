@@ -383,6 +383,7 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	// server rejects an operation, it reports the index in r.Items. That index can then serve as
 	// Refusal.Call without conversion.
 	for i := range t.eventOps {
+		noteCancels(ctx, t.eventOps[i].item.GetCancel().GetEvents()...)
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}
 	for _, k := range order {

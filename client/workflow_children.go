@@ -152,7 +152,7 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {
 	var refs []EventRef
 	for _, i := range indexes {
-		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i)})
+		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i), Exact: true})
 	}
 	changes, err := c.flow.job.sub.c.Events.Cancel(ctx, c.queue.name, refs...)
 	if retry.ClusterDown(err) { // The next check cancels them again.

@@ -790,7 +790,7 @@ def test_return_with_unread_signals_is_reported(client, start, logged, sent):
     assert ("unread signals (2)" in logged()) if sent == 3 else ("unread signals" not in logged())
 
 
-def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, start, name):
+def test_only_enqueues_with_an_id_in_a_step_are_seeded(client, queue, start, name):
     mail = client.queue(name, partitions=1).reference("mail")
 
     def enqueue(prefix, tx=None):
@@ -814,7 +814,7 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
     assert ids_with("own") == ["a own", "b own"]
     task = queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c"))
     key, _ = task.enqueue().result(TIMEOUT)
-    assert ids_with(f"{key}/ada/c id") == []
+    assert ids_with(f"{key}/ada/c id") == ["c id"]
 
 
 def test_error_from_a_cancel_does_not_hide_a_failed_cleanup(start, asleep):

@@ -45,7 +45,7 @@ from almanac._events.events import (
     encode_ref,
     encode_reschedule,
 )
-from almanac._events.job import Job
+from almanac._events.job import Job, note_cancel
 from almanac._events.records import JobInfo, SignalOutcome
 from almanac._events.results import ResultPoller, within
 from almanac._keys import keys
@@ -413,11 +413,13 @@ class AsyncAlmanac:
         key: Key | None = None,
         force: bool = False,
     ) -> CancelOutcome:
-        """Cancel an event, given its `ref`, or its `id` and any ordering `key`.
+        """Cancel an event, given its `ref`, or its `id` and ordering `key`.
 
+        Without `key`, the ID names the event that has no key, or else the only one that has the ID.
         A started workflow can clean up first, unless `force` is set.
         """
         request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)], force=force)
+        note_cancel(request.events[0].message_id)
         response = await self._write(api.Events.Cancel, request)
         outcome: CancelOutcome = CHANGE_OUTCOMES[response.results[0].answer]
         return outcome

@@ -59,7 +59,11 @@ export interface Handle {
   readonly handle: string;
 }
 
-/** An event's ID and ordering key, a job, or a result of `publish` or `listEvents`. */
+/**
+ * An event's ID and ordering key, a job, a task's handle, or a result of `publish` or `listEvents`.
+ * If `key` is absent, and no event without a key has the ID, the cluster looks under all keys. It
+ * refuses several matches. An empty `key` names only the event without a key.
+ */
 export type EventRef = { readonly id: string; readonly key?: Key | undefined } | Handle;
 
 export type PublishOutcome = "published" | "duplicate" | "replaced";
@@ -202,9 +206,15 @@ export function decodeHeaders(headers: readonly { name: string; value: Uint8Arra
   return Object.fromEntries(headers.map(({ name, value }) => [name, value]));
 }
 
+/** Marks a task's handle, for which an absent key means that the job has none. */
+export const knowsKey: unique symbol = Symbol.for("almanac.knowsKey");
+
 export function encodeRef(ref: EventRef): MessageInitShape<typeof api.EventRefSchema> {
   if (typeof ref !== "object") throw invalid("an event must be identified by an object", 'use { id: "…" }');
-  if (!("handle" in ref)) return { messageId: checkText("id", ref.id), orderingKey: encodeKey(ref.key ?? "") };
+  if (!("handle" in ref)) {
+    const search = ref.key == null && !(knowsKey in ref);
+    return { messageId: checkText("id", ref.id), orderingKey: encodeKey(ref.key ?? ""), search };
+  }
   const [, dueMs, sequence] = /^(\d+)-(\d+)$/.exec(ref.handle) ?? [];
   if (!dueMs || !sequence) throw invalid(`"${ref.handle}" is not the handle of an event`);
   return { partition: ref.partition, handle: { dueMs: BigInt(dueMs), sequence: BigInt(sequence) } };

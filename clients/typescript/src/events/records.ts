@@ -40,7 +40,7 @@ const failures: Record<FailedStatus, [message: string, remedy: string]> = {
     "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired",
     "start its worker with { results: true }, or raise the topic's retention",
   ],
-  unknown: ["the job does not exist, or has expired", "if it has an ordering key, pass { id, key }"],
+  unknown: ["the job does not exist, or has expired", "check its ID and its ordering key"],
 };
 
 /** A job has ended without a result. The reason is "job_failed". */

@@ -5,7 +5,7 @@ import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { millis } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
-import { type CancelOptions, type CancelOutcome, formatTaskHandle } from "../events/events.js";
+import { type CancelOptions, type CancelOutcome, formatTaskHandle, knowsKey } from "../events/events.js";
 import { JobError, type JobState, type SignalOutcome } from "../events/records.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
@@ -36,6 +36,11 @@ export class TaskHandle<Result = unknown> {
     this.id = id;
     this.key = key;
     this.duplicate = duplicate;
+  }
+
+  /** @internal */
+  get [knowsKey](): true {
+    return true;
   }
 
   /** The status is "unknown" while the job is in the outbox, after a rollback, and once it has expired. */

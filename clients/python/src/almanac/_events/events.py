@@ -158,10 +158,12 @@ def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
 
 def encode_ref(ref: EventRef | None, id: MessageId | None, key: Key | None) -> api.EventRef:
     if ref is None and (text := encode_id(id)):
-        return api.EventRef(message_id=text, ordering_key=None if key is None else encode_key(key))
+        if key is None:  # A handle passes an empty key instead, so that it cannot find another job.
+            return api.EventRef(message_id=text, search=True)
+        return api.EventRef(message_id=text, ordering_key=encode_key(key))
     if isinstance(ref, EventRef) and id is None and key is None:
         return api.EventRef(partition=ref.partition, handle=api.Position(due_ms=ref.due_ms, sequence=ref.sequence))
-    raise ValueError("identify the event either by an EventRef, or by id= and, if it has an ordering key, key=")
+    raise ValueError("identify the event either by an EventRef, or by id= and optionally key=")
 
 
 def encode_reschedule(

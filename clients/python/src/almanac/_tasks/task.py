@@ -14,7 +14,7 @@ from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, e
 from almanac._events import records
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, Uniqueness, check_unique
-from almanac._events.job import WORKFLOW_PREFIX, workflow_step_key
+from almanac._events.job import WORKFLOW_PREFIX, step_key_for
 from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
@@ -190,8 +190,8 @@ def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
 
 
 def _add_seed(event: NewEvent, job: Address) -> None:
-    """Give a job that a workflow's step enqueues the same idempotency keys after a restore."""
-    step_key = workflow_step_key()
+    """Let the cluster recognize the job if its step runs again after a cancel or a restore."""
+    step_key = step_key_for(job.id)
     own = event.headers or {}
     if not step_key or _SEED_HEADER in own:
         return
