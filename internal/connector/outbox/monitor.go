@@ -61,7 +61,7 @@ func (r *Relay) logDuplicate(topic string, row *row) {
 		return
 	}
 	r.opts.Log.Warn("a job or event was dropped, because its ID is taken", "topic", topic, "id", row.event.MessageID,
-		"remedy", "to reuse the ID of a finished or cancelled job, enqueue with the option `replace`")
+		"remedy", "to reuse the ID of a finished job, enqueue with the option `replace`")
 }
 
 func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {
