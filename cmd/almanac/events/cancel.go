@@ -31,7 +31,7 @@ func newEventCancelCommand(a *cli.App) *cobra.Command {
 time.
 
 To cancel one event, identify it in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 
@@ -42,7 +42,7 @@ The command then prints one of these results:
   already_cancelled  the event was cancelled earlier
   not_found          there is no such event
 
-The message ID of a cancelled event stays reserved. Publishing that ID again has no effect.
+A cancel frees the message ID, so you can publish it again.
 
 To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key,
 --header and --task. To cancel every pending event, pass --all. If the command is interrupted, run
@@ -111,7 +111,6 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 			return err
 		}
 		answer := changes[0].Answer
-		f.ref.noteMissingKey(a, answer)
 		r := (&cli.Record{}).Str("answer", string(answer))
 		if answer == client.AnswerHandedOut {
 			noteCleanup(a, r, queueRecord(cmd.Context(), c, topic, ref))

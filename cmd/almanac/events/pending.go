@@ -30,7 +30,7 @@ func (f *refFlags) add(flags *pflag.FlagSet) {
 // addOthers adds all flags except --partition, for a command that gets it from letterFlags.
 func (f *refFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringVar(&f.id, "id", "", "message ID of the event")
-	flags.StringVar(&f.key, "key", "", "ordering key of the event, if it has one")
+	flags.StringVar(&f.key, "key", "", "ordering key of the event. Without it, the command searches for the ID")
 	flags.StringVar(&f.position, "at-position", "",
 		"position of the event in its partition, such as 1797518888444-0. Requires --partition")
 }
@@ -42,7 +42,7 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	case f.id != "" && (f.position != "" || placed):
 		return client.EventRef{}, cli.Usagef("--id cannot be combined with --at-position or --partition")
 	case f.id != "":
-		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key)}, nil
+		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key), Exact: cmd.Flags().Changed("key")}, nil
 	case f.key != "":
 		return client.EventRef{}, cli.Usage(errors.New("--key alone does not identify an event"),
 			"add the event's message ID with --id")
@@ -57,18 +57,10 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 // refMessage converts a reference to its form in the API.
 func refMessage(ref client.EventRef) *almanacv1.EventRef {
 	if ref.MessageID != "" {
-		return &almanacv1.EventRef{MessageId: ref.MessageID, OrderingKey: ref.OrderingKey}
+		return &almanacv1.EventRef{MessageId: ref.MessageID, OrderingKey: ref.OrderingKey, Search: new(!ref.Exact)}
 	}
 	handle := &almanacv1.Position{DueMs: ref.Handle.DueMS, Sequence: ref.Handle.Sequence}
 	return &almanacv1.EventRef{Partition: ref.Partition, Handle: handle}
-}
-
-// noteMissingKey explains the answer not_found if the cause may be a forgotten ordering key, which
-// determines the partition in which the event is looked up.
-func (f *refFlags) noteMissingKey(a *cli.App, answer client.EventAnswer) {
-	if answer == client.AnswerNotFound && f.id != "" && f.key == "" {
-		a.Note("if the event has an ordering key, pass it with --key")
-	}
 }
 
 func parsePosition(s string) (p client.Position, err error) {
@@ -260,7 +252,7 @@ func newEventRescheduleCommand(a *cli.App) *cobra.Command {
 time with --at or --in. To make the event due now, pass --in 0s.
 
 Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 
@@ -290,7 +282,6 @@ The command prints one of these results:
 				if err != nil {
 					return err
 				}
-				ref.noteMissingKey(a, change.Answer)
 				r, text := (&cli.Record{}).Str("answer", string(change.Answer)), string(change.Answer)
 				if change.Answer == client.AnswerMoved {
 					r.Str("position", change.Position.String()).Num("due_ms", change.Position.DueMS)

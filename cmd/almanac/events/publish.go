@@ -60,7 +60,7 @@ make the event due immediately:
   - a Unix time in milliseconds; a value so small that it looks like seconds is rejected
 
 Unique jobs: with --unique unfinished, the event is a duplicate only while the newest event with
-its ID and key is unfinished or dead in some consumer group, however old that event is.
+its ID and key is unfinished, however old that event is. It cancels a dead task with that ID.
 
 Conditional delivery: --only-if attaches a condition on keys to the event. The condition is
 checked at the due time, and the event is delivered only if the condition holds. Until the due
@@ -370,7 +370,7 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 			continue // A cancelled event does not keep its ID from such a publish.
 		}
 		lookups.Go(func() error {
-			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
+			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey, Exact: true}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
 			// If the original event is missing although it is not due yet, it must have been
 			// cancelled. Once its due time has passed, we cannot tell, because retention could have

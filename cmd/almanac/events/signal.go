@@ -23,7 +23,7 @@ NAME, including those that start later. VALUE is JSON, or - to read the JSON fro
 what a job waits for, use "almanac event get".
 
 Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 

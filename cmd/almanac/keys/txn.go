@@ -43,7 +43,7 @@ Statements on events:
       change the due time of an event
 
 In the statements on events, ID is the event's message ID, and KEY is its ordering key. To
-cancel or move an event that has an ordering key, you must include "key KEY".
+cancel or move an event, you need "key KEY" only if several keys have its ID.
 
 A CONDITION has one of these forms:
   KEY exists
