@@ -51,7 +51,7 @@ func (l *partitionDispatcher) pickWaiting(
 	}
 	defer events.Close() // Each lookup has already reported its own error.
 	taken := 0
-	var gone, slotless []*item
+	var gone, slotless, behindLetters []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
 		it := l.waiting[taken]
 		if l.lacksSlot(it) {
@@ -64,6 +64,14 @@ func (l *partitionDispatcher) pickWaiting(
 		}
 		if !ok || ev.Flags.Withdrawn() {
 			gone = append(gone, it)
+			continue
+		}
+		behindLetter, err := l.keyBlocked(r, it)
+		if err != nil {
+			return nil, 0, err
+		}
+		if behindLetter {
+			behindLetters = append(behindLetters, it)
 			continue
 		}
 		blocked, err := l.blockIfHeld(r, it, &ev)
@@ -92,6 +100,9 @@ func (l *partitionDispatcher) pickWaiting(
 	for _, it := range slotless {
 		l.unplace(it)
 		l.enqueue(it)
+	}
+	for _, it := range behindLetters {
+		l.waitForDeadLetter(it)
 	}
 	return picked, bytes, nil
 }
@@ -168,6 +179,14 @@ func (l *partitionDispatcher) pickNew(
 			it := l.track(ev.Position, timeline.KeyHash(ev.OrderingKey))
 			admitted := l.admit(it)
 			if !admitted {
+				continue
+			}
+			behindLetter, err := l.keyBlocked(r, it)
+			if err != nil {
+				return nil, err
+			}
+			if behindLetter {
+				l.waitForDeadLetter(it)
 				continue
 			}
 			blocked, err := l.blockIfHeld(r, it, &ev)

@@ -16,6 +16,8 @@ import (
 //   - The entry follows `loaded` in the order of retry times, so loadDue reaches it.
 //   - Its key's queue is marked as spilled, so refill reaches it when a slot becomes free.
 //   - In an ordered group, an earlier entry of its key is found in one of those ways.
+//
+// The entries of a key that a dead letter blocks are found when Dispatcher.Unblocked is called.
 
 const (
 	// never is the value of partitionDispatcher.nextLoadMS if no entry follows `loaded`.

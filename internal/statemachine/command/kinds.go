@@ -96,14 +96,17 @@ var kinds = [...]kind{
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
-		name: "ack or nack", raisesClock: true, internal: true, changedAt: levels{JobsLevel, timeline.WaitingLevel},
+		name: "ack or nack", raisesClock: true, internal: true,
+		changedAt: levels{JobsLevel, timeline.WaitingLevel, timeline.BlockedKeysLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
+		changedAt: levels{timeline.BlockedKeysLevel},
 	},
 		encodeSettle, decodeSettle, applySettle),
 	KindSnooze: withBody(kind{
-		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
+		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true,
+		changedAt: levels{timeline.WaitingLevel, timeline.BlockedKeysLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{

@@ -199,6 +199,9 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 	for _, g := range groups {
 		s := newSettler(e.Env, e.p, &g)
 		for _, pos := range cancelled {
+			if err := s.unblockCopies(pos); err != nil {
+				return err
+			}
 			if err := e.p.cancelCopies(e.v, &g, pos); err != nil {
 				return err
 			}

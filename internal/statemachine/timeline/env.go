@@ -13,6 +13,7 @@ type Env struct {
 	policy       *base.TopicPolicy
 	rules        rules
 	mayHaveLocks bool
+	unblocked    *[]GroupKey // see ReportingUnblocked
 }
 
 // NewEnv returns the environment of a command. `clock` is the range clock, which the command has
@@ -20,6 +21,13 @@ type Env struct {
 // transactions only if mayHaveLocks is set.
 func NewEnv(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, level uint32, mayHaveLocks bool) Env {
 	return Env{v: v, clockMS: clock.Millis(), policy: policy, rules: rulesAt(level), mayHaveLocks: mayHaveLocks}
+}
+
+// ReportingUnblocked returns an environment whose commands append the ordering keys that they
+// unblock to a list, which may be nil. Any command that can cancel an event can unblock a key.
+func (e Env) ReportingUnblocked(list *[]GroupKey) Env {
+	e.unblocked = list
+	return e
 }
 
 // readOnly is a storage view for dry runs. It discards all writes.

@@ -65,6 +65,7 @@ type Group struct {
 	Policy     Policy
 
 	RecordBytes uint64 // total size of the records of the group's jobs
+	BlockedKeys uint64 // number of ordering keys that dead letters block; 0 unless the group is ordered
 }
 
 // Deleted reports whether the record is the tombstone of a deleted group. The tombstone is
@@ -137,6 +138,9 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 	policy := c.Policy.WithDefaults()
 	if ok && g.Policy.Mode != policy.Mode {
 		g.Generation++
+		if err := p.unblockAll(env.v, &g); err != nil {
+			return err
+		}
 	}
 	g.Policy = policy
 	return p.writeGroup(env.v, &g)

@@ -12,7 +12,7 @@ import (
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
 	flags := codec.Flag(indexedFlag, g.Indexed) | codec.Flag(keptFlag, g.KeptBytes > 0) |
-		codec.Flag(recordsFlag, g.RecordBytes > 0)
+		codec.Flag(recordsFlag, g.RecordBytes > 0) | codec.Flag(blockedFlag, g.BlockedKeys > 0)
 	b = append(b, groupFormat, byte(g.Start)|flags)
 	if g.Deleted() {
 		return b
@@ -25,6 +25,9 @@ func appendGroup(b []byte, g *Group) []byte {
 	if g.RecordBytes > 0 {
 		b = binary.AppendUvarint(b, g.RecordBytes)
 	}
+	if g.BlockedKeys > 0 {
+		b = binary.AppendUvarint(b, g.BlockedKeys)
+	}
 	return AppendPolicy(b, &g.Policy)
 }
 
@@ -33,8 +36,9 @@ const (
 	indexedFlag = 0x80 // stores Group.Indexed
 	keptFlag    = 0x40 // the record has Group.KeptBytes
 	recordsFlag = 0x20 // the record has Group.RecordBytes
+	blockedFlag = 0x10 // the record has Group.BlockedKeys
 
-	sizeFlags = keptFlag | recordsFlag
+	sizeFlags = keptFlag | recordsFlag | blockedFlag
 )
 
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
@@ -53,6 +57,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.Dropped = r.Uvarint()
 		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
 		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
+		g.BlockedKeys = readOptionalSize(&r, start&blockedFlag != 0)
 		g.Policy = ReadPolicy(&r)
 	} else if start&sizeFlags != 0 {
 		r.Fail("a deleted group must not have sizes")

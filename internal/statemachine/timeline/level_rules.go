@@ -27,6 +27,8 @@ const (
 	FailedCleanupLevel = 9
 	// KeptEventLevel is the feature level from which the record of a long job keeps its event.
 	KeptEventLevel = 9
+	// BlockedKeysLevel is the feature level from which dead letters can block their ordering keys.
+	BlockedKeysLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -52,6 +54,8 @@ type rules struct {
 
 	keepFailedCleanups bool // a cancel leaves a dead workflow unchanged if that is already cancelling
 	keepEvents         bool // the record of a long job gets a copy of its event when the job ends
+
+	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -77,5 +81,7 @@ func rulesAt(level uint32) rules {
 
 		keepFailedCleanups: level >= FailedCleanupLevel,
 		keepEvents:         level >= KeptEventLevel,
+
+		deadLettersBlock: level >= BlockedKeysLevel,
 	}
 }

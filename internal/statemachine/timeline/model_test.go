@@ -471,6 +471,7 @@ func runModel(t *rapid.T, e engine.Engine, topic base.TopicID, check string) {
 		"open":    m.OpenGroup,
 		"settle":  m.Settle,
 		"settle2": m.Settle, // twice as likely
+		"exhaust": m.Exhaust,
 		"letters": m.DeadLetterOp,
 		"sweep":   m.Sweep,
 		"cancel":  m.Cancel,
