@@ -31,8 +31,8 @@ func (d *disagreement) Error() string {
 // Unwrap supplies the error's kind and remedy.
 func (d *disagreement) Unwrap() error {
 	return fault.New(fault.Conflict, "%s", d.Error()).WithRemedy(
-		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay ran with "+
-			"--keep-applied, run %s; after any other restore of Almanac, run %s; %s",
+		"check the database, the endpoints and the keyspace; if Almanac was restored and the relay has kept "+
+			"its applied rows, run %s; after any other restore of Almanac, run %s; %s",
 		adoptCommand("replay", d.keyspace), adoptCommand("keep", d.keyspace), discardAdvice(d.keyspace))
 }
 

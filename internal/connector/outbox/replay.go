@@ -223,7 +223,7 @@ func (g gap) String() string {
 		return t.UTC().Format(time.RFC3339)
 	}
 	return fmt.Sprintf("calls that were relayed between %s and %s have expired, "+
-		"or their relay ran without --keep-applied",
+		"or their relay kept no applied rows",
 		format(g.after, "the topic's first call"), format(g.before, "now"))
 }
 

@@ -251,7 +251,7 @@ func TestCommandAsksBeforeItAbandonsKeptCalls(t *testing.T) {
 func TestReplayRefusesAnotherKeyspace(t *testing.T) {
 	d := newDeployment(t)
 	d.almanac("keyspace", "create", "outbox")
-	d.startRelay(d.url("relay"), "--keyspace=outbox", "--keep-applied=1h")
+	d.startRelay(d.url("relay"), "--keyspace=outbox") // It keeps applied rows by default.
 	d.exec("SELECT almanac.publish('jobs', 'once')")
 	d.await(keptBatchCount, "1")
 	d.wantFailure("run `almanac outbox adopt --rows replay --keyspace outbox`",
