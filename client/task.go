@@ -144,6 +144,9 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	if v, ok := errors.AsType[*verdict](err); ok && (v.nack.Snooze || v.nack.GiveUp) {
 		return err
 	}
+	if errors.Is(err, errUnstatedRule) {
+		return err
+	}
 	if n >= d.attempts() {
 		return GiveUp(err)
 	}
