@@ -106,6 +106,10 @@ func (f *policyFlags) mode() almanacv1.GroupMode {
 	return almanacv1.GroupMode_GROUP_MODE_UNSPECIFIED
 }
 
+// oldDeadRetention is the retention of dead jobs that the clients up to 0.5.0 gave to a new queue.
+// Workers remove exactly that value, so an operator's choice of it gets one more millisecond.
+const oldDeadRetention = 30 * 24 * time.Hour
+
 // policy returns a policy with only the fields whose flags were passed, or nil if none was passed.
 func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error) {
 	if f.ordered && f.shared {
@@ -125,6 +129,10 @@ func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error)
 		KeyInFlight:     cli.Given(cmd, "key-in-flight", (*uint32)(&f.keyInFlight)),
 		MaxInFlight:     cli.Given(cmd, "max-in-flight", (*uint32)(&f.maxInFlight)),
 		RateEvents:      cli.Given(cmd, "rate-events", (*float64)(&f.rate)),
+	}
+	isQueue := cmd.Flag("group").Value.String() == client.QueueGroup
+	if isQueue && f.letters == oldDeadRetention {
+		*p.DeadRetentionMs++
 	}
 	if proto.Equal(p, &almanacv1.GroupPolicy{}) {
 		return nil, nil
@@ -454,7 +462,7 @@ func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 func newGroupResetCommand(a *cli.App) *cobra.Command {
 	var name, to string
 	var partition uint32
-	var yes, dryRun, keepWaiting bool
+	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "reset TOPIC --group GROUP --to PLACE",
 		Short: "Move a consumer group backward or forward in its topic, to redeliver or skip events",
@@ -470,8 +478,8 @@ The group skips all events before that point. It receives all events after that 
 events that it has already acknowledged (acked). Deliveries that are in progress during the
 reset are cancelled. The dead-letter queue is not changed.
 
-A waiting job is one that is snoozed, in backoff or set aside behind its key. The reset drops
-those before that point, unless you pass --keep-waiting. Those after it stop waiting.
+A waiting job is one that is snoozed, in backoff or set aside behind its key. The reset keeps
+those before that point; to remove them, use "almanac event cancel". Those after it stop waiting.
 
 The command prints how many events are redelivered and how many are skipped. On a terminal, it
 first asks for confirmation. To see the numbers without changing anything, pass --dry-run.`,
@@ -492,12 +500,11 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				request := &almanacv1.GroupsResetRequest{
-					Topic:       args[0],
-					Group:       name,
-					To:          place,
-					Partition:   cli.Given(cmd, "partition", &partition),
-					DryRun:      dryRun,
-					KeepWaiting: keepWaiting,
+					Topic:     args[0],
+					Group:     name,
+					To:        place,
+					Partition: cli.Given(cmd, "partition", &partition),
+					DryRun:    dryRun,
 				}
 				partitions, err := c.Groups.Reset(cmd.Context(), request)
 				if err != nil {
@@ -510,7 +517,7 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 				}
 				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).
 					Num("again", int64(again)).Num("skipped", int64(skipped))
-				reportWaitingJobs(a.Err, r, partitions, dryRun)
+				reportWokenJobs(a.Err, r, partitions)
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
 					done = "a reset of " + cli.Printable([]byte(name)) + " would do this"
@@ -524,25 +531,17 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 		"point from which the group continues: \"earliest\", \"latest\", a time or an event position")
 	cmd.Flags().Uint32Var(&partition, "partition", 0, "reset only this partition (default: all)")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only print how many events would be redelivered or skipped")
-	cmd.Flags().BoolVar(&keepWaiting, "keep-waiting", false, "do not skip jobs that are snoozed or in backoff")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }
 
-// reportWaitingJobs warns about the waiting jobs that a reset affects, and adds their numbers to r.
-func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset, dryRun bool) {
-	var dropped, woken int64
+// reportWokenJobs warns about the waiting jobs that a reset wakes, and adds their number to r.
+func reportWokenJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset) {
+	var woken int64
 	for _, p := range partitions {
-		dropped += int64(p.GetDroppedWaiting())
 		woken += int64(p.GetWoken())
 	}
-	r.Num("dropped_waiting", dropped).Num("woken", woken)
-	switch {
-	case dropped > 0 && dryRun:
-		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d); one with --keep-waiting keeps them\n", dropped)
-	case dropped > 0: // A second reset would bring none of them back.
-		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d)\n", dropped)
-	}
+	r.Num("woken", woken)
 	if woken > 0 {
 		fmt.Fprintf(warn, "warning: the reset ends the snoozes and backoffs of the jobs after that point (%d)\n", woken)
 	}

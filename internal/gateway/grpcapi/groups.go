@@ -130,18 +130,17 @@ func (s *groupsServer) Reset(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	options := events.ResetOptions{DryRun: r.DryRun, KeepWaiting: r.KeepWaiting}
+	options := events.ResetOptions{DryRun: r.DryRun}
 	effects, err := s.groups.Reset(ctx, r.Topic, r.Group, partitionOf(r.Partition), to, options)
 	resp := &almanacv1.GroupsResetResponse{}
 	for _, e := range effects {
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupReset{
-			Partition:      uint32(e.Partition),
-			Cursor:         &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
-			Again:          e.Again,
-			Skipped:        e.Skipped,
-			GoneMs:         e.GoneMS(&to),
-			DroppedWaiting: e.Dropped,
-			Woken:          e.Woken,
+			Partition: uint32(e.Partition),
+			Cursor:    &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
+			Again:     e.Again,
+			Skipped:   e.Skipped,
+			GoneMs:    e.GoneMS(&to),
+			Woken:     e.Woken,
 		})
 	}
 	return resp, s.status(err)

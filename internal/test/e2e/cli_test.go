@@ -411,7 +411,7 @@ func shellFailures(s shell) {
 	}
 	for _, flag := range []string{"--dry-run", "--yes"} {
 		r := s.wants(s.do(0, "group", "reset", "d", "--group", "g", "--to", "earliest", flag), 1,
-			"topic group reset again skipped dropped_waiting woken")[0]
+			"topic group reset again skipped woken")[0]
 		if r.num("again") != 1 || r.num("skipped") != 0 || r["reset"] != (flag == "--yes") {
 			s.t.Errorf("reset %s: %v", flag, r)
 		}

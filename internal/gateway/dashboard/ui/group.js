@@ -134,8 +134,7 @@ $('#reset').addEventListener('click', () => confirmAction({
     const { partitions = [] } = await call('Groups/Reset', { topic, group, to: { atMs }, dryRun: true }), sum = k => partitions.reduce((n, p) => n + +(p[k] ?? 0), 0);
     return () => confirmAction({
       title: `Reset to ${formatTimestamp(atMs)} UTC?`, verb: 'Reset', danger: true,
-      text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'waiting event')} would be skipped.`
-        + (sum('droppedWaiting') ? ` That includes ${plural(sum('droppedWaiting'), 'job')} snoozed, in backoff or behind a key. To keep those, use almanac group reset --keep-waiting.` : ''),
+      text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'ready event')} would be skipped. Jobs that sleep or await a retry are kept.`,
       async work() {
         await call('Groups/Reset', { topic, group, to: { atMs } });
         loadPartitions();
