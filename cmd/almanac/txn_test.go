@@ -34,6 +34,9 @@ func TestTxnRefusesUnboundedDelete(t *testing.T) {
 			t.Errorf("%q: %+v", script, r)
 		}
 	}
+	if r := s.input("in shop\ndel '' prefix", "txn"); !strings.Contains(r.err, "--keyspace shop") {
+		t.Errorf("the remedy would delete in another keyspace: %+v", r)
+	}
 	if r := s.input(`get "" prefix`, "txn", "-o", "json"); !strings.Contains(r.out, `"key":"a"`) {
 		t.Errorf("the read of all keys: %+v", r)
 	}

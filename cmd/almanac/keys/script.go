@@ -1,6 +1,7 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -181,7 +182,8 @@ func (p *parser) statement(s *script) error {
 		}
 		if unbounded {
 			return fmt.Errorf("column %d: the prefix or the end of a delete must not be empty, as an unset variable "+
-				`would leave it; to delete all keys from KEY on, run: almanac kv del KEY "" --yes`, column)
+				`would leave it; to delete all keys from KEY on, run: almanac kv del KEY "" --keyspace %s`,
+				column, cmp.Or(keyspace, "default"))
 		}
 		p.add(func(ctx context.Context, tx *client.Tx) ([]client.KeyValue, error) {
 			return nil, tx.WithKeyspace(keyspace).Delete(ctx, span)
