@@ -40,7 +40,7 @@ export type EventOptions = Timing &
     /** Replaces the pending event with the same ID. */
     replace: boolean;
     /**
-     * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished or dead,
+     * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished,
      * however old that is. It needs `id`, and excludes `replace`.
      */
     unique: "unfinished";

@@ -76,7 +76,7 @@ class NewEvent:
     """The keyspace of the guard's keys, if it is not the client's."""
     unique: Uniqueness | None = None
     """With "unfinished", the event is a duplicate exactly if the newest one with its ID and key is
-    unfinished or dead, however old that is. It needs `id`, and excludes `replace`."""
+    unfinished, however old that is. It needs `id`, and excludes `replace`."""
 
 
 class HasPayload:
