@@ -1174,7 +1174,8 @@ type GroupsResetRequest struct {
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Change nothing, and only report the effect that the reset would have.
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Keep the skipped events that are snoozed, in backoff or set aside behind their keys.
+	// Always set this. Every reset keeps the events that are snoozed, in backoff or set aside behind
+	// their keys, but a node of 0.5.0 does so only on request.
 	KeepWaiting   bool `protobuf:"varint,6,opt,name=keep_waiting,json=keepWaiting,proto3" json:"keep_waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1316,7 +1317,7 @@ type GroupReset struct {
 	// group then restarts after the last deleted event, and this field holds that event's due time,
 	// in milliseconds since 1970.
 	GoneMs int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
-	// How many of the skipped events `keep_waiting` would keep.
+	// Always 0, unless a node of 0.5.0 has received a request without `keep_waiting`.
 	DroppedWaiting uint64 `protobuf:"varint,6,opt,name=dropped_waiting,json=droppedWaiting,proto3" json:"dropped_waiting,omitempty"`
 	// Number of waiting events after the new cursor. The reset ends their snoozes and backoffs.
 	Woken         uint64 `protobuf:"varint,7,opt,name=woken,proto3" json:"woken,omitempty"`

@@ -663,7 +663,8 @@ export type GroupsResetRequest = Message<"almanac.v1.GroupsResetRequest"> & {
   dryRun: boolean;
 
   /**
-   * Keep the skipped events that are snoozed, in backoff or set aside behind their keys.
+   * Always set this. Every reset keeps the events that are snoozed, in backoff or set aside behind
+   * their keys, but a node of 0.5.0 does so only on request.
    *
    * @generated from field: bool keep_waiting = 6;
    */
@@ -745,7 +746,7 @@ export type GroupReset = Message<"almanac.v1.GroupReset"> & {
   goneMs: bigint;
 
   /**
-   * How many of the skipped events `keep_waiting` would keep.
+   * Always 0, unless a node of 0.5.0 has received a request without `keep_waiting`.
    *
    * @generated from field: uint64 dropped_waiting = 6;
    */
