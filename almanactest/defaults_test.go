@@ -88,3 +88,56 @@ func (k *tasks) awaitSnooze(h client.Handle[int]) {
 		return must(h.Describe(k.ctx))(k.t).Status == almanacv1.JobStatus_JOB_STATUS_SNOOZED
 	})
 }
+
+func TestParentFindsChildrenAfterItsCodeNamesAnotherQueue(t *testing.T) {
+	childIn := func(queue string) client.Task[int, int] {
+		return client.NewTask[int, int](client.NewQueue(queue, client.QueueOptions{}), "child", client.TaskOptions{})
+	}
+	returning := func(queue string, n int) client.TaskHandler {
+		return childIn(queue).Handler(func(context.Context, int) (int, error) { return n, nil })
+	}
+	parent := client.NewWorkflow[int, int](mail, "parent", client.TaskOptions{Attempts: 1})
+	parentOf := func(queue string) client.TaskHandler {
+		return parent.Handler(func(flow *client.Flow, _ int) (int, error) {
+			results, err := childIn(queue).RunChildren(flow, "all", []int{0})
+			if err != nil {
+				return 0, err
+			}
+			return results[0].Value, results[0].Err
+		})
+	}
+	for name, then := range map[string]func(k *tasks, h client.Handle[int], childID string){
+		"that queue does not exist": func(k *tasks, h client.Handle[int], _ string) {
+			k.serve(returning("old", 1), parentOf("wide"))
+			k.wantResult(h, 1)
+		},
+		"both queues are served": func(k *tasks, h client.Handle[int], _ string) {
+			k.serve(returning("old", 1), returning("wide", 2), parentOf("wide"))
+			k.wantResult(h, 1)
+		},
+		"a restore has copied the child": func(k *tasks, h client.Handle[int], childID string) {
+			k.enqueue(childIn("wide").Using(client.EnqueueOptions{ID: childID}), 0)
+			k.serve(returning("old", 1), returning("wide", 2), parentOf("wide"))
+			k.wantResult(h, 2)
+		},
+		"the parent is cancelled": func(k *tasks, h client.Handle[int], childID string) {
+			must(h.Cancel(k.ctx))(k.t)
+			k.serve(returning("wide", 2), parentOf("wide"))
+			wantJobError(k.t, errorOf(h.Result(k.ctx)), cancelled)
+			child := must(client.ParseHandle[int](k.c, "old/"+childID))(k.t)
+			wantJobError(k.t, errorOf(child.Result(k.ctx)), cancelled)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k := startTasks(t)
+			stop := k.serve(parentOf("old"))
+			h := must(parent.Enqueue(k.ctx, k.c, 0))(t)
+			k.awaitSnooze(h)
+			stop()
+			for child, err := range k.c.Events.List(k.ctx, "old", client.EventFilter{All: true}, 1) {
+				equal(t, err, nil)
+				then(k, h, child.MessageID)
+			}
+		})
+	}
+}

@@ -478,15 +478,6 @@ def test_children_are_paired_by_task_key_and_decoded_arguments(client, queue, st
     assert parent.result(TIMEOUT) == [3, 2, 1, 4, 0]
 
 
-def test_children_get_no_outcomes_from_the_wrong_queue(client, queue, start, name):
-    @partial(start, attempts=1)
-    def parent(flow):
-        source = client.queue(name) if client.current_job().attempt == 1 else queue
-        flow.run_all("all", [source.reference("idle").prepare()])
-
-    assert "were published to topic" in error_of(parent)
-
-
 def test_large_outcomes_take_several_entries(queue, start):
     @queue.task()
     def text(size):
