@@ -353,6 +353,15 @@ def test_package_has_the_schema_of_the_program():
     assert resources.files("almanac.django").joinpath("outbox.sql").read_text() == schema
 
 
+def test_run_of_a_removed_cron_rule_fails(node, tasks):
+    queue = node.client.queue("default")
+    run = queue.reference("shop.tasks.add").using(headers={"task-cron": "1"}).enqueue(1, 2)
+    until(lambda: run.info().failures > 0)
+    assert "manage.py almanac_sync --prune" in run.info().error
+    assert run.info().status != "dead"  # The queue's single attempt does not apply.
+    run.cancel()
+
+
 def test_run_after_and_cron_rules_follow_the_time(node, tasks):
     call_command("almanac_sync", "--prune")
     assert not node.client.get_schedule("default", "task.shop.tasks.tick").overlap
