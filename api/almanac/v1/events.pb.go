@@ -2875,7 +2875,10 @@ type Nack struct {
 	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
 	// Redeliver the events after delay_ms, and count neither a failure nor a delivery. Unless
 	// SubscribeOpened.keeps_events is set, the server rejects this, or treats it as a plain nack.
-	Snooze        bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	Snooze bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	// With `give_up`: the failure is not permanent, but the member allows no further attempt. In an
+	// ordered group, the dead letter then blocks its ordering key.
+	Exhausted     bool `protobuf:"varint,10,opt,name=exhausted,proto3" json:"exhausted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2969,6 +2972,13 @@ func (x *Nack) GetError() string {
 func (x *Nack) GetSnooze() bool {
 	if x != nil {
 		return x.Snooze
+	}
+	return false
+}
+
+func (x *Nack) GetExhausted() bool {
+	if x != nil {
+		return x.Exhausted
 	}
 	return false
 }
@@ -4052,7 +4062,9 @@ type DeliveryUpdate struct {
 	// Orders the extensions of one delivery, for DELIVERY_ACTION_EXTEND. An extension cannot shorten
 	// the deadline after one with a higher number. If your durations vary, increase this number with
 	// each extension, because a request that has timed out can still arrive later.
-	Sequence      uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Sequence uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// For DELIVERY_ACTION_GIVE_UP: see Nack.exhausted.
+	Exhausted     bool `protobuf:"varint,6,opt,name=exhausted,proto3" json:"exhausted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4120,6 +4132,13 @@ func (x *DeliveryUpdate) GetSequence() uint64 {
 		return x.Sequence
 	}
 	return 0
+}
+
+func (x *DeliveryUpdate) GetExhausted() bool {
+	if x != nil {
+		return x.Exhausted
+	}
+	return false
 }
 
 // UpdateDeliveriesResponse is the response to UpdateDeliveriesRequest.
@@ -6094,7 +6113,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12)\n" +
 	"\x05up_to\x18\x06 \x01(\v2\x14.almanac.v1.PositionR\x04upTo\"8\n" +
 	"\x0eSubscribeNacks\x12&\n" +
-	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\x95\x02\n" +
+	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\xbb\x02\n" +
 	"\x04Nack\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -6106,7 +6125,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\bdelay_ms\x18\x06 \x01(\x03R\adelayMs\x12\x17\n" +
 	"\agive_up\x18\a \x01(\bR\x06giveUp\x12\x14\n" +
 	"\x05error\x18\b \x01(\tR\x05error\x12\x1e\n" +
-	"\x06snooze\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06snooze\"\xe3\x01\n" +
+	"\x06snooze\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06snooze\x12$\n" +
+	"\texhausted\x18\n" +
+	" \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\texhausted\"\xe3\x01\n" +
 	"\x0fSubscribeExtend\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x122\n" +
 	"\tpositions\x18\x02 \x03(\v2\x14.almanac.v1.PositionR\tpositions\x12\x13\n" +
@@ -6198,14 +6219,15 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x17UpdateDeliveriesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x124\n" +
-	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\xaf\x01\n" +
+	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\xd5\x01\n" +
 	"\x0eDeliveryUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1a.almanac.v1.DeliveryActionR\x06action\x12\x1f\n" +
 	"\vduration_ms\x18\x03 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\"\n" +
-	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\"I\n" +
+	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\x12$\n" +
+	"\texhausted\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\texhausted\"I\n" +
 	"\x18UpdateDeliveriesResponse\x12-\n" +
 	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"d\n" +
 	"\aSettled\x120\n" +
