@@ -210,6 +210,7 @@ func (m *machine) ChangeGroup(t *rapid.T) {
 		Delete:     rapid.IntRange(0, 9).Draw(t, "delete") == 0, To: m.drawStart(t),
 	}
 	if !c.Delete {
+		c.KeepWaiting = rapid.Bool().Draw(t, "keep waiting") // Older logs also have resets without it.
 		m.checkReset(t, c.Group, &c.To)
 	}
 	m.apply(t, func(v storage.View) error { return ApplyChangeGroup(testEnv(v, m.clock, nil), &c) })
@@ -220,13 +221,35 @@ func (m *machine) ChangeGroup(t *rapid.T) {
 		case c.Delete:
 			mp.groups[c.Group] = &modelGroup{}
 		case g != nil && g.start != 0:
-			g.cursor = mp.start(m.clock.Millis(), c.To)
+			cursor := mp.start(m.clock.Millis(), c.To)
+			waiting := mp.waitingUpTo(g, cursor)
+			g.cursor = cursor
 			g.resets++
 			g.forget()
+			if c.KeepWaiting {
+				g.retries = waiting
+			}
 			g.unblock(func(pos base.Position) bool { return pos.Compare(g.cursor) > 0 })
 			mp.advance(g, endOf(m.clock.Millis()))
 		}
 	}
+}
+
+// waitingUpTo returns a group's retry entries up to a position, and new ones for its blocked jobs.
+func (m *modelPartition) waitingUpTo(g *modelGroup, upTo base.Position) map[base.Position]Retry {
+	waiting := map[base.Position]Retry{}
+	for _, e := range m.events {
+		unsettled := e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]
+		if unsettled && e.Position.Compare(upTo) <= 0 && g.blocks(&e) {
+			waiting[e.Position] = Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey)}
+		}
+	}
+	for pos, entry := range g.retries {
+		if pos.Compare(upTo) <= 0 {
+			waiting[pos] = entry
+		}
+	}
+	return waiting
 }
 
 // checkReset compares what a reset would do with each event.
