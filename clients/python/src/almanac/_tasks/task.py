@@ -93,8 +93,8 @@ class BaseTask(Generic[P, R, Tx]):
         An asynchronous `database` needs `AsyncAlmanac`. A pool or an engine is refused. The job
         waits in the outbox until a worker or `sync` has created the queue.
 
-        With `unique="unfinished"`, the `id` is taken only while its job is unfinished or dead. A
-        running job can miss the change for which a duplicate was enqueued. The option does not work
+        With `unique="unfinished"`, the `id` is taken only while its job is unfinished. A running
+        job can miss the change for which a duplicate was enqueued. The option does not work
         with `database`, or for children.
         """
         check_options(options, _UsingOptions)
