@@ -17,7 +17,6 @@ import (
 type backupSource struct {
 	id      string
 	omitted []*almanacv1.BackupOwner
-	typed   string // the user's input; empty if there is no terminal
 }
 
 // backup runs almanac backup, and returns its output and its exit code.
@@ -31,7 +30,7 @@ func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr strin
 		return nil
 	}
 	var out, errOut strings.Builder
-	a := &cli.App{In: strings.NewReader(s.typed), Terminal: s.typed != "", Out: &out, Err: &errOut}
+	a := &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut}
 	code = execute(t.Context(), a, respond, append([]string{"backup"}, args...)...)
 	return out.String(), errOut.String(), code
 }

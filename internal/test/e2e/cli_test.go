@@ -559,7 +559,7 @@ func shellKeyspaces(s shell) {
 		"history_ms") != 2*24*3600*1000 {
 		s.t.Errorf("a history of 2 days: %v", altered)
 	}
-	s.fails("invalid_argument", "keyspace", "alter", "orders", "--history", "9m")
+	s.fails("invalid_argument", "keyspace", "alter", "orders", "--history", "9min")
 	s.doErr(2, "keyspace", "alter", "orders", "--history", "long")
 	s.fails("invalid_argument", "keyspace", "create", "a/b")
 	s.fails("invalid_argument", "keyspace", "create", "even", "--replicas", "2")
