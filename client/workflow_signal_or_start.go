@@ -8,6 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 // These are the reasons for which [Workflow.SignalOrStart] stores no signal.
@@ -22,8 +23,9 @@ const (
 // existed. The options must not set Replace, Tx or Database.
 //
 // If the job ends before the signal arrives, SignalOrStart starts another, until ctx ends or
-// Options.Timeout has passed. However, a signal that arrives after the function's last receive and
-// before the job's end is stored, and is never read.
+// Options.Timeout has passed. If the function returns before it has received the signal, the job
+// restarts with the argument, which may have 255 KiB as JSON. If that run receives none of the
+// unread signals either, the job becomes dead.
 //
 // If the job is dead or cancelling, the call stores no signal, and fails with [ReasonWorkflowDead]
 // or [ReasonWorkflowCancelling]. After an error with ReasonUnknownOutcome, the job may have
@@ -38,6 +40,10 @@ func (w Workflow[A, R]) SignalOrStart(
 	}
 	// A value that cannot be encoded must not leave a job behind that waits for it.
 	signal, err := c.signalRequest("", new(EventRef), name, value)
+	if err != nil {
+		return Handle[R]{}, err
+	}
+	signal.Start, err = encodeStart(argument)
 	if err != nil {
 		return Handle[R]{}, err
 	}
@@ -68,6 +74,23 @@ func (w Workflow[A, R]) SignalOrStart(
 			return handle, e
 		}
 	}
+}
+
+func encodeStart[A any](argument A) ([]byte, error) {
+	payload, err := encodeArgument(argument)
+	if err != nil {
+		return nil, err
+	}
+	start := history.NewStart(payload)
+	if len(start) > history.MaxStartBytes {
+		return nil, &Error{
+			Reason: ReasonTooLarge,
+			Message: fmt.Sprintf("the argument of SignalOrStart needs %d bytes, which exceeds the limit of %d KiB",
+				len(start), history.MaxStartBytes>>10),
+			Remedy: "store the value elsewhere, and pass a reference to it",
+		}
+	}
+	return start, nil
 }
 
 func checkSignalOrStart(o *EnqueueOptions, name string) error {
@@ -114,7 +137,7 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 		return false, h.errTaken(ReasonAlreadyExists, "is not a workflow",
 			"give the workflow an ID that no task of its queue uses")
 	}
-	return signalOutcomes[outcome] == SignalLate, nil
+	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE, nil
 }
 
 // hasFinished reports whether a job has ended in a way that no retry can undo.

@@ -177,24 +177,37 @@ def test_cancelling_workflow_gets_no_signal(almanac, name, until):
         assert chat.signal_or_start("message", "accepted").result(TIMEOUT) == "accepted"
 
 
-def test_signal_after_the_last_receive_stays_unread(almanac, name):
+def test_signal_after_the_last_receive_restarts_the_workflow(almanac, name, caplog):
     queue = almanac.queue(name)
     returning = threading.Event()
     may_return = threading.Event()
 
     @queue.workflow()
-    def chat(flow):
+    def chat(flow, run):
         message = flow.receive("message").value
-        returning.set()
-        may_return.wait(TIMEOUT)
-        return message
+        flow.step("last", lambda: returning.set() or may_return.wait(TIMEOUT))
+        return [run, message]
 
     with almanac.start_serving([queue]):
-        chat.using(id="chat-17").signal_or_start("message", "read")
+        chat.using(id="chat-17").signal_or_start("message", "first", 0)
         assert returning.wait(TIMEOUT)
-        handle = chat.using(id="chat-17").signal_or_start("message", "unread")
+        handle = chat.using(id="chat-17").signal_or_start("message", "second", run=1)
         may_return.set()
-        assert (handle.duplicate, handle.result(TIMEOUT)) == (True, "read")
+        assert (handle.duplicate, handle.result(TIMEOUT)) == (True, [1, "second"])
+    assert "unread" not in caplog.text
+
+
+def test_workflow_that_never_receives_the_signal_is_dead(almanac, name):
+    queue = almanac.queue(name)
+    deaf = queue.workflow(name="deaf")(lambda flow: "done")
+    handle = deaf.using(id="chat-17").signal_or_start("message", "unread")
+    with almanac.start_serving([queue]):
+        assert "signalOrStart" in error_of(handle)
+
+
+def test_arguments_that_no_restart_could_have_are_refused(almanac, name):
+    with pytest.raises(ValueError, match="the limit is"):
+        declare_chat(almanac.queue(name)).signal_or_start("message", 1, "x" * 255 * 1024)
 
 
 def test_task_that_holds_the_id_does_not_drop_a_signal_silently(almanac, name):

@@ -766,7 +766,7 @@ def test_history_of_large_values_is_reported_once_before_it_is_full(start, logge
 
 
 @pytest.mark.parametrize("sent", [1, 3])
-def test_return_with_unread_signals_is_reported(client, start, logged, sent):
+def test_return_with_unread_signals_is_reported(client, start, logged, until, sent):
     def send(count):
         for _ in range(count):
             client.handle(f"workflows/{client.current_job().id}").send_signal("message")
@@ -778,7 +778,10 @@ def test_return_with_unread_signals_is_reported(client, start, logged, sent):
         flow.step("others", send, sent - 1)
 
     chat.result(TIMEOUT)
-    assert ("unread signals (2)" in logged()) if sent == 3 else ("unread signals" not in logged())
+    if sent == 3:
+        until(lambda: "unread signals (2)" in logged())
+    else:
+        assert "unread signals" not in logged()
 
 
 def test_only_enqueues_with_an_id_in_a_step_are_seeded(client, queue, start, name):

@@ -44,6 +44,12 @@ var fixedScenarios = map[string]func(*fixture){
 	"RestartAfterCancelEnds":     restartAfterCancelEnds,
 	"RewindStaysInLastRun":       rewindStaysInLastRun,
 	"RewindRepairsMismatch":      rewindRepairsMismatch,
+	"UnreadSignalsRestart":       unreadSignalsRestart,
+	"SignalThatNoRunReadsIsDead": signalThatNoRunReadsIsDead,
+	"LoserOfRaceIsMisuse":        loserOfRaceIsMisuse,
+	"AbandonedLoserIsNoMisuse":   abandonedLoserIsNoMisuse,
+	"ReceiveLoopBesideSleep":     receiveLoopBesideSleepIsNoMisuse,
+	"RaceInOldHistoryFinishes":   raceInOldHistoryFinishes,
 }
 
 func TestWorkflowsInFixedScenarios(t *testing.T) {

@@ -186,7 +186,7 @@ type Counts struct {
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
 	JobsAtLimit                                        int // jobs that took the last slot of a limited group
 	Workflows, Suspensions, Cleanups                   int
-	WorkflowRestarts, Rewinds                          int // those that took effect
+	WorkflowRestarts, Rewinds, SignalRestarts          int // those that took effect
 	Stops, Drains                                      int // of nodes, both planned
 }
 

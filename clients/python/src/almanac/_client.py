@@ -517,9 +517,12 @@ class AsyncAlmanac:
         id: MessageId | None = None,
         key: Key | None = None,
     ) -> SignalOutcome:
-        """Store a value once for an event's jobs, and wake a workflow that waits for it."""
+        """Store a value once for an event's jobs, and wake a workflow that waits for it.
+
+        It fails with `invalid_argument` if the event is cancelled, or all groups have finished it.
+        """
         request = records.encode_signal(topic, encode_ref(ref, id, key), name, value)
-        return records.SIGNAL_OUTCOMES[(await self._write(api.Records.Signal, request)).outcome]
+        return records.decode_signal_outcome(await self._write(api.Records.Signal, request))
 
     # Schedules
 

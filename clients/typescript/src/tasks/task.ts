@@ -120,7 +120,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   /**
    * Sends a signal to the workflow with the ID from `using`. If none is unfinished, it first starts one
    * with `args`. It fails with "workflow_dead" or "workflow_cancelling" if such a workflow has the ID.
-   * A signal that arrives just as the function returns stays unread, which the worker usually reports.
+   * If the function returns before it has received the signal, the job restarts with `args`.
    */
   async signalOrStart(
     this: Workflow<Args, Result>,

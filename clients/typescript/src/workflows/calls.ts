@@ -58,6 +58,8 @@ export type Open<C extends Call = Call> = C & {
   /** The call's name in the history. */
   readonly id: string;
   readonly at: number;
+  /** The number of outcomes that the function had seen when it made the call. */
+  readonly turn: number;
   resolve(value: unknown): void;
   reject(error: unknown): void;
 };

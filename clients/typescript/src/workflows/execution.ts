@@ -4,7 +4,7 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
-import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
+import { Cancelled, callMismatch, cancelIgnored, isCancelled, lostRace, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
 
 type Result = { value: unknown } | { error: unknown };
@@ -49,6 +49,11 @@ export class Execution {
   readonly #stored: Map<string, Began>;
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
+  /** The number of outcomes that the function has seen. */
+  #turn = 0;
+  #lastOutcome: Outcome | undefined;
+  /** The receives that have lost a race against a sleep, with their signal names. */
+  readonly #losers = new Map<string, readonly string[]>();
   #fault: Error | undefined;
   /** It is unset after its first use. */
   #warnOnce: ((warning: Error) => void) | undefined;
@@ -90,20 +95,38 @@ export class Execution {
     const willStart = !this.result || !isCancellable(call) || this.cleaningUp;
     if (willStart) this.forgettable.clear();
 
+    this.#noteLosers();
     let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.#failAsNew(id);
+      if (call.kind === "receive") this.#checkNoLoser(call.names ?? []);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
     const { at: beganAt, until } = began;
     const promise = new Promise((resolve, reject) => {
       // Spreading the call into a copy would be one of the largest costs of a step.
-      this.open.set(id, Object.assign(call, { id, at: beganAt, until, resolve, reject }));
+      this.open.set(id, Object.assign(call, { id, at: beganAt, turn: this.#turn, until, resolve, reject }));
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
     return promise;
+  }
+
+  /** A call shows that the function has continued after its last outcome, and so has awaited that. */
+  #noteLosers(): void {
+    this.#losers.delete(this.#lastOutcome?.call ?? "");
+    for (const id of this.#lastOutcome?.overtakes ?? []) {
+      const call = this.open.get(id);
+      if (call?.kind === "receive") this.#losers.set(id, call.names ?? []);
+    }
+  }
+
+  /** The loser of a race keeps waiting, and takes a signal that the function may never see. */
+  #checkNoLoser(names: readonly string[]): void {
+    for (const [id, taken] of this.#losers) {
+      if (taken.some((name) => names.includes(name))) throw lostRace(id);
+    }
   }
 
   changed(name: string, at: number): boolean {
@@ -196,6 +219,8 @@ export class Execution {
       this.throwIfFailed();
       if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
       if (this.end) continue;
+      this.#turn++;
+      this.#lastOutcome = outcome;
       if (outcome.cancel) this.#cancel();
       else this.#deliver(outcome, signals);
       await this.settle();
@@ -240,7 +265,10 @@ export class Execution {
     this.cancelled = true;
     this.forgettable.clear();
     const error = markHandled(new Cancelled());
-    for (const call of this.open.values()) call.reject(error);
+    for (const call of this.open.values()) {
+      this.#losers.delete(call.id); // It has taken no signal.
+      call.reject(error);
+    }
     this.open.clear();
   }
 

@@ -18,7 +18,14 @@ export function firstFinished(execution: Execution, view: RecordView, children: 
     return signalled(call, execution, view) ?? timedOut(call, view);
   });
   const rank = ({ outcome }: FinishedWait): number => outcome.signal ?? view.signals.length;
-  return finished.sort((a, b) => a.time - b.time || rank(a) - rank(b))[0];
+  const [first] = finished.sort((a, b) => a.time - b.time || rank(a) - rank(b));
+  return first?.call.kind === "sleep" ? withOvertaken(first, execution) : first;
+}
+
+function withOvertaken(sleep: FinishedWait, execution: Execution): FinishedWait {
+  const rivals = execution.calls("receive").filter(({ turn }) => turn === sleep.call.turn);
+  if (rivals.length === 0) return sleep;
+  return { ...sleep, outcome: { ...sleep.outcome, overtakes: rivals.map(({ id }) => id) } };
 }
 
 /** Returns the end of the first open sleep or timeout, or Infinity if there is none. */

@@ -22,7 +22,7 @@ from almanac._tasks.database import Connection, DatabaseOption, check_destinatio
 from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.signal_or_start import deliver
+from almanac._tasks.signal_or_start import deliver, encode_start
 from almanac._tasks.unset import add_unset
 from almanac._transactions.transaction import AsyncTransaction
 
@@ -161,6 +161,7 @@ class BaseTask(Generic[P, R, Tx]):
         event.unique = "unfinished"
         job = assign_id(self._queue, event)
         signal = records.encode_signal(job.queue, api.EventRef(), name, value)
+        signal.start = encode_start(event)
 
         async def send() -> AsyncHandle[R]:
             duplicate = await deliver(self._queue, job, event, signal)
@@ -231,10 +232,9 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
     async def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
 
-        Only a new job gets the arguments, and its handle has `duplicate` false. A workflow that is
-        dead or cancelling gets no signal, and the call fails with `workflow_dead` or
-        `workflow_cancelling`. A signal that arrives after the function's last `receive`, but before
-        the job's end, stays unread.
+        A new job gets the arguments, and its handle has `duplicate` false. If the function returns
+        before it has received the signal, the job restarts with them. A workflow that is dead or
+        cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
         return await self._prepare_signal_or_start(name, value, args, kwargs)
 

@@ -101,7 +101,7 @@ class Attempt:
                 await self._fail(error, forget)
             if self.replay.next_run:
                 self.record.start_next_run(self.replay.next_run)
-            self._warn_of_unread_signals()
+            self.record.note_success()
 
     async def finish_without_function(self, call: StepCall) -> None:
         """End the attempt, because a step holds the function's thread. Another thread replays."""
@@ -138,15 +138,6 @@ class Attempt:
                 "gather or wait, and give cleanup steps cancellable=False",
                 self.job,
                 calls[0].id,
-            )
-
-    def _warn_of_unread_signals(self) -> None:
-        unread = self.record.signal_count - len(self.replay.read_signals)
-        if unread > 0:
-            logger.warning(
-                "%r has returned with unread signals (%d), which are lost; receive them first, or use flow.restart",
-                self.job,
-                unread,
             )
 
     async def _act(self, run: Runner, concurrency: float) -> None:
@@ -244,7 +235,7 @@ class Attempt:
         if first.outcome["call"] in self.replay.published:
             await self._children.collect(first.outcome)
         else:
-            await self.record.store_outcomes([first.outcome])
+            await self.record.store_outcomes([self.replay.with_overtaken(first.outcome)])
         return True
 
     async def _check_children(self) -> None:

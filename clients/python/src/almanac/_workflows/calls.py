@@ -100,6 +100,8 @@ class Call:
     until: int = 0
     names: list[str] = field(default_factory=list)
     cancellable: bool = True
+    turn: int = 0
+    """The number of outcomes that the function had seen when it made the call."""
     outcome: Outcome | None = None
     on_outcome: Callable[[], object] | None = None
 

@@ -38,6 +38,7 @@ class Outcome(TypedDict, total=False):
     converted: bool
     error: Error
     signal: int
+    overtakes: list[str]
     name: str
     cancel: bool
 

@@ -42,6 +42,9 @@ class Replay:
         self._counts: Counter[str] = Counter()
         self._unhandled: list[str] = []  # the failures since the last call or cancel
         self._undelivered: list[str] = []  # the failures of withdrawn calls
+        self._turn = 0  # the number of outcomes that the function has seen
+        self._last_outcome = Outcome()
+        self._losers: dict[str, list[str]] = {}  # the receives that have lost against a sleep, with their names
 
     @property
     def caught_up(self) -> bool:
@@ -94,16 +97,29 @@ class Replay:
             )
         for name in call.names:
             if any(name in other.names for other in self.open.values()):
-                self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
+                remedy = "await or cancel the first one, or give it a timeout"
+                self.halt(GiveUp(f"two calls of receive wait for {name!r}; {remedy}"))
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
             stored, _ = self._next_stored()
             self._mismatch(f'calls "{call.id}", which its history lacks before "{stored}"', handled)
         if isinstance(call, ChildrenCall):
             self._check_children(call)
+        self._note_losers()
+        if self.is_new(call):
+            self._check_no_loser(call)
         self._record(call)
         self.keep_failures()
+        call.turn = self._turn
         self.open[call.id] = call
+
+    def with_overtaken(self, outcome: Outcome) -> Outcome:
+        """Add to the outcome of a sleep the receives that began with it, and are still open."""
+        call = self.open[outcome["call"]]
+        if not call.id.startswith("sleep "):
+            return outcome
+        rivals = [other.id for other in self.open.values() if other.names and other.turn == call.turn]
+        return outcome | Outcome(overtakes=rivals) if rivals else outcome
 
     def changed(self, call: Call) -> bool:
         if self._is_new_in_past(call):
@@ -124,7 +140,8 @@ class Replay:
         self.halt(mismatch, remedies.mismatch("deploy code that accepts this value"))
 
     def withdraw(self, call: Call) -> None:
-        self.open.pop(call.id, None)
+        if self.open.pop(call.id, None):
+            self._losers.pop(call.id, None)  # It has taken no signal.
 
     def deliver_next(self) -> None:
         """Deliver the next outcome, if there is one. The function must be waiting."""
@@ -169,6 +186,20 @@ class Replay:
                 guard = prefix.partition(" ")[2]
         return "", guard
 
+    def _note_losers(self) -> None:
+        """A call shows that the function has awaited its last outcome, and has continued."""
+        self._losers.pop(self._last_outcome.get("call", ""), None)
+        for rival in self._last_outcome.get("overtakes", ()):
+            if rival in self.open:
+                self._losers[rival] = self.open[rival].names
+
+    def _check_no_loser(self, call: Call) -> None:
+        """The loser of a race keeps waiting, and takes a signal that the function may never see."""
+        for loser, names in self._losers.items():
+            if any(name in names for name in call.names):
+                problem = f'"{loser}" has lost a race against a sleep, and can take the signal of a later receive'
+                self.halt(GiveUp(f"{problem}; instead of the sleep, give that receive a timeout"))
+
     def _check_children(self, call: ChildrenCall) -> None:
         published = self.published.get(call.id)
         if published and sorted(published.get("hashes", ())) != sorted(call.hashes):
@@ -201,10 +232,13 @@ class Replay:
         self._entered += 1
 
     def _deliver(self, outcome: Outcome) -> None:
+        self._turn += 1
+        self._last_outcome = outcome
         if outcome.get("cancel"):
             self.cancelled = True
             self.keep_failures()
             for cancelled in list(self.open.values()):
+                self._losers.pop(cancelled.id, None)  # It has taken no signal.
                 self._close(cancelled, outcome)
             return
         call = self.open.get(outcome["call"])
