@@ -120,7 +120,8 @@ func (h TaskHandler) onlyIfStarted() TaskHandler {
 			return nil, err
 		}
 		if len(record.Steps) == 0 {
-			return nil, fmt.Errorf("%w %q of queue %q; if it is obsolete, delete it with Client.PruneCron after the deploy",
+			return nil, fmt.Errorf(
+				"%w %q of queue %q; if it is obsolete, delete it with Client.PruneCron after the deploy",
 				errUnstatedRule, cronPrefix+h.name, h.queue.name)
 		}
 		return h.run(ctx, j)

@@ -18,7 +18,7 @@ const (
 	callRetryTimeout = 3 * time.Second
 	httpTimeout      = 30 * time.Second
 
-	// defaultKeepApplied is not zero, because a restore of the cluster would then lose committed jobs.
+	// defaultKeepApplied is not zero, because a restore would then lose committed jobs.
 	defaultKeepApplied = 24 * time.Hour
 )
 
