@@ -6,8 +6,8 @@ import (
 	"fmt"
 )
 
-// A *start* has the arguments of a call of signalOrStart. It is a [Restart] without `run`, so a node
-// can begin a run with it.
+// A *start* has the arguments of a call of signalOrStart. It is a [Restart] without `run`, so a
+// node can begin a run with it.
 
 // MaxStartBytes leaves room for the rest of an entry of 256 KiB.
 const MaxStartBytes = 255 << 10
@@ -17,8 +17,7 @@ func NewStart(payload []byte) []byte { return fmt.Appendf(nil, `{"args":%s}`, pa
 
 // CheckStart returns an error unless [RestartEntry] can use a start.
 func CheckStart(start []byte) error {
-	var fields map[string]json.RawMessage
-	err := json.Unmarshal(start, &fields)
+	fields, err := decodeFields(start)
 	if err != nil || start[0] != '{' || fields["args"] == nil {
 		return errors.New(`it must be a JSON object with the field "args"`)
 	}
@@ -28,6 +27,11 @@ func CheckStart(start []byte) error {
 		}
 	}
 	return nil
+}
+
+func decodeFields(object []byte) (fields map[string]json.RawMessage, err error) {
+	err = json.Unmarshal(object, &fields)
+	return fields, err
 }
 
 // RestartEntry returns the first entry of a run with a start. All replicas must produce the same
