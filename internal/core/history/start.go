@@ -17,7 +17,7 @@ func NewStart(payload []byte) []byte { return fmt.Appendf(nil, `{"args":%s}`, pa
 
 // CheckStart returns an error unless [RestartEntry] can use a start.
 func CheckStart(start []byte) error {
-	fields, err := decodeFields(start)
+	fields, err := decodeJSON[map[string]json.RawMessage](start)
 	if err != nil || start[0] != '{' || fields["args"] == nil {
 		return errors.New(`it must be a JSON object with the field "args"`)
 	}
@@ -27,11 +27,6 @@ func CheckStart(start []byte) error {
 		}
 	}
 	return nil
-}
-
-func decodeFields(object []byte) (fields map[string]json.RawMessage, err error) {
-	err = json.Unmarshal(object, &fields)
-	return fields, err
 }
 
 // RestartEntry returns the first entry of a run with a start. All replicas must produce the same
