@@ -217,6 +217,9 @@ func letterRecord(topic string, d *almanacv1.DeadLetter) *cli.Record {
 	r.Str("position", at.String()).Str("id", e.GetMessageId()).Bytes("key", e.GetOrderingKey())
 	r.Num("attempts", int64(d.GetDeliveries())).Num("failures", int64(d.GetFailures())).
 		Str("reason", reasonText(d.GetReason()))
+	if d.GetBlocksKey() {
+		r.Flag("blocks_key", true)
+	}
 	r.Str("error", d.GetError()).Num("died_ms", d.GetDiedMs()).As("died", cli.ClockText(d.GetDiedMs(), time.Local))
 	return r.Bytes("payload", e.GetPayload())
 }
@@ -229,6 +232,9 @@ func letterText(topic string, d *almanacv1.DeadLetter) string {
 		cli.ClockText(d.GetDiedMs(), time.Local), d.GetDeliveries(), reasonText(d.GetReason()))
 	if e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED {
 		text += ", cancelled"
+	}
+	if d.GetBlocksKey() {
+		text += ", blocks its key"
 	}
 	if d.GetError() != "" {
 		text += ": " + cli.Printable([]byte(d.GetError()))

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // NewGroupCommand returns the `almanac group` command.
@@ -392,6 +394,7 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
   DROPPED    number of events that retention deleted before the group finished them
   STATE      running, or the reason why events wait, such as rate_limited
   LIMITS     only for a group with flow limits: those limits
+  BLOCKED    only for an ordered group: number of ordering keys that dead letters block
   PUSH       only for a group that pushes its events: whether the target is unavailable
 
 An event is finished when it is acked or moved to the dead-letter queue. The cursor advances
@@ -411,9 +414,16 @@ are tracked separately.`,
 					if policy := d.GetGroup().GetPolicy(); flowLimitsText(policy) != "" {
 						addFlowLimits(records[i], policy)
 					}
+					if d.GetGroup().GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED {
+						records[i].Num("blocked_keys", int64(p.GetBlockedKeys())).
+							As("blocked", strconv.FormatUint(p.GetBlockedKeys(), 10))
+					}
 					if d.GetGroup().GetPushUrl() != "" {
 						addPushState(records[i], d)
 					}
+				}
+				if !a.JSON() {
+					defer noteBlockedKeys(a.Err, args[0], name, d.GetPartitions())
 				}
 				if since := d.GetPushUnavailableSinceMs(); since != 0 && !a.JSON() {
 					defer fmt.Fprintf(a.Err, "the push target has been unavailable since %s: %s\n",
@@ -425,6 +435,15 @@ are tracked separately.`,
 	}
 	groupFlag(cmd, &name)
 	return cmd
+}
+
+// noteBlockedKeys prints the remedy if dead letters block any ordering keys of a group.
+func noteBlockedKeys(to io.Writer, topic, group string, partitions []*almanacv1.GroupPartition) {
+	if !slices.ContainsFunc(partitions, func(p *almanacv1.GroupPartition) bool { return p.GetBlockedKeys() > 0 }) {
+		return
+	}
+	fmt.Fprintf(to, "dead letters block ordering keys; fix the cause, and run `almanac dlq redrive %s --group %s "+
+		"--blocking`\n", fault.ShellQuote(topic), fault.ShellQuote(group))
 }
 
 func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Record {

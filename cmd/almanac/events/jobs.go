@@ -138,6 +138,10 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 	case almanacv1.JobState_JOB_STATE_DEAD:
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))
+		if j.GetBlocksKey() {
+			r.Flag("blocks_key", true)
+			text += ", blocks its key"
+		}
 	case almanacv1.JobState_JOB_STATE_SUCCEEDED:
 		r.Num("ended_ms", j.GetEndedMs())
 		text += " ended " + cli.ClockText(j.GetEndedMs(), zone)

@@ -33,7 +33,7 @@ const jobStatesText = "a comma-separated list of pending, ready, running, backof
 // These are the names of the flags that narrow a selection.
 var (
 	eventFilters   = []string{"from", "to", "id-prefix", "key", "header", "task"}
-	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before"}
+	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before", "blocking"}
 	jobFilters     = slices.Concat(eventFilters, failureFilters)
 )
 
@@ -55,6 +55,7 @@ type selectorFlags struct {
 	group, state                string
 	errorContains, errorPattern string
 	failedAfter, failedBefore   string
+	blocking                    bool
 }
 
 func (f *selectorFlags) addFailureFilters(flags *pflag.FlagSet) {
@@ -63,6 +64,7 @@ func (f *selectorFlags) addFailureFilters(flags *pflag.FlagSet) {
 		"select jobs whose last error has this pattern, as printed by \"almanac event count --by error\"")
 	flags.StringVar(&f.failedAfter, "failed-after", "", "select jobs that last failed at or after this time")
 	flags.StringVar(&f.failedBefore, "failed-before", "", "select jobs that last failed before this time")
+	flags.BoolVar(&f.blocking, "blocking", false, "select dead jobs that block their ordering keys")
 }
 
 // addForReading adds all flags, for a command that reads either events or jobs.
@@ -137,6 +139,9 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	if err := rejectRepeated(cmd, jobFilters...); err != nil {
 		return nil, nil, err
 	}
+	if cmd.Flags().Changed("blocking") && !f.blocking { // It would count as a filter, and select all jobs.
+		return nil, nil, cli.Usagef("--blocking must not be false")
+	}
 	states, err := f.states(cmd)
 	if err != nil {
 		return nil, nil, err
@@ -147,6 +152,7 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	}
 	s := f.eventSelector(cmd, filter)
 	s.States = states
+	s.BlocksKey = f.blocking
 	s.FailedAfterMs, err = failureTime(f.failedAfter, zone)
 	if err != nil {
 		return nil, nil, err

@@ -89,10 +89,16 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	switch {
 	case m.GetGiveUp() && m.GetSnooze():
 		return nil, fault.New(fault.Invalid, "a nack must not both give up and snooze")
+	case m.GetExhausted() && !m.GetGiveUp():
+		return nil, fault.New(fault.Invalid, "a nack must give up if its attempts are exhausted")
 	case m.GetGiveUp():
 		kind = timeline.FailureGiveUp
 	case m.GetSnooze():
 		kind = timeline.FailureSnooze
+	}
+	delayMS := m.GetDelayMs()
+	if m.GetExhausted() {
+		delayMS = timeline.NoAttemptsLeft
 	}
 	errorText := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
 	failures := make([]timeline.Failure, len(positions))
@@ -101,7 +107,7 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 			Position: Position(p),
 			Kind:     kind,
 			Attempt:  attempts[min(i, len(attempts)-1)],
-			DelayMS:  m.GetDelayMs(),
+			DelayMS:  delayMS,
 			Error:    errorText,
 		}
 	}

@@ -112,7 +112,7 @@ func (s *groupsServer) Describe(
 			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
 			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
 			InFlight: p.Dispatch.InFlight, State: states[i],
-			Dropped: g.Dropped,
+			Dropped: g.Dropped, BlockedKeys: g.BlockedKeys,
 		})
 	}
 	return resp, nil
