@@ -127,24 +127,13 @@ func TestSignalOrStartRepeatsIfTheQueueIsDeletedBeforeTheSignal(t *testing.T) {
 	equal(t, w.countSignals(), 1)
 }
 
-func TestSignalOrStartWaitsWhileAnotherGroupHoldsTheID(t *testing.T) {
+func TestSignalOrStartIgnoresAnotherGroup(t *testing.T) {
 	w := startWorkflows(t)
 	w.serve(chatter)
 	must(w.say(1))(t)
 	must(w.c.Groups.Create(w.ctx, &almanacv1.GroupsCreateRequest{Topic: "mail", Group: "audit"}))(t)
 	w.endChat()
-	ctx, cancel := context.WithCancel(w.ctx)
-	defer cancel()
-	var reads atomic.Int32
-	w.intercept(func(request, _ any, send func() error) error {
-		if _, ok := request.(*almanacv1.RecordsDescribeRequest); ok && reads.Add(1) == 3 {
-			cancel()
-		}
-		return send()
-	})
-	_, err := chat17.SignalOrStart(ctx, w.c, "message", 2, 0)
-	equal(t, client.ReasonOf(err), client.ReasonCancelled)
-	equal(t, w.countSignals(), 2)
+	equal(t, must(w.say(2))(t).Duplicate(), false)
 }
 
 func TestSignalOrStartReportsADeadWorkflow(t *testing.T) {

@@ -92,9 +92,7 @@ func (x *EventRead) Span() base.Span {
 // Append implements Body.
 func (x *EventRead) Append(b []byte) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Topic), uint64(x.From), uint64(x.To))
-	b = appendSome(b, x.Find, func(b []byte, f *timeline.Ref) []byte {
-		return codec.AppendPosition(codec.AppendBytes(b, f.MessageID), f.Position)
-	})
+	b = appendSome(b, x.Find, timeline.AppendRef)
 	b = appendSome(b, x.List, func(b []byte, l *timeline.List) []byte {
 		b = appendPlace(appendFilter(b, &l.Filter), l.From)
 		return codec.AppendBool(appendInts(b, l.Events, l.Bytes), l.Bare)
@@ -131,7 +129,7 @@ func (x *EventRead) Append(b []byte) []byte {
 func (x *EventRead) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.From, x.To = base.TopicID(d.Uvarint()), base.Partition(d.Uint32()), base.Partition(d.Uint32())
-	x.Find = readSome(&d, func(d *codec.Reader, f *timeline.Ref) { f.MessageID, f.Position = d.Text(), d.Position() })
+	x.Find = readSome(&d, timeline.ReadRef)
 	x.List = readSome(&d, func(d *codec.Reader, l *timeline.List) {
 		l.Filter, l.From = readFilter(d), readPlace(d)
 		l.Events, l.Bytes, l.Bare = int(d.Varint()), int(d.Varint()), d.Bool()

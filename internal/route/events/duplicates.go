@@ -73,12 +73,20 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
 	type name struct {
 		partition base.PartitionID
 		id        string
+		key       uint64
+	}
+	anyKey := g.store.IgnoresKeys()
+	nameOf := func(it *timeline.Item, id string, key uint64) name {
+		if anyKey {
+			key = 0
+		}
+		return name{it.Partition, id, key}
 	}
 	latest, redundant := map[name]int{}, map[int]int{}
 	cancelled := map[name]int{}
 	for i := range items {
 		if c := items[i].Cancel; c != nil && items[i].IfPending && c.MessageID != "" {
-			n := name{items[i].Partition, c.MessageID}
+			n := nameOf(&items[i], c.MessageID, c.KeyDigest)
 			if first, seen := cancelled[n]; seen && !items[i].IfUnfinished {
 				redundant[i] = repeated
 				continue
@@ -91,7 +99,8 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
 		if e == nil || e.MessageID == "" {
 			continue
 		}
-		n := name{items[i].Partition, e.MessageID}
+		n := nameOf(&items[i], e.MessageID, timeline.KeyDigest(e.OrderingKey))
+		delete(cancelled, n) // A later cancel refers to this event.
 		before, seen := latest[n]
 		switch {
 		case !seen:

@@ -280,7 +280,7 @@ func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead
 		CountSignals: x.query.CountSignals,
 	}
 	for i, j := range jobs {
-		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].Ref}
+		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].local()}
 	}
 	p := partitionsOf(jobs)
 	return &wire.EventRead{Topic: x.topic.ID, From: p.from, To: p.to, Records: q}

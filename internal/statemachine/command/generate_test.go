@@ -412,7 +412,10 @@ func drawAnswer(t *rapid.T) twophase.Response {
 }
 
 func drawRef(t *rapid.T) timeline.Ref {
-	return timeline.Ref{MessageID: rapid.String().Draw(t, "id"), Position: drawPosition(t)}
+	if id := rapid.String().Draw(t, "id"); id != "" {
+		return timeline.Ref{MessageID: id, KeyDigest: rapid.Uint64().Draw(t, "key")}
+	}
+	return timeline.Ref{Position: drawPosition(t)}
 }
 
 func drawKind(t *rapid.T) Kind {
@@ -516,7 +519,7 @@ func flattenTxn(t *mvcc.Txn) string {
 
 func drawItem(t *rapid.T) timeline.Item {
 	it := timeline.Item{Index: rapid.Uint32().Draw(t, "index"), Partition: drawPartition(t)}
-	ref := timeline.Ref{MessageID: rapid.String().Draw(t, "id"), Position: drawPosition(t)}
+	ref := drawRef(t)
 	switch rapid.IntRange(0, 4).Draw(t, "item") {
 	case 0:
 		e := drawEvent(t)

@@ -92,7 +92,7 @@ var kinds = [...]kind{
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel},
+		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.KeyedIDLevel},
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
@@ -113,6 +113,7 @@ var kinds = [...]kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
+			timeline.KeyedIDLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
@@ -145,11 +146,14 @@ var kinds = [...]kind{
 	}, encodeSweep, decodeSweep, applySweep),
 	KindCancel: withBody(kind{
 		name: "cancel", gated: true,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel},
+		changedAt: levels{
+			timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
+			timeline.KeyedIDLevel,
+		},
 	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.GrowthLevel},
+		changedAt: levels{timeline.GrowthLevel, timeline.KeyedIDLevel},
 	}, encodeMove, decodeMove, applyMove),
 	// A prewrite bypasses admission control, because it must not be delayed while its transaction
 	// holds locks in other ranges. Instead, the coordinator goes through admission control once for
@@ -158,6 +162,7 @@ var kinds = [...]kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: levels{
 			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
+			timeline.KeyedIDLevel,
 		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
@@ -184,7 +189,7 @@ var kinds = [...]kind{
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,
-		changedAt: levels{timeline.WorkflowLevel},
+		changedAt: levels{timeline.WorkflowLevel, timeline.KeyedIDLevel},
 	}, encodePlan, decodePlan, applyPlan),
 	// Commands on key leases bypass admission control, so that an overload cannot make leases
 	// expire.

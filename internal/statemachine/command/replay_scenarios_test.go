@@ -95,6 +95,22 @@ var replayScenarios = map[string]func(scenario){
 		s.nowMS += 2 * 3600 * 1000
 		s.write(1, job, timeline.ActionFinish)
 	},
+	"one ID under two keys, for two tasks, and after a cancel": func(s scenario) {
+		s.addGroup(1)
+		job := func(task, key string) timeline.NewEvent {
+			headers := []timeline.Header{{Name: "task", Value: []byte(task)}}
+			return timeline.NewEvent{MessageID: "a", OrderingKey: []byte(key), Headers: headers}
+		}
+		first := s.addEvent(job("invoice", "ann"))
+		s.addEvent(job("invoice", "bob"))
+		s.addEvent(job("receipt", "ann"))
+		s.write(1, first, timeline.ActionStep)
+		s.fail(first, timeline.FailureGiveUp)
+		unique := job("invoice", "ann")
+		unique.UniqueWhileUnfinished = true
+		s.cancelEvent(s.addEvent(unique))
+		s.addEvent(job("receipt", "ann"))
+	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
 		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{

@@ -56,9 +56,9 @@ const (
 
 // ApplyCancel cancels events and returns one result for each, in order.
 //
-// An event that is not yet due is deleted, but its message ID is kept for deduplication. An event
-// that is already due stays in the partition and gets FlagCancelled. If a consumer group's cursor
-// was waiting for that event, the cursor moves past it. A started workflow is only asked to
+// An event that is not yet due is deleted. An event that is already due stays in the partition and
+// gets FlagCancelled. If a consumer group's cursor was waiting for that event, the cursor moves
+// past it. From KeyedIDLevel, the event's ID becomes free. A started workflow is only asked to
 // cancel.
 //
 // If a transaction has locked one of the events, ApplyCancel rejects the whole command with
@@ -105,11 +105,24 @@ func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) 
 	return changes, e.close()
 }
 
-func (e *editor) cancel(ref *Ref) (c Changed, err error) {
+func (e *editor) cancel(ref *Ref) (Changed, error) {
 	ev, size, c, err := e.changeable(ref)
 	if err != nil {
 		return c, err
 	}
+	pos := higher(ev.Position, c.Position)
+	c, err = e.cancelFound(ref, ev, size, c)
+	if err != nil || c.Result == ResultCancelling {
+		return c, err
+	}
+	if ev.MessageID == "" { // The ID of a deleted event can still be taken.
+		return c, e.releaseID(ref.name(), pos, nil)
+	}
+	return c, e.releaseID(e.nameOf(ev.MessageID, ev.OrderingKey), pos, &ev)
+}
+
+// cancelFound cancels an event, given the results of changeable.
+func (e *editor) cancelFound(ref *Ref, ev Event, size int, c Changed) (Changed, error) {
 	if c.Result == ResultNotFound {
 		return e.cancelDeleted(higher(ev.Position, ref.Position))
 	}
@@ -169,7 +182,7 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	if e.rules.keepJobs {
 		find = e.p.findJob
 	}
-	pos, value, taken, err := find(e.v, e.clockMS, ref)
+	pos, value, taken, err := find(e.v, e.clockMS, e.atLevel(ref))
 	if err != nil {
 		return ev, 0, c, err
 	}

@@ -57,7 +57,7 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		}
 	}
 	if s.rules.retryDetails && event.MessageID != "" {
-		if err := s.v.Set(s.p.deadIDKey(s.g.Group, event.MessageID, d.Number), nil); err != nil {
+		if err := s.v.Set(s.p.deadIDKey(s.g.Group, s.idHash(event), d.Number), nil); err != nil {
 			return err
 		}
 	}

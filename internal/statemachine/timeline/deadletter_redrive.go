@@ -225,7 +225,7 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		entry.Round = newRound(s.clockMS)
 	}
 	if s.rules.retryDetails {
-		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.IDHash = s.idHash(e)
 		entry.Kept = !here
 	}
 	if !here {

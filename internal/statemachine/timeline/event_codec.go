@@ -195,13 +195,27 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
 	}
 }
 
-// AppendRef appends the encoding of ref to b.
+// AppendRef appends the encoding of ref to b. A reference by ID has no position, so its KeyDigest
+// takes the place of the sequence number. Earlier releases ignore that.
 func AppendRef(b []byte, ref *Ref) []byte {
-	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), ref.Position)
+	pos := ref.Position
+	if ref.KeyDigest != 0 {
+		pos = base.Position{Seq: ref.KeyDigest}
+	}
+	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), pos)
 }
 
 // ReadRef decodes a reference to an event.
 func ReadRef(r *codec.Reader, ref *Ref) {
 	ref.MessageID = r.Text()
 	ref.Position = r.Position()
+	if ref.MessageID != "" && ref.Position.DueMS == 0 {
+		ref.KeyDigest = ref.Position.Seq
+		ref.Position.Seq = 0
+	}
+}
+
+func readRef(r *codec.Reader) (ref Ref) {
+	ReadRef(r, &ref)
+	return ref
 }

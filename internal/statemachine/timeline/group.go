@@ -76,9 +76,9 @@ func (g *Group) Deleted() bool { return g.Start == 0 }
 // ApplyCreateGroup creates a consumer group's cursor in each partition that c lists.
 //
 // The command is idempotent. If the group already exists in a partition, the command only replaces
-// its policy, and only if c.Policy has a higher version. A deleted group stays deleted. Changing
-// the policy's Mode also increments the group's generation, so that all unfinished events are
-// delivered again.
+// its policy, and only if c.Policy has a higher version or adds HoldsIDs. A deleted group stays
+// deleted. Changing the policy's Mode also increments the group's generation, so that all
+// unfinished events are delivered again.
 //
 // The command is rejected with fault.Invalid if c.Start or c.Policy is invalid, or if the group ID
 // is 0. Every other error is fatal.
@@ -119,7 +119,9 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 	if err != nil {
 		return err
 	}
-	if ok && (g.Deleted() || g.Policy.Version >= c.Policy.Version) {
+	marksWorkers := c.Policy.HoldsIDs && !g.Policy.HoldsIDs && c.Policy.Version == g.Policy.Version
+	isNewer := c.Policy.Version > g.Policy.Version || marksWorkers
+	if ok && (g.Deleted() || !isNewer) {
 		return nil
 	}
 	if !ok {

@@ -82,6 +82,7 @@ const (
 	policyPaused = 1 << iota
 	policyRetryLimitSet
 	policyLimitsFlow // the three flow limits follow the other fields
+	policyHoldsIDs
 )
 
 // AppendPolicy appends a policy. Stored records and network messages both use this encoding.
@@ -90,7 +91,8 @@ func AppendPolicy(b []byte, p *Policy) []byte {
 	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))
 	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
 	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
-		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
+		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow())|
+		codec.Flag(policyHoldsIDs, p.HoldsIDs))
 	b = binary.AppendVarint(b, p.DeadRetentionMS)
 	if !p.LimitsFlow() {
 		return b
@@ -112,10 +114,11 @@ func ReadPolicy(r *codec.Reader) Policy {
 		RetryLimit:    r.Uint32(),
 	}
 	flags := r.Byte()
-	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
+	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow|policyHoldsIDs {
 		r.Fail("a group's policy has the unknown flags %#x", flags)
 	}
 	p.Paused = flags&policyPaused != 0
+	p.HoldsIDs = flags&policyHoldsIDs != 0
 	p.RetryLimitSet = flags&policyRetryLimitSet != 0
 	p.DeadRetentionMS = r.Varint()
 	if flags&policyLimitsFlow != 0 {

@@ -81,6 +81,8 @@ type jobRecord struct {
 	position  base.Position
 	handle    base.Position
 	messageID string
+	keyDigest uint64
+	knowsKey  bool // keyDigest is valid; false without an ID, and in a record from before KeyedIDLevel
 
 	entries    uint32
 	nameBytes  uint64
@@ -282,7 +284,7 @@ func (s recordSet) eachIndexKey(r *jobRecord, fn func(key []byte) error) error {
 		return err
 	}
 	if r.messageID != "" {
-		if err := alias(indexByID, KeyHash([]byte(r.messageID))); err != nil {
+		if err := alias(indexByID, r.name().hash()); err != nil {
 			return err
 		}
 	}

@@ -13,11 +13,12 @@ const (
 	recordWakesOnChange = 1 << iota
 	recordCancelling
 	recordHasCarried
+	recordKnowsKey
 )
 
 func (r *jobRecord) flags() byte {
 	return codec.Flag(recordWakesOnChange, r.wakesOnChange) | codec.Flag(recordCancelling, r.cancelling) |
-		codec.Flag(recordHasCarried, r.carried > 0)
+		codec.Flag(recordHasCarried, r.carried > 0) | codec.Flag(recordKnowsKey, r.knowsKey)
 }
 
 // format returns the oldest format that can store the record.
@@ -43,6 +44,9 @@ func appendRecordHead(b []byte, r *jobRecord) []byte {
 		if r.carried > 0 {
 			b = codec.AppendNumbers(b, uint64(r.carried))
 		}
+		if r.knowsKey {
+			b = codec.AppendNumbers(b, r.keyDigest)
+		}
 	}
 	return b
 }
@@ -59,6 +63,10 @@ func readRecordHead(d *codec.Reader, r *jobRecord) {
 		r.cancelling = flags&recordCancelling != 0
 		if flags&recordHasCarried != 0 {
 			r.carried = d.Uint32()
+		}
+		r.knowsKey = flags&recordKnowsKey != 0
+		if r.knowsKey {
+			r.keyDigest = d.Uvarint()
 		}
 		if flags != r.flags() {
 			d.Fail("the flags %x do not match the fields of their record", flags)
@@ -253,7 +261,7 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 	action := d.Byte()
 	w := RecordWrite{
 		Partition: p, Action: RecordAction(action &^ actionExtended),
-		Event: Ref{MessageID: d.Text(), Position: d.Position()},
+		Event: readRef(d),
 		Group: base.GroupID(d.Uvarint()), Generation: d.Uvarint(), Attempt: d.Uint32(), Member: d.Uvarint(),
 		Name: d.Text(), HasValue: d.Bool(), Value: d.Bytes(),
 	}

@@ -25,7 +25,7 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if err != nil {
 		return 0, err
 	}
-	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, &write.Event)
+	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, w.atLevel(&write.Event))
 	if err != nil {
 		return 0, err
 	}

@@ -24,7 +24,7 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 	if id := w.Event.MessageID; id != "" { // A committed transaction may be about to publish the event.
 		a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 	}
-	_, e, err := p.resolveJob(t.v, t.clockMS, &w.Event)
+	_, e, err := p.resolveJob(t.v, t.clockMS, t.atLevel(&w.Event))
 	if err != nil {
 		return a, err
 	}

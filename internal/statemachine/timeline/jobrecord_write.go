@@ -312,6 +312,10 @@ func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
 		}
 	}
 	r := &jobRecord{position: pos, handle: e.Handle, messageID: e.MessageID, checkMS: s.clockMS + checkIntervalMS}
+	if s.rules.keyedIDs && e.MessageID != "" {
+		r.keyDigest = KeyDigest(e.OrderingKey)
+		r.knowsKey = true
+	}
 	return r, 0, nil
 }
 

@@ -27,6 +27,8 @@ const (
 	FailedCleanupLevel = 9
 	// KeptEventLevel is the feature level from which the record of a long job keeps its event.
 	KeptEventLevel = 9
+	// KeyedIDLevel is the feature level from which an ID and a key name one job, of one task.
+	KeyedIDLevel = 10
 	// BlockedKeysLevel is the feature level from which dead letters can block their ordering keys.
 	BlockedKeysLevel = 10
 )
@@ -55,6 +57,8 @@ type rules struct {
 	keepFailedCleanups bool // a cancel leaves a dead workflow unchanged if that is already cancelling
 	keepEvents         bool // the record of a long job gets a copy of its event when the job ends
 
+	keyedIDs bool // a job's name includes its key, and dedup_holder.go decides who may take it
+
 	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
 }
 
@@ -81,6 +85,8 @@ func rulesAt(level uint32) rules {
 
 		keepFailedCleanups: level >= FailedCleanupLevel,
 		keepEvents:         level >= KeptEventLevel,
+
+		keyedIDs: level >= KeyedIDLevel,
 
 		deadLettersBlock: level >= BlockedKeysLevel,
 	}

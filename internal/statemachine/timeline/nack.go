@@ -89,7 +89,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
 	if s.rules.retryDetails {
-		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.IDHash = s.idHash(&e)
 		entry.RetryDetails.add(f.Kind, s.clockMS)
 	}
 	reason := entry.add(&s.g.Policy, f, s.clockMS)

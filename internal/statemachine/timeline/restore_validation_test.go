@@ -50,7 +50,7 @@ func FuzzCheckRecord(f *testing.F) {
 	add := func(family keys.Family, key, value []byte) { f.Add(byte(family), bytes.Clone(key[prefix:]), value) }
 	add(keys.FamilyPartition, p.metaKey(), appendMeta(nil, &Stats{NextSeq: 300}))
 	add(keys.FamilyTimeline, p.eventKey(fullEvent().Position), appendEvent(nil, fullEvent()))
-	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, "id"),
+	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, jobName{id: "id"}),
 		appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
 	add(keys.FamilyMoved, p.movedKey(4), appendMoved(nil, pos(5, 9)))
 	add(keys.FamilyGroup, p.groupKey(4), appendGroup(nil, fullGroup()))

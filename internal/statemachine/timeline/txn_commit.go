@@ -183,8 +183,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		if it.at == (base.Position{}) {
 			continue
 		}
-		if it.IfUnfinished {
-			c, err := a.cancel(&Ref{Position: it.at})
+		cancelsDeadTask := it.Publish != nil && it.Publish.UniqueWhileUnfinished
+		if it.IfUnfinished || cancelsDeadTask {
+			c, err := a.cancelLocked(it)
 			if err != nil {
 				return err
 			}
@@ -205,7 +206,12 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				a.p.id, it.at)
 		}
 		if it.Move != nil {
-			named = append(named, NewEvent{MessageID: old[i].MessageID})
+			named = append(named, NewEvent{MessageID: old[i].MessageID, OrderingKey: old[i].OrderingKey})
+		}
+		if it.Cancel != nil {
+			if err := a.releaseID(a.nameOf(old[i].MessageID, old[i].OrderingKey), it.at, &old[i]); err != nil {
+				return err
+			}
 		}
 		if it.Decide != nil {
 			decided = true
@@ -219,10 +225,8 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	for i := range items {
 		it := &items[i]
 		ev := &old[i]
-		if it.Publish != nil {
-			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.ignoresWindow() {
-				continue // a duplicate of an event that is already published
-			}
+		if it.Publish != nil && a.isLateDuplicate(it.Publish) {
+			continue
 		}
 		if it.Decide != nil {
 			if err := a.decide(ev, sizes[i], it.Decide.Skip); err != nil {
@@ -273,6 +277,29 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	return a.releaseGroups(due) // a group's cursor may have been waiting at an event that is now removed or decided
 }
 
+// cancelLocked cancels the due or deleted event that an item has locked.
+func (a *publisher) cancelLocked(it *intentItem) (Changed, error) {
+	c, err := a.cancel(&Ref{Position: it.at})
+	if err != nil {
+		return c, err
+	}
+	if c.Result != ResultNotFound || it.Cancel == nil {
+		return c, nil
+	}
+	return c, a.releaseID(it.Cancel.name(), it.at, nil)
+}
+
+// isLateDuplicate reports whether a committed publish is a duplicate that its prewrite has left in
+// the intent. No gateway of the previous release lets a prewrite do that, and from KeyedIDLevel no
+// prewrite can.
+func (a *publisher) isLateDuplicate(e *NewEvent) bool {
+	if a.rules.keyedIDs {
+		return false
+	}
+	_, taken := a.taken[a.nameOf(e.MessageID, nil)]
+	return taken && !e.ignoresWindow()
+}
+
 // place writes an event that a transaction publishes or reschedules. If the event specifies a delay
 // instead of a due time, the delay counts from the commit timestamp.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
@@ -288,10 +315,11 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if ev.MessageID == "" {
 		return nil
 	}
-	if err := a.free(ev.MessageID); err != nil {
+	name := a.nameOf(ev.MessageID, ev.OrderingKey)
+	if err := a.free(name); err != nil {
 		return err
 	}
-	a.take(ev.MessageID, max(due, a.clockMS+a.policy.Window()), located{ev.Position, ev.Handle})
+	a.take(name, max(due, a.clockMS+a.policy.Window()), ev)
 	return nil
 }
 

@@ -133,7 +133,9 @@ func (j *modelRecord) reuseID(t *rapid.T, w *waitingWorld) {
 	got := w.publish(e)[0]
 	ended, err := w.transact(Item{Publish: &e})
 	ok := got == Published{Outcome: OutcomeDuplicate, Position: j.now, Handle: j.handle} && err == nil
-	if e.Replace {
+	// TestIDsMatchModel has the exact rules.
+	mayBeRefused := !j.workflow || j.cancelling || w.job(Ref{Position: j.now}).Status == StatusDead
+	if e.Replace || (mayBeRefused && !ok) {
 		ok = got.Outcome == OutcomeRejected && err != nil && fault.As(err).Item.Reason == fault.Invalid
 	}
 	if !ok || ended.New > 0 {

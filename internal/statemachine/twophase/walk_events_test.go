@@ -178,7 +178,7 @@ func (w *world) items(by string) (items []timeline.Item) {
 			e := w.event(by, n)
 			it.Publish = &e
 		}
-		if items = append(items, it); timeline.ValidateItems(items) != nil {
+		if items = append(items, it); timeline.ValidateItems(items, timeline.Level) != nil {
 			items = items[:len(items)-1]
 		}
 	}

@@ -167,6 +167,7 @@ func (l *load) startEvents() {
 	c := &changer{w: w, leader: make(leaders)}
 	l.clients = append(l.clients, c)
 	w.after(w.between(0, 200*time.Millisecond), c.next)
+	l.startTenants()
 	if w.cfg.Jobs != 0 {
 		l.startWorkers()
 		return
