@@ -148,7 +148,7 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 		return err
 	}
 	if n >= d.attempts() {
-		return GiveUp(err)
+		return exhausted(err)
 	}
 	if d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
 		return err

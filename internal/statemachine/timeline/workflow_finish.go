@@ -109,7 +109,8 @@ func (s *groupWriter) firstUnreadStart(r *jobRecord, f *Finish) (start []byte, u
 func (s *groupWriter) giveUp(w *RecordWrite, r *jobRecord, outcome Outcome, cause *fault.Error) (Outcome, error) {
 	failure := Failure{
 		Position: r.position, Kind: FailureGiveUp, Attempt: w.Attempt, Member: w.Member,
-		Error: cause.Text + "; " + cause.Remedy,
+		DelayMS: NoAttemptsLeft, // The function has not given up, so its key must wait.
+		Error:   cause.Text + "; " + cause.Remedy,
 	}
 	outcomes, err := s.settleAndReport(nil, nil, []Failure{failure})
 	if err != nil {

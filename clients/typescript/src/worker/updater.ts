@@ -12,6 +12,8 @@ export interface Update {
   readonly action: DeliveryAction;
   readonly durationMs?: bigint;
   readonly error?: string;
+  /** With GIVE_UP: the handler has not given up, so the dead job blocks its key in an ordered group. */
+  readonly exhausted?: boolean;
 }
 
 /** What ends a delivery. The worker reports `warning` if the write has the outcome DONE. */

@@ -136,7 +136,9 @@ def leaves(error: BaseException | None) -> list[BaseException]:
 
 def _failure(job: Job, error: str, *, hopeless: bool) -> api.DeliveryUpdate:
     if hopeless or job._is_out_of_attempts:
-        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
+        return api.DeliveryUpdate(
+            id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error, exhausted=not hopeless
+        )
     delay_ms = job._limits.delay_ms(job.failures + 1)
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=error, duration_ms=delay_ms)
 
