@@ -12,6 +12,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const tailRemedy = "`almanac event tail mail`"
@@ -87,6 +88,23 @@ func TestGroupResetKeepsWaitingJobs(t *testing.T) {
 			s.wantOutput("event list mail --group workers --state ready,snoozed,backoff", `^(.* waits-.\n){2}$`)
 		})
 	}
+}
+
+// The search for the jobs behind a dead letter would stall the range.
+func TestGroupResetLimitsItsSearchForBlockedJobs(t *testing.T) {
+	tier.Slow(t)
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "mail", "--partitions", "1")
+	s.ok("group", "create", "mail", "--group", "workers", "--ordered", "--max-attempts", "1")
+	s.ok("event", "publish", "mail", "poison", "--key", "k", "--id", "poison")
+	s.settle("mail", s.receive("mail")[0].Id, almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, 0)
+	s.ok("event", "publish", "mail", "x", "--count", "100001")
+	s.ok("event", "publish", "mail", "blocked", "--key", "k")
+	const reset = "group reset mail --group workers --to latest"
+	s.wantFailure(reset, cli.ExitError, "first cancel its waiting and dead jobs")
+	s.ok("event", "cancel", "mail", "--group", "workers", "--state", "dead,backoff,snoozed", "--all")
+	s.wantOutput(reset, "100002 are skipped")
 }
 
 // A node of 0.5.0 drops the waiting jobs unless the request has the field.
