@@ -2,6 +2,7 @@ package almanactest_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -266,6 +267,14 @@ func TestSignalToAnEndedWorkflowFails(t *testing.T) {
 	h := must(w.say(1))(t)
 	w.endChat()
 	equal(t, client.ReasonOf(errorOf(h.SendSignal(w.ctx, "message", 2))), client.ReasonInvalid)
+
+	_, err := w.c.Update(w.ctx, func(tx *client.Tx) error {
+		return tx.SendSignal(h.Queue(), h.Event(), "message", 2)
+	})
+	e, ok := errors.AsType[*client.Error](err)
+	if !ok || e.Refused == nil || e.Refused.Answer != "late" || e.Refused.Reason != client.ReasonInvalid {
+		t.Errorf("the transaction has the error %v", err)
+	}
 }
 
 func TestSignalOrStartRefusesALargeArgumentBeforeItStartsAJob(t *testing.T) {

@@ -113,7 +113,7 @@ var kinds = [...]kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
-			timeline.KeyedIDLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
@@ -162,7 +162,7 @@ var kinds = [...]kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: levels{
 			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
-			timeline.KeyedIDLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
 		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,

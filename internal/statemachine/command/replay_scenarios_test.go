@@ -111,6 +111,28 @@ var replayScenarios = map[string]func(scenario){
 		s.cancelEvent(s.addEvent(unique))
 		s.addEvent(job("receipt", "ann"))
 	},
+	"transaction with a late signal": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionFinish)
+		signal := &timeline.RecordWrite{Partition: s.id, Event: s.at(job), Action: timeline.ActionSignal, Name: "x"}
+		s.lock(timeline.Item{Record: signal})
+	},
+	"finishes with an unread signal": func(s scenario) {
+		s.addGroup(1)
+		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
+		signal := timeline.RecordWrite{
+			Partition: s.id, Event: job, Action: timeline.ActionSignal, Name: "x", Start: []byte(`{"args":{}}`),
+		}
+		finish := timeline.RecordWrite{
+			Partition: s.id, Event: job, Action: timeline.ActionFinish, Group: 1, Attempt: 1, Finish: &timeline.Finish{},
+		}
+		header := Header{Kind: KindRecords, Timed: true}
+		s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{signal, finish}})
+		finish.Attempt++
+		finish.Generation = timeline.InRound(0, timeline.AnyRound)
+		s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{finish}})
+	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
 		s.apply(Header{Kind: KindRecords, Timed: true}, &timeline.WriteRecords{Writes: []timeline.RecordWrite{

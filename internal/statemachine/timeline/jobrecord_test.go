@@ -207,6 +207,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 					}
 					w.want(refusal, j.now, RecordWrite{Action: ActionStep, Name: "late"})
 					w.want(Already, j.now, RecordWrite{Action: ActionSignal, Name: "go too late"})
+					j.wantLateSignalRejected(t, w)
 				}
 			}
 		}

@@ -10,9 +10,6 @@ import (
 // This file keeps a workflow from ending before it has read the signals that have a start.
 // RECORDS.md explains the rules.
 
-// UnreadSignalsLevel is the feature level from which an unread signal can restart its workflow.
-const UnreadSignalsLevel = 10
-
 // Finish states what the run of a workflow has read when its function returns.
 type Finish struct {
 	Run     uint32   // the number of earlier runs
@@ -121,26 +118,4 @@ func (s *groupWriter) giveUp(w *RecordWrite, r *jobRecord, outcome Outcome, caus
 	}
 	r.carried = 0 // A retry replays this run to its end, and must then get a new run.
 	return outcome, s.records().put(r)
-}
-
-// finishedInSomeGroup reports whether a group has run a job to its end. Other groups may still hold
-// the event, but no finish would follow to restart the job in that group.
-func (w *recordWriter) finishedInSomeGroup(p *partition, groups []Group, e *Event) (bool, error) {
-	for i := range groups {
-		r, err := p.readRecord(w.v, groups[i].Group, e.Position)
-		if err != nil {
-			return false, err
-		}
-		if r == nil {
-			continue
-		}
-		state, err := p.deliveryState(w.v, &groups[i], e.Position)
-		if err != nil {
-			return false, err
-		}
-		if state.DeliveryState == Acked {
-			return true, nil
-		}
-	}
-	return false, nil
 }
