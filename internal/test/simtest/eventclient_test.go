@@ -331,6 +331,8 @@ func (m *member) answer(d *wire.Delivery) {
 	switch {
 	case w.manual:
 		m.ack(id, d, false)
+	case poisonous(id, m.group) && m.exhausts(d):
+		m.exhaust(d)
 	case poisonous(id, m.group):
 		m.refuse(id, d, timeline.FailureGiveUp, false)
 	case w.chance(0.05):

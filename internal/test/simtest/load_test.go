@@ -181,6 +181,7 @@ func (l *load) startEvents() {
 		w.after(w.between(0, time.Second), r.create)
 	}
 	l.startLetters(w)
+	l.startUnblocker(w)
 	l.events.started = true
 }
 

@@ -158,6 +158,8 @@ type Counts struct {
 	Records, Amid, Clean, Alone int
 	// events that were cancelled in dead letters
 	Withdrawn int
+	// Unblocked counts the dead letters that blocked their keys, and were retried or purged.
+	Unblocked int
 	Late      int // workers
 	// reads that allowed that something is missing
 	Lax       int
