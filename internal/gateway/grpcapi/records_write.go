@@ -240,10 +240,11 @@ func (s *recordsServer) Signal(
 		}
 		signal.Start = r.Start
 	}
+	signal.Event.Resent = by.IsRetry
 	outcome, err := s.records.SendSignal(ctx, by.Request, r.Topic, signal)
 	if err == nil && outcome == timeline.NotFound {
 		err = fault.New(fault.NotFound, "cannot send the signal: topic %q has no such event", r.Topic).
-			WithRemedy("if the event has an ordering key, specify that key together with the message ID")
+			WithRemedy("check the event's message ID and its ordering key")
 	}
 	resp := &almanacv1.RecordsSignalResponse{Outcome: recordOutcome(outcome)}
 	return resp, s.status(cmp.Or(err, outcomeError(outcome)))
