@@ -171,7 +171,7 @@ func TestSignalOrStartReportsATaskThatDropsTheSignal(t *testing.T) {
 	w := startWorkflows(t)
 	h := w.enqueue(double.Using(client.EnqueueOptions{ID: "chat-17", Key: "user-17"}), 0)
 	must(h.SendSignal(w.ctx, "message", 1))(t)
-	wantError(t, errorOf(w.say(2)), "is not a workflow")
+	wantError(t, errorOf(w.say(2)), "another task")
 }
 
 func TestSignalOrStartOfConcurrentCallersStartsOneJob(t *testing.T) {

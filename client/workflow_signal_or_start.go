@@ -56,7 +56,7 @@ func (w Workflow[A, R]) SignalOrStart(
 		}
 		handle := handles[0]
 		if err != nil {
-			return handle, err
+			return handle, handle.explainRefusal(ctx, err)
 		}
 		// The signal names its job by position. With the ID, a retry after a lost response could
 		// reach a newer job, which would store the signal a second time.
@@ -117,14 +117,11 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 		switch {
 		case err != nil:
 			return false, err
-		case record.Status == almanacv1.JobStatus_JOB_STATUS_DEAD:
-			return false, h.errTaken(ReasonWorkflowDead, "is dead",
-				"retry the job, or end it with ForceCancel so that a new one can start")
-		case record.Cancelling:
-			return false, h.errTaken(ReasonWorkflowCancelling, "is cancelling",
-				"wait for the job's end, and then call SignalOrStart again")
 		case hasFinished(record.Status): // Another group of the topic may still hold the ID.
 			return true, nil
+		}
+		if err := h.checkListening(record); err != nil {
+			return false, err
 		}
 	}
 	outcome, err := h.c.Records.Signal(ctx, signal)
@@ -138,6 +135,31 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 			"give the workflow an ID that no task of its queue uses")
 	}
 	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE, nil
+}
+
+// checkListening returns an error if the job is dead or cancelling.
+func (h Handle[R]) checkListening(record *almanacv1.JobRecord) error {
+	switch {
+	case record.Status == almanacv1.JobStatus_JOB_STATUS_DEAD:
+		return h.errTaken(ReasonWorkflowDead, "is dead",
+			"retry the job, or end it with ForceCancel so that a new one can start")
+	case record.Cancelling:
+		return h.errTaken(ReasonWorkflowCancelling, "is cancelling",
+			"wait for the job's end, and then call SignalOrStart again")
+	}
+	return nil
+}
+
+// explainRefusal gives a refused enqueue the reason that the state of the ID's job implies, if any.
+func (h Handle[R]) explainRefusal(ctx context.Context, refusal error) error {
+	if ReasonOf(refusal) != ReasonInvalid {
+		return refusal
+	}
+	record, err := h.Describe(ctx)
+	if err != nil {
+		return refusal
+	}
+	return cmp.Or(h.checkListening(record), refusal)
 }
 
 // hasFinished reports whether a job has ended in a way that no retry can undo.

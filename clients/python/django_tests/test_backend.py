@@ -159,6 +159,15 @@ def test_jobs_of_other_producers_have_distinct_ids_that_resolve(node, tasks):
     assert "default:order:17" in ids
 
 
+def test_result_id_finds_no_job_that_has_a_key(tasks):
+    keyed = default_task_backend.reference(tasks.add).using(id="report", key="ann", delay=86_400).enqueue(1, 2)
+    with pytest.raises(TaskResultDoesNotExist):
+        tasks.add.get_result("default:report")
+    assert default_task_backend.handle("default:report").cancel() == "not_found"
+    assert default_task_backend.client.cancel("default", id="report") == "cancelled"
+    assert keyed.info().status == "cancelled"
+
+
 def test_result_that_cannot_be_stored_fails_at_once(tasks):
     for large, cause in (False, "Unsupported type"), (True, "the limit is"):
         result = finished(tasks.unstorable.using(queue_name="urgent").enqueue(large))

@@ -120,7 +120,7 @@ test("a cancelling workflow gets no signal", async (t) => {
 test("a task with the workflow's ID does not drop a repeated signal silently", async (t) => {
   const { chat, queue } = chatFixture(t);
   await (await queue.task("t").using(address).enqueue()).sendSignal("message");
-  await assert.rejects(chat.signalOrStart("message", 1, []), { reason: "already_exists" });
+  await assert.rejects(chat.signalOrStart("message", 1, []), { reason: "invalid_argument", message: /another task/ });
 });
 
 test("the retry of a signal does not reach the successor of the run that has stored it", async (t) => {

@@ -3,7 +3,7 @@ import { Abort, abortable, onAbort, sleep } from "../core/abort.js";
 import { now, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError, cancelled, hasReason } from "../core/errors.js";
 import { millis } from "../core/values.js";
-import { type EventOptions, encodeRef, formatTaskHandle, type Published } from "../events/events.js";
+import { type EventOptions, type EventRef, encodeRef, formatTaskHandle, type Published } from "../events/events.js";
 import { encodeSignal } from "../events/records.js";
 import { EventRefSchema } from "../gen/almanac/v1/events_pb.js";
 import {
@@ -75,10 +75,9 @@ export class SignalDelivery {
 
   /** Returns undefined only if the signal was certainly not stored, because its job was gone. */
   async #try(payload: Uint8Array): Promise<Published | undefined> {
-    const { client, name } = this.#queue;
     try {
       await this.#createQueue();
-      const job = await client.publish(name, payload, { ...this.#start, unique: "unfinished", ...this.#limits() });
+      const job = await this.#enqueue(payload);
       if (job.outcome === "duplicate" && !(await this.#isListening(job))) return undefined;
       const outcome = await this.#signal(job);
       if (outcome === RecordOutcome.DUPLICATE) {
@@ -89,6 +88,18 @@ export class SignalDelivery {
       if (!hasReason(error, "not_found")) throw error;
       this.#queue.noteFailure(error); // The job has expired, or its queue was deleted.
       return undefined;
+    }
+  }
+
+  async #enqueue(payload: Uint8Array): Promise<Published> {
+    const { client, name } = this.#queue;
+    try {
+      return await client.publish(name, payload, { ...this.#start, unique: "unfinished", ...this.#limits() });
+    } catch (error) {
+      // If a dead or cancelling workflow has caused the refusal, this throws the reason for that.
+      if (hasReason(error, "invalid_argument"))
+        await this.#isListening({ id: this.#start.id, key: this.#start.key ?? "" });
+      throw error;
     }
   }
 
@@ -109,7 +120,7 @@ export class SignalDelivery {
   }
 
   /** The cluster would store a signal for a dead or cancelling workflow, which might never read it. */
-  async #isListening(job: Published): Promise<boolean> {
+  async #isListening(job: EventRef): Promise<boolean> {
     const { client, name } = this.#queue;
     const state = await client.getJob(name, group, job, this.#limits()).catch((error) => {
       // The group is missing until a worker starts, if the producer may not create it.

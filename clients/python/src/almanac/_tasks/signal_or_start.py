@@ -10,6 +10,7 @@ from typing import cast
 from almanac import api
 from almanac._core.errors import AlmanacError
 from almanac._core.values import encode_json
+from almanac._core.published import Published
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, encode_ref
 from almanac._tasks.format import GROUP
@@ -42,7 +43,7 @@ async def deliver(queue: QueueSpec, job: Address, event: NewEvent, signal: api.R
     client = queue.client
     deadline = time.monotonic() + client._session.timeout
     for repeats in itertools.count():
-        published = await queue.use(lambda: client._publish(queue.name, event))
+        published = await _enqueue(queue, job, event)
         existed = published.outcome == "duplicate"
         # With the ID instead, a retry after a lost response could signal the next job too.
         holder = encode_ref(published.ref, None, None)
@@ -58,6 +59,16 @@ async def deliver(queue: QueueSpec, job: Address, event: NewEvent, signal: api.R
         await asyncio.sleep(pause)
     message = f"the signal was not stored, because the workflow {job} has ended each time before it arrived"
     raise AlmanacError("deadline_exceeded", message, "make the workflow wait for the signal with flow.receive")
+
+
+async def _enqueue(queue: QueueSpec, job: Address, event: NewEvent) -> Published:
+    try:
+        return await queue.use(lambda: queue.client._publish(queue.name, event))
+    except AlmanacError as error:
+        if error.reason == "invalid_argument":
+            # If a dead or cancelling workflow has caused it, this raises the reason for that.
+            await _can_receive(queue, job, encode_ref(None, job.id, job.key))
+        raise
 
 
 async def _can_receive(queue: QueueSpec, job: Address, holder: api.EventRef) -> bool:
