@@ -48,7 +48,8 @@ func (m *mirror) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Payload string `json:"payload"`
 	}
 	if err := json.NewDecoder(r.Body).Decode(&event); err != nil {
-		m.t.Error(err)
+		w.WriteHeader(http.StatusBadRequest)
+		return
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -198,4 +199,17 @@ func TestBlockingSelectsNoLetterWhoseHandlerGaveUp(t *testing.T) {
 	if !strings.Contains(left, "GIVE_UP") || strings.Contains(left, "NACK") || strings.Contains(left, "blocks") {
 		t.Errorf("these dead letters are left:\n%s", left)
 	}
+}
+
+func TestBlockSurvivesARestore(t *testing.T) {
+	t.Parallel()
+	m := newBlockedMirror(t)
+	dir := t.TempDir()
+	m.ok("backup", "create", dir, "--no-throttle")
+	m.shell = newShell(t)
+	m.ok("restore", dir, "--topic", "users", "--no-throttle")
+	m.line("group resume users --group mirror")
+	m.wantOnlyOtherKeys()
+	m.line("dlq purge users --group mirror --blocking")
+	m.wantApplied("banned")
 }

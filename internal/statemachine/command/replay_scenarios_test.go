@@ -34,6 +34,16 @@ var replayScenarios = map[string]func(scenario){
 		s.expireEvents()
 		s.lock(timeline.Item{Cancel: new(s.at(job)), IfPending: true, IfUnfinished: true})
 	},
+	"retention behind the letter of an exhausted job": func(s scenario) {
+		s.addGroup(1)
+		keyed := timeline.NewEvent{OrderingKey: []byte("k")}
+		c := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: s.id, Group: 1, Failures: []timeline.Failure{
+			{Position: s.addEvent(keyed), Kind: timeline.FailureGiveUp, Attempt: 1, DelayMS: timeline.NoAttemptsLeft},
+		}}}}
+		s.apply(SettleHeader(c), c)
+		s.addEvent(keyed)
+		s.expireEvents()
+	},
 	"retention at a blocked job with a prepared ack": func(s scenario) {
 		s.addGroup(1)
 		keyed := timeline.NewEvent{OrderingKey: []byte("k")}
