@@ -9,8 +9,8 @@ from typing import cast
 
 from almanac import api
 from almanac._core.errors import AlmanacError
-from almanac._core.values import encode_json
 from almanac._core.published import Published
+from almanac._core.values import encode_json
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, encode_ref
 from almanac._tasks.format import GROUP
