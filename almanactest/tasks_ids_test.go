@@ -1,7 +1,9 @@
 package almanactest_test
 
 import (
+	"context"
 	"fmt"
+	"sync/atomic"
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -84,6 +86,65 @@ func TestResentEnqueueDoesNotUndoACancel(t *testing.T) {
 	must(double.Using(client.EnqueueOptions{ID: "renew", Key: "ann"}).Enqueue(w.ctx, c, 1))(t)
 	w.serve(doubler)
 	w.await(same, almanacv1.JobStatus_JOB_STATUS_CANCELLED)
+}
+
+func TestRetriedStepDoesNotUndoACancel(t *testing.T) {
+	w := startWorkflows(t)
+	renewal := double.Using(client.EnqueueOptions{ID: "renew", Delay: 30 * day})
+	same := must(client.ParseHandle[int](w.c, "mail/renew"))(t)
+	var failed atomic.Bool
+	h := w.run(func(flow *client.Flow) error {
+		return errorOf(client.RunStep(flow, "subscribe", func(ctx context.Context) (int, error) {
+			_, err := renewal.Enqueue(ctx, w.c, 1)
+			if err != nil || failed.Swap(true) {
+				return 0, err
+			}
+			equal(t, errorOf(same.Cancel(w.ctx)), nil)
+			return 0, errBroken
+		}))
+	}, doubler)
+	w.advance(h)
+	w.wantResult(h, 1)
+	equal(t, must(same.Describe(w.ctx))(t).Status, almanacv1.JobStatus_JOB_STATUS_CANCELLED)
+	equal(t, w.enqueue(renewal, 2).Duplicate(), false)
+}
+
+func TestCancellingWorkflowRefusesItsID(t *testing.T) {
+	w := startWorkflows(t)
+	order := client.NewWorkflow[int, int](mail, "order", client.TaskOptions{})
+	handler := order.Handler(func(flow *client.Flow, _ int) (int, error) { return 0, flow.Sleep("wait", day) })
+	stop := w.serve(handler)
+	order = order.Using(client.EnqueueOptions{ID: "order-17"})
+	h := must(order.Enqueue(w.ctx, w.c, 1))(t)
+	w.await(h, almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+	stop()
+	must(h.Cancel(w.ctx))(t)
+	_, err := order.Enqueue(w.ctx, w.c, 2)
+	wantError(t, err, "clean up")
+	equal(t, client.ReasonOf(err), client.ReasonInvalid)
+
+	w.serve(handler)
+	w.await(h, almanacv1.JobStatus_JOB_STATUS_CANCELLED)
+	equal(t, must(order.Enqueue(w.ctx, w.c, 3))(t).Duplicate(), false)
+	w.await(h, almanacv1.JobStatus_JOB_STATUS_SNOOZED)
+}
+
+func TestTransactionCancelsAndEnqueuesOneID(t *testing.T) {
+	w := startWorkflows(t)
+	o := client.EnqueueOptions{ID: "renew", Key: "ann"}
+	h := w.enqueue(double.Using(o), 1)
+	stop := w.serve(doubler)
+	w.wantResult(h, 2)
+	stop()
+	for n := 2; n <= 3; n++ { // The first cancel finds a finished job, and the second a ready one.
+		must(w.c.Update(w.ctx, func(tx *client.Tx) error {
+			tx.CancelIfUnfinished("mail", h.Event())
+			o.Tx = tx
+			return errorOf(double.Using(o).Enqueue(w.ctx, w.c, n))
+		}))(t)
+	}
+	w.serve(doubler)
+	w.wantResult(h, 6)
 }
 
 func TestAnotherGroupHoldsNoIDOfAQueue(t *testing.T) {

@@ -137,8 +137,8 @@ func (a *publisher) mixedTasks(events []NewEvent) int {
 }
 
 // releaseID lets later events use the name of a job that was cancelled. The entry stays, so that it
-// still answers lookups and recognizes a retry of the job's own enqueue. `ev` is nil if the event is
-// gone.
+// still answers lookups and recognizes a retry of the job's own enqueue. `ev` is nil if the event
+// is gone.
 func (e *editor) releaseID(name jobName, pos base.Position, ev *Event) error {
 	if !e.rules.keyedIDs || name.id == "" {
 		return nil

@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 func keyedJob(task, key string) NewEvent {
@@ -179,4 +180,44 @@ func TestOnlyWorkersHoldIDs(t *testing.T) {
 	}
 	w.answer(w.wantOutcome(OutcomePublished, e), FailureGiveUp)
 	w.wantOutcome(OutcomePublished, e)
+}
+
+// idReads counts the reads of deduplication entries.
+type idReads struct {
+	storage.View
+	n int
+}
+
+func (v *idReads) Get(key []byte) ([]byte, bool, error) {
+	if keys.Family(key[0]) == keys.FamilyMessageID {
+		v.n++
+	}
+	return v.View.Get(key)
+}
+
+func TestNewIDCostsOneLookupOnceEarlierIDsHaveExpired(t *testing.T) {
+	w, _ := earlierJob(t, 0)
+	w.level = KeyedIDLevel
+	w.pass(15 * oneDayMS)
+	w.publish(keyedJob("t", "bob"))
+	reads := &idReads{View: w.v}
+	w.v = reads
+	w.wantOutcome(OutcomePublished, keyedJob("t", "cy"))
+	if reads.n != 1 {
+		t.Errorf("the publish has read %d entries", reads.n)
+	}
+}
+
+func TestPassedNameNeverFindsTheEarlierResult(t *testing.T) {
+	w := newKeyedWorld(t, t)
+	w.policy.RetentionMS = 100 * oneDayMS
+	first := w.wantOutcome(OutcomePublished, keyedJob("t", "ann"))
+	w.want(Done, first, RecordWrite{Action: ActionFinish, HasValue: true, Value: []byte("old")})
+	w.cancel(refOf("ann"), false)
+	w.answer(w.wantOutcome(OutcomePublished, keyedJob("t", "ann")), 0)
+	w.pass(20 * oneDayMS)
+	w.wantJob("ann", base.Position{})
+	if got := w.job(Ref{Position: first}); string(got.Result) != "old" {
+		t.Errorf("the position of the first job leads to %+v", got)
+	}
 }

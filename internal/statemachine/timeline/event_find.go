@@ -12,8 +12,8 @@ type Ref struct {
 	MessageID string
 	KeyDigest uint64
 	Position  base.Position
-	// AnyKey ignores the key, as a cluster does below KeyedIDLevel. The node that serves a read sets
-	// it, so it is not encoded.
+	// AnyKey ignores the key, as a cluster does below KeyedIDLevel. The node that serves a read
+	// sets it, so it is not encoded.
 	AnyKey bool
 }
 

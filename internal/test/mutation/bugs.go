@@ -722,5 +722,12 @@ const (
 	// E15: a resent rewind discards the steps that have followed its first attempt.
 	ResentRewindRepeats
 
+	// E4: jobs with one ID and different keys are duplicates of each other.
+	NameIgnoresKey
+	// E8: the retry of a step enqueues a cancelled job again.
+	RetryUndoesCancel
+	// E14: an ID finds the record of the job that had it before.
+	RecordKeepsPassedName
+
 	bugCount // the number of bugs; must be last
 )
