@@ -52,6 +52,7 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: gone}); err != nil {
 			return err
 		}
+		l.releaseSuccessors(positions)
 	}
 	return nil
 }

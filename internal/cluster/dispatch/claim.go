@@ -53,6 +53,9 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return nil
 	}
 	l := it.owner
+	if err := l.resumeExclusive(r, it); err != nil {
+		return err
+	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	member := wire.Member{ID: a.Member, Kind: a.Kind, Reconnects: a.Reconnects}
 	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, a.SinceMS)

@@ -35,6 +35,7 @@ type item struct {
 	delivered   bool      // a group member might already have received the event
 	assigned    bool      // the log has an assignment of the event, or will get one
 	cancelled   bool      // the event is withdrawn, but its holder still blocks its key, or its entry remains
+	exclusive   bool      // the event replaces another or was replaced, as of its last read
 	round       uint16    // see timeline.Retry
 	flight      *delivery // set in the state itemInFlight
 	missedBy    *window   // the last window whose client missed the ack deadline of this event

@@ -44,6 +44,9 @@ type partitionDispatcher struct {
 	// ahead holds the items of an ordered group that lie beyond the read position l.scan; see
 	// enqueue.
 	ahead []*item
+	// successors maps a replaced event to the items that wait for its end. Items that are no longer
+	// tracked are removed lazily.
+	successors map[base.Position][]*item
 
 	nowMS      int64              // the timestamp oracle's time at the last Pump
 	loaded     timeline.RetryTurn // loadDue has read an indexed retry list up to here
@@ -73,6 +76,7 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.queued = 0
 	l.refills = nil
 	l.ahead = nil
+	l.successors = nil
 	l.loaded = timeline.RetryTurn{}
 	l.nextLoadMS = 0
 	l.setAsideTo = base.Position{}
@@ -309,6 +313,7 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 		l.scan = l.group.Cursor
 		l.catchUp() // Otherwise a later event of the same key could take the slot of an item in l.ahead.
 	}
+	l.releaseSuccessors(positions)
 }
 
 // dropExpired stops tracking the events at or before position upTo, because retention has deleted
@@ -337,6 +342,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 			l.drop(it)
 		}
 	}
+	l.recheckSuccessors()
 	return nil
 }
 

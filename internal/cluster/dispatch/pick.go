@@ -51,7 +51,7 @@ func (l *partitionDispatcher) pickWaiting(
 	}
 	defer events.Close() // Each lookup has already reported its own error.
 	taken := 0
-	var gone, slotless, behindLetters []*item
+	var gone, slotless, behindLetters, yielding []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
 		it := l.waiting[taken]
 		if l.lacksSlot(it) {
@@ -81,6 +81,14 @@ func (l *partitionDispatcher) pickWaiting(
 		if blocked {
 			continue
 		}
+		yields, err := l.yieldToReplacement(r, it, &ev)
+		if err != nil {
+			return nil, 0, err
+		}
+		if yields {
+			yielding = append(yielding, it)
+			continue
+		}
 		bytes += ev.Weight()
 		if bytes > maxBytes && len(picked) > 0 {
 			break
@@ -96,6 +104,9 @@ func (l *partitionDispatcher) pickWaiting(
 		} else {
 			l.drop(it)
 		}
+	}
+	for _, it := range yielding {
+		l.freeSlotOfSuccessor(it)
 	}
 	for _, it := range slotless {
 		l.unplace(it)
@@ -193,9 +204,18 @@ func (l *partitionDispatcher) pickNew(
 			if err != nil {
 				return nil, err
 			}
-			if !blocked {
-				picked = append(picked, pick{it, ev})
+			if blocked {
+				continue
 			}
+			yields, err := l.yieldToReplacement(r, it, &ev)
+			if err != nil {
+				return nil, err
+			}
+			if yields {
+				l.freeSlotOfSuccessor(it)
+				continue
+			}
+			picked = append(picked, pick{it, ev})
 		}
 		if len(fresh) > 0 {
 			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)

@@ -155,6 +155,8 @@ var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
 	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
 	timeline.Extended: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED,
+
+	timeline.Superseded: almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
 }
 
 // Position converts an event position from the API. A nil message gives the zero position.

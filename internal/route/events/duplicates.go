@@ -92,7 +92,7 @@ func inferOutcomes(items []timeline.Item, redundant map[int]int) {
 // to the index of the item that replaces it, or to `repeated`. It compares items that have the same
 // message ID and ordering key, by the same rules as outside a transaction:
 //   - If a second publish would be dropped as a duplicate, the second publish is redundant.
-//   - If a second publish replaces an event that is not due yet, the first publish is redundant.
+//   - If a second publish is a replacement, the first publish is redundant.
 //   - If a second cancel has IfPending set, it would find nothing to cancel, so it is redundant.
 //     With IfUnfinished, it does all that the first one does, so that one is redundant.
 //
@@ -136,6 +136,8 @@ func (g *Gateway) redundantItems(items []timeline.Item) (map[int]int, error) {
 		before, seen := latest[n]
 		switch {
 		case !seen:
+		case !anyKey && !timeline.SameTask(e.Headers, items[before].Publish.Headers):
+			// One task must neither drop nor replace the job of another.
 		case !anyKey && !timeline.SameTask(items[before].Publish.Headers, e.Headers):
 			return nil, refusedItem(i, timeline.OtherTask(e.MessageID))
 		case e.UniqueWhileUnfinished:
@@ -147,7 +149,7 @@ func (g *Gateway) redundantItems(items []timeline.Item) (map[int]int, error) {
 		case !e.Replace && (hasWindow(n.partition.Topic) || pending(items[before].Publish)):
 			redundant[i] = repeated
 			continue
-		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
+		case e.Replace && !items[before].Publish.Expects:
 			// This publish replaces the earlier one, so drop the earlier item. Items with an
 			// expect_last condition are never dropped in this way, because the condition must be
 			// checked.

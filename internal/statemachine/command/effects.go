@@ -210,6 +210,8 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 			case timeline.Dead:
 				fx.Dead++
 				change.Settled = append(change.Settled, b.Failures[j].Position)
+			case timeline.Superseded:
+				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Already:
 				if f := &b.Failures[j]; f.Kind != timeline.FailureAside {
 					change.Ignored = append(change.Ignored, Answer{f.Position, f.Attempt, round})

@@ -92,7 +92,9 @@ var kinds = [...]kind{
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.KeyedIDLevel},
+		changedAt: levels{
+			timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.KeyedIDLevel, timeline.ReplaceLevel,
+		},
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
@@ -162,7 +164,7 @@ var kinds = [...]kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: levels{
 			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
-			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.ReplaceLevel,
 		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,

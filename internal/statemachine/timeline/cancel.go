@@ -115,6 +115,9 @@ func (e *editor) cancel(ref *Ref) (Changed, error) {
 	if err != nil || c.Result == ResultCancelling {
 		return c, err
 	}
+	if err := e.cancelPredecessors(&ev); err != nil {
+		return c, err
+	}
 	if ev.MessageID == "" { // The ID of a deleted event can still be taken.
 		return c, e.releaseID(ref.name(), pos, nil)
 	}

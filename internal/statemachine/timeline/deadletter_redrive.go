@@ -214,6 +214,8 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		return Retrying, s.endBackoff(&known)
 	case comes:
 		return Retrying, nil
+	case e.Flags&FlagReplaced != 0: // It would undo the work of its successor.
+		return Done, nil
 	case !s.hasRoom() && !blocked:
 		return Full, nil
 	}

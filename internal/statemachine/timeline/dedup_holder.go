@@ -31,7 +31,8 @@ func (a *publisher) checkHolder(e *NewEvent, j *evaluation) error {
 		j.refuse(OtherTask(e.MessageID), entry.located)
 		return nil
 	}
-	if a.yieldsToUnfinished(e) {
+	// A replacement also reaches a job whose ID has expired, so it must check that job's task.
+	if a.yieldsToUnfinished(e) || (e.Replace && !entry.described) {
 		groups, err := a.p.holdingGroups(a.v)
 		if err != nil {
 			return err
@@ -66,7 +67,7 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 	switch {
 	case !SameTask(e.Headers, holder.Headers):
 		j.refuse(OtherTask(e.MessageID), at)
-	case e.Replace && holder.mutable(a.clockMS):
+	case e.Replace && (holder.mutable(a.clockMS) || !IsWorkflow(holder.Headers)):
 	case e.Replace:
 		j.refuse(dueWorkflow(e.MessageID), at)
 	case enqueueOf(e.Headers).isRetryOf(enqueueOf(holder.Headers)):

@@ -34,6 +34,8 @@ const (
 	KeyedIDLevel = 10
 	// BlockedKeysLevel is the feature level from which dead letters can block their ordering keys.
 	BlockedKeysLevel = 10
+	// ReplaceLevel is the feature level from which a replacement also reaches a due event.
+	ReplaceLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -63,6 +65,8 @@ type rules struct {
 	rejectLateSignals bool // a late signal rejects its transaction, and only holdingGroups keep a workflow open
 
 	keyedIDs bool // a job's name includes its key, and dedup_holder.go decides who may take it
+
+	newestWins bool // a replacement ends the due events with its name, or waits for their attempts
 
 	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
 }
@@ -94,6 +98,8 @@ func rulesAt(level uint32) rules {
 		rejectLateSignals: level >= UnreadSignalsLevel,
 
 		keyedIDs: level >= KeyedIDLevel,
+
+		newestWins: level >= ReplaceLevel,
 
 		deadLettersBlock: level >= BlockedKeysLevel,
 	}

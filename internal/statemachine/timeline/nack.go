@@ -87,6 +87,15 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Already, s.removeObsolete(entry.Position, listed)
 	}
+	if f.Kind != FailureAside {
+		obsolete, err := Obsolete(s.v, s.p.id, &s.g, &e)
+		if err != nil {
+			return 0, err
+		}
+		if obsolete {
+			return Superseded, s.discard(&e, listed)
+		}
+	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
 	if s.rules.retryDetails {
 		entry.IDHash = s.idHash(&e)
@@ -100,6 +109,9 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	case reason != 0:
 		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil {
 			return Full, err
+		}
+		if e.Flags&FlagReplaced != 0 {
+			return Dead, s.endReplaced(&e)
 		}
 		return Dead, nil
 	// A refused snooze or release would become a missed deadline, and count against the event. The

@@ -55,7 +55,7 @@ type PublishOutcome uint8
 const (
 	OutcomePublished PublishOutcome = 1 // the event was added
 	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
-	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
+	OutcomeReplaced  PublishOutcome = 3 // the event replaced an unfinished event with the same message ID
 	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event is not the one that NewEvent.LastSeq expects
 	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
 )
@@ -285,7 +285,10 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		Payload:     e.Payload,
 		OnlyIf:      e.OnlyIf,
 	}
+	replaced := false
 	switch {
+	case e.Replace && a.rules.newestWins:
+		replaced, err = a.replace(j.name, &ev)
 	case j.taken.freeMS == 0:
 	case e.Replace:
 		ev.Handle, err = a.removeReplaced(j.name, &j.taken)
@@ -299,7 +302,7 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		return err
 	}
 	outcome := OutcomePublished
-	if ev.Handle != (base.Position{}) {
+	if replaced || ev.Handle != (base.Position{}) {
 		outcome = OutcomeReplaced
 	}
 	if err := a.add(j.dueMS, &ev); err != nil {

@@ -98,12 +98,16 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	if e.Committed == 0 {
 		return nil
 	}
-	a := newPublisher(e.Env, e.Committed)
+	var replaced []CancelResults
+	a := newPublisher(e.ReportingCancels(&replaced), e.Committed)
 	if err := a.open(p.id); err != nil {
 		return err
 	}
 	if err := a.changes(in.items, done); err != nil {
 		return err
+	}
+	for _, c := range replaced {
+		done.Cancelled = append(done.Cancelled, c.Changes...)
 	}
 	done.Guarded = slices.ContainsFunc(in.items, func(it intentItem) bool {
 		return it.Move != nil || (it.Publish != nil && len(it.Publish.OnlyIf) > 0)
@@ -212,6 +216,9 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			if err := a.releaseID(a.nameOf(old[i].MessageID, old[i].OrderingKey), it.at, &old[i]); err != nil {
 				return err
 			}
+			if err := a.cancelPredecessors(&old[i]); err != nil {
+				return err
+			}
 		}
 		if it.Decide != nil {
 			decided = true
@@ -243,6 +250,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		switch {
 		case it.Publish != nil:
 			to = *it.Publish
+			removed := *ev
 			*ev = Event{
 				Handle:      ev.Handle,
 				Flags:       to.flags(),
@@ -250,6 +258,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				OrderingKey: to.OrderingKey,
 				Headers:     to.Headers,
 				OnlyIf:      to.OnlyIf,
+			}
+			if to.Replace && a.rules.newestWins {
+				if err := a.replaceAtCommit(ev, &removed); err != nil {
+					return err
+				}
 			}
 		case it.Move != nil:
 			to = it.Move.apply(ev)

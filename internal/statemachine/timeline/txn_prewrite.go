@@ -30,6 +30,7 @@ type target struct {
 	workflow    bool    // the existing event starts a workflow
 	afterCancel *target // the earlier cancel that frees the name of a publish
 	deadTask    bool    // the publish cancels the existing event; set by Rejected
+	replacesDue bool    // the publish replaces a due job that has not ended; set by Rejected
 }
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
@@ -148,7 +149,7 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return a, nil
 	}
 	find := p.find
-	if t.rules.keepJobs && it.Publish == nil {
+	if (t.rules.keepJobs && it.Publish == nil) || t.rules.newestWins {
 		find = p.findJob
 	}
 	pos, value, taken, err := find(t.v, t.clockMS, ref)
@@ -207,7 +208,7 @@ func (t *Preparation) FixOutcomes() []PublishOutcome {
 		case t.targets[i].duplicate:
 			outcomes[i] = OutcomeDuplicate
 			it.dropPublish()
-		case t.targets[i].mutable:
+		case t.targets[i].mutable || t.targets[i].replacesDue:
 			outcomes[i] = OutcomeReplaced
 		default:
 			outcomes[i] = OutcomePublished

@@ -135,7 +135,10 @@ func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) 
 		to.deadTask = true
 	}
 	to.duplicate = j.result.Outcome == OutcomeDuplicate
-	return nil, nil
+	if it.Publish.Replace && a.rules.newestWins && !to.mutable {
+		to.replacesDue, err = a.wouldReplace(j.name)
+	}
+	return nil, err
 }
 
 func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
