@@ -57,8 +57,7 @@ func newBatch(rows []*row) batch {
 // this rule, an ID that an application debounces would drain at one row per batch.
 func (r *row) overwrites(earlier *row) bool {
 	return r.operation == opReplace && earlier.operation == opReplace &&
-		bytes.Equal(r.header("task"), earlier.header("task")) &&
-		earlier.event.Due.After(r.calledAt)
+		bytes.Equal(r.header("task"), earlier.header("task"))
 }
 
 // call makes exactly one call in the transaction, so that a refusal's number identifies the row.

@@ -17,7 +17,7 @@ func TestBatchKeepsTheOrderOfIDsAndKeys(t *testing.T) {
 		"publish/a// cancel/a// publish/b// publish///":             "023 023",
 		"publish/a/k/ cancel/a/k/ publish/b/k/ cancel/b//":          "0 0",
 		"replace/a//later publish/b// replace/a//later replace/a//": "0123 13",
-		"replace/a// replace/a//later":                              "0 0",
+		"replace/a// replace/a//":                                   "01 1",
 		"replace/a/k/later replace/a/l/later":                       "01 01",
 		"publish/a/k/ publish/a/l/ cancel/a//":                      "012 012",
 		"publish/a/k/ cancel/a/*/ publish/a/l/":                     "0 0",
