@@ -158,7 +158,7 @@ almanac event publish reminders --file events.jsonl`,
 	flags.StringArrayVar(&f.headers, "header", nil, "header of each event, written as NAME=VALUE; can be repeated")
 	flags.IntVar(&f.count, "count", 1, "number of events to publish")
 	flags.BoolVar(&f.replace, "replace", false,
-		"if a pending (not yet due) event has the same message ID, replace it with the new event")
+		"replace the unfinished event with the same message ID; if that is running, wait for its attempt")
 	flags.StringVar(&f.unique, "unique", "",
 		"pass \"unfinished\" to keep the message ID taken until its event is finished, instead of for the "+
 			"deduplication window")

@@ -33,10 +33,10 @@ Statements on keys:
   del KEY prefix  delete all keys that start with KEY
 
 Statements on events:
-  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [unique unfinished]
-          [only if CONDITION]
-      publish an event that is due now, after DURATION, or at TIME; "unique" is the same as the
-      flag --unique of "almanac event publish"
+  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY]
+          [replace | unique unfinished] [only if CONDITION]
+      publish an event that is due now, after DURATION, or at TIME; "replace" and "unique" are the
+      same as those flags of "almanac event publish"
   cancel TOPIC id ID [key KEY] [if unfinished | if pending]
       cancel an event
   move TOPIC id ID [key KEY] (in DURATION | at TIME)
