@@ -1767,11 +1767,13 @@ type NewEvent struct {
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
 	// The event's headers, which are delivered together with the payload.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The deduplication key; empty means none. Publishing an event reserves its message ID in the
-	// partition. While the ID is reserved, publishing another event with that ID has no effect.
+	// The deduplication key; empty means none. Publishing an event reserves its message ID for its
+	// ordering key. While the ID is reserved, publishing another event with that ID and key has no
+	// effect. That event is refused if its header `task` differs, or if the ID belongs to a workflow
+	// that is cancelling.
 	//
 	// The reservation lasts for the topic's deduplication window, and at least until the event is
-	// due. Cancelling the event does not end the reservation.
+	// due. Cancelling the event ends the reservation, except against a retry of its own publish.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Events with the same ordering key go to the same partition; empty means none.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -1797,8 +1799,10 @@ type NewEvent struct {
 	// `traceparent`. A transaction ignores it.
 	Traceparent string `protobuf:"bytes,10,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	// If set, the deduplication window does not apply to this publish. The event is a duplicate
-	// exactly if the newest event with its message ID is unfinished or dead in some group, however
-	// old that is. The event must have a message ID, and must not set `replace`.
+	// exactly if the newest event with its message ID and ordering key is unfinished, however old
+	// that is. It must be unfinished in the group "workers", or in any group if the topic has no such
+	// group. If it is dead instead, the publish cancels it, or is refused if it is a workflow. The
+	// event must have a message ID, and must not set `replace`.
 	UniqueWhileUnfinished bool `protobuf:"varint,11,opt,name=unique_while_unfinished,json=uniqueWhileUnfinished,proto3" json:"unique_while_unfinished,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache

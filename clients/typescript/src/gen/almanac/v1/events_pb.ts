@@ -758,11 +758,13 @@ export type NewEvent = Message<"almanac.v1.NewEvent"> & {
   headers: Header[];
 
   /**
-   * The deduplication key; empty means none. Publishing an event reserves its message ID in the
-   * partition. While the ID is reserved, publishing another event with that ID has no effect.
+   * The deduplication key; empty means none. Publishing an event reserves its message ID for its
+   * ordering key. While the ID is reserved, publishing another event with that ID and key has no
+   * effect. That event is refused if its header `task` differs, or if the ID belongs to a workflow
+   * that is cancelling.
    *
    * The reservation lasts for the topic's deduplication window, and at least until the event is
-   * due. Cancelling the event does not end the reservation.
+   * due. Cancelling the event ends the reservation, except against a retry of its own publish.
    *
    * @generated from field: string message_id = 3;
    */
@@ -828,8 +830,10 @@ export type NewEvent = Message<"almanac.v1.NewEvent"> & {
 
   /**
    * If set, the deduplication window does not apply to this publish. The event is a duplicate
-   * exactly if the newest event with its message ID is unfinished or dead in some group, however
-   * old that is. The event must have a message ID, and must not set `replace`.
+   * exactly if the newest event with its message ID and ordering key is unfinished, however old
+   * that is. It must be unfinished in the group "workers", or in any group if the topic has no such
+   * group. If it is dead instead, the publish cancels it, or is refused if it is a workflow. The
+   * event must have a message ID, and must not set `replace`.
    *
    * @generated from field: bool unique_while_unfinished = 11;
    */
