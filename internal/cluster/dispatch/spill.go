@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -152,6 +153,7 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 		limit = 1
 	}
 	l.nextLoadMS = never
+	blocks := timeline.NewBlockedKeys(r, l.partition, &l.group)
 	err := timeline.ScanRetriesByTime(r, l.partition, l.group.Group, l.loaded,
 		func(t timeline.RetryTurn, key uint64) bool {
 			read++
@@ -162,14 +164,15 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 			l.loaded = t
 			switch q := l.keyQueues[key]; {
 			case l.items[t.Position] != nil:
-			case q != nil && q.used >= l.slotsPerKey():
+			case q != nil && (q.blocked || q.used >= l.slotsPerKey()):
 				q.spill(t.Position)
+			case q == nil && blocks.Has(key): // Unblocked finds the entry
 			default:
 				list = append(list, found{t.Position, key})
 			}
 			return true
 		})
-	if err != nil {
+	if err := cmp.Or(err, blocks.Err()); err != nil {
 		return err
 	}
 	if l.nextLoadMS > l.nowMS { // entries that are set aside from now on need not wait for loadDue

@@ -29,7 +29,8 @@ func blockedKeyProblems(lags map[groupName]timeline.Backlog) (problems []*almana
 	}
 	if more := len(names) - len(listed); more > 0 {
 		problems = append(problems, &almanacv1.Problem{Text: fmt.Sprintf(
-			"of the groups that have blocked keys, %d more are not listed; almanac group describe shows those keys", more)})
+			"of the groups that have blocked keys, %d more are not listed; almanac group describe counts the "+
+				"blocked keys of each", more)})
 	}
 	return problems
 }
@@ -41,7 +42,8 @@ func blockedKeyProblem(name groupName, count uint64) *almanacv1.Problem {
 	if count == 1 {
 		keys = "1 ordering key that a dead letter blocks"
 	}
-	text := fmt.Sprintf("group %s of topic %s has %s; fix the cause, and run almanac dlq redrive %s --group %s --blocking",
-		name.group, name.topic, keys, fault.ShellQuote(name.topic), fault.ShellQuote(name.group))
+	retry := fmt.Sprintf("almanac dlq redrive %s --group %s --blocking",
+		fault.ShellQuote(name.topic), fault.ShellQuote(name.group))
+	text := fmt.Sprintf("group %s of topic %s has %s; fix the cause, and run %s", name.group, name.topic, keys, retry)
 	return &almanacv1.Problem{Text: text, Topic: name.topic, Group: name.group, BlockedKeys: count}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // blockedFlag is added to the start rule of a group that has blocked keys, and to the reason of a
-// dead letter that blocks one. Neither exists while the cluster has nodes that do not know the flag.
+// dead letter that blocks one. Neither exists while some node does not know the flag.
 const blockedFlag = 0x80
 
 func appendStatus(b []byte, s *timeline.GroupStatus) []byte {

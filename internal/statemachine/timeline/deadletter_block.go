@@ -68,6 +68,34 @@ func KeyBlocked(r storage.Reader, id base.PartitionID, g *Group, keyHash uint64)
 	return first != nil, err
 }
 
+// BlockedKeys caches KeyBlocked during one scan, which can pass thousands of the same key's events.
+type BlockedKeys struct {
+	r     storage.Reader
+	id    base.PartitionID
+	g     *Group
+	known map[uint64]bool
+	err   error
+}
+
+// NewBlockedKeys returns an empty cache for a group.
+func NewBlockedKeys(r storage.Reader, id base.PartitionID, g *Group) *BlockedKeys {
+	return &BlockedKeys{r: r, id: id, g: g, known: map[uint64]bool{}}
+}
+
+// Has reports whether a key is blocked. After a failed read, it returns true for every key.
+func (b *BlockedKeys) Has(keyHash uint64) bool {
+	if b.g.BlockedKeys == 0 {
+		return false
+	}
+	if _, known := b.known[keyHash]; !known && b.err == nil {
+		b.known[keyHash], b.err = KeyBlocked(b.r, b.id, b.g, keyHash)
+	}
+	return b.known[keyHash] || b.err != nil
+}
+
+// Err returns the error of the first failed read.
+func (b *BlockedKeys) Err() error { return b.err }
+
 // blocksKey reports whether a dead letter blocks its key.
 func (p *partition) blocksKey(r storage.Reader, g *Group, d *DeadLetter) (bool, error) {
 	if g.BlockedKeys == 0 {

@@ -21,7 +21,7 @@ type keyHeads struct {
 	g *Group
 	// first has the entries that were looked up. For a list without indexes, it is nil or complete.
 	first map[uint64]base.Position
-	dead  map[uint64]bool // the results of KeyBlocked
+	dead  *BlockedKeys
 }
 
 func (g *Group) mayHaveBlockedJobs() bool {
@@ -33,32 +33,17 @@ func (h *keyHeads) blocks(key uint64, pos base.Position) (bool, error) {
 	if key == 0 || !h.g.mayHaveBlockedJobs() {
 		return false, nil
 	}
-	behindLetter, err := h.behindLetter(key)
-	if err != nil || behindLetter {
-		return behindLetter, err
+	if h.dead == nil {
+		h.dead = NewBlockedKeys(h.r, h.p.id, h.g)
+	}
+	if h.dead.Has(key) {
+		return true, h.dead.Err()
 	}
 	if err := h.load(key); err != nil {
 		return false, err
 	}
 	first, ok := h.first[key]
 	return ok && first.Compare(pos) < 0, nil
-}
-
-// behindLetter is KeyBlocked with a cache, because a search can pass thousands of one key's jobs.
-func (h *keyHeads) behindLetter(key uint64) (bool, error) {
-	blocked, known := h.dead[key]
-	if known || h.g.BlockedKeys == 0 {
-		return blocked, nil
-	}
-	blocked, err := KeyBlocked(h.r, h.p.id, h.g, key)
-	if err != nil {
-		return false, err
-	}
-	if h.dead == nil {
-		h.dead = map[uint64]bool{}
-	}
-	h.dead[key] = blocked
-	return blocked, nil
 }
 
 func (h *keyHeads) load(key uint64) error {
