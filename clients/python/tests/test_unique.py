@@ -45,15 +45,16 @@ def test_asyncio_client_publishes_and_commits_with_the_option(node, topic):
     async def main():
         async with AsyncAlmanac(node.endpoint) as client:
             task = client.queue(topic).reference("sync").using(**UNIQUE)
+            options = {**UNIQUE, "headers": {"task": "sync"}}
 
             async def publish(tx):
-                return tx.publish(topic, **UNIQUE)
+                return tx.publish(topic, **options)
 
             async def single():
-                return (await client.publish(topic, **UNIQUE)).outcome
+                return (await client.publish(topic, **options)).outcome
 
             async def many():
-                return (await client.publish_many(topic, [NewEvent(**UNIQUE)]))[0].outcome
+                return (await client.publish_many(topic, [NewEvent(**options)]))[0].outcome
 
             async def committed():
                 return (await client.transaction(publish)).outcome

@@ -28,7 +28,8 @@ test("a bare ID finds its job under any key", async (t) => {
 test("a handle or an empty key never searches, and several matches are refused", async (t) => {
   const { client } = node;
   const { queue } = fixture(t, client);
-  const report = (key) => queue.task("report").using({ id: "report", key, delay: "1d" }).enqueue();
+  const task = queue.task("report").using({ id: "report", delay: "1d" });
+  const report = (key) => task.using({ key }).enqueue();
   const ann = await report("ann");
   const handle = client.taskHandle(`${queue.name}/report`);
   assert.equal(await statusOf(handle), "unknown");
@@ -75,7 +76,8 @@ test("the ID of another task is refused", async (t) => {
 test("a repeated step revives no cancelled job, but can cancel and enqueue", async (t) => {
   const { client } = node;
   const { queue, serve } = fixture(t, client);
-  const renew = (id) => queue.task("renew").using({ id, delay: "1d" }).enqueue();
+  const task = queue.task("renew").using({ delay: "1d" });
+  const renew = (id) => task.using({ id }).enqueue();
   const handleOf = (id) => client.taskHandle(`${queue.name}/${id}`);
   const parent = queue.task("parent", async (job) => {
     try {
