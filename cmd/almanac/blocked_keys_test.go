@@ -105,6 +105,7 @@ func TestDeadLetterBlocksItsKeyUntilAnOperatorActs(t *testing.T) {
 		"event cancel users --id active --key 17":                   {"banned"},
 		"event cancel users --group mirror --state dead --blocking": {"banned"},
 		"dlq purge users --group mirror --blocking":                 {"banned"},
+		"event publish users new --key 17 --id active --replace":    {"banned", "new"},
 		"group alter users --group mirror --shared":                 {"banned"},
 	} {
 		t.Run(line, func(t *testing.T) {
