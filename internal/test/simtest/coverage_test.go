@@ -65,7 +65,7 @@ func (f *found) enough(t *testing.T) {
 			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions", "Merges", "Watched", "Fragments", "Progress",
 			"WatchesCompacted", "Leases", "Attached", "AttachedApart", "Jobs", "JobsKept", "Extensions",
 			"JobsCancelled", "JobsAtLimit", "Orphans", "Stops", "Drains", "Workflows", "Suspensions", "Cleanups",
-			"Corruptions", "Damaged", "WorkflowRestarts", "Rewinds", "SignalRestarts",
+			"Corruptions", "Damaged", "WorkflowRestarts", "Rewinds", "SignalRestarts", "JobsSuperseded",
 		}
 		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
 			name == "Moves" && *under == base.ProtocolChain.String()

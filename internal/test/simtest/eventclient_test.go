@@ -287,6 +287,10 @@ const slackMS = 20
 // delivered checks a delivery that has reached the member's client.
 func (m *member) delivered(d *wire.Delivery) {
 	w := m.w
+	if isReplaceable(d) {
+		w.load.replacer.delivered(m.group, d)
+		return
+	}
 	id, pos := d.Event.MessageID, d.Event.Position
 	w.count.Delivered++
 	w.load.events.got[eventFor{id, m.group}]++
@@ -329,6 +333,8 @@ func (m *member) answer(d *wire.Delivery) {
 	w, id := m.w, d.Event.MessageID
 	w.load.events.answered[eventFor{id, m.group}] = true
 	switch {
+	case isReplaceable(d):
+		w.load.replacer.answer(m, d)
 	case w.manual:
 		m.ack(id, d, false)
 	case poisonous(id, m.group) && m.exhausts(d):

@@ -54,6 +54,7 @@ type load struct {
 	letters    letterBook
 	guards     guardBook
 	jobs       jobBook
+	replacer   *replacer            // nil unless workers run jobs at the newest feature level
 	versions   *versionLog          // nil unless clients watch keys
 	workflows  map[string]*workflow // by message ID
 	shop       *shopClient          // nil: there is none

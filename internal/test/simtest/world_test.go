@@ -186,6 +186,7 @@ type Counts struct {
 	// jobs that workers started; those that ran through a change of leader or a split; confirmed
 	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
+	JobsSuperseded                                     int // replaced jobs that failed, and were not retried
 	JobsAtLimit                                        int // jobs that took the last slot of a limited group
 	Workflows, Suspensions, Cleanups                   int
 	WorkflowRestarts, Rewinds, SignalRestarts          int // those that took effect
