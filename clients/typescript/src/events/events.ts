@@ -37,7 +37,7 @@ export type EventOptions = Timing &
     /** The ordering key. An ordered group runs the events of a key one at a time. */
     key: Key;
     headers: EventHeaders;
-    /** Replaces the pending event with the same ID. */
+    /** Replaces the unfinished event with the same ID, after the attempt that may be running. */
     replace: boolean;
     /**
      * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished,

@@ -69,7 +69,7 @@ class NewEvent:
     delay: Duration | None = None
     at: datetime | None = None
     replace: bool = False
-    """Replace the pending event that has the same ID."""
+    """Replace the unfinished event with the same ID, after the attempt that may be running."""
     only_if: str | None = None
     """A guard that must hold at the due time, such as `orders/17 value = open`."""
     keyspace: str | None = None
