@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -26,9 +25,6 @@ const (
 	maxPublishEvents = 1000
 	maxPublishBytes  = 4 << 20
 )
-
-// parallelLookups is the number of events that a command looks up at a time.
-const parallelLookups = 64
 
 // publishFlags are the flags of `almanac event publish`.
 type publishFlags struct {
@@ -240,14 +236,13 @@ type publisher struct {
 
 	keyspace string // the keyspace that delivery conditions in the input file refer to
 
-	batch           []client.NewEvent
-	lineNumbers     []int // lineNumbers[i] is the input line of batch[i]
-	bytes           int
-	published       int       // number of events that the topic has accepted so far
-	firstRejection  error     // error of the first rejected event
-	rateNotice      sync.Once // prints the notice about the topic's rate limit
-	copying         bool      // the file is a listing
-	cancelledNotice sync.Once // warns once that an event reuses the message ID of a cancelled event
+	batch          []client.NewEvent
+	lineNumbers    []int // lineNumbers[i] is the input line of batch[i]
+	bytes          int
+	published      int       // number of events that the topic has accepted so far
+	firstRejection error     // error of the first rejected event
+	rateNotice     sync.Once // prints the notice about the topic's rate limit
+	copying        bool      // the file is a listing
 }
 
 // add appends an event to the batch. If the batch is full, it sends the batch first. `line` is the
@@ -278,7 +273,6 @@ func (p *publisher) send(ctx context.Context) error {
 		return nil
 	}
 	results := p.publish(ctx)
-	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
 	// `next` is the line of the first event that failed; the user can resume from there. `twice` is
@@ -305,7 +299,7 @@ func (p *publisher) send(ctx context.Context) error {
 				continue
 			}
 		}
-		if err := p.print(out, &p.batch[i], r, cancelled[i]); err != nil {
+		if err := p.print(out, &p.batch[i], r); err != nil {
 			return err
 		}
 	}
@@ -355,45 +349,7 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled finds the events in the batch that were dropped as duplicates of a cancelled event. In
-// that case, neither the original nor the duplicate is ever delivered. The result has one flag per
-// event of the batch.
-func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
-	var lookups errgroup.Group
-	lookups.SetLimit(parallelLookups)
-	cancelled := make([]bool, len(results))
-	for i, r := range results {
-		if r.Outcome != client.PublishDuplicate {
-			continue
-		}
-		if p.batch[i].Unique == client.UniqueWhileUnfinished {
-			continue // A cancelled event does not keep its ID from such a publish.
-		}
-		lookups.Go(func() error {
-			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey, Exact: true}
-			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			// If the original event is missing although it is not due yet, it must have been
-			// cancelled. Once its due time has passed, we cannot tell, because retention could have
-			// deleted it.
-			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
-			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
-			if cancelled[i] {
-				p.cancelledNotice.Do(func() {
-					fmt.Fprintf(p.Err, "event %s was cancelled earlier, and is not published, because its message ID "+
-						"is still reserved; to publish it anyway, pass --replace, or in a file set \"replace\": true "+
-						"on its line only\n", cli.Printable([]byte(id.MessageID)))
-				})
-			}
-			return nil
-		})
-	}
-	// Wait always returns nil here. If a lookup fails, its event is printed as an ordinary
-	// duplicate.
-	_ = lookups.Wait()
-	return cancelled
-}
-
-func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Published, cancelled bool) error {
+func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Published) error {
 	r := (&cli.Record{}).Str("topic", p.topic).Num("partition", int64(result.Partition))
 	if result.Err != nil {
 		r.Str("id", e.MessageID).Str("outcome", result.Outcome.String())
@@ -404,11 +360,6 @@ func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Publ
 		return p.Emit(out, r.Str("error", result.Err.Message), text)
 	}
 	r.Str("position", result.Position.String()).Str("handle", result.Handle.String()).Str("id", e.MessageID)
-	if cancelled {
-		r.Num("due_ms", 0).Str("outcome", result.Outcome.String()).Flag("cancelled", true)
-		return p.Emit(out, r, fmt.Sprintf("%s/%d %s of a cancelled event",
-			p.topic, result.Partition, result.Outcome)+idAndKeyText(e.MessageID, e.OrderingKey))
-	}
 	r.Num("due_ms", result.Position.DueMS).Str("outcome", result.Outcome.String())
 	text := fmt.Sprintf("%s/%d %s due %s",
 		p.topic, result.Partition, result.Position, cli.ClockText(result.Position.DueMS, p.zone))

@@ -36,7 +36,7 @@ func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	}
 	if found == nil {
 		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
-			WithRemedy("check the event's message ID and its ordering key, or identify it by its partition and position")
+			WithRemedy("check the event's message ID and its ordering key, or use its partition and position")
 	}
 	event, err := s.storedEvents(ctx, found.Listed)
 	if err != nil {
