@@ -204,6 +204,18 @@ func (m *replaceModel) Answer(t *rapid.T) {
 	}
 }
 
+// Leave ends the member's session, and with it all running attempts.
+func (m *replaceModel) Leave(t *rapid.T) {
+	m.d.Close(m.session, nil, math.MaxUint64)
+	for _, id := range m.ids {
+		id.running = nil
+	}
+	m.session.ID++
+	m.member.ID++
+	m.join(nil)
+	m.PumpAll(t) // Otherwise the next leader would wait for the deadlines of the lost deliveries.
+}
+
 func (m *replaceModel) EndBackoffs(*rapid.T) {
 	m.nowMS += replaceBackoffMS
 	for _, id := range m.ids {
@@ -234,8 +246,12 @@ func (m *replaceModel) ChangeLeader(t *rapid.T) {
 			claims = append(claims, claimOf(d))
 		}
 	}
-	must(t, m.d.Open(m.now, m.e, m.session, modelParts[:1], 1))
-	must(t, m.d.Adopt(m.times(), m.e, m.session, m.member, claims))
+	m.join(claims)
+}
+
+func (m *replaceModel) join(claims []wire.Claim) {
+	must(m.t, m.d.Open(m.now, m.e, m.session, modelParts[:1], 1))
+	must(m.t, m.d.Adopt(m.times(), m.e, m.session, m.member, claims))
 	m.d.Refresh(m.now, m.session, SessionUpdate{Granted: 1 << 20, Taken: math.MaxUint64})
 }
 
