@@ -32,7 +32,7 @@ const (
 	PublishOutcome_PUBLISH_OUTCOME_PUBLISHED PublishOutcome = 1
 	// The event was not published, because its message ID is a duplicate.
 	PublishOutcome_PUBLISH_OUTCOME_DUPLICATE PublishOutcome = 2
-	// The event replaced the pending event with the same message ID.
+	// The event replaced an unfinished event with the same message ID.
 	PublishOutcome_PUBLISH_OUTCOME_REPLACED PublishOutcome = 3
 	// The event was not published, because its expect_last condition did not hold.
 	PublishOutcome_PUBLISH_OUTCOME_CONFLICT PublishOutcome = 4
@@ -148,7 +148,8 @@ const (
 	AckOutcome_ACK_OUTCOME_UNSPECIFIED AckOutcome = 0
 	// The event is now acked.
 	AckOutcome_ACK_OUTCOME_DONE AckOutcome = 1
-	// The event was already acked or was cancelled, or this delivery was already nacked.
+	// The event was already acked or was cancelled, or this delivery was already nacked. A nack that
+	// ends a replaced event has this outcome too.
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
 	// The event does not exist or is not due yet.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
@@ -1781,8 +1782,9 @@ type NewEvent struct {
 	DueMs int64 `protobuf:"varint,5,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// How long after the publish the event falls due, in milliseconds; 0 means no delay.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// If set, this event replaces a pending event with the same message ID, including its due time.
-	// If there is no such pending event, this event is published as a new one, without deduplication.
+	// If set, this event replaces the unfinished event with the same message ID and ordering key, and
+	// is published even if that has ended. If it is running, it finishes its attempt first, and is
+	// not retried unless it has a step. Below feature level 10, only a pending event is replaced.
 	Replace bool `protobuf:"varint,7,opt,name=replace,proto3" json:"replace,omitempty"`
 	// Publish the event only if the most recent event with the same ordering key has this sequence
 	// number. This provides optimistic concurrency control per ordering key. The value -1 means that

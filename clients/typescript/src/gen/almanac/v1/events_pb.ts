@@ -792,8 +792,9 @@ export type NewEvent = Message<"almanac.v1.NewEvent"> & {
   delayMs: bigint;
 
   /**
-   * If set, this event replaces a pending event with the same message ID, including its due time.
-   * If there is no such pending event, this event is published as a new one, without deduplication.
+   * If set, this event replaces the unfinished event with the same message ID and ordering key, and
+   * is published even if that has ended. If it is running, it finishes its attempt first, and is
+   * not retried unless it has a step. Below feature level 10, only a pending event is replaced.
    *
    * @generated from field: bool replace = 7;
    */
@@ -3213,7 +3214,7 @@ export enum PublishOutcome {
   DUPLICATE = 2,
 
   /**
-   * The event replaced the pending event with the same message ID.
+   * The event replaced an unfinished event with the same message ID.
    *
    * @generated from enum value: PUBLISH_OUTCOME_REPLACED = 3;
    */
@@ -3295,7 +3296,8 @@ export enum AckOutcome {
   DONE = 1,
 
   /**
-   * The event was already acked or was cancelled, or this delivery was already nacked.
+   * The event was already acked or was cancelled, or this delivery was already nacked. A nack that
+   * ends a replaced event has this outcome too.
    *
    * @generated from enum value: ACK_OUTCOME_ALREADY = 2;
    */
