@@ -136,8 +136,6 @@ func (g *Gateway) redundantItems(items []timeline.Item) (map[int]int, error) {
 		before, seen := latest[n]
 		switch {
 		case !seen:
-		case !anyKey && !timeline.SameTask(e.Headers, items[before].Publish.Headers):
-			// One task must neither drop nor replace the job of another.
 		case !anyKey && !timeline.SameTask(items[before].Publish.Headers, e.Headers):
 			return nil, refusedItem(i, timeline.OtherTask(e.MessageID))
 		case e.UniqueWhileUnfinished:

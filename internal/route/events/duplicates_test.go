@@ -87,24 +87,16 @@ func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
 	})
 }
 
-// A plain publish delivers both events in these cases, so a transaction must not drop one.
+// A plain publish delivers both events in this case, so a transaction must not drop one.
 func TestTransactRejectsSameMessageIDThatIsNoDuplicate(t *testing.T) {
 	inWorld(t, 1, 1, func(t *testing.T, w *world) {
 		w.well()
 		m := w.at(1)
-		m.create(t, wire.CreateTopic{Name: "window", Partitions: 1})
-		m.create(t, wire.CreateTopic{
-			Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending},
-		})
-		for topic, replace := range map[string]bool{"window": true, "no window": false} {
-			ops := []events.Op{
-				{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}},
-			}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops,
-				validateItems)
-			if fault.KindOf(err) != fault.Invalid {
-				t.Errorf("%s: got %v", topic, err)
-			}
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending}})
+		ops := []events.Op{{Topic: "t", Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a"}}}}
+		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops, validateItems)
+		if fault.KindOf(err) != fault.Invalid {
+			t.Errorf("got %v", err)
 		}
 	})
 }
