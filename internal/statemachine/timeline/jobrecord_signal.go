@@ -90,6 +90,15 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if !mayRun {
 		return Already, nil
 	}
+	if write.Start != nil {
+		finished, err := w.finishedInSomeGroup(ed.p, groups, event)
+		if err != nil {
+			return 0, err
+		}
+		if finished {
+			return Already, nil
+		}
+	}
 	outcome, err := ed.signals().add(r, signal)
 	if err != nil {
 		return 0, err

@@ -119,3 +119,25 @@ func (s *groupWriter) giveUp(w *RecordWrite, r *jobRecord, outcome Outcome, caus
 	r.carried = 0 // A retry replays this run to its end, and must then get a new run.
 	return outcome, s.records().put(r)
 }
+
+// finishedInSomeGroup reports whether a group has run a job to its end. Other groups may still hold
+// the event, but no finish would follow to restart the job in that group.
+func (w *recordWriter) finishedInSomeGroup(p *partition, groups []Group, e *Event) (bool, error) {
+	for i := range groups {
+		r, err := p.readRecord(w.v, groups[i].Group, e.Position)
+		if err != nil {
+			return false, err
+		}
+		if r == nil {
+			continue
+		}
+		state, err := p.deliveryState(w.v, &groups[i], e.Position)
+		if err != nil {
+			return false, err
+		}
+		if state.DeliveryState == Acked {
+			return true, nil
+		}
+	}
+	return false, nil
+}

@@ -129,11 +129,12 @@ func TestFinishLosesNoSignalBesideAnotherGroup(t *testing.T) {
 
 	w.deadLetterOp(DeadLetterOp{Retry: &p})
 	w.want(Done, p, finishAfter(0, 1))
+	w.want(Already, p, startSignal(2))
 	w.check(ApplyCreateGroup(w.env(), &CreateGroup{
 		Group: 1, Start: Start{Rule: StartEarliest}, Policy: Policy{HoldsIDs: true},
 		Partitions: []base.PartitionID{testPartition},
 	}))
-	w.want(Already, p, startSignal(2))
+	w.want(Already, p, RecordWrite{Action: ActionSignal, Name: "go"})
 }
 
 func TestStartsCountAgainstTheLimitOfSignals(t *testing.T) {
