@@ -123,6 +123,9 @@ func (f *fixture) finishGolden(g golden) (result []byte) {
 func (f *fixture) isTaken() bool {
 	o := client.EnqueueOptions{ID: f.job.Path, Unique: client.UniqueWhileUnfinished, Delay: 30 * day}
 	handle, err := f.workflow(o).Enqueue(f.context(), f.client, f.job)
+	if client.ReasonOf(err) == client.ReasonInvalid { // A workflow that is cancelling refuses it instead.
+		return true
+	}
 	f.must(err)
 	return handle.Duplicate()
 }
