@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -128,8 +129,9 @@ func (m *replaceModel) drawRunning(t *rapid.T) *replacedID {
 	return id
 }
 
-func (m *replaceModel) Enqueue(t *rapid.T) {
-	id := m.drawID(t)
+func (m *replaceModel) Enqueue(t *rapid.T) { m.enqueue(m.drawID(t)) }
+
+func (m *replaceModel) enqueue(id *replacedID) {
 	e := timeline.NewEvent{MessageID: id.name, OrderingKey: []byte(id.key), Replace: true}
 	m.apply(func(env timeline.Env) error {
 		batch := timeline.Batch{Partition: modelParts[0], Events: []timeline.NewEvent{e}}
@@ -142,8 +144,9 @@ func (m *replaceModel) Enqueue(t *rapid.T) {
 	m.d.Raised(modelParts[0])
 }
 
-func (m *replaceModel) Step(t *rapid.T) {
-	id := m.drawRunning(t)
+func (m *replaceModel) Step(t *rapid.T) { m.step(m.drawRunning(t)) }
+
+func (m *replaceModel) step(id *replacedID) {
 	id.started = id.running.Event.Position
 	m.apply(func(env timeline.Env) error {
 		_, _, err := timeline.ApplyWriteRecords(env, &timeline.WriteRecords{Writes: []timeline.RecordWrite{{
@@ -168,13 +171,14 @@ func claimOf(d *wire.Delivery) wire.Claim {
 	return wire.Claim{Position: d.Event.Position, Generation: d.Generation, Attempt: d.Attempt, ExtendMS: 60_000}
 }
 
-func (m *replaceModel) Answer(t *rapid.T) {
-	id := m.drawRunning(t)
+func (m *replaceModel) Answer(t *rapid.T) { m.answer(t, m.drawRunning(t), rapid.Bool().Draw(t, "ack")) }
+
+func (m *replaceModel) answer(t *rapid.T, id *replacedID, ack bool) {
 	d := id.running
 	pos := d.Event.Position
 	b := timeline.SettleBatch{Partition: d.Partition, Group: 1, Generation: d.Generation}
 	want := timeline.Done
-	if rapid.Bool().Draw(t, "ack") {
+	if ack {
 		b.Acks = []base.Position{pos}
 		b.Attempts = []uint32{d.Attempt}
 	} else {
@@ -332,6 +336,29 @@ func TestReplacementsMatchModel(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		m := newReplaceModel(t)
 		t.Repeat(rapid.StateMachineActions(m))
+		m.EndBackoffs(t)
+		m.PumpAll(t)
+	})
+}
+
+// The successors outnumber the ack window and the slots of their key, and still hold up neither
+// other IDs nor the retries that they wait for.
+func TestWaitingSuccessorsHoldUpNoOtherJob(t *testing.T) {
+	property.Check(t, func(t *rapid.T) {
+		m := newReplaceModel(t)
+		for i := range 12 {
+			id := &replacedID{name: fmt.Sprint("waiting", i)}
+			if m.policy.Mode != timeline.Ordered {
+				id.key = "k"
+			}
+			m.ids[id.name] = id
+			m.enqueue(id)
+			m.PumpAll(t)
+			m.step(id)
+			m.answer(t, id, false)
+			m.enqueue(id)
+			m.PumpAll(t)
+		}
 		m.EndBackoffs(t)
 		m.PumpAll(t)
 	})
