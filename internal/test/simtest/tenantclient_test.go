@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -29,7 +30,10 @@ type tenantJob struct {
 	cancelled  bool
 }
 
-const tenantsClient = 900
+const (
+	tenantsClient  = 900
+	sharedIDPrefix = "report-"
+)
 
 func (l *load) startTenants() {
 	w := l.w
@@ -45,7 +49,9 @@ func (l *load) startTenants() {
 func (c *tenants) idle() bool     { return !c.busy }
 func (c *tenants) String() string { return "the client whose tenants share an ID" }
 
-func (c *tenants) id() string { return fmt.Sprint("report-", c.round) }
+func (c *tenants) id() string { return fmt.Sprint(sharedIDPrefix, c.round) }
+
+func isSharedID(id string) bool { return strings.HasPrefix(id, sharedIDPrefix) }
 
 func (c *tenants) startOver() {
 	c.round++
