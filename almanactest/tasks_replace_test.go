@@ -177,7 +177,7 @@ func TestReplacementOfAnotherTaskIsRefused(t *testing.T) {
 		s.enqueue(syncUser.Using(o), 1)
 		return errorOf(double.Using(o).Enqueue(s.ctx, s.c, 2))
 	})
-	equal(t, client.ReasonOf(err), client.ReasonInvalid)
+	wantError(t, err, "another task")
 
 	s.change(1)
 	s.Advance(8 * day) // This passes the deduplication window.
