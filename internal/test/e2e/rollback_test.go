@@ -37,15 +37,17 @@ import (
 // that TestUpgradeCanBeRolledBack expects to fail until then.
 type upgrading struct {
 	*cluster
-	old     string // the binary of the last release
-	keys    *keyLoad
-	events  *eventLoad
-	bank    *bank.Bank
-	runs    *runReceiver
-	etcd    *clientv3.Client
-	lease   clientv3.LeaseID
-	leased  int                     // the number of keys that carry the lease
-	waiting []client.Handle[string] // the jobs that the last call of passJobsOn has left
+	old       string // the binary of the last release
+	keys      *keyLoad
+	events    *eventLoad
+	bank      *bank.Bank
+	runs      *runReceiver
+	etcd      *clientv3.Client
+	lease     clientv3.LeaseID
+	leased    int                     // the number of keys that carry the lease
+	waiting   []client.Handle[string] // the jobs that the last call of passJobsOn has left
+	rounds    int                     // the calls of followsRulesOfItsLevel
+	finalized bool
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
 }
@@ -153,6 +155,7 @@ func (u *upgrading) works(when string) {
 	u.Healthy(len(u.Nodes))
 	committed := u.bank.Committed()
 	u.useChangedFeatures()
+	u.followsRulesOfItsLevel()
 	u.passJobsOn(when)
 	u.awaitResults(when)
 	u.progress(u.keys, 100)
@@ -320,7 +323,10 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	u := startOldCluster(t, 3)
 	newer := backUpAtTheNewLevel(t)
 	// These commands must fail until the upgrade is finalized, and then succeed.
-	gated := [][]string{{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"}}
+	gated := [][]string{
+		{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"},
+		{"dlq", "redrive", "other", "--group", "snoozed", "--blocking"},
+	}
 	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
 	u.startLoad()
 	u.useReleasedFeatures()
@@ -383,6 +389,7 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	for _, command := range gated {
 		u.mustRun(command...)
 	}
+	u.finalized = true
 	u.works("after the finalization")
 	u.check()
 }
