@@ -94,9 +94,9 @@ func TestScriptEventStatements(t *testing.T) {
 		"`2090-01-02 9:00`"); err != nil {
 		t.Fatal(err)
 	}
-	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-17"); err ==
+	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-18"); err ==
 		nil || !strings.HasPrefix(err.Error(), "line 5: ") {
-		t.Errorf("a cancel without the ordering key: %v", err)
+		t.Errorf("a cancel of an unknown ID: %v", err)
 	}
 	if err := run("cancel reminders id pay-17\nmove reminders id ship-17 key 17 in 2h"); err != nil {
 		t.Fatal(err)
