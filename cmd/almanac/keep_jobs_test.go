@@ -60,6 +60,18 @@ func TestEventSubscribeCreatesNoGroupThatItsRefusalWouldLeave(t *testing.T) {
 	s.wantOutput("event subscribe mail --group workers --count 1 --nack --give-up", "job")
 }
 
+func TestEventSubscribeDeletesItsNewGroupWhenAJobArrives(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "mail", "--partitions", "1")
+	s.ok("event", "publish", "mail", "other")
+	s.ok("event", "publish", "mail", "job", "--header", "task=send", "--in", "100ms")
+	s.wantFailure("event subscribe mail --group debug", cli.ExitError, tailRemedy)
+	if groups := s.ok("group", "list", "mail"); strings.Contains(groups, "debug") {
+		t.Errorf("the groups are %s", groups)
+	}
+}
+
 func TestGroupResetKeepsWaitingJobs(t *testing.T) {
 	t.Parallel()
 	for name, reset := range map[string]func(*shell){

@@ -31,6 +31,8 @@ type subscribeFlags struct {
 	start   *almanacv1.GroupStart
 	limits  policyFlags
 	policy  *almanacv1.GroupPolicy
+
+	refusedJob bool // the subscription has ended because it received a job
 }
 
 func newEventSubscribeCommand(a *cli.App) *cobra.Command {
@@ -173,7 +175,8 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		timed, cancel = context.WithTimeout(ctx, f.timeout)
 		defer cancel()
 	}
-	if f.acksUnprocessed() && joinsQueueAsNewGroup(timed, c, topic, f.group) {
+	looksAsNewGroup := f.acksUnprocessed() && isNewGroup(timed, c, topic, f.group)
+	if looksAsNewGroup && startsWithJob(timed, c, topic) {
 		return refuseJobs(topic)
 	}
 	s, err := f.join(timed, c, topic, a.Err)
@@ -195,6 +198,11 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	closeErr := s.Close(closing)
+	// A group that nobody uses would keep the queue's events forever. Workers may have joined
+	// theirs meanwhile.
+	if looksAsNewGroup && f.refusedJob && f.group != client.QueueGroup {
+		return errors.Join(err, c.Groups.Delete(closing, topic, f.group))
+	}
 	switch {
 	case timed.Err() == nil || err != nil && client.ReasonOf(err) != client.ReasonDeadline &&
 		client.ReasonOf(err) != client.ReasonCancelled:
@@ -228,15 +236,16 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 // acksUnprocessed reports whether the command acks the events that it has only printed.
 func (f *subscribeFlags) acksUnprocessed() bool { return f.exec == "" && !f.nackAll }
 
-// joinsQueueAsNewGroup reports whether a subscription would create a group on a topic whose first
-// event is a job. After the refusal of that job, the group would keep the topic's events forever.
-// It ignores errors, which the subscription then reports.
-func joinsQueueAsNewGroup(ctx context.Context, c *client.Client, topic, group string) bool {
+// isNewGroup reports whether a subscription would create its group. It ignores errors, which the
+// subscription then reports.
+func isNewGroup(ctx context.Context, c *client.Client, topic, group string) bool {
 	groups, err := c.Groups.List(ctx, topic)
 	exists := slices.ContainsFunc(groups, func(g *almanacv1.Group) bool { return g.GetName() == group })
-	if err != nil || exists {
-		return false
-	}
+	return err == nil && !exists
+}
+
+// startsWithJob reports whether the first event of a topic is a job.
+func startsWithJob(ctx context.Context, c *client.Client, topic string) bool {
 	for first, err := range c.Events.List(ctx, topic, client.EventFilter{All: true}, 1) {
 		return err == nil && isJob(first.Headers)
 	}
@@ -314,6 +323,7 @@ func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscr
 		}
 		hasJob := slices.ContainsFunc(batch, func(e *client.Event) bool { return isJob(e.Headers) })
 		if hasJob && f.acksUnprocessed() {
+			f.refusedJob = true
 			// Unlike the end of the subscription, a snooze does not count as a delivery.
 			return received, errors.Join(refuseJobs(batch[0].Topic), s.Nack(client.NackOptions{Snooze: true}, batch...))
 		}
