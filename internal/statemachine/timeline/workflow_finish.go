@@ -25,7 +25,8 @@ func anyBelow(indexes []uint32, count uint32) bool {
 func ErrSignalsUnread() *fault.Error {
 	return fault.New(fault.Invalid,
 		"the workflow has started again for a signal from signalOrStart, and has returned without receiving it").
-		WithRemedy("deploy code that receives the signal and retry the job, or discard the signal with a forced cancel")
+		WithRemedy("deploy code that receives the signal after its last step and retry the job, " +
+			"or discard the signal with a forced cancel")
 }
 
 // ErrSignalsShared explains the outcome SignalsShared. Dead letters store its text.
