@@ -209,13 +209,33 @@ func (w *workflows) runStepTwice(step func(context.Context) error, between func(
 
 func TestRepeatedStepDoesNotReviveACancelledJob(t *testing.T) {
 	w := startWorkflows(t)
-	renew := double.Using(client.EnqueueOptions{ID: "renew", Delay: 24 * time.Hour})
-	h := must(client.ParseHandle[int](w.c, "mail/renew"))(t)
+	for _, o := range []client.EnqueueOptions{
+		{ID: "plain"}, {ID: "replace", Replace: true}, {ID: "unique", Unique: client.UniqueWhileUnfinished},
+	} {
+		o.Delay = 24 * time.Hour
+		renew := double.Using(o)
+		h := must(client.ParseHandle[int](w.c, "mail/"+o.ID))(t)
+		w.runStepTwice(
+			func(ctx context.Context) error {
+				return errors.Join(errorOf(renew.Enqueue(ctx, w.c, 1)), errorOf(renew.Enqueue(ctx, w.c, 2)))
+			},
+			func() { equal(t, errorOf(h.Cancel(w.ctx)), nil) })
+		w.wantStatus(h, statusCancelled)
+		equal(t, w.enqueue(renew, 1).Duplicate(), false)
+	}
+}
+
+func TestRepeatedStepSignalsANewWorkflowAfterACancel(t *testing.T) {
+	w := startWorkflows(t)
+	tomorrow := chat.Using(client.EnqueueOptions{ID: "chat", Delay: 24 * time.Hour})
+	var h client.Handle[[]int]
 	w.runStepTwice(
-		func(ctx context.Context) error { return errorOf(renew.Enqueue(ctx, w.c, 1)) },
+		func(ctx context.Context) (err error) {
+			h, err = tomorrow.SignalOrStart(ctx, w.c, "message", 1, 0)
+			return err
+		},
 		func() { equal(t, errorOf(h.Cancel(w.ctx)), nil) })
-	w.wantStatus(h, statusCancelled)
-	equal(t, w.enqueue(renew, 1).Duplicate(), false)
+	equal(t, h.Duplicate(), false)
 }
 
 func TestRepeatedStepCanCancelAndEnqueue(t *testing.T) {

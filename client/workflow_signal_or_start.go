@@ -47,6 +47,8 @@ func (w Workflow[A, R]) SignalOrStart(
 	if err != nil {
 		return Handle[R]{}, err
 	}
+	// The signal needs a job that can read it, so even a repeated step starts one after a cancel.
+	ctx = context.WithValue(ctx, originKey{}, nil)
 	ctx, cancel := c.pool.WithTimeout(ctx)
 	defer cancel()
 	for repeats := 0; ; repeats++ {

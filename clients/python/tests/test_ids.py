@@ -48,7 +48,8 @@ def test_id_of_another_task_is_refused(almanac, name):
     assert refusal.value.reason == "invalid_argument"
 
 
-def test_repeated_step_revives_no_cancelled_job_but_can_cancel_and_enqueue(almanac, name):
+@pytest.mark.parametrize("options", [{}, {"replace": True}, {"unique": "unfinished"}], ids=str)
+def test_repeated_step_revives_no_cancelled_job_but_can_cancel_and_enqueue(almanac, name, options):
     queue = almanac.queue(name, backoff=0.001)
     renew = queue.reference("renew").using(delay=DAY)
     handles = {id: almanac.handle(f"{name}/{id}") for id in ("cancelled", "alone", "in-tx")}
@@ -57,7 +58,7 @@ def test_repeated_step_revives_no_cancelled_job_but_can_cancel_and_enqueue(alman
         handles["alone"].cancel()
         almanac.transaction(lambda tx: tx.cancel(name, id="in-tx", if_unfinished=True))
         for id in handles:
-            renew.using(id=id).enqueue()
+            renew.using(id=id, **options).enqueue()
         if almanac.current_job().attempt == 1:
             raise RuntimeError("broken")
 
@@ -73,3 +74,25 @@ def test_repeated_step_revives_no_cancelled_job_but_can_cancel_and_enqueue(alman
         parent.enqueue().result(TIMEOUT)
     assert [handle.info().status for handle in handles.values()] == ["cancelled", "pending", "pending"]
     assert not renew.using(id="cancelled").enqueue().duplicate
+
+
+def test_step_signals_a_new_workflow_after_a_cancel(almanac, name):
+    queue = almanac.queue(name, backoff=0.001)
+    chat = queue.reference("chat", workflow=True).using(id="chat", delay=DAY)
+
+    def send():
+        handle = chat.signal_or_start("message", 1)
+        if almanac.current_job().attempt == 1:
+            raise RuntimeError("broken")
+        return handle.duplicate
+
+    @queue.task(name="parent")
+    def parent():
+        try:
+            return almanac.current_job().step("send", send)
+        except RuntimeError:
+            almanac.handle(f"{name}/chat").cancel()
+            raise
+
+    with almanac.start_serving([queue]):
+        assert parent.enqueue().result(TIMEOUT) is False

@@ -83,19 +83,22 @@ test("a repeated step revives no cancelled job, but can cancel and enqueue", asy
     try {
       await job.step("enqueue", async () => {
         await renew("cancelled");
+        await task.using({ id: "replacing", replace: true }).enqueue();
+        await task.using({ id: "unique", unique: "unfinished" }).enqueue();
         await handleOf("alone").cancel();
         await client.transaction((tx) => tx.cancel(queue.name, { id: "in-tx" }, { ifUnfinished: true }));
         await Promise.all([renew("alone"), renew("in-tx")]);
         if (job.attempt === 1) throw new Error("broken");
       });
     } catch (error) {
-      await handleOf("cancelled").cancel();
+      for (const id of ["cancelled", "replacing", "unique"]) await handleOf(id).cancel();
       throw error;
     }
   });
   serve();
   await (await parent.enqueue()).result();
-  const statuses = await Promise.all(["cancelled", "alone", "in-tx"].map(handleOf).map(statusOf));
-  assert.deepEqual(statuses, ["cancelled", "pending", "pending"]);
+  const ids = ["cancelled", "replacing", "unique", "alone", "in-tx"];
+  const statuses = await Promise.all(ids.map(handleOf).map(statusOf));
+  assert.deepEqual(statuses, ["cancelled", "cancelled", "cancelled", "pending", "pending"]);
   assert.equal((await renew("cancelled")).duplicate, false);
 });

@@ -43,15 +43,15 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 	}}
 }
 
-// Headers converts the headers of a stored event. It omits timeline.HeaderSeed, because a program
-// that copies the headers would give another event the same idempotency keys.
+// Headers converts the headers of a stored event. It omits the hidden ones, because a program that
+// copies the headers would give another event the same idempotency keys or origin.
 func Headers(stored []timeline.Header) []*almanacv1.Header {
 	if len(stored) == 0 {
 		return nil
 	}
 	headers := make([]*almanacv1.Header, 0, len(stored))
 	for _, h := range stored {
-		if h.Name != timeline.HeaderSeed {
+		if !timeline.IsHiddenHeader(h.Name) {
 			headers = append(headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
 		}
 	}

@@ -82,16 +82,21 @@ func SameTask(a, b []Header) bool {
 // hash is 0 if its header is absent.
 type enqueue struct {
 	task uint64
-	// origin is the hash of HeaderSeed. Every retry of a step or an outbox row has the same seed.
+	// origin is the hash of HeaderOrigin, or else of HeaderSeed. It is the same in every retry of a
+	// step or an outbox row.
 	origin uint64
 }
 
 func enqueueOf(headers []Header) enqueue {
 	const taskBits = 35 // Five bytes on disk suffice, because a collision only misses a mistake.
 	task := KeyHash(headerValue(headers, headerTask))
+	origin := headerValue(headers, HeaderOrigin)
+	if len(origin) == 0 {
+		origin = headerValue(headers, HeaderSeed)
+	}
 	return enqueue{
 		task:   (task ^ task>>taskBits) & (1<<taskBits - 1),
-		origin: KeyHash(headerValue(headers, HeaderSeed)),
+		origin: KeyHash(origin),
 	}
 }
 

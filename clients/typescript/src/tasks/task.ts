@@ -184,9 +184,8 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #headers(): EventHeaders {
     const { id, replace, unique, key = "", headers = {} } = this.#event;
-    // Successive jobs with one ID must not share their idempotency keys.
     const reusesId = replace || unique !== undefined;
-    return id === undefined || reusesId ? headers : withSeed(headers, key, id);
+    return id === undefined ? headers : withSeed(headers, key, id, reusesId);
   }
 
   #nextId(): string {

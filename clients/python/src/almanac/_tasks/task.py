@@ -35,6 +35,7 @@ Tx = TypeVar("Tx")
 F = TypeVar("F")
 
 _SEED_HEADER = "almanac-seed"
+_ORIGIN_HEADER = "almanac-origin"
 _MAX_HEADERS = 1024
 _MAX_HEADER_BYTES = 4 * 1024 * 1024
 
@@ -159,7 +160,8 @@ class BaseTask(Generic[P, R, Tx]):
             raise ValueError("`signal_or_start` needs `using(id=...)` without `replace`, to find the running workflow")
         event = self._event(args, kwargs)
         event.unique = "unfinished"
-        job = assign_id(self._queue, event)
+        # The signal needs a reader, so even a repeated step starts a job after a cancel.
+        job = assign_id(self._queue, event, seeded=False)
         signal = records.encode_signal(job.queue, api.EventRef(), name, value)
         signal.start = encode_start(event)
 
@@ -180,12 +182,11 @@ def check_decorated(function: F) -> F:
     return function
 
 
-def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
+def assign_id(queue: QueueSpec, event: NewEvent, *, seeded: bool = True) -> Address:
     chosen_id = encode_id(event.id)
     event.id = chosen_id or new_id()
     job = Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
-    reuses_id = event.replace or event.unique is not None
-    if chosen_id and not reuses_id:  # Otherwise, equal enqueues can be different jobs.
+    if chosen_id and seeded:
         _add_seed(event, job)
     return job
 
@@ -194,9 +195,12 @@ def _add_seed(event: NewEvent, job: Address) -> None:
     """Let the cluster recognize the job if its step runs again after a cancel or a restore."""
     step_key = step_key_for(job.id)
     own = event.headers or {}
-    if not step_key or _SEED_HEADER in own:
+    # Successive jobs with one ID must not share their idempotency keys, which a seed determines.
+    reuses_id = event.replace or event.unique is not None
+    header = _ORIGIN_HEADER if reuses_id else _SEED_HEADER
+    if not step_key or _SEED_HEADER in own or header in own:
         return
-    headers = {**own, _SEED_HEADER: b"/".join([step_key.encode(), job.key, job.id.encode()])}
+    headers = {**own, header: b"/".join([step_key.encode(), job.key, job.id.encode()])}
     size = sum(len(name.encode()) + len(encode_key(value)) for name, value in headers.items())
     if len(headers) <= _MAX_HEADERS and size <= _MAX_HEADER_BYTES:
         event.headers = headers
