@@ -133,17 +133,17 @@ func TestTransactionCancelsAndEnqueuesOneID(t *testing.T) {
 	w := startWorkflows(t)
 	o := client.EnqueueOptions{ID: "renew", Key: "ann"}
 	h := w.enqueue(double.Using(o), 1)
-	stop := w.serve(doubler)
-	w.wantResult(h, 2)
-	stop()
-	for n := 2; n <= 3; n++ { // The first cancel finds a finished job, and the second a ready one.
+	renew := func(n int) {
 		must(w.c.Update(w.ctx, func(tx *client.Tx) error {
 			tx.CancelIfUnfinished("mail", h.Event())
 			o.Tx = tx
 			return errorOf(double.Using(o).Enqueue(w.ctx, w.c, n))
 		}))(t)
 	}
+	renew(3)
 	w.serve(doubler)
+	w.wantResult(h, 6)
+	renew(4) // The cancel finds a finished job, which keeps its ID.
 	w.wantResult(h, 6)
 }
 

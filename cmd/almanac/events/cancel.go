@@ -42,7 +42,7 @@ The command then prints one of these results:
   already_cancelled  the event was cancelled earlier
   not_found          there is no such event
 
-A cancel frees the message ID, so you can publish it again.
+A cancel frees the message ID of an unfinished event, so you can publish it again.
 
 To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key,
 --header and --task. To cancel every pending event, pass --all. If the command is interrupted, run

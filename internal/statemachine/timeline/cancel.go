@@ -58,8 +58,8 @@ const (
 //
 // An event that is not yet due is deleted. An event that is already due stays in the partition and
 // gets FlagCancelled. If a consumer group's cursor was waiting for that event, the cursor moves
-// past it. From KeyedIDLevel, the event's ID becomes free. A started workflow is only asked to
-// cancel.
+// past it. From KeyedIDLevel, the ID becomes free unless the job has finished. A started workflow
+// is only asked to cancel.
 //
 // If a transaction has locked one of the events, ApplyCancel rejects the whole command with
 // fault.Locked. Every other error is fatal.
@@ -105,18 +105,31 @@ func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) 
 	return changes, e.close()
 }
 
-func (e *editor) cancel(ref *Ref) (Changed, error) {
+// cancel cancels an event. An ID stands for all jobs that have it, and so also for those that the
+// event has replaced. A position, which is what a selector yields, stands for one event.
+func (e *editor) cancel(ref *Ref) (Changed, error) { return e.cancelEvent(ref, ref.MessageID != "") }
+
+func (e *editor) cancelEvent(ref *Ref, withPredecessors bool) (Changed, error) {
 	ev, size, c, err := e.changeable(ref)
 	if err != nil {
 		return c, err
 	}
 	pos := higher(ev.Position, c.Position)
+	freesID, err := e.cancelFreesID(e.p, &ev)
+	if err != nil {
+		return c, err
+	}
 	c, err = e.cancelFound(ref, ev, size, c)
 	if err != nil || c.Result == ResultCancelling {
 		return c, err
 	}
-	if err := e.cancelPredecessors(&ev); err != nil {
-		return c, err
+	if withPredecessors {
+		if err := e.cancelPredecessors(&ev); err != nil {
+			return c, err
+		}
+	}
+	if !freesID && !e.completesCancel {
+		return c, nil
 	}
 	if ev.MessageID == "" { // The ID of a deleted event can still be taken.
 		return c, e.releaseID(ref.name(), pos, nil)

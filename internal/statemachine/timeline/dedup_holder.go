@@ -27,7 +27,7 @@ func (a *publisher) checkHolder(e *NewEvent, j *evaluation) error {
 		return nil
 	case entry.cancelled:
 		return nil
-	case entry.described && entry.task != own.task && !e.UniqueWhileUnfinished:
+	case entry.described && entry.task != own.task:
 		j.refuse(OtherTask(e.MessageID), entry.located)
 		return nil
 	}
@@ -137,6 +137,22 @@ func (a *publisher) mixedTasks(events []NewEvent) int {
 	return -1
 }
 
+// cancelFreesID reports whether a cancel would free an event's ID, because it would stop a job. The
+// ID of a finished job must still deduplicate, or a redelivered enqueue would run the job again.
+func (env *Env) cancelFreesID(p *partition, ev *Event) (bool, error) {
+	if !env.rules.keyedIDs || ev.MessageID == "" {
+		return false, nil
+	}
+	if ev.mutable(env.clockMS) {
+		return true, nil
+	}
+	groups, err := p.holdingGroups(env.v)
+	if err != nil {
+		return false, err
+	}
+	return p.mayRun(env.v, groups, ev)
+}
+
 // releaseID lets later events use the name of a job that was cancelled. The entry stays, so that it
 // still answers lookups and recognizes a retry of the job's own enqueue. `ev` is nil if the event
 // is gone.
@@ -163,7 +179,43 @@ func (e *editor) releaseID(name jobName, pos base.Position, ev *Event) error {
 		entry.enqueue = enqueueOf(ev.Headers)
 	}
 	entry.cancelled = true
+	spared, err := e.sparedPredecessor(ev)
+	if err != nil {
+		return err
+	}
+	if spared != nil {
+		entry.located = located{spared.Position, spared.Handle}
+	}
 	return e.writeID(name, &entry)
+}
+
+// sparedPredecessor returns the newest job that has outlived the cancel of its replacement, or nil.
+// The name must lead to that job again, or no later replacement would wait for it.
+func (e *editor) sparedPredecessor(cancelled *Event) (*Event, error) {
+	if cancelled == nil || len(cancelled.Predecessors) == 0 {
+		return nil, nil
+	}
+	groups, err := e.p.liveGroups(e.v)
+	if err != nil {
+		return nil, err
+	}
+	for _, pos := range slices.Backward(cancelled.Predecessors) {
+		ev, err := e.eventAt(pos)
+		if err != nil {
+			return nil, err
+		}
+		if ev == nil {
+			continue
+		}
+		mayRun, err := e.p.mayRun(e.v, groups, ev)
+		if err != nil {
+			return nil, err
+		}
+		if mayRun {
+			return ev, nil
+		}
+	}
+	return nil, nil
 }
 
 // unnameRecords keeps lookups by ID from finding the records of a job whose name passes to another.
@@ -210,7 +262,7 @@ func refusal(f *fault.Error) Published { return Published{Outcome: OutcomeReject
 // OtherTask is the error for an event whose ID and key belong to a job of another task.
 func OtherTask(id string) *fault.Error {
 	return fault.New(fault.Invalid, "the ID %q belongs to a job of another task", id).
-		WithRemedy("give each task its own IDs, or cancel that job first")
+		WithRemedy("give each task its own IDs, or cancel that job first if it has not finished")
 }
 
 func dueWorkflow(id string) *fault.Error {

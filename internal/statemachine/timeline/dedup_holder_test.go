@@ -158,6 +158,18 @@ func TestCancelThatDoesNothingFreesNoID(t *testing.T) {
 	w.wantJob("ann", due)
 }
 
+func TestFinishedJobKeepsItsIDAgainstCancelsAndOtherTasks(t *testing.T) {
+	w := newKeyedWorld(t, t)
+	w.answer(w.wantOutcome(OutcomePublished, keyedJob("invoice", "ann")), 0)
+	receipt := keyedJob("receipt", "ann")
+	receipt.UniqueWhileUnfinished = true
+	w.wantOutcome(OutcomeRejected, receipt)
+	for range 2 {
+		w.cancel(refOf("ann"), false)
+		w.wantOutcome(OutcomeDuplicate, keyedJob("invoice", "ann"))
+	}
+}
+
 func TestOnlyWorkersHoldIDs(t *testing.T) {
 	w := newKeyedWorld(t, t)
 	putGroup := func(id base.GroupID, policy Policy) {
@@ -213,8 +225,9 @@ func TestPassedNameNeverFindsTheEarlierResult(t *testing.T) {
 	w.policy.RetentionMS = 100 * oneDayMS
 	first := w.wantOutcome(OutcomePublished, keyedJob("t", "ann"))
 	w.want(Done, first, RecordWrite{Action: ActionFinish, HasValue: true, Value: []byte("old")})
-	w.cancel(refOf("ann"), false)
-	w.answer(w.wantOutcome(OutcomePublished, keyedJob("t", "ann")), 0)
+	next := keyedJob("t", "ann")
+	next.UniqueWhileUnfinished = true
+	w.answer(w.wantOutcome(OutcomePublished, next), 0)
 	w.pass(20 * oneDayMS)
 	w.wantJob("ann", base.Position{})
 	if got := w.job(Ref{Position: first}); string(got.Result) != "old" {

@@ -20,6 +20,8 @@ type namedJob struct {
 	at         base.Position
 	freeMS     int64 // the end of its deduplication window
 	result     []byte
+	// origin is what a step sends in place of the seed if it enqueues with replace or unique.
+	origin string
 
 	started, cancelling, dead, finished, cancelled bool
 }
@@ -63,17 +65,20 @@ func (m *idsModel) outcome(holder, next *namedJob, e *NewEvent) PublishOutcome {
 		return OutcomePublished
 	}
 	inWindow := holder.freeMS > m.nowMS
-	retry := next.seed != "" && next.seed == holder.seed && next.task == holder.task
+	source := cmp.Or(next.origin, next.seed)
+	retry := source != "" && source == cmp.Or(holder.origin, holder.seed) && next.task == holder.task
 	waitsForEnd := e.UniqueWhileUnfinished || next.workflow()
 	switch {
 	case holder.cancelled && inWindow && retry:
 		return OutcomeDuplicate
-	case holder.cancelled, holder.finished && (!inWindow || e.UniqueWhileUnfinished):
+	case holder.cancelled, holder.finished && !inWindow:
 		return OutcomePublished
 	case !inWindow && !waitsForEnd:
 		return 0
 	case next.task != holder.task:
 		return OutcomeRejected
+	case e.UniqueWhileUnfinished && holder.finished:
+		return OutcomePublished
 	case e.Replace && holder.at.DueMS > m.nowMS:
 		return OutcomeReplaced
 	case e.Replace && holder.finished:
@@ -103,8 +108,13 @@ func (m *idsModel) drawJob(t *rapid.T, key string) (*namedJob, NewEvent) {
 		next.task = holder.task
 	}
 	option := rapid.SampledFrom([]string{"plain", "plain", "unique", "unique", "replace"}).Draw(t, "option")
+	headers := jobHeaders(next.task, next.seed)
+	if option != "plain" && rapid.Bool().Draw(t, "from a step") {
+		next.origin = "step"
+		headers = append(headers, Header{Name: HeaderOrigin, Value: []byte(next.origin)})
+	}
 	return next, NewEvent{
-		MessageID: "a", OrderingKey: []byte(key), Headers: jobHeaders(next.task, next.seed),
+		MessageID: "a", OrderingKey: []byte(key), Headers: headers,
 		DelayMS:               rapid.SampledFrom([]int64{0, 0, 0, 5, 8 * oneDayMS}).Draw(t, "delay"),
 		UniqueWhileUnfinished: option == "unique", Replace: option == "replace",
 	}
@@ -188,7 +198,7 @@ func (m *idsModel) wantListedAsCancelled(j *namedJob) {
 
 func (j *namedJob) noteCancel() {
 	j.cancelling = j.cleansUp()
-	j.cancelled = !j.cancelling
+	j.cancelled = !j.cancelling && !j.finished
 }
 
 func (m *idsModel) drawHolder(t *rapid.T) (string, *namedJob) {
@@ -225,6 +235,9 @@ func (m *idsModel) cancelAndEnqueue(t *rapid.T) {
 	want := OutcomePublished
 	if j.cleansUp() {
 		want = OutcomeRejected
+	}
+	if j.finished { // The cancel finds nothing to stop.
+		want = m.outcome(j, next, &e)
 	}
 	m.record(key, next, m.commitItems(m.drawCancel(t, key), Item{Publish: &e}), want)
 }

@@ -119,6 +119,27 @@ func (m *replaceModel) cancel(t *rapid.T) {
 	}
 }
 
+// cancelPending cancels only the newest job, and leaves its predecessors to run.
+func (m *replaceModel) cancelPending(t *rapid.T) {
+	if !m.mayRun() || m.newest.DueMS <= m.nowMS {
+		t.Skip()
+	}
+	byID := Ref{MessageID: "a"}
+	byPosition := Ref{Position: m.newest}
+	switch rapid.SampledFrom([]string{"if pending", "must be pending", "selected"}).Draw(t, "form") {
+	case "if pending":
+		m.commit(Item{Cancel: &byID, IfPending: true})
+	case "must be pending":
+		m.commit(Item{Cancel: &byID})
+	default:
+		_, err := ApplyCancel(m.env(), &Cancel{Partition: testPartition, Events: []Ref{byPosition}})
+		m.check(err)
+	}
+	// The next replacement must still wait for those jobs.
+	e := NewEvent{MessageID: "a", Replace: true, DelayMS: rapid.Int64Range(0, 1).Draw(t, "delay")}
+	_, m.newest = m.commit(Item{Publish: &e})
+}
+
 // wait lets IDs expire, and retention turn events into copies.
 func (m *replaceModel) wait(t *rapid.T) {
 	m.nowMS += rapid.SampledFrom([]int64{1, 1, 2000, 40 * oneDayMS}).Draw(t, "ms")
@@ -292,6 +313,7 @@ func TestReplacementsMatchModel(outer *testing.T) {
 			"enqueue":  m.enqueue,
 			"enqueue2": m.enqueue, // twice as likely
 			"cancel":   m.cancel,
+			"withdraw": m.cancelPending,
 			"wait":     m.wait,
 			"dispatch": inGroup(m.dispatch),
 			"redrive":  inGroup(m.redrive),

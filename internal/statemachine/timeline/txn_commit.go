@@ -194,7 +194,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				return err
 			}
 			done.Cancelled = append(done.Cancelled, c)
-			if c.Result != ResultCancelling {
+			if c.Result != ResultCancelling && it.at.DueMS <= a.clockMS {
 				due = append(due, it.at)
 			}
 			continue
@@ -214,9 +214,6 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		}
 		if it.Cancel != nil {
 			if err := a.releaseID(a.nameOf(old[i].MessageID, old[i].OrderingKey), it.at, &old[i]); err != nil {
-				return err
-			}
-			if err := a.cancelPredecessors(&old[i]); err != nil {
 				return err
 			}
 		}
@@ -290,16 +287,10 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	return a.releaseGroups(due) // a group's cursor may have been waiting at an event that is now removed or decided
 }
 
-// cancelLocked cancels the due or deleted event that an item has locked.
+// cancelLocked cancels the event that an item has locked, as the command would.
 func (a *publisher) cancelLocked(it *intentItem) (Changed, error) {
-	c, err := a.cancel(&Ref{Position: it.at})
-	if err != nil {
-		return c, err
-	}
-	if c.Result != ResultNotFound || it.Cancel == nil {
-		return c, nil
-	}
-	return c, a.releaseID(it.Cancel.name(), it.at, nil)
+	byID := it.Cancel != nil && it.Cancel.MessageID != ""
+	return a.cancelEvent(&Ref{Position: it.at}, byID)
 }
 
 // isLateDuplicate reports whether a committed publish is a duplicate that its prewrite has left in

@@ -28,6 +28,8 @@ type target struct {
 
 	name        jobName // that of the job which the item publishes, cancels or moves
 	workflow    bool    // the existing event starts a workflow
+	successor   bool    // the existing event has predecessors
+	freesID     bool    // a cancel of the existing event would free its ID
 	afterCancel *target // the earlier cancel that frees the name of a publish
 	deadTask    bool    // the publish cancels the existing event; set by Rejected
 	replacesDue bool    // the publish replaces a due job that has not ended; set by Rejected
@@ -158,7 +160,7 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	}
 	if value == nil {
 		if taken && it.IfUnfinished && t.rules.keyedIDs {
-			a.event = pos // The cancel still frees the ID of the deleted event.
+			a.event = pos // A publish can follow the cancel of a job that was already cancelled.
 		}
 		return a, nil
 	}
@@ -169,12 +171,16 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	name(ev.MessageID, ev.OrderingKey)
 	a.name = t.nameOf(ev.MessageID, ev.OrderingKey)
 	a.workflow = IsWorkflow(ev.Headers)
+	a.successor = len(ev.Predecessors) > 0
 	a.event = pos
 	a.mutable = ev.mutable(t.clockMS)
 	if it.IfPending && ev.Flags&FlagCancelled != 0 {
 		a.mutable = false
 	}
-	return a, nil
+	if it.Cancel != nil {
+		a.freesID, err = t.cancelFreesID(p, &ev)
+	}
+	return a, err
 }
 
 // ref identifies the event that the item publishes, cancels or reschedules. For a publish, it also
@@ -249,8 +255,10 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 				in.items[i].Record = new(*items[i].Record)
 				in.items[i].Record.Event = Ref{Position: handle}
 			}
-			// In an intent, IfUnfinished means that the event was already due at the prewrite.
-			cancelsDue := items[i].IfUnfinished && !targets[i].mutable && at != base.Position{}
+			// In an intent, IfUnfinished means that the event was already due at the prewrite, or has
+			// predecessors, which are.
+			reachesDue := !targets[i].mutable || targets[i].successor
+			cancelsDue := items[i].IfUnfinished && reachesDue && at != base.Position{}
 			in.items[i].IfUnfinished = cancelsDue
 			if !targets[i].mutable && !cancelsDue && !targets[i].deadTask {
 				continue // no pending event needs a lock: the item adds an event, acks one, or does nothing

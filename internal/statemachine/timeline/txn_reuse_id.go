@@ -34,8 +34,12 @@ func (t *Preparation) pairCancels(_ *partition, items []Item, targets []target) 
 }
 
 // assumeCancelled lets a dry run treat the name of a cancel's target as free. It returns a
-// rejection if that job is a started workflow, which keeps its name until it has cleaned up.
+// rejection if that job is a started workflow, which keeps its name until it has cleaned up. A
+// finished job keeps its name too.
 func (a *publisher) assumeCancelled(cancel *target) (*fault.Error, error) {
+	if !cancel.freesID && !a.taken[cancel.name].cancelled {
+		return nil, nil
+	}
 	if cancel.workflow {
 		asked, err := a.askToCancel(cancel.event)
 		if err != nil {
