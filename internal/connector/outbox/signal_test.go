@@ -76,12 +76,12 @@ func TestSignalIsAppliedOnce(t *testing.T) {
 
 func TestWorkflowGetsItsSignalsOnceAndInOrderAfterARefusedReplacement(t *testing.T) {
 	f := newFixture(t)
-	for range 2 {
+	for _, name := range []string{"chat", "other"} {
 		f.exec(`SELECT almanac.publish('jobs', '', id => 'a', key => 'k', replace => true,
-			headers => '{"task": "almanac.workflow/chat"}')`)
+			headers => '{"task": "almanac.workflow/` + name + `"}')`)
 	}
 	f.drain("jobs")
-	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'already due'", "a")
+	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'task'", "a")
 	f.exec("SELECT almanac.signal('jobs', 'a', 'say', n::text::json, 'k') FROM generate_series(1, 3) n")
 	if err := f.interruptBatch(func() { f.drain("jobs") }); !errors.Is(err, errSuperseded) {
 		t.Errorf("the frozen relay got %v", err)
