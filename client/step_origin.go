@@ -20,7 +20,8 @@ func withOrigin(ctx context.Context, stepKey string) context.Context {
 	return context.WithValue(ctx, originKey{}, &stepOrigin{key: stepKey})
 }
 
-// noteCancels records the cancels of the step that ctx belongs to, if any.
+// noteCancels records the cancels of the step that ctx belongs to, if any. It marks them as
+// repeatable, so that a later run cannot move on to the job of another key.
 func noteCancels(ctx context.Context, refs ...*almanacv1.EventRef) {
 	origin, ok := ctx.Value(originKey{}).(*stepOrigin)
 	if !ok {
@@ -28,6 +29,7 @@ func noteCancels(ctx context.Context, refs ...*almanacv1.EventRef) {
 	}
 	for _, ref := range refs {
 		origin.cancelled.Store(ref.MessageId, true)
+		ref.Repeatable = ref.GetSearch()
 	}
 }
 

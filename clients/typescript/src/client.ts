@@ -277,7 +277,7 @@ export class Almanac implements AsyncDisposable {
 
   async cancel(topic: string, event: EventRef, options?: CancelOptions & CallOptions): Promise<CancelOutcome> {
     checkOptions("cancel", options);
-    const request = { topic, events: [events.encodeRef(event)], force: options?.force ?? false };
+    const request = { topic, events: [events.encodeCancelRef(event)], force: options?.force ?? false };
     noteCancel(event);
     const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
     return enumName(EventAnswer, results[0]?.answer ?? 0);

@@ -62,7 +62,10 @@ func (r *row) overwrites(earlier *row) bool {
 
 // call makes exactly one call in the transaction, so that a refusal's number identifies the row.
 func (r *row) call(tx *client.Tx, topic string) error {
-	ref := client.EventRef{MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey, Exact: !r.searches()}
+	ref := client.EventRef{
+		MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey,
+		Exact: !r.searches(), Repeatable: r.header("repeated") != nil,
+	}
 	switch r.operation {
 	case opPublish, opReplace:
 		return tx.Publish(topic, r.seededEvent())

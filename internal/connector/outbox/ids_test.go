@@ -90,3 +90,22 @@ func TestSchemaAddsTheSearchAndKeepsGrants(t *testing.T) {
 	f.await("SELECT DISTINCT proowner::regrole::text FROM pg_proc WHERE pronamespace = 'almanac'::regnamespace", "owner")
 	f.wantFunctions("public", "outbox_version")
 }
+
+func TestCancelPassesOverACancelledJobExceptInAReplay(t *testing.T) {
+	f := newFixture(t)
+	f.keepApplied()
+	f.exec(`SELECT almanac.publish('jobs', 'ann', 'pay', 'ann', delay => '1 hour');
+		SELECT almanac.cancel('jobs', 'pay');
+		SELECT almanac.publish('jobs', 'bob', 'pay', 'bob', delay => '1 hour')`)
+	f.drain("jobs")
+	backup := f.backUp()
+	f.exec("SELECT almanac.cancel('jobs', 'pay')")
+	f.drain("jobs")
+	f.wantPayloads("jobs")
+
+	f.restore(backup)
+	f.wantReplay(1)
+	f.drain("jobs")
+	f.wantPayloads("jobs", "bob")
+	f.await(failures, "cancel pay")
+}

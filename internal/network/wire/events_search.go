@@ -25,7 +25,7 @@ func readIDQuery(d *codec.Reader) *timeline.IDQuery {
 
 func appendIDMatch(b []byte, m *timeline.IDMatch) []byte {
 	b = codec.AppendNumbers(appendInts(b, m.Index), uint64(m.Partition), m.KeyDigest)
-	return codec.AppendPosition(b, m.Position)
+	return codec.AppendBool(codec.AppendPosition(b, m.Position), m.Cancelled)
 }
 
 func readIDMatches(d *codec.Reader) []timeline.IDMatch {
@@ -34,6 +34,7 @@ func readIDMatches(d *codec.Reader) []timeline.IDMatch {
 		m.Partition = base.Partition(d.Uint32())
 		m.KeyDigest = d.Uvarint()
 		m.Position = d.Position()
+		m.Cancelled = d.Bool()
 	})
 	if len(matches) == 0 {
 		d.Fail("the optional list of matches must not be empty when present")

@@ -19,6 +19,7 @@ type Match struct {
 	Ref
 	At          base.Position
 	OrderingKey []byte // nil if the event is gone
+	Cancelled   bool
 }
 
 // FindByID returns up to `limit` jobs of a partition that have a message ID, each under another
@@ -164,22 +165,41 @@ func (s *idSearch) tryKey(digest uint64) error {
 		return nil
 	}
 	s.tried[digest] = true
-	ref := Ref{MessageID: s.id, KeyDigest: digest}
-	pos, e, err := s.p.resolveJob(s.r, s.clockMS, &ref)
-	if err != nil {
+	match, err := s.p.match(s.r, s.clockMS, Ref{MessageID: s.id, KeyDigest: digest})
+	if err != nil || match == nil {
 		return err
 	}
-	known := slices.ContainsFunc(s.matches, func(m Match) bool { return m.At == pos })
-	if pos == (base.Position{}) || known {
+	if slices.ContainsFunc(s.matches, func(m Match) bool { return m.At == match.At }) {
 		return nil
 	}
-	match := Match{Ref: ref, At: pos}
-	if e != nil {
-		match.OrderingKey = bytes.Clone(e.OrderingKey)
-	}
-	s.matches = append(s.matches, match)
+	s.matches = append(s.matches, *match)
 	if len(s.matches) >= s.limit {
 		return errEnoughMatches
 	}
 	return nil
+}
+
+// match returns the job that a reference by ID names, or nil.
+func (p *partition) match(r storage.Reader, clockMS int64, ref Ref) (*Match, error) {
+	pos, e, err := p.resolveJob(r, clockMS, &ref)
+	if err != nil || pos == (base.Position{}) {
+		return nil, err
+	}
+	meta, _, err := p.readMeta(r)
+	if err != nil {
+		return nil, err
+	}
+	entry, taken, err := p.findID(r, meta.Buckets, clockMS, ref.name())
+	if err != nil {
+		return nil, err
+	}
+	m := &Match{Ref: ref, At: pos}
+	if e != nil {
+		m.OrderingKey = bytes.Clone(e.OrderingKey)
+	}
+	freed := taken && entry.cancelled
+	flagged := e != nil && e.Flags&FlagCancelled != 0
+	removedEarly := e == nil && pos.Compare(meta.Floor) > 0 // Retention has not come this far.
+	m.Cancelled = freed || flagged || removedEarly
+	return m, nil
 }

@@ -20,6 +20,7 @@ type IDMatch struct {
 	Partition base.Partition
 	KeyDigest uint64
 	Position  base.Position
+	Cancelled bool
 }
 
 // SearchIDs answers a query for the partitions [from, to).
@@ -35,7 +36,9 @@ func SearchIDs(
 				return nil, err
 			}
 			for _, m := range matches {
-				found = append(found, IDMatch{Index: i, Partition: p, KeyDigest: m.KeyDigest, Position: m.At})
+				found = append(found, IDMatch{
+					Index: i, Partition: p, KeyDigest: m.KeyDigest, Position: m.At, Cancelled: m.Cancelled,
+				})
 			}
 			left -= len(matches)
 		}
@@ -47,10 +50,9 @@ func (q *IDQuery) find(r storage.Reader, p base.PartitionID, clockMS int64, id s
 	if !q.OnlyKeyless {
 		return FindByID(r, p, clockMS, id, limit)
 	}
-	ref := Ref{MessageID: id}
-	pos, _, err := newPartition(p).resolveJob(r, clockMS, &ref)
-	if err != nil || pos == (base.Position{}) {
+	m, err := newPartition(p).match(r, clockMS, Ref{MessageID: id})
+	if err != nil || m == nil {
 		return nil, err
 	}
-	return []Match{{Ref: ref, At: pos}}, nil
+	return []Match{*m}, nil
 }

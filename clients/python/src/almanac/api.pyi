@@ -791,7 +791,8 @@ class EventRef(Message):
     message_id: b.str
     ordering_key: b.bytes
     search: b.bool
-    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ...) -> None: ...
+    repeatable: b.bool
+    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ..., repeatable: b.bool | None = ...) -> None: ...
 
 class StoredEvent(Message):
     partition: b.int

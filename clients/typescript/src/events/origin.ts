@@ -28,6 +28,11 @@ export function noteCancel(event: EventRef): void {
   if (!("handle" in event)) origins.getStore()?.cancelledIds.add(event.id);
 }
 
+/** Whether a step is making the current call, and so may repeat it. */
+export function isInStep(): boolean {
+  return origins.getStore()?.running ?? false;
+}
+
 /**
  * Returns the idempotency key of the current step, unless that has cancelled the ID. A repeated run
  * cancels the job of the earlier one, so its enqueue must not count as a repetition.

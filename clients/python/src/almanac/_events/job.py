@@ -37,6 +37,11 @@ def note_cancel(id: str) -> None:
         step.cancelled_ids.add(id)
 
 
+def is_in_step() -> bool:
+    """Whether a step is making the current call, and so may repeat it."""
+    return _current_step.get() is not None
+
+
 def step_key_for(id: str) -> str:
     """Return the idempotency key of the step that enqueues an ID, or else an empty string.
 

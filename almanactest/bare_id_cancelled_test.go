@@ -1,0 +1,44 @@
+package almanactest_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+func TestCancelledJobHidesNoOtherFromABareID(t *testing.T) {
+	w := startWorkflows(t)
+	for _, key := range []string{"", "ann"} {
+		id := "after " + key
+		must(w.enqueueLater(id, key).Cancel(w.ctx))(t)
+		live := w.enqueueLater(id, "bob")
+		for i, call := range w.callsByID(bareID(id)) {
+			if err := call(); err != nil {
+				t.Errorf("call %d for %q: %v", i, id, err)
+			}
+		}
+		w.wantStatus(live, statusCancelled)
+	}
+}
+
+func TestRepeatedStepCancelsNoOtherJob(t *testing.T) {
+	w := startWorkflows(t)
+	for _, key := range []string{"", "bob"} {
+		id := "before " + key
+		first := w.enqueueLater(id, "ann")
+		var second client.Handle[int]
+		var alone, inTx error
+		w.runStepTwice(func(ctx context.Context) error {
+			alone = errorOf(w.c.Events.Cancel(ctx, "mail", bareID(id)))
+			inTx = errorOf(w.c.Update(ctx, func(tx *client.Tx) error {
+				return tx.CancelIfUnfinished("mail", bareID(id))
+			}))
+			return nil
+		}, func() { second = w.enqueueLater(id, key) })
+		wantError(t, alone, "names several jobs")
+		wantError(t, inTx, "names several jobs")
+		w.wantStatus(first, statusCancelled)
+		w.wantStatus(second, statusPending)
+	}
+}
