@@ -24,7 +24,7 @@ func TestRelayReportsIDThatAnotherJobHolds(t *testing.T) {
 
 	f.wantPayloads("jobs", "other", "second")
 	wantResponse(t, f.relay, "/metrics", http.StatusOK, `"applied"} 4\n.*"duplicate"} 1\n`)
-	if got := log.String(); strings.Count(got, "\n") != 1 || !strings.Contains(got, "topic=jobs id=ann remedy=") {
+	if got := log.String(); strings.Count(got, "\n") != 1 || !strings.Contains(got, `id=ann remedy="do nothing if a retried`) {
 		t.Errorf("the log is:\n%s", got)
 	}
 }
