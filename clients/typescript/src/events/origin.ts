@@ -1,5 +1,4 @@
 import { AsyncLocalStorage } from "node:async_hooks";
-import type { EventRef } from "./events.js";
 
 /**
  * One run of a step's function. The jobs that it enqueues get seeds, by which the cluster recognizes
@@ -24,7 +23,7 @@ export async function withOrigin(stepKey: string, run: () => unknown): Promise<u
 }
 
 /** Records a cancel of the step that is making the current call, if any is. */
-export function noteCancel(event: EventRef): void {
+export function noteCancel(event: { id: string } | { handle: string }): void {
   if (!("handle" in event)) origins.getStore()?.cancelledIds.add(event.id);
 }
 
