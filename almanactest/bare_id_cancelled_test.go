@@ -13,7 +13,8 @@ func TestCancelledJobHidesNoOtherFromABareID(t *testing.T) {
 		id := "after " + key
 		must(w.enqueueLater(id, key).Cancel(w.ctx))(t)
 		live := w.enqueueLater(id, "bob")
-		for i, call := range w.callsByID(bareID(id)) {
+		calls := w.callsByID(bareID(id))
+		for i, call := range calls[:len(calls)-1] { // The last call is a second cancel.
 			if err := call(); err != nil {
 				t.Errorf("call %d for %q: %v", i, id, err)
 			}
@@ -40,5 +41,16 @@ func TestRepeatedStepCancelsNoOtherJob(t *testing.T) {
 		wantError(t, inTx, "names several jobs")
 		w.wantStatus(first, statusCancelled)
 		w.wantStatus(second, statusPending)
+	}
+}
+
+func TestHandleFromTheOutboxReturnsNoEarlierResult(t *testing.T) {
+	w := startWorkflows(t)
+	w.serve(doubler)
+	w.wantResult(w.enqueue(double.Using(client.EnqueueOptions{ID: "a"}), 1), 2)
+	outbox := func(context.Context, string, ...any) error { return nil }
+	for _, replace := range []bool{false, true} {
+		h := w.enqueue(double.Using(client.EnqueueOptions{ID: "a", Replace: replace, Database: outbox}), 2)
+		wantError(t, errorOf(h.Result(w.ctx)), "may name an earlier job")
 	}
 }

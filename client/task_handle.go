@@ -17,6 +17,8 @@ type Handle[R any] struct {
 	c              *Client
 	queue, id, key string
 	duplicate      bool
+	// mayLag means that the ID can still name an earlier job, until the relay has applied the row.
+	mayLag bool
 }
 
 // ParseHandle rebuilds a handle from its string, which may come from a client in any language.
@@ -88,10 +90,20 @@ func (h Handle[R]) Event() EventRef {
 
 // Result is like the function [Result], but also waits while the job is unknown, because it may
 // still be in a transaction. Only ctx ends the wait for a job that was rolled back or has expired.
+//
+// It fails with ReasonInvalid if the handle comes from an enqueue with both an ID and a Database.
 func (h Handle[R]) Result(ctx context.Context) (R, error) {
+	var zero R
+	if h.mayLag {
+		return zero, &Error{
+			Reason: ReasonInvalid,
+			Message: fmt.Sprintf("cannot wait for the job %s, because its ID may name an earlier job "+
+				"while it is in the outbox", h),
+			Remedy: "enqueue it without an ID; or if the ID is new, rebuild the handle with ParseHandle",
+		}
+	}
 	c, err := h.client(ctx)
 	if err != nil {
-		var zero R
 		return zero, err
 	}
 	for n := 0; ; n++ {

@@ -22,3 +22,15 @@ test("a bare ID passes over a cancelled job, except in a step", async (t) => {
   for (const outcome of await (await parent.enqueue()).result()) assert.match(outcome, /names several jobs/);
   assert.equal(await client.cancel(queue.name, ref), "cancelled");
 });
+
+test("a handle from the outbox returns no earlier result", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const echo = queue.task("echo", (_, n) => n).using({ id: "a" });
+  serve();
+  assert.equal(await (await echo.enqueue(1)).result(), 1);
+  const database = { query: async () => ({ rows: [] }) };
+  for (const replace of [false, true]) {
+    const handle = await echo.using({ database, replace }).enqueue(2);
+    await assert.rejects(handle.result(), { reason: "invalid_argument", message: /may name an earlier job/ });
+  }
+});

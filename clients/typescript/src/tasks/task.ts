@@ -196,6 +196,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #handle(id: string, published: Published | undefined): TaskHandle<Stored<Result>> {
     const duplicate = published && published.outcome === "duplicate";
-    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate);
+    const mayLag = Boolean(this.#transaction.database) && this.#event.id !== undefined;
+    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate, mayLag);
   }
 }

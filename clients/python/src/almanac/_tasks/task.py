@@ -145,6 +145,10 @@ class BaseTask(Generic[P, R, Tx]):
         event.headers = add_unset(headers, self.name, payload, dumped.unset)
         return event
 
+    def _handle(self, job: Address, duplicate: bool | None) -> AsyncHandle[R]:
+        may_lag = bool(self._database) and self._options.get("id") is not None
+        return AsyncHandle(self._queue.client, job, duplicate, self._converter, may_lag)
+
     def _prepare_signal_or_start(
         self, name: str, value: object, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Coroutine[Any, Any, AsyncHandle[R]]:
@@ -167,7 +171,7 @@ class BaseTask(Generic[P, R, Tx]):
 
         async def send() -> AsyncHandle[R]:
             duplicate = await deliver(self._queue, job, event, signal)
-            return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+            return self._handle(job, duplicate)
 
         return send()
 
@@ -231,7 +235,7 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
             await execute_async(self._database, outbox.publish(job.queue, event))
         else:
             duplicate = await publish(self._queue, event, self._transaction)
-        return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+        return self._handle(job, duplicate)
 
     async def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
