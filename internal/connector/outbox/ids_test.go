@@ -94,17 +94,16 @@ func TestSchemaAddsTheSearchAndKeepsGrants(t *testing.T) {
 func TestCancelPassesOverACancelledJobExceptInAReplay(t *testing.T) {
 	f := newFixture(t)
 	f.keepApplied()
+	backup := f.backUp()
 	f.exec(`SELECT almanac.publish('jobs', 'ann', 'pay', 'ann', delay => '1 hour');
 		SELECT almanac.cancel('jobs', 'pay');
-		SELECT almanac.publish('jobs', 'bob', 'pay', 'bob', delay => '1 hour')`)
-	f.drain("jobs")
-	backup := f.backUp()
-	f.exec("SELECT almanac.cancel('jobs', 'pay')")
+		SELECT almanac.publish('jobs', 'bob', 'pay', 'bob', delay => '1 hour');
+		SELECT almanac.cancel('jobs', 'pay')`)
 	f.drain("jobs")
 	f.wantPayloads("jobs")
 
 	f.restore(backup)
-	f.wantReplay(1)
+	f.wantReplay(4)
 	f.drain("jobs")
 	f.wantPayloads("jobs", "bob")
 	f.await(failures, "cancel pay")
