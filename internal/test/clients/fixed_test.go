@@ -46,10 +46,9 @@ var fixedScenarios = map[string]func(*fixture){
 	"RewindRepairsMismatch":      rewindRepairsMismatch,
 	"UnreadSignalsRestart":       unreadSignalsRestart,
 	"SignalThatNoRunReadsIsDead": signalThatNoRunReadsIsDead,
-	"LoserOfRaceIsMisuse":        loserOfRaceIsMisuse,
-	"AbandonedLoserIsNoMisuse":   abandonedLoserIsNoMisuse,
+	"LosingBranchReadsItsSignal": losingBranchReadsItsSignal,
+	"CancelledLoserTakesNothing": cancelledLoserTakesNothing,
 	"ReceiveLoopBesideSleep":     receiveLoopBesideSleepIsNoMisuse,
-	"RaceInOldHistoryFinishes":   raceInOldHistoryFinishes,
 }
 
 func TestWorkflowsInFixedScenarios(t *testing.T) {

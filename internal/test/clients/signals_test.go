@@ -3,10 +3,8 @@
 package clients
 
 import (
-	"encoding/json"
 	"strings"
 
-	"github.com/almanacdb/almanac/internal/core/history"
 	"github.com/almanacdb/almanac/internal/test/clients/program"
 )
 
@@ -73,15 +71,16 @@ func (f *fixture) payAfterReminder() {
 	f.advance(day)
 }
 
-func loserOfRaceIsMisuse(f *fixture) {
+// The interpreters race whole branches, and a branch that has lost still runs its own code.
+func losingBranchReadsItsSignal(f *fixture) {
 	f.needBranches()
 	f.begin(remindOnce(program.Race)...)
 	f.payAfterReminder()
-	f.want(dead)
-	f.wantError("timeout")
+	f.signal("paid", "18")
+	f.want(succeeded, "end after paid=18")
 }
 
-func abandonedLoserIsNoMisuse(f *fixture) {
+func cancelledLoserTakesNothing(f *fixture) {
 	if f.interpreter.name != "asyncio" {
 		f.t.Skip("only asyncio can abandon a call")
 	}
@@ -100,33 +99,4 @@ func receiveLoopBesideSleepIsNoMisuse(f *fixture) {
 	f.signal("say", "a")
 	f.signal("say", "b")
 	f.want(succeeded, "reply-0 after say=a", "reply-1 after say=b")
-}
-
-// The workers of 0.5.0 did not note which receives a sleep had overtaken.
-func raceInOldHistoryFinishes(f *fixture) {
-	f.needBranches()
-	nowMS := goldenTime.UnixMilli()
-	var entries []json.RawMessage
-	for _, entry := range []history.Entry{
-		{Began: []history.Began{
-			{Call: "receive paid 0", At: nowMS, Names: []string{"paid"}}, {Call: "sleep patience", At: nowMS, Until: nowMS},
-		}},
-		{Outcomes: []history.Outcome{{Call: "sleep patience", End: nowMS}}},
-	} {
-		entry.Version = history.Version
-		data, err := history.Encode(&entry)
-		f.must(err)
-		entries = append(entries, data)
-	}
-	old := &fixture{queue: newQueue(f.t, f.cluster, day), job: f.job} // It has no worker yet.
-	old.job.Main = block(program.Sequence, remindOnce(program.Race)...)
-	old.handle = old.enqueue(old.job)
-	old.storeEntries(entries, nil)
-	old.startWorker(f.interpreter)
-	old.advance(day)
-	old.want(snoozed, "remind")
-	old.signal("paid", "17")
-	old.signal("paid", "18")
-	old.advance(day)
-	old.want(succeeded, "end after paid=18")
 }

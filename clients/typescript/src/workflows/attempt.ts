@@ -295,7 +295,7 @@ export class WorkflowAttempt {
     }
     if (restart) return this.#restart(restart);
     const { run, signalCount } = this.#writer.view;
-    const signals = [...this.#execution.received];
+    const signals = this.#execution.read;
     const unread = signalCount - signals.length;
     return { value, finish: { run, signals }, warning: unread > 0 ? signalsUnread(unread) : undefined };
   }

@@ -95,12 +95,6 @@ export function historyLarge(entries: number, bytes: number): AlmanacError {
   return new AlmanacError("history_large", message, { remedy: "let a long loop return flow.restart(...)" });
 }
 
-export function lostRace(receive: string): AlmanacError {
-  const message = `"${receive}" has lost a race against a sleep, and can take the signal of a later receive`;
-  const remedy = "instead of the sleep, give that receive the option timeout";
-  return new AlmanacError("invalid_argument", message, { remedy });
-}
-
 export function signalsUnread(count: number): AlmanacError {
   const message = `the workflow has returned with ${count} unread ${count === 1 ? "signal" : "signals"}`;
   const remedy = "receive them before the end, or send them with signalOrStart, which restarts the workflow";

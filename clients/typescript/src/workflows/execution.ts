@@ -4,8 +4,9 @@ import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
-import { Cancelled, callMismatch, cancelIgnored, isCancelled, lostRace, mismatch } from "./errors.js";
+import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
+import { Interest } from "./interest.js";
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -24,8 +25,6 @@ export class Execution {
   readonly open = new Map<string, Open>();
   /** The calls that no entry has yet. */
   readonly unstored: Began[] = [];
-  /** The indexes of the signals that the function has received. */
-  readonly received = new Set<number>();
   /** The stored failures on which the function has not acted, and which a retry may therefore forget. */
   readonly forgettable = new Set<string>();
   /** The errors of the steps that are not cancellable, as the function has seen them. */
@@ -49,11 +48,8 @@ export class Execution {
   readonly #stored: Map<string, Began>;
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
-  /** The number of outcomes that the function has seen. */
-  #turn = 0;
-  #lastOutcome: Outcome | undefined;
-  /** The receives that have lost a race against a sleep, with their signal names. */
-  readonly #losers = new Map<string, readonly string[]>();
+  /** The signals that receives have taken. An index repeats if the loser of a race has taken it first. */
+  readonly #receipts: { signal: number; interest: Interest | undefined }[] = [];
   #fault: Error | undefined;
   /** It is unset after its first use. */
   #warnOnce: ((warning: Error) => void) | undefined;
@@ -84,6 +80,18 @@ export class Execution {
     return ![...this.open.values()].every(isCancellable);
   }
 
+  /** The indexes of the signals that have reached the function's code. */
+  get read(): number[] {
+    const used = this.#receipts.filter(({ interest }) => interest?.used);
+    return [...new Set(used.map(({ signal }) => signal))];
+  }
+
+  /** The indexes of the signals that no further receive can take. The loser of a race gives its signal back. */
+  get taken(): Set<number> {
+    const kept = this.#receipts.filter(({ interest }) => !interest?.abandoned);
+    return new Set(kept.map(({ signal }) => signal));
+  }
+
   /** Opens a call. It throws for misuse. */
   begin(call: Call, at: number): Promise<unknown> {
     if (this.end || this.#fault) return new Promise(() => {});
@@ -95,38 +103,21 @@ export class Execution {
     const willStart = !this.result || !isCancellable(call) || this.cleaningUp;
     if (willStart) this.forgettable.clear();
 
-    this.#noteLosers();
     let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.#failAsNew(id);
-      if (call.kind === "receive") this.#checkNoLoser(call.names ?? []);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
     const { at: beganAt, until } = began;
+    const interest = call.kind === "receive" ? new Interest() : undefined;
     const promise = new Promise((resolve, reject) => {
       // Spreading the call into a copy would be one of the largest costs of a step.
-      this.open.set(id, Object.assign(call, { id, at: beganAt, turn: this.#turn, until, resolve, reject }));
+      this.open.set(id, Object.assign(call, { id, at: beganAt, until, interest, resolve, reject }));
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
-    return promise;
-  }
-
-  /** A call shows that the function has continued after its last outcome, and so has awaited that. */
-  #noteLosers(): void {
-    this.#losers.delete(this.#lastOutcome?.call ?? "");
-    for (const id of this.#lastOutcome?.overtakes ?? []) {
-      const call = this.open.get(id);
-      if (call?.kind === "receive") this.#losers.set(id, call.names ?? []);
-    }
-  }
-
-  /** The loser of a race keeps waiting, and takes a signal that the function may never see. */
-  #checkNoLoser(names: readonly string[]): void {
-    for (const [id, taken] of this.#losers) {
-      if (taken.some((name) => names.includes(name))) throw lostRace(id);
-    }
+    return interest?.watch(promise) ?? promise;
   }
 
   changed(name: string, at: number): boolean {
@@ -141,7 +132,7 @@ export class Execution {
   requestRestart(entry: Uint8Array): Restart {
     if (this.restart) throw invalid("restart was called twice", "write return flow.restart(...)");
     if (this.#made.size === 0) throw invalid("a run must make a call before it restarts, or no cancel could end it");
-    this.restart = { entry, signals: [...this.received] };
+    this.restart = { entry, signals: this.read };
     return this.restart;
   }
 
@@ -219,8 +210,6 @@ export class Execution {
       this.throwIfFailed();
       if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
       if (this.end) continue;
-      this.#turn++;
-      this.#lastOutcome = outcome;
       if (outcome.cancel) this.#cancel();
       else this.#deliver(outcome, signals);
       await this.settle();
@@ -244,7 +233,7 @@ export class Execution {
     const call = this.open.get(outcome.call ?? "");
     if (!call) return;
     this.open.delete(call.id);
-    if (outcome.signal !== undefined) this.received.add(outcome.signal);
+    if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, interest: call.interest });
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
     if (hasDeadChild) this.callWithDeadChild = call.id;
     try {
@@ -265,10 +254,7 @@ export class Execution {
     this.cancelled = true;
     this.forgettable.clear();
     const error = markHandled(new Cancelled());
-    for (const call of this.open.values()) {
-      this.#losers.delete(call.id); // It has taken no signal.
-      call.reject(error);
-    }
+    for (const call of this.open.values()) call.reject(error);
     this.open.clear();
   }
 

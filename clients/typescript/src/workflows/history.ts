@@ -48,8 +48,6 @@ export type Outcome = { end: number } & Fields<{
   signal: number;
   name: string;
   cancel: true;
-  /** For a sleep: the receives that began with it, and are still open. */
-  overtakes: string[];
 }>;
 
 export type Published = { call: string; queue: string; idPrefix: string } & Fields<{

@@ -18,14 +18,7 @@ export function firstFinished(execution: Execution, view: RecordView, children: 
     return signalled(call, execution, view) ?? timedOut(call, view);
   });
   const rank = ({ outcome }: FinishedWait): number => outcome.signal ?? view.signals.length;
-  const [first] = finished.sort((a, b) => a.time - b.time || rank(a) - rank(b));
-  return first?.call.kind === "sleep" ? withOvertaken(first, execution) : first;
-}
-
-function withOvertaken(sleep: FinishedWait, execution: Execution): FinishedWait {
-  const rivals = execution.calls("receive").filter(({ turn }) => turn === sleep.call.turn);
-  if (rivals.length === 0) return sleep;
-  return { ...sleep, outcome: { ...sleep.outcome, overtakes: rivals.map(({ id }) => id) } };
+  return finished.sort((a, b) => a.time - b.time || rank(a) - rank(b))[0];
 }
 
 /** Returns the end of the first open sleep or timeout, or Infinity if there is none. */
@@ -33,10 +26,10 @@ export function firstTimer(execution: Execution): number {
   return Math.min(...execution.calls("sleep", "receive").map(({ until }) => until ?? Infinity));
 }
 
-function signalled(call: Open<WaitCall>, { received }: Execution, { signals }: RecordView): FinishedWait | undefined {
+function signalled(call: Open<WaitCall>, { taken }: Execution, { signals }: RecordView): FinishedWait | undefined {
   const { id, at, names, until = Infinity } = call;
   // A late signal does not end the search, because a relayed signal can be older than the one before it.
-  const index = signals.findIndex(({ name, atMs }, i) => names?.includes(name) && !received.has(i) && atMs <= until);
+  const index = signals.findIndex(({ name, atMs }, i) => names?.includes(name) && !taken.has(i) && atMs <= until);
   const signal = signals[index];
   if (!signal) return undefined;
   const time = Number(signal.atMs);

@@ -235,7 +235,7 @@ class Attempt:
         if first.outcome["call"] in self.replay.published:
             await self._children.collect(first.outcome)
         else:
-            await self.record.store_outcomes([self.replay.with_overtaken(first.outcome)])
+            await self.record.store_outcomes([first.outcome])
         return True
 
     async def _check_children(self) -> None:
@@ -253,7 +253,7 @@ class Attempt:
         finished = []
         for call in self.replay.open.values():
             if not isinstance(call, ChildrenCall):
-                finished.append(waits.check(call, self.record, self.replay.read_signals))
+                finished.append(waits.check(call, self.record, self.replay.taken_signals))
             elif call.id in self.replay.published:
                 finished.append(self._children.finished(call))
         return min(filter(None, finished), default=None)

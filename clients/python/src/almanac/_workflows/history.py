@@ -38,7 +38,6 @@ class Outcome(TypedDict, total=False):
     converted: bool
     error: Error
     signal: int
-    overtakes: list[str]
     name: str
     cancel: bool
 

@@ -169,7 +169,7 @@ class Record:
 
     def note_success(self) -> None:
         """Let the finish list the received signals, because others may restart the job."""
-        read = sorted(self._replay.read_signals)
+        read = self._replay.read_signals
         self.io.finish = api.WorkflowFinish(run=self.io.run, signals=read)
         self.io.unread_signals = self.signal_count - len(read)
 

@@ -6,7 +6,7 @@ from typing import NoReturn
 
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._workflows import remedies
-from almanac._workflows.calls import Call, ChildrenCall, NextRun
+from almanac._workflows.calls import Call, ChildrenCall, Interest, NextRun
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
 
@@ -21,7 +21,6 @@ class Replay:
         self.open: dict[str, Call] = {}
         self.began: list[Began] = []
         """The calls that no entry has yet."""
-        self.read_signals: set[int] = set()
         self.published: dict[str, Published] = {}
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
@@ -42,9 +41,17 @@ class Replay:
         self._counts: Counter[str] = Counter()
         self._unhandled: list[str] = []  # the failures since the last call or cancel
         self._undelivered: list[str] = []  # the failures of withdrawn calls
-        self._turn = 0  # the number of outcomes that the function has seen
-        self._last_outcome = Outcome()
-        self._losers: dict[str, list[str]] = {}  # the receives that have lost against a sleep, with their names
+        self._receipts: list[tuple[int, Interest | None]] = []  # the signals that receives have taken
+
+    @property
+    def read_signals(self) -> list[int]:
+        """The indexes of the signals that have reached the function's code."""
+        return sorted({signal for signal, interest in self._receipts if interest is None or interest.used})
+
+    @property
+    def taken_signals(self) -> set[int]:
+        """Those that no further receive can take. The loser of a race gives its signal back."""
+        return {signal for signal, interest in self._receipts if interest is None or not interest.abandoned}
 
     @property
     def caught_up(self) -> bool:
@@ -105,21 +112,9 @@ class Replay:
             self._mismatch(f'calls "{call.id}", which its history lacks before "{stored}"', handled)
         if isinstance(call, ChildrenCall):
             self._check_children(call)
-        self._note_losers()
-        if self.is_new(call):
-            self._check_no_loser(call)
         self._record(call)
         self.keep_failures()
-        call.turn = self._turn
         self.open[call.id] = call
-
-    def with_overtaken(self, outcome: Outcome) -> Outcome:
-        """Add to the outcome of a sleep the receives that began with it, and are still open."""
-        call = self.open[outcome["call"]]
-        if not call.id.startswith("sleep "):
-            return outcome
-        rivals = [other.id for other in self.open.values() if other.names and other.turn == call.turn]
-        return outcome | Outcome(overtakes=rivals) if rivals else outcome
 
     def changed(self, call: Call) -> bool:
         if self._is_new_in_past(call):
@@ -132,7 +127,7 @@ class Replay:
             raise RuntimeError("the workflow calls restart twice; write `return flow.restart(...)`")
         if all(call.startswith("changed ") for call in self._made):
             raise RuntimeError("a run must make a call before it restarts, or no cancel could end the workflow")
-        self.next_run = NextRun(entry, sorted(self.read_signals))
+        self.next_run = NextRun(entry, self.read_signals)
         return self.next_run
 
     def reject_value(self, call: Call, error: Exception) -> NoReturn:
@@ -140,8 +135,7 @@ class Replay:
         self.halt(mismatch, remedies.mismatch("deploy code that accepts this value"))
 
     def withdraw(self, call: Call) -> None:
-        if self.open.pop(call.id, None):
-            self._losers.pop(call.id, None)  # It has taken no signal.
+        self.open.pop(call.id, None)
 
     def deliver_next(self) -> None:
         """Deliver the next outcome, if there is one. The function must be waiting."""
@@ -186,20 +180,6 @@ class Replay:
                 guard = prefix.partition(" ")[2]
         return "", guard
 
-    def _note_losers(self) -> None:
-        """A call shows that the function has awaited its last outcome, and has continued."""
-        self._losers.pop(self._last_outcome.get("call", ""), None)
-        for rival in self._last_outcome.get("overtakes", ()):
-            if rival in self.open:
-                self._losers[rival] = self.open[rival].names
-
-    def _check_no_loser(self, call: Call) -> None:
-        """The loser of a race keeps waiting, and takes a signal that the function may never see."""
-        for loser, names in self._losers.items():
-            if any(name in names for name in call.names):
-                problem = f'"{loser}" has lost a race against a sleep, and can take the signal of a later receive'
-                self.halt(GiveUp(f"{problem}; instead of the sleep, give that receive a timeout"))
-
     def _check_children(self, call: ChildrenCall) -> None:
         published = self.published.get(call.id)
         if published and sorted(published.get("hashes", ())) != sorted(call.hashes):
@@ -232,13 +212,10 @@ class Replay:
         self._entered += 1
 
     def _deliver(self, outcome: Outcome) -> None:
-        self._turn += 1
-        self._last_outcome = outcome
         if outcome.get("cancel"):
             self.cancelled = True
             self.keep_failures()
             for cancelled in list(self.open.values()):
-                self._losers.pop(cancelled.id, None)  # It has taken no signal.
                 self._close(cancelled, outcome)
             return
         call = self.open.get(outcome["call"])
@@ -246,7 +223,7 @@ class Replay:
             failures = self._unhandled if call else self._undelivered
             failures.append(outcome["call"])
         if "signal" in outcome:
-            self.read_signals.add(outcome["signal"])
+            self._receipts.append((outcome["signal"], call.interest if call else None))
         if call:
             self._close(call, outcome)
 
