@@ -255,8 +255,8 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 				in.items[i].Record = new(*items[i].Record)
 				in.items[i].Record.Event = Ref{Position: handle}
 			}
-			// In an intent, IfUnfinished means that the event was already due at the prewrite, or has
-			// predecessors, which are.
+			// In an intent, IfUnfinished means that the event was already due at the prewrite, or
+			// has predecessors, which are.
 			reachesDue := !targets[i].mutable || targets[i].successor
 			cancelsDue := items[i].IfUnfinished && reachesDue && at != base.Position{}
 			in.items[i].IfUnfinished = cancelsDue
