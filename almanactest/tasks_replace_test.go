@@ -198,3 +198,34 @@ func TestCancelEndsTheJobsThatItsJobHasReplaced(t *testing.T) {
 	s.Advance(2 * time.Hour)
 	s.wantNoStart()
 }
+
+func TestJobWaitsForTheAttemptOfACancelledOne(t *testing.T) {
+	unique := client.EnqueueOptions{ID: replacingUser.ID, Unique: client.UniqueWhileUnfinished}
+	for name, c := range map[string]struct {
+		options   client.EnqueueOptions
+		successor bool
+		end       func(context.Context) error
+	}{
+		"replace":           {replacingUser, false, succeed},
+		"waiting successor": {replacingUser, true, fail},
+		"unique":            {unique, false, charge},
+		"plain":             {client.EnqueueOptions{ID: replacingUser.ID}, false, succeed},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startSyncs(t)
+			s.work()
+			newest := s.enqueue(syncUser.Using(c.options), 1)
+			s.wantStart(1)
+			if c.successor {
+				newest = s.change(2)
+			}
+			must(newest.Cancel(s.ctx))(t)
+			newest = s.enqueue(syncUser.Using(c.options), 3)
+			s.wantNoStart()
+			s.finish <- c.end
+			s.wantStart(3)
+			s.finish <- succeed
+			s.wantResult(newest, 3)
+		})
+	}
+}

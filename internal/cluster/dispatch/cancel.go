@@ -36,7 +36,8 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 }
 
 // Cancelled tells the Dispatcher that a command has cancelled events that were already due. The
-// Dispatcher stops tracking those events for all groups, except for running events of ordered ones.
+// Dispatcher stops tracking those events for all groups, except for running ones that block a key
+// or an ID.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil

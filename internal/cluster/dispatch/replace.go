@@ -9,16 +9,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The events that replace each other share one slot. "Replacements" in DESIGN.md explains this
-// file.
+// The events that replace each other share one slot, and a cancelled event keeps the slot of its ID
+// while it is in flight. "Replacements" in DESIGN.md explains this file.
+
+// jobName holds the hashes of an event's ID and ordering key. A collision only causes a wait.
+type jobName struct{ id, key uint64 }
+
+func (it *item) name() jobName { return jobName{it.id, it.key} }
+
+// noteName keeps what the dispatcher must know of an event's ID while the event is in flight.
+func (it *item) noteName(ev *timeline.Event) {
+	it.id = timeline.KeyHash([]byte(ev.MessageID))
+	it.exclusive = ev.Flags.InReplacement()
+}
 
 // yieldToReplacement reports whether an event that is ready must not be delivered, because it was
-// replaced, or because an event that it replaces is unfinished. The caller must then take the item
-// out of l.waiting, and pass it to freeSlotOfSuccessor.
+// replaced, or because it must wait for an earlier event with its ID. The caller must then take the
+// item out of l.waiting, and pass it to freeSlotOfSuccessor.
 func (l *partitionDispatcher) yieldToReplacement(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
-	it.exclusive = ev.Flags.InReplacement()
+	it.noteName(ev)
 	if !it.exclusive {
-		return false, nil
+		return l.yieldToCancelledRun(it), nil
 	}
 	obsolete, err := timeline.Obsolete(r, l.partition, &l.group, ev)
 	if err != nil {
@@ -35,10 +46,70 @@ func (l *partitionDispatcher) yieldToReplacement(r storage.Reader, it *item, ev 
 		return false, err
 	}
 	if predecessor == (base.Position{}) {
-		return false, nil
+		return l.yieldToCancelledRun(it), nil
 	}
 	l.awaitPredecessor(it, predecessor)
 	return true, nil
+}
+
+// yieldToCancelledRun makes an item wait if a member still holds a cancelled event with its name,
+// and reports whether it did so.
+func (l *partitionDispatcher) yieldToCancelledRun(it *item) bool {
+	runs := l.cancelledRuns[it.name()]
+	if len(runs) == 0 {
+		return false
+	}
+	l.awaitPredecessor(it, runs[0].pos)
+	return true
+}
+
+// blockID makes later events with the name of an item wait until it is dropped, if it is cancelled.
+func (l *partitionDispatcher) blockID(it *item) {
+	if !it.cancelled || it.id == 0 {
+		return
+	}
+	runs := l.cancelledRuns[it.name()]
+	if slices.Contains(runs, it) {
+		return
+	}
+	if l.cancelledRuns == nil {
+		l.cancelledRuns = make(map[jobName][]*item)
+	}
+	l.cancelledRuns[it.name()] = append(runs, it)
+	if it.blocksOnlyID() {
+		l.setCursorRole(it, beyondScan) // It must take no room in the window from other IDs.
+	}
+}
+
+// unblockID undoes blockID for an item that was dropped.
+func (l *partitionDispatcher) unblockID(it *item) {
+	runs := l.cancelledRuns[it.name()]
+	i := slices.Index(runs, it)
+	if i < 0 {
+		return
+	}
+	if len(runs) == 1 {
+		delete(l.cancelledRuns, it.name())
+	} else {
+		l.cancelledRuns[it.name()] = slices.Delete(runs, i, i+1)
+	}
+	l.releaseSuccessors([]base.Position{it.pos})
+}
+
+// blocksOnlyID reports whether an item is in flight only for the sake of later events with its ID.
+func (it *item) blocksOnlyID() bool { return it.cancelled && it.flight != nil && !it.hasSlot }
+
+// countedInFlight returns the number of deliveries that count against the group's limit.
+func (l *partitionDispatcher) countedInFlight() int {
+	n := l.inFlight
+	for _, runs := range l.cancelledRuns {
+		for _, it := range runs {
+			if it.blocksOnlyID() {
+				n--
+			}
+		}
+	}
+	return n
 }
 
 // awaitPredecessor makes an item wait until the group has finished with the event at pos. That can
@@ -85,12 +156,12 @@ func (l *partitionDispatcher) recheckSuccessors() {
 	l.releaseSuccessors(slices.SortedFunc(maps.Keys(l.successors), base.Position.Compare))
 }
 
-// resumeExclusive sets item.exclusive for a delivery of an earlier leader.
-func (l *partitionDispatcher) resumeExclusive(r storage.Reader, it *item) error {
+// resumeName calls noteName for a delivery of an earlier leader.
+func (l *partitionDispatcher) resumeName(r storage.Reader, it *item) error {
 	ev, _, err := timeline.RetriedEvent(r, l.partition, l.group.Group, it.pos)
 	if err != nil {
 		return err
 	}
-	it.exclusive = ev.Flags.InReplacement()
+	it.noteName(&ev)
 	return nil
 }

@@ -27,6 +27,7 @@ type replacedID struct {
 	started   base.Position // an unfinished job with a stored step
 	running   *wire.Delivery
 	backoff   base.Position // a job that waits for its retry
+	cancelled bool          // the running job was cancelled
 }
 
 // next returns the only job that may start, or the zero position.
@@ -109,6 +110,15 @@ func (m *replaceModel) settle(s *timeline.Settle) (outcomes []timeline.Outcome) 
 				c.Settled = append(c.Settled, f.Position)
 			case timeline.Retrying:
 				c.Retrying = append(c.Retrying, f.Position)
+			case timeline.Already:
+				if f.Kind != timeline.FailureAside {
+					c.Ignored = append(c.Ignored, command.Answer{Position: f.Position, Attempt: f.Attempt})
+				}
+			}
+		}
+		for i, pos := range b.Acks {
+			if rest[i] == timeline.Already {
+				c.Ignored = append(c.Ignored, command.Answer{Position: pos, Attempt: b.Attempt(i)})
 			}
 		}
 		rest = rest[b.Len():]
@@ -131,8 +141,20 @@ func (m *replaceModel) drawRunning(t *rapid.T) *replacedID {
 
 func (m *replaceModel) Enqueue(t *rapid.T) { m.enqueue(m.drawID(t)) }
 
-func (m *replaceModel) enqueue(id *replacedID) {
-	e := timeline.NewEvent{MessageID: id.name, OrderingKey: []byte(id.key), Replace: true}
+func (m *replaceModel) enqueue(id *replacedID) { m.publish(id, timeline.NewEvent{Replace: true}) }
+
+// EnqueueUnique reuses an ID without a replacement.
+func (m *replaceModel) EnqueueUnique(t *rapid.T) {
+	id := m.drawID(t)
+	if id.owed != (base.Position{}) {
+		t.Skip()
+	}
+	m.publish(id, timeline.NewEvent{UniqueWhileUnfinished: true})
+}
+
+func (m *replaceModel) publish(id *replacedID, e timeline.NewEvent) {
+	e.MessageID = id.name
+	e.OrderingKey = []byte(id.key)
 	m.apply(func(env timeline.Env) error {
 		batch := timeline.Batch{Partition: modelParts[0], Events: []timeline.NewEvent{e}}
 		results, err := timeline.ApplyPublish(env, 1, &timeline.Publish{Batches: []timeline.Batch{batch}})
@@ -144,9 +166,34 @@ func (m *replaceModel) enqueue(id *replacedID) {
 	m.d.Raised(modelParts[0])
 }
 
+func (m *replaceModel) Cancel(t *rapid.T) {
+	id := m.drawID(t)
+	if id.owed == (base.Position{}) {
+		t.Skip()
+	}
+	m.cancel(id)
+}
+
+// cancel ends all jobs of an ID, except for the running attempt.
+func (m *replaceModel) cancel(id *replacedID) {
+	m.pump() // Otherwise the next leader would wait for the deadline of a delivery that has just failed.
+	ref := timeline.Ref{MessageID: id.name, KeyDigest: timeline.KeyDigest([]byte(id.key))}
+	m.apply(func(env timeline.Env) error {
+		_, err := timeline.ApplyCancel(env, &timeline.Cancel{Partition: modelParts[0], Events: []timeline.Ref{ref}})
+		return err
+	})
+	must(m.t, m.d.Cancelled(m.e, modelParts[0], []base.Position{id.owed}))
+	id.owed = base.Position{}
+	id.started = base.Position{}
+	id.cancelled = id.running != nil
+}
+
 func (m *replaceModel) Step(t *rapid.T) { m.step(m.drawRunning(t)) }
 
 func (m *replaceModel) step(id *replacedID) {
+	if id.cancelled {
+		return
+	}
 	id.started = id.running.Event.Position
 	m.apply(func(env timeline.Env) error {
 		_, _, err := timeline.ApplyWriteRecords(env, &timeline.WriteRecords{Writes: []timeline.RecordWrite{{
@@ -159,10 +206,15 @@ func (m *replaceModel) step(id *replacedID) {
 
 // Extend shows that a running job keeps its delivery.
 func (m *replaceModel) Extend(t *rapid.T) {
-	claims := []wire.Claim{claimOf(m.drawRunning(t).running)}
+	id := m.drawRunning(t)
+	want := timeline.Extended
+	if id.cancelled {
+		want = timeline.Already
+	}
+	claims := []wire.Claim{claimOf(id.running)}
 	x := &wire.Extend{Topic: modelParts[0].Topic, Group: 1, Member: m.member, Claims: claims}
 	outcomes, err := m.d.Extend(m.times(), m.e, x)
-	if err != nil || outcomes[0] != timeline.Extended {
+	if err != nil || outcomes[0] != want {
 		t.Fatalf("the extension has the outcomes %v, %v", outcomes, err)
 	}
 }
@@ -189,6 +241,9 @@ func (m *replaceModel) answer(t *rapid.T, id *replacedID, ack bool) {
 		if pos == id.owed || pos == id.started {
 			want = timeline.Retrying
 		}
+	}
+	if id.cancelled {
+		want = timeline.Already
 	}
 	got := m.settle(&timeline.Settle{Batches: []timeline.SettleBatch{b}})[0]
 	if got == timeline.Full {
@@ -266,6 +321,10 @@ func (m *replaceModel) emit(b Batch) {
 			m.t.Fatalf("%v was delivered, although its ID has the state %+v", d.Event.Position, id)
 		}
 		id.running = &d
+		id.cancelled = false
+		if !d.Event.Flags.InReplacement() { // The leader would record it within a second.
+			m.d.record(m.d.partitionFor(d.Partition, 1).items[d.Event.Position])
+		}
 	}
 }
 
@@ -361,5 +420,45 @@ func TestWaitingSuccessorsHoldUpNoOtherJob(t *testing.T) {
 		}
 		m.EndBackoffs(t)
 		m.PumpAll(t)
+	})
+}
+
+// However the attempt of a cancelled job ends, the next job with its ID starts then, and no sooner.
+func TestCancelledJobKeepsItsIDUntilItsAttemptEnds(t *testing.T) {
+	property.Check(t, func(t *rapid.T) {
+		m := newReplaceModel(t)
+		id := m.ids["a"]
+		m.enqueue(id)
+		m.PumpAll(t)
+		if rapid.Bool().Draw(t, "successor") {
+			m.enqueue(id)
+		}
+		m.cancel(id)
+		m.publish(id, timeline.NewEvent{Replace: rapid.Bool().Draw(t, "replace")})
+		m.PumpAll(t)
+		if rapid.Bool().Draw(t, "failover") {
+			m.ChangeLeader(t)
+			m.PumpAll(t)
+		}
+		l := m.d.partitionFor(modelParts[0], 1)
+		limitsKey := id.key != "" && l.slotsPerKey() > 0
+		if !limitsKey && l.countedInFlight()+l.unlisted != 0 {
+			t.Fatalf("the jobs take %d slots and %d places in the window", l.countedInFlight(), l.unlisted)
+		}
+		switch end := rapid.SampledFrom([]string{"ack", "nack", "deadline", "leave"}).Draw(t, "end"); end {
+		case "deadline":
+			m.now = m.now.Add(time.Hour)
+			m.d.Refresh(m.now, m.session, SessionUpdate{Granted: 1 << 20, Taken: math.MaxUint64})
+			m.d.Expire(m.now, m.emit)
+			id.running = nil
+		case "leave":
+			m.Leave(t)
+		default:
+			m.answer(t, id, end == "ack")
+		}
+		m.PumpAll(t)
+		if id.running == nil || id.cancelled || len(l.cancelledRuns) > 0 {
+			t.Fatalf("the ID has the state %+v, and the cancelled runs are %v", id, l.cancelledRuns)
+		}
 	})
 }

@@ -230,7 +230,7 @@ func (b *jobBook) extended(j *job, outcome timeline.Outcome, deadline clock.Mono
 		}
 	case !b.guaranteed(j):
 		j.deadline = 0
-	case outcome == timeline.Already && changed && j.blocksKey():
+	case outcome == timeline.Already && changed && (j.blocksKey() || isReplaceable(j.Delivery)):
 		w.count.JobsCancelled++
 		j.deadline = deadline
 	case changed && !j.blocksKey(), w.load.events.answered[j.event()] && j.worker.group != orderedGroup:

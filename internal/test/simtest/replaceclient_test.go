@@ -16,8 +16,9 @@ import (
 // replacedPrefix starts the IDs that the replacer uses. Each partition has one.
 const replacedPrefix = "sync"
 
-// replacer enqueues a few IDs again and again, with Replace. It checks that the jobs of an ID never
-// overlap, that a replaced one is not retried, and that each group ends with the newest.
+// replacer enqueues a few IDs again and again, with Replace, and sometimes cancels the newest job.
+// It checks that the jobs of an ID never overlap, that a replaced one is not retried, and that each
+// group ends with the newest.
 type replacer struct {
 	w      *World
 	leader leaders
@@ -26,6 +27,8 @@ type replacer struct {
 	ended  map[replacedLane]uint64 // the sequence number after the newest job that a group has acked
 	steps  map[eventFor]bool       // jobs that may have a stored step
 	stored map[eventFor]bool       // jobs that certainly have one
+	// due has the position of the newest acknowledged job, unless that had a delay or is cancelled.
+	due [partitions]base.Position
 }
 
 type replacedLane struct {
@@ -63,6 +66,35 @@ func (r *replacer) next() {
 		return
 	}
 	p := base.Partition(w.rng.IntN(partitions))
+	if r.due[p] != (base.Position{}) && w.chance(0.15) {
+		r.cancel(p)
+	} else {
+		r.enqueue(p)
+	}
+}
+
+// cancel cancels the newest job, and then enqueues the next. It names a position, so that a cancel
+// that is applied late cannot reach that next job.
+func (r *replacer) cancel(p base.Partition) {
+	w := r.w
+	pos := r.due[p]
+	r.due[p] = base.Position{}
+	r.newest[p] = 0
+	for seq := range pos.Seq + 1 { // The cancel also reaches the job's predecessors.
+		w.load.jobs.changed[fmt.Sprintf("%s%d#%d", replacedPrefix, p, seq)] = true
+	}
+	h := command.Header{Kind: command.KindCancel, Request: w.newRequest(0)}
+	body := &timeline.Cancel{Partition: partition(p), Events: []timeline.Ref{{Position: pos}}}
+	r.busy = true
+	w.propose(r.leader, keys.Partition(body.Partition), h, body, 2*time.Second, func(_ *command.Result, err error) {
+		w.tracef("the replacer has cancelled %v in %d, with the error %v", pos, p, err)
+		r.enqueue(p)
+	})
+}
+
+func (r *replacer) enqueue(p base.Partition) {
+	w := r.w
+	r.due[p] = base.Position{}
 	e := timeline.NewEvent{MessageID: fmt.Sprint(replacedPrefix, p), Replace: true}
 	if p%2 == 0 {
 		e.OrderingKey = []byte(e.MessageID)
@@ -80,6 +112,9 @@ func (r *replacer) next() {
 			r.busy = false
 			if err == nil {
 				r.published(p, &res.Published[0])
+			}
+			if err == nil && e.DelayMS == 0 {
+				r.due[p] = res.Published[0].Position
 			}
 			w.after(w.eventPace()*w.between(5*time.Millisecond, 100*time.Millisecond), r.next)
 		})
