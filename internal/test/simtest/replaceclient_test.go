@@ -80,9 +80,7 @@ func (r *replacer) cancel(p base.Partition) {
 	pos := r.due[p]
 	r.due[p] = base.Position{}
 	r.newest[p] = 0
-	for seq := range pos.Seq + 1 { // The cancel also reaches the job's predecessors.
-		w.load.jobs.changed[fmt.Sprintf("%s%d#%d", replacedPrefix, p, seq)] = true
-	}
+	w.load.jobs.changed[fmt.Sprintf("%s%d#%d", replacedPrefix, p, pos.Seq)] = true
 	h := command.Header{Kind: command.KindCancel, Request: w.newRequest(0)}
 	body := &timeline.Cancel{Partition: partition(p), Events: []timeline.Ref{{Position: pos}}}
 	r.busy = true
@@ -148,9 +146,13 @@ func (r *replacer) started(j *job) {
 	b := &r.w.load.jobs
 	// A job that has missed a deadline may have been acked by its earlier holder.
 	sole := func(o *job) bool { return b.guaranteed(o) && len(b.history[o.event()]) == 1 }
+	// A new leader cannot learn the ID of a cancelled event that retention has deleted.
+	mayBeNameless := func(o *job) bool {
+		return b.changed[o.Event.MessageID] && o.Event.Position.DueMS < r.w.trueMS()-topicPolicy.RetentionMS/2
+	}
 	overlaps := func(o *job) bool {
 		sameID := isReplaceable(o.Delivery) && o.Partition == j.Partition && o.worker.group == j.worker.group
-		return sameID && o.Event.Position.Compare(j.Event.Position) < 0 && !o.ended && sole(o)
+		return sameID && o.Event.Position.Compare(j.Event.Position) < 0 && !o.ended && sole(o) && !mayBeNameless(o)
 	}
 	if i := slices.IndexFunc(b.jobs, overlaps); i >= 0 {
 		r.w.violated("replacements: %v starts while %v is running", j, b.jobs[i])
