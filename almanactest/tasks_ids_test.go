@@ -68,15 +68,15 @@ func TestCancelFreesTheID(t *testing.T) {
 	renewal.Delay = 0
 	second := w.enqueue(double.Using(renewal), 2)
 	equal(t, second.Duplicate(), false)
-	stop := w.serve(doubler)
-	w.wantResult(second, 4)
-	stop()
 
 	must(second.Cancel(w.ctx))(t)
 	third := w.enqueue(double.Using(renewal), 3)
 	w.await(third, almanacv1.JobStatus_JOB_STATUS_READY)
 	w.serve(doubler)
 	w.wantResult(third, 6)
+
+	must(third.Cancel(w.ctx))(t) // It has finished, and so it keeps its ID.
+	equal(t, w.enqueue(double.Using(renewal), 4).Duplicate(), true)
 }
 
 func TestResentEnqueueDoesNotUndoACancel(t *testing.T) {
