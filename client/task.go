@@ -144,11 +144,8 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	if v, ok := errors.AsType[*verdict](err); ok && (v.nack.Snooze || v.nack.GiveUp) {
 		return err
 	}
-	if errors.Is(err, errUnstatedRule) {
-		return err
-	}
 	if n >= d.attempts() {
-		return exhausted(err)
+		return GiveUp(err)
 	}
 	if d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
 		return err

@@ -48,7 +48,6 @@ func TestAttemptWarnsOfUnreadSignals(t *testing.T) {
 			return ""
 		}))
 	})
-	j.finish.WarnOfUnreadSignals(j)
 	j.wantWarning(t, "unread signals (2)")
 }
 

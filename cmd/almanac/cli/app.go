@@ -5,6 +5,7 @@ package cli
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/printable"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
@@ -130,7 +132,8 @@ const connectTimeout = 2500 * time.Millisecond
 func (a *App) reportTrying(addresses []string) {
 	a.tryingOnce.Do(func() {
 		if a.JSON() {
-			a.printJSONMessage(map[string][]string{"trying": addresses})
+			line, _ := json.Marshal(map[string][]string{"trying": addresses}) // encoding strings never fails
+			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 			return
 		}
 		fmt.Fprintf(a.Err, "trying %s ...\n", strings.Join(addresses, ", "))
@@ -139,7 +142,8 @@ func (a *App) reportTrying(addresses []string) {
 
 func (a *App) reportWarning(message string) {
 	if a.JSON() {
-		a.printJSONMessage(map[string]string{"warning": message})
+		line, _ := json.Marshal(map[string]string{"warning": message}) // encoding strings never fails
+		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 		return
 	}
 	fmt.Fprintf(a.Err, "warning: %s\n", message)

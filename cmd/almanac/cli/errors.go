@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // Exit codes.
@@ -109,7 +111,8 @@ func (a *App) report(cmd *cobra.Command, err error, asJSON bool) {
 		if f.usage != nil {
 			f.Remedy = strings.TrimPrefix(f.Remedy+"; "+strings.Join(f.usage, "; "), "; ")
 		}
-		a.printJSONMessage(f)
+		line, _ := json.Marshal(f) // encoding strings never fails
+		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
 		return
 	}
 	fmt.Fprintf(a.Err, "error: %s (%s)\n", f.Error, f.Reason)

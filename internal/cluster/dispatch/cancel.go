@@ -36,8 +36,7 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 }
 
 // Cancelled tells the Dispatcher that a command has cancelled events that were already due. The
-// Dispatcher stops tracking those events for all groups, except for running ones that block a key
-// or an ID.
+// Dispatcher stops tracking those events for all groups, except for running events of ordered ones.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil
@@ -53,7 +52,6 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: gone}); err != nil {
 			return err
 		}
-		l.releaseSuccessors(positions)
 	}
 	return nil
 }

@@ -23,7 +23,6 @@ type keyQueue struct {
 	from      base.Position
 	served    bool // the key has had a turn, so its next event queues behind the other keys
 	refilling bool // the key is in partitionDispatcher.refills
-	blocked   bool // a dead letter blocks the key, so no event gets a slot
 }
 
 func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
@@ -60,7 +59,7 @@ func (l *partitionDispatcher) admit(it *item) bool {
 		return true
 	}
 	q := l.keyQueue(it.key)
-	if q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled && !q.blocked {
+	if q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled {
 		l.takeSlot(q, it)
 		return true
 	}
@@ -168,11 +167,6 @@ func (l *partitionDispatcher) fillSlots(key uint64) { l.fillSlotsFor(key, nil) }
 func (l *partitionDispatcher) fillSlotsFor(key uint64, arrived *item) {
 	for q := l.keyQueues[key]; q != nil && q.used < l.slotsPerKey(); q = l.keyQueues[key] {
 		switch {
-		case q.blocked:
-			if len(q.rest) == 0 { // Unblocked finds the events on disk
-				delete(l.keyQueues, key)
-			}
-			return
 		case q.nextOnDisk():
 			if !q.refilling {
 				q.refilling = true
@@ -246,10 +240,9 @@ func (l *partitionDispatcher) reslot() {
 }
 
 // keepForHolder is called for an event that the group need not process any more. It reports whether
-// the item must stay, because a member is still processing the event and so blocks its key or ID.
+// the item must stay, because a member is still processing the event and so uses a slot.
 func (l *partitionDispatcher) keepForHolder(it *item) bool {
-	it.cancelled = it.flight != nil && (it.hasSlot || it.id != 0)
-	l.blockID(it)
+	it.cancelled = it.hasSlot && it.flight != nil
 	return it.cancelled
 }
 

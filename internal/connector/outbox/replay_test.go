@@ -59,8 +59,7 @@ func (f *fixture) applyWithoutSettling(payload string) {
 	f.exec("GRANT DELETE ON almanac.outbox TO relay")
 }
 
-// wholeRows omits the header that a replay adds to a row that searches.
-const wholeRows = `SELECT replace(o::text, ', ""repeated"": ""true""', '') FROM almanac.outbox o ORDER BY seq`
+const wholeRows = "SELECT o::text FROM almanac.outbox o ORDER BY seq"
 
 func TestReplayReturnsRowsUnchangedAndListsChanges(t *testing.T) {
 	f := newFixture(t, "bytea_output=escape", "DateStyle=German")
@@ -252,7 +251,7 @@ func TestCommandAsksBeforeItAbandonsKeptCalls(t *testing.T) {
 func TestReplayRefusesAnotherKeyspace(t *testing.T) {
 	d := newDeployment(t)
 	d.almanac("keyspace", "create", "outbox")
-	d.startRelay(d.url("relay"), "--keyspace=outbox") // It keeps applied rows by default.
+	d.startRelay(d.url("relay"), "--keyspace=outbox", "--keep-applied=1h")
 	d.exec("SELECT almanac.publish('jobs', 'once')")
 	d.await(keptBatchCount, "1")
 	d.wantFailure("run `almanac outbox adopt --rows replay --keyspace outbox`",

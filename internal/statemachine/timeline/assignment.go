@@ -112,8 +112,7 @@ func (s *settler) assignment(pos base.Position) (Assignment, error) {
 // unassignIgnored deletes the assignments of the deliveries whose acks or failures had no effect.
 // Nothing else in the log shows that the holder of a cancelled event has finished with it.
 func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
-	limitsKeys := s.g.Policy.Mode == Ordered || s.g.Policy.KeyInFlight != 0
-	if !limitsKeys && !s.rules.newestWins { // With that rule, the holder blocks its ID in any group.
+	if s.g.Policy.Mode != Ordered && s.g.Policy.KeyInFlight == 0 {
 		return nil
 	}
 	for i := range out {

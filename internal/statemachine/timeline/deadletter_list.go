@@ -35,10 +35,7 @@ func ReadDeadLetters(
 		page.DeadLetters = append(page.DeadLetters, d)
 		return true
 	})
-	if err != nil {
-		return page, err
-	}
-	return page, newPartition(id).markBlocking(r, g, page.DeadLetters)
+	return page, err
 }
 
 // ReadDeadLettersBackward returns up to `limit` dead letters with numbers less than `below`, the
@@ -74,8 +71,5 @@ func ReadDeadLettersBackward(
 		size += len(value)
 		page.DeadLetters = append(page.DeadLetters, d)
 	}
-	if err := it.Error(); err != nil {
-		return page, err
-	}
-	return page, p.markBlocking(r, g, page.DeadLetters)
+	return page, it.Error()
 }

@@ -1,7 +1,6 @@
 package timeline
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"testing"
@@ -25,7 +24,6 @@ type waitingWorld struct {
 	policy base.TopicPolicy
 
 	workflows bool   // the range has reached FailedCleanupLevel
-	level     uint32 // overrides the feature level unless it is 0
 	senders   uint64 // the number of requests that have sent signals
 }
 
@@ -40,9 +38,9 @@ func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
 func (w *waitingWorld) env() Env {
 	level := uint32(WaitingLevel)
 	if w.workflows {
-		level = UnreadSignalsLevel
+		level = FailedCleanupLevel
 	}
-	return NewEnv(w.v, at(w.nowMS), &w.policy, cmp.Or(w.level, level), true)
+	return NewEnv(w.v, at(w.nowMS), &w.policy, level, true)
 }
 
 func (w *waitingWorld) check(err error) {
@@ -251,7 +249,7 @@ func TestBlockedJobsSurviveResetAndDoNotStopRetention(t *testing.T) {
 			if n := w.records(keys.FamilyTimeline); n != remaining || int(w.group().Retrying) != 2*heads {
 				t.Errorf("reset %v: %d events remain, and the group is %+v", reset, n, w.group())
 			}
-			if _, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "0", AnyKey: true}); !ok {
+			if _, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "0"}); !ok {
 				t.Errorf("reset %v: the blocked job has lost its ID: %v", reset, err)
 			}
 		}

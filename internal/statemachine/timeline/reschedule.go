@@ -121,11 +121,10 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	if err := a.findTaken([]NewEvent{*to}); err != nil {
 		return err
 	}
-	name := a.nameOf(ev.MessageID, ev.OrderingKey)
-	if err := a.free(name); err != nil {
+	if err := a.free(ev.MessageID); err != nil {
 		return err
 	}
-	a.take(name, max(due, a.clockMS+a.policy.Window()), ev)
+	a.take(ev.MessageID, max(due, a.clockMS+a.policy.Window()), located{ev.Position, ev.Handle})
 	return a.writeTaken()
 }
 

@@ -145,7 +145,7 @@ func (s *settler) keep(entry *Retry) error {
 	}
 	entry.Event = string(appendEvent(nil, &e))
 	entry.Kept = true
-	entry.IDHash = s.idHash(&e)
+	entry.IDHash = KeyHash([]byte(e.MessageID))
 	return s.putRetry(entry, true)
 }
 

@@ -44,10 +44,8 @@ const MaxItems = 8192
 
 // ValidateItems checks a transaction's event operations (items) without reading any state. It
 // returns fault.TooLarge if there are too many items. It returns fault.Invalid if an item is
-// malformed, or if two items refer to the same event at the cluster's feature level.
-func ValidateItems(items []Item, level uint32) error { return validateItems(items, rulesAt(level)) }
-
-func validateItems(items []Item, rules rules) error {
+// malformed, or if two items refer to the same event.
+func ValidateItems(items []Item) error {
 	if len(items) > MaxItems {
 		return fault.New(fault.TooLarge, "the transaction has %d event operations, which exceeds the limit of %d",
 			len(items), MaxItems).
@@ -92,12 +90,7 @@ func validateItems(items []Item, rules rules) error {
 				one.Position = base.Position{}
 			}
 		}
-		if !rules.keyedIDs {
-			one.KeyDigest = 0
-		}
-		before, twice := seen[one]
-		reusesID := rules.keyedIDs && items[before].Cancel != nil && it.Publish != nil
-		if twice && !reusesID {
+		if before, twice := seen[one]; twice {
 			return fault.New(fault.Invalid, "items %d and %d of the transaction refer to the same event",
 				before, i).WithRemedy("use each event at most once in a transaction")
 		}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/order")}}
@@ -19,7 +18,6 @@ var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/or
 type modelWorkflow struct {
 	workflow   bool
 	signals    []RecordWrite
-	carried    int // the number of signals for which a finish has restarted the job
 	cancelling bool
 	wakeMS     int64 // the end of the current suspension
 }
@@ -63,9 +61,6 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 	} else {
 		w.senders++
 		signal.Sender = base.RequestID{Client: 1, Number: uint64(w.nowMS)<<base.RequestBits + w.senders}
-		if rapid.Bool().Draw(t, "start") {
-			signal.Start = history.NewStart(fmt.Append(nil, w.senders))
-		}
 		w.want(Done, j.now, signal)
 	}
 	j.signals = append(j.signals, signal)
@@ -133,9 +128,7 @@ func (j *modelRecord) reuseID(t *rapid.T, w *waitingWorld) {
 	got := w.publish(e)[0]
 	ended, err := w.transact(Item{Publish: &e})
 	ok := got == Published{Outcome: OutcomeDuplicate, Position: j.now, Handle: j.handle} && err == nil
-	// TestIDsMatchModel has the exact rules.
-	mayBeRefused := !j.workflow || j.cancelling || w.job(Ref{Position: j.now}).Status == StatusDead
-	if e.Replace || (mayBeRefused && !ok) {
+	if e.Replace {
 		ok = got.Outcome == OutcomeRejected && err != nil && fault.As(err).Item.Reason == fault.Invalid
 	}
 	if !ok || ended.New > 0 {

@@ -120,7 +120,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   /**
    * Sends a signal to the workflow with the ID from `using`. If none is unfinished, it first starts one
    * with `args`. It fails with "workflow_dead" or "workflow_cancelling" if such a workflow has the ID.
-   * If the function returns before it has received the signal, the job restarts with `args`.
+   * A signal that arrives just as the function returns stays unread, which the worker usually reports.
    */
   async signalOrStart(
     this: Workflow<Args, Result>,
@@ -184,8 +184,9 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #headers(): EventHeaders {
     const { id, replace, unique, key = "", headers = {} } = this.#event;
+    // Successive jobs with one ID must not share their idempotency keys.
     const reusesId = replace || unique !== undefined;
-    return id === undefined ? headers : withSeed(headers, key, id, reusesId);
+    return id === undefined || reusesId ? headers : withSeed(headers, key, id);
   }
 
   #nextId(): string {
@@ -196,7 +197,6 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #handle(id: string, published: Published | undefined): TaskHandle<Stored<Result>> {
     const duplicate = published && published.outcome === "duplicate";
-    const mayLag = Boolean(this.#transaction.database) && this.#event.id !== undefined;
-    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate, mayLag);
+    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate);
   }
 }

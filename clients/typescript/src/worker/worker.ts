@@ -242,9 +242,8 @@ export class PollingWorker<T> implements Worker {
     feed.reporting.set(lease, now());
     feed.unstoredBytes += resultBytes(answer);
     try {
-      const warning = await lease.report(answer, stopping);
+      await lease.report(answer, stopping);
       lease.end();
-      if (warning) onError(warning);
     } catch (error) {
       onError(error);
       if (isOutage(error)) void lease.reportOverdue(answer, stopping).then(() => lease.end());
