@@ -177,7 +177,11 @@ func (a *taskAttempt) nap() (over bool) {
 
 // wait checks a sleep or a wait, and suspends the job unless it is over.
 func (a *taskAttempt) wait(w *almanacv1.RecordWrite) (over bool) {
-	if a.write(w) != almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING {
+	outcome := a.write(w)
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
+		return false // The relay has cancelled the job since its delivery.
+	}
+	if outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING {
 		return true
 	}
 	a.write(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Awaited: []string{w.Name}})
