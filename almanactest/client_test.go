@@ -120,7 +120,7 @@ func TestTransactionCancelsJobsWhoseIDsHaveExpired(t *testing.T) {
 		check(nil, sub.Flush(ctx))
 	}
 	check(c.Groups.Reset(ctx, &almanacv1.GroupsResetRequest{
-		Topic: "t", Group: "g", To: &almanacv1.GroupStart{AtMs: s.Now().Add(-time.Hour).UnixMilli()}, KeepWaiting: true,
+		Topic: "t", Group: "g", To: &almanacv1.GroupStart{AtMs: s.Now().Add(-time.Hour).UnixMilli()},
 	}))
 	s.Advance(30 * day)
 	check(c.Update(ctx, func(tx *client.Tx) error {

@@ -18,6 +18,12 @@ import (
 
 var reindex = client.NewTask[string, any](mail, "reindex", client.TaskOptions{})
 
+func enqueueNewest(ctx context.Context, c *client.Client, id string) error {
+	o := client.EnqueueOptions{ID: "reindex/" + id, Replace: true}
+	_, err := reindex.Using(o).Enqueue(ctx, c, id)
+	return err
+}
+
 func debounce(ctx context.Context, c *client.Client, id string) error {
 	o := client.EnqueueOptions{ID: "reindex/" + id, Delay: time.Minute, Replace: true}
 	_, err := reindex.Using(o).Enqueue(ctx, c, id)
@@ -101,6 +107,17 @@ func (w *workflows) runReindex() {
 	for e, err := range w.c.Events.List(w.ctx, "mail", client.EventFilter{All: true}, 0) {
 		equal(w.t, err, nil)
 		must(client.Result[any](w.ctx, w.c, "mail", client.QueueGroup, byID(e.MessageID)))(w.t)
+	}
+}
+
+func TestRecipeNewestWins(t *testing.T) {
+	w := startWorkflows(t)
+	for range 2 {
+		for range 3 {
+			equal(t, enqueueNewest(w.ctx, w.c, "a"), nil)
+		}
+		w.runReindex()
+		w.wantEffects("a")
 	}
 }
 

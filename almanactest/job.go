@@ -19,6 +19,7 @@ const (
 func (s *Server) AdvanceJob(topic, group string, event client.EventRef) *almanacv1.JobRecord {
 	s.t.Helper()
 	ref := &almanacv1.EventRef{MessageId: event.MessageID, OrderingKey: event.OrderingKey, Partition: event.Partition}
+	ref.Search = new(!event.Exact)
 	if event.Handle != (client.Position{}) {
 		ref.Handle = &almanacv1.Position{DueMs: event.Handle.DueMS, Sequence: event.Handle.Sequence}
 	}

@@ -93,9 +93,9 @@ func TestHandleReportsATakenIDButNotAResend(t *testing.T) {
 	first := must(upload.Enqueue(k.ctx, k.c, make([]byte, 64<<10)))(t) // A large job takes a unary call.
 	equal(t, lost.Load(), true)
 	equal(t, first.Duplicate(), false)
-	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), true)
+	equal(t, must(upload.Enqueue(k.ctx, k.c, nil))(t).Duplicate(), true)
 	o.Replace = true
-	equal(t, k.enqueue(double.Using(o), 1).Duplicate(), false)
+	equal(t, must(upload.Using(o).Enqueue(k.ctx, k.c, nil))(t).Duplicate(), false)
 }
 
 func TestWorkersWaitForAClusterThatIsDownAtTheirStart(t *testing.T) {

@@ -2,6 +2,7 @@ package almanactest_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -127,24 +128,13 @@ func TestSignalOrStartRepeatsIfTheQueueIsDeletedBeforeTheSignal(t *testing.T) {
 	equal(t, w.countSignals(), 1)
 }
 
-func TestSignalOrStartWaitsWhileAnotherGroupHoldsTheID(t *testing.T) {
+func TestSignalOrStartIgnoresAnotherGroup(t *testing.T) {
 	w := startWorkflows(t)
 	w.serve(chatter)
 	must(w.say(1))(t)
 	must(w.c.Groups.Create(w.ctx, &almanacv1.GroupsCreateRequest{Topic: "mail", Group: "audit"}))(t)
 	w.endChat()
-	ctx, cancel := context.WithCancel(w.ctx)
-	defer cancel()
-	var reads atomic.Int32
-	w.intercept(func(request, _ any, send func() error) error {
-		if _, ok := request.(*almanacv1.RecordsDescribeRequest); ok && reads.Add(1) == 3 {
-			cancel()
-		}
-		return send()
-	})
-	_, err := chat17.SignalOrStart(ctx, w.c, "message", 2, 0)
-	equal(t, client.ReasonOf(err), client.ReasonCancelled)
-	equal(t, w.countSignals(), 2)
+	equal(t, must(w.say(2))(t).Duplicate(), false)
 }
 
 func TestSignalOrStartReportsADeadWorkflow(t *testing.T) {
@@ -181,7 +171,7 @@ func TestSignalOrStartReportsATaskThatDropsTheSignal(t *testing.T) {
 	w := startWorkflows(t)
 	h := w.enqueue(double.Using(client.EnqueueOptions{ID: "chat-17", Key: "user-17"}), 0)
 	must(h.SendSignal(w.ctx, "message", 1))(t)
-	wantError(t, errorOf(w.say(2)), "is not a workflow")
+	wantError(t, errorOf(w.say(2)), "another task")
 }
 
 func TestSignalOrStartOfConcurrentCallersStartsOneJob(t *testing.T) {
@@ -242,17 +232,57 @@ func TestSignalOrStartReportsAnUnknownOutcome(t *testing.T) {
 	equal(t, client.ReasonOf(errorOf(w.say(1))), client.ReasonUnknownOutcome)
 }
 
-func TestSignalOrStartLeavesASignalUnreadThatArrivesAsTheFunctionReturns(t *testing.T) {
+func TestSignalOrStartRestartsAWorkflowThatReturnsBeforeItsSignal(t *testing.T) {
+	for name, losesResponse := range map[string]bool{"one finish": false, "resent finish": true} {
+		t.Run(name, func(t *testing.T) {
+			w := startWorkflows(t)
+			var lost atomic.Bool
+			w.intercept(func(request, _ any, send func() error) error {
+				err := send()
+				if losesResponse && actionOf(request) == almanacv1.RecordAction_RECORD_ACTION_FINISH && !lost.Swap(true) {
+					return status.Error(codes.Unavailable, "the response was lost")
+				}
+				return err
+			})
+			var runs atomic.Int32
+			w.serve(chat.Handler(func(flow *client.Flow, first int) ([]int, error) {
+				signal, _, err := client.Receive[int](flow, 0, "message")
+				runs.Add(1)
+				if signal.Value == 1 {
+					equal(t, errorOf(w.say(2)), nil)
+				}
+				return []int{first, signal.Value}, err
+			}))
+			h := must(w.say(1))(t)
+			equal(t, fmt.Sprint(must(h.Result(w.ctx))(t)), "[200 2]")
+			equal(t, runs.Load(), 2)
+			equal(t, w.countJobs(), 1)
+		})
+	}
+}
+
+func TestSignalToAnEndedWorkflowFails(t *testing.T) {
 	w := startWorkflows(t)
-	w.serve(chat.Handler(func(flow *client.Flow, _ int) ([]int, error) {
-		signal, _, err := client.Receive[int](flow, 0, "message")
-		equal(t, errorOf(w.say(2)), nil)
-		return []int{signal.Value}, err
-	}))
+	w.serve(chatter)
 	h := must(w.say(1))(t)
-	equal(t, fmt.Sprint(must(h.Result(w.ctx))(t)), "[1]")
-	equal(t, w.countSignals(), 2)
-	equal(t, w.countJobs(), 1)
+	w.endChat()
+	equal(t, client.ReasonOf(errorOf(h.SendSignal(w.ctx, "message", 2))), client.ReasonInvalid)
+
+	_, err := w.c.Update(w.ctx, func(tx *client.Tx) error {
+		return tx.SendSignal(h.Queue(), h.Event(), "message", 2)
+	})
+	e, ok := errors.AsType[*client.Error](err)
+	if !ok || e.Refused == nil || e.Refused.Answer != "late" || e.Refused.Reason != client.ReasonInvalid {
+		t.Errorf("the transaction has the error %v", err)
+	}
+}
+
+func TestSignalOrStartRefusesALargeArgumentBeforeItStartsAJob(t *testing.T) {
+	w := startWorkflows(t)
+	large := client.NewWorkflow[[]byte, int](mail, "large", client.TaskOptions{}).Using(client.EnqueueOptions{ID: "a"})
+	_, err := large.SignalOrStart(w.ctx, w.c, "message", 1, make([]byte, 200<<10))
+	equal(t, client.ReasonOf(err), client.ReasonTooLarge)
+	equal(t, client.ReasonOf(errorOf(w.c.Events.DescribeTopic(w.ctx, "mail"))), client.ReasonNotFound)
 }
 
 func TestSignalOrStartChecksItsArgumentsFirst(t *testing.T) {

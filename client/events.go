@@ -54,19 +54,32 @@ func (p Position) proto() *almanacv1.Position {
 }
 
 // EventRef identifies an event of a topic in one of two ways:
-//   - By MessageID. If the event has an ordering key, OrderingKey must be set too.
+//   - By MessageID and OrderingKey.
 //   - By Partition and Handle.
+//
+// A MessageID alone names the event without a key. If there is none, it names the event that has
+// this ID under any key. The call fails with ReasonInvalid if several keys have it.
+// Cancelled events count only if there is no other.
 type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
 	Partition   uint32
 	Handle      Position // the event's current position, or the one it was published at
+	// Exact keeps a MessageID without an OrderingKey from naming an event that has a key.
+	Exact bool
+	// Repeatable says that the call may repeat an earlier one. A MessageID alone then fails if
+	// several events have it, even if all but one are cancelled. A step's cancels imply it.
+	Repeatable bool
 }
 
 func (r *EventRef) proto() *almanacv1.EventRef {
 	to := &almanacv1.EventRef{MessageId: r.MessageID, OrderingKey: r.OrderingKey, Partition: r.Partition}
 	if r.MessageID == "" || r.Handle != (Position{}) {
 		to.Handle = r.Handle.proto()
+	}
+	if r.MessageID != "" && len(r.OrderingKey) == 0 {
+		to.Search = new(!r.Exact)
+		to.Repeatable = r.Repeatable
 	}
 	return to
 }
@@ -295,6 +308,7 @@ func (e *Events) cancel(ctx context.Context, topic string, refs []EventRef, forc
 	for i := range refs {
 		request.Events[i] = refs[i].proto()
 	}
+	noteCancels(ctx, request.Events...)
 	response := new(almanacv1.EventsCancelResponse)
 	if err := e.c.pool.Write(ctx, request.RequestId, almanacv1.Events_Cancel_FullMethodName, request,
 		response); err != nil {

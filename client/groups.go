@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 )
@@ -74,9 +76,13 @@ func (g *Groups) LastHour(ctx context.Context, topic, group string) ([]*almanacv
 }
 
 // Reset moves the cursors of a group to another position, and returns the effect on each partition.
+// It keeps the jobs that are snoozed, in backoff, or behind such a job with their ordering key.
 func (g *Groups) Reset(ctx context.Context, r *almanacv1.GroupsResetRequest) ([]*almanacv1.GroupReset, error) {
+	request := &almanacv1.GroupsResetRequest{KeepWaiting: true} // A node of 0.5.0 drops them otherwise.
+	proto.Merge(request, r)
 	response := new(almanacv1.GroupsResetResponse)
-	if err := g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Reset_FullMethodName, r, response); err != nil {
+	err := g.c.pool.Unary(ctx, retry.NonIdempotent, almanacv1.Groups_Reset_FullMethodName, request, response)
+	if err != nil {
 		return nil, err
 	}
 	return response.GetPartitions(), nil

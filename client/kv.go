@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/transport"
 )
 
@@ -37,7 +38,8 @@ type Span struct {
 // Key selects one key.
 func Key(key []byte) Span { return Span{key: bytes.Clone(key)} }
 
-// Prefix selects all keys that start with prefix. An empty prefix selects all keys.
+// Prefix selects all keys that start with prefix. An empty prefix selects all keys, but a
+// delete refuses it, because it may come from an unset variable. To delete all keys, use From(nil).
 func Prefix(prefix []byte) Span { return Span{key: bytes.Clone(prefix), prefix: true} }
 
 // Between selects the keys from start (inclusive) to end (exclusive).
@@ -169,6 +171,9 @@ func (kv *KV) put(ctx context.Context, key, value []byte, absent bool, last uint
 // Delete deletes the keys of a span.
 func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 	r := span.deleteRequest()
+	if err := checkDelete(r); err != nil {
+		return DeleteResult{}, err
+	}
 	r.Keyspace, r.RequestId = kv.keyspace, new(almanacv1.RequestId)
 	reply, err := kv.roundTrip(ctx, r.RequestId, Leader, span.key,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Delete{Delete: r}})
@@ -233,4 +238,12 @@ func rangeResult(p *almanacv1.RangeResponse) *RangeResult {
 		r.KVs[i] = keyValue(kv)
 	}
 	return r
+}
+
+// checkDelete rejects the deletion of an empty prefix.
+func checkDelete(r *almanacv1.DeleteRequest) error {
+	if r.GetPrefix() && len(r.GetKey()) == 0 {
+		return rpcerr.Invalid("the prefix of a delete must not be empty; to delete all keys, use From(nil)")
+	}
+	return nil
 }

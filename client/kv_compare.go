@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"strconv"
 	"strings"
@@ -180,6 +181,9 @@ type OpResult struct {
 // Txn atomically evaluates the conditions of t and runs the chosen operations.
 func (kv *KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 	r := t.request()
+	if err := checkDeletes(r); err != nil {
+		return nil, err
+	}
 	r.Keyspace = kv.keyspace
 	if !t.reads() {
 		r.RequestId = new(almanacv1.RequestId)
@@ -190,6 +194,18 @@ func (kv *KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 		return nil, err
 	}
 	return txnResult(reply.GetTxn()), nil
+}
+
+// checkDeletes applies checkDelete to both branches of a transaction, at every depth.
+func checkDeletes(r *almanacv1.TxnRequest) error {
+	for _, ops := range [][]*almanacv1.Op{r.GetThen(), r.GetElse()} {
+		for _, op := range ops {
+			if err := cmp.Or(checkDelete(op.GetDelete()), checkDeletes(op.GetTxn())); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // firstKey returns a key of the transaction to use for routing, or nil if there is none.

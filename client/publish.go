@@ -22,9 +22,9 @@ type NewEvent struct {
 	OrderingKey []byte // events with the same key go to the same partition; may be empty
 	Due         time.Time
 	Delay       time.Duration
-	// Replace makes this event replace the pending event that has the same MessageID. The due time
-	// is replaced too. If no pending event has that ID, this event is published as a new event, and
-	// is not treated as a duplicate.
+	// Replace makes this event replace the unfinished event that has the same MessageID and key,
+	// and never be a duplicate. If that event is running, this one waits for the attempt's end.
+	// That event is then not retried, unless it has stored a step.
 	Replace bool
 	// Unique selects how long an earlier event with the same MessageID makes this one a duplicate.
 	Unique Uniqueness
@@ -64,7 +64,7 @@ type PublishOutcome uint8
 const (
 	PublishDone      PublishOutcome = 1 // published as a new event
 	PublishDuplicate PublishOutcome = 2 // not published: its message ID is in use
-	PublishReplaced  PublishOutcome = 3 // replaced the pending event with the same message ID
+	PublishReplaced  PublishOutcome = 3 // replaced an unfinished event with the same message ID
 	PublishConflict  PublishOutcome = 4 // not published: ExpectLast did not match
 	PublishRefused   PublishOutcome = 5 // not published: the topic rejected it
 )

@@ -17,17 +17,16 @@ type SignalOutcome string
 const (
 	SignalSent      SignalOutcome = "sent"
 	SignalDuplicate SignalOutcome = "duplicate" // the name is taken, and keeps its value; never for a workflow
-	SignalLate      SignalOutcome = "late"      // the event is cancelled, or all groups have finished it
 )
 
 var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
 	almanacv1.RecordOutcome_RECORD_OUTCOME_DONE:      SignalSent,
 	almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE: SignalDuplicate,
-	almanacv1.RecordOutcome_RECORD_OUTCOME_LATE:      SignalLate,
 }
 
 // SendSignal stores a value as JSON for the jobs of an event. [Receive] returns it, whether the
-// wait begins before or after the signal. It fails with ReasonNotFound if the event does not exist.
+// wait begins before or after the signal. It fails with ReasonNotFound if the event does not exist,
+// and with ReasonInvalid if it is cancelled, or all groups have finished it.
 func (e *Events) SendSignal(
 	ctx context.Context, topic string, event EventRef, name string, value any,
 ) (SignalOutcome, error) {
@@ -36,6 +35,13 @@ func (e *Events) SendSignal(
 		return "", err
 	}
 	outcome, err := e.c.Records.Signal(ctx, request)
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
+		return "", &Error{
+			Reason:  ReasonInvalid,
+			Message: fmt.Sprintf("the signal %q was not stored, because its job has ended", name),
+			Remedy:  "handle this error as a signal that has come too late, or use SignalOrStart",
+		}
+	}
 	return signalOutcomes[outcome], err
 }
 
@@ -57,7 +63,8 @@ func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []b
 }
 
 // SendSignal does what [Events.SendSignal] does, when the transaction commits. If the event does
-// not exist, Update fails with ReasonItemRefused. A duplicate or late signal is no failure.
+// not exist or its job has ended, Update fails with ReasonItemRefused. In the second case, the
+// refusal has the answer "late". A duplicate signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
 	r, err := tx.c.signalRequest(topic, &event, name, value)
 	return tx.addEventOp(1, cmp.Or(rpcerr.FromStatus(err), rpcerr.CheckText(r)),

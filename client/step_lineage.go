@@ -36,15 +36,18 @@ const (
 	maxHeaderBytes = 4 << 20
 )
 
-// addSeed gives a job that a workflow's step enqueues the same idempotency keys in each run of that
-// step. It skips the jobs that deduplication does not treat as one, which must not share keys.
+// addSeed gives a job that a step enqueues the same idempotency keys in each run of that step.
+// Jobs that deduplication does not treat as one must not share keys, so they get only an origin.
 func addSeed(e *NewEvent, stepKey string) {
-	isSeed := func(h Header) bool { return h.Name == history.HeaderSeed }
-	reusesID := e.Replace || e.Unique == UniqueWhileUnfinished
-	if e.MessageID == "" || reusesID || slices.ContainsFunc(e.Headers, isSeed) {
+	name := history.HeaderSeed
+	if e.Replace || e.Unique == UniqueWhileUnfinished {
+		name = history.HeaderOrigin
+	}
+	isOwn := func(h Header) bool { return h.Name == history.HeaderSeed || h.Name == name }
+	if e.MessageID == "" || slices.ContainsFunc(e.Headers, isOwn) {
 		return
 	}
-	seed := Header{history.HeaderSeed, fmt.Appendf(nil, "%s/%s/%s", stepKey, e.OrderingKey, e.MessageID)}
+	seed := Header{name, fmt.Appendf(nil, "%s/%s/%s", stepKey, e.OrderingKey, e.MessageID)}
 	headers := append(slices.Clip(e.Headers), seed)
 	size := 0
 	for _, h := range headers {

@@ -61,6 +61,8 @@ type NackOptions struct {
 	Error  string        // shown with the dead letter; the cluster keeps the first 1,024 bytes
 	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery.
 	Snooze bool
+
+	exhausted bool // with GiveUp: the handler has not given up, but gets no further attempt
 }
 
 // Nack reports that the application could not process the events. They are redelivered to the group
@@ -90,7 +92,9 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if err := s.session.Err(); err != nil {
 		return err
 	}
-	n := &acks.Nack{DelayMS: wire.Millis(o.Delay), GiveUp: o.GiveUp, Snooze: o.Snooze, Error: o.Error}
+	n := &acks.Nack{
+		DelayMS: wire.Millis(o.Delay), GiveUp: o.GiveUp, Exhausted: o.exhausted, Snooze: o.Snooze, Error: o.Error,
+	}
 	for _, e := range events {
 		s.nack(e, n)
 	}

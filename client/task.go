@@ -144,8 +144,11 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 	if v, ok := errors.AsType[*verdict](err); ok && (v.nack.Snooze || v.nack.GiveUp) {
 		return err
 	}
+	if errors.Is(err, errUnstatedRule) {
+		return err
+	}
 	if n >= d.attempts() {
-		return GiveUp(err)
+		return exhausted(err)
 	}
 	if d.options.Backoff == 0 && d.options.MaxBackoff == 0 {
 		return err

@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -99,6 +100,32 @@ func isCronRule(s *Schedule) bool { return headerValue(s.Headers, headerCron) ==
 // statesCronRule reports whether the task or the workflow with this name has a cron rule.
 func (q *servedQueue) statesCronRule(name string) bool {
 	return q.handlers[name].options.Cron != "" || q.handlers[history.TaskPrefix+name].options.Cron != ""
+}
+
+// errUnstatedRule fails the run of a cron rule that the worker does not state. The task's attempts
+// and backoff do not apply to it, so that a newer worker that has added the rule gets the run.
+var errUnstatedRule = errors.New("this worker does not state the cron rule")
+
+// isUnstatedRun reports whether a job comes from a cron rule that no handler states.
+func (q *servedQueue) isUnstatedRun(e *Event) bool {
+	return headerValue(e.Headers, headerCron) == "1" && !q.statesCronRule(e.Task())
+}
+
+// onlyIfStarted returns a handler for the run of an unstated rule. A run that has stored a step
+// continues, because it may already have had effects.
+func (h TaskHandler) onlyIfStarted() TaskHandler {
+	return TaskHandler{h.declaration, func(ctx context.Context, j *job) ([]byte, error) {
+		record, err := j.record.Read(ctx, false)
+		if err != nil {
+			return nil, err
+		}
+		if len(record.Steps) == 0 {
+			return nil, fmt.Errorf(
+				"%w %q of queue %q; if it is obsolete, delete it with Client.PruneCron after the deploy",
+				errUnstatedRule, cronPrefix+h.name, h.queue.name)
+		}
+		return h.run(ctx, j)
+	}}
 }
 
 // staleCronRules returns the names of the queue's rules that no handler states.

@@ -17,6 +17,8 @@ type Handle[R any] struct {
 	c              *Client
 	queue, id, key string
 	duplicate      bool
+	// mayLag means that the ID can still name an earlier job, until the relay has applied the row.
+	mayLag bool
 }
 
 // ParseHandle rebuilds a handle from its string, which may come from a client in any language.
@@ -74,22 +76,34 @@ func (h Handle[R]) client(ctx context.Context) (*Client, error) {
 }
 
 // Duplicate reports whether the queue has dropped the job because its ID was taken. The handle then
-// refers to the earlier job, which may be of another task. Only an enqueue outside a transaction
-// can tell; in an Almanac transaction, use [Tx.OnCommit]. A stored handle does not remember it.
+// refers to the earlier job. Only an enqueue outside a transaction can tell; in an Almanac
+// transaction, use [Tx.OnCommit]. A stored handle does not remember it.
 func (h Handle[R]) Duplicate() bool { return h.duplicate }
 
 // Queue returns the name of the job's queue, which is its topic.
 func (h Handle[R]) Queue() string { return h.queue }
 
 // Event identifies the job for calls such as [Tx.SendSignal] and [Events.Reschedule].
-func (h Handle[R]) Event() EventRef { return EventRef{MessageID: h.id, OrderingKey: []byte(h.key)} }
+func (h Handle[R]) Event() EventRef {
+	return EventRef{MessageID: h.id, OrderingKey: []byte(h.key), Exact: true}
+}
 
 // Result is like the function [Result], but also waits while the job is unknown, because it may
 // still be in a transaction. Only ctx ends the wait for a job that was rolled back or has expired.
+//
+// It fails with ReasonInvalid if the handle comes from an enqueue with both an ID and a Database.
 func (h Handle[R]) Result(ctx context.Context) (R, error) {
+	var zero R
+	if h.mayLag {
+		return zero, &Error{
+			Reason: ReasonInvalid,
+			Message: fmt.Sprintf("cannot wait for the job %s, because its ID may name an earlier job "+
+				"while it is in the outbox", h),
+			Remedy: "enqueue it without an ID; or if the ID is new, rebuild the handle with ParseHandle",
+		}
+	}
 	c, err := h.client(ctx)
 	if err != nil {
-		var zero R
 		return zero, err
 	}
 	for n := 0; ; n++ {
@@ -170,6 +184,7 @@ func (h Handle[R]) cancel(ctx context.Context, force bool) (EventAnswer, error) 
 // job that is still in the outbox.
 func (h Handle[R]) CancelIn(ctx context.Context, db Database) error {
 	c, _ := h.client(ctx) // The outbox needs none.
+	noteCancels(ctx, &almanacv1.EventRef{MessageId: h.id})
 	return db.exec(ctx, c, cancelSQL, h.queue, h.id, h.key)
 }
 

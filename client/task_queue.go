@@ -23,12 +23,14 @@ const (
 	defaultTaskBackoff    = time.Second
 	defaultTaskMaxBackoff = time.Hour
 	defaultQueueRetention = 7 * 24 * time.Hour
-	defaultDeadRetention  = 30 * 24 * time.Hour
 	// spareDeliveries is how many deliveries beyond a job's attempts may end in a crash.
 	spareDeliveries = 15
 	// maxDeliveries is the highest limit that a group can have.
 	maxDeliveries = 1_000_000
 )
+
+// oldDeadRetention is the retention of dead jobs that the clients up to 0.5.0 gave to a new queue.
+const oldDeadRetention = 30 * 24 * time.Hour
 
 func deliveriesFor(attempts uint32) uint32 { return min(attempts+spareDeliveries, maxDeliveries) }
 
@@ -50,7 +52,7 @@ type QueueOptions struct {
 	Backoff       time.Duration // the delay after the first failure, which then doubles; 1 s by default
 	MaxBackoff    time.Duration // 1 h by default
 	Retention     time.Duration // how long finished jobs and their results are kept; 7 days by default
-	DeadRetention time.Duration // how long dead jobs are kept; 30 days by default
+	DeadRetention time.Duration // how long dead jobs are kept; by default, until they are purged
 
 	Ordered     bool    // jobs with the same key run one at a time, in order
 	Rate        float64 // maximum number of jobs that start per second, over all workers
@@ -104,11 +106,10 @@ func (q *Queue) initialPolicy() *almanacv1.GroupPolicy {
 	attempts := max(q.options.Attempts, defaultTaskAttempts)
 	first, limit := backoffRange(q.options.Backoff, q.options.MaxBackoff, defaultTaskBackoff, defaultTaskMaxBackoff)
 	p := &almanacv1.GroupPolicy{
-		MaxAttempts:     &attempts,
-		MaxDeliveries:   new(deliveriesFor(attempts)),
-		BackoffMs:       new(wire.Millis(first)),
-		BackoffMaxMs:    new(wire.Millis(limit)),
-		DeadRetentionMs: new(wire.Millis(defaultDeadRetention)),
+		MaxAttempts:   &attempts,
+		MaxDeliveries: new(deliveriesFor(attempts)),
+		BackoffMs:     new(wire.Millis(first)),
+		BackoffMaxMs:  new(wire.Millis(limit)),
 	}
 	proto.Merge(p, q.statedPolicy())
 	return p
@@ -183,6 +184,9 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 		first, limit := backoffRange(o.Backoff, o.MaxBackoff,
 			wire.Duration(current.GetBackoffMs()), wire.Duration(current.GetBackoffMaxMs()))
 		wanted.BackoffMs, wanted.BackoffMaxMs = new(wire.Millis(first)), new(wire.Millis(limit))
+	}
+	if wanted.DeadRetentionMs == nil && current.GetDeadRetentionMs() == wire.Millis(oldDeadRetention) {
+		wanted.DeadRetentionMs = statedRetention(Forever)
 	}
 	// Other workers may have tasks with more attempts, so these limits only rise.
 	if q.options.Ordered && wanted.KeyInFlight == nil && current.GetKeyInFlight() > 1 {

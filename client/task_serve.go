@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -38,7 +39,8 @@ type Middleware func(ctx context.Context, e *Event, next func(context.Context) e
 // limits its rate or its running jobs only when a slot is free.
 //
 // A job of an unknown task is snoozed for a newer worker, and reported to Options.Warn. A job
-// without a task's name, or whose argument cannot be decoded, becomes a dead letter.
+// without a task's name, or whose argument cannot be decoded, becomes a dead letter. If a task has
+// no cron rule, the runs of its stored rule fail until [Client.PruneCron] deletes that.
 func (c *Client) Serve(ctx context.Context, o ServeOptions, handlers ...TaskHandler) error {
 	work := WorkOptions{Concurrency: o.Concurrency, StopTimeout: o.StopTimeout}
 	if err := work.check(); err != nil {
@@ -81,7 +83,7 @@ func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ e
 		return nil, rpcerr.Invalid("at least one handler is required")
 	}
 	for _, h := range handlers {
-		if err := h.check(); err != nil {
+		if err := cmp.Or(h.check(), h.checkCronWeekdays()); err != nil {
 			return nil, err
 		}
 		i := slices.IndexFunc(queues, func(q *servedQueue) bool { return q.name == h.queue.name })
@@ -136,10 +138,14 @@ func (q *servedQueue) plan(serving context.Context, e *Event, middleware []Middl
 }
 
 func (q *servedQueue) handlerOf(e *Event) TaskHandler {
-	if h, known := q.handlers[headerValue(e.Headers, headerTask)]; known {
-		return h
+	h, known := q.handlers[headerValue(e.Headers, headerTask)]
+	switch {
+	case !known:
+		return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
+	case q.isUnstatedRun(e):
+		return h.onlyIfStarted()
 	}
-	return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
+	return h
 }
 
 // runUnknown handles a job whose task has no handler.

@@ -281,6 +281,9 @@ func (tx *Tx) Put(key, value []byte) error {
 
 // Delete deletes all keys in a span, as the transaction sees them.
 func (tx *Tx) Delete(ctx context.Context, span Span) error {
+	if err := checkDelete(span.deleteRequest()); err != nil {
+		return err
+	}
 	if !span.prefix && !span.toEnd && len(span.end) == 0 {
 		return tx.delete(span.key)
 	}
@@ -380,6 +383,7 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	// server rejects an operation, it reports the index in r.Items. That index can then serve as
 	// Refusal.Call without conversion.
 	for i := range t.eventOps {
+		noteCancels(ctx, t.eventOps[i].item.GetCancel().GetEvents()...)
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}
 	for _, k := range order {

@@ -109,13 +109,17 @@ func Snooze(delay time.Duration) error {
 	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
 }
 
-// GiveUp wraps an error, so that [Events.Work] dead-letters the event without retrying it.
+// GiveUp wraps an error, so that [Events.Work] dead-letters the event without retrying it. Unlike
+// any other dead letter of an ordered group, that one does not block its ordering key.
 func GiveUp(err error) error {
 	if err == nil {
 		err = errors.New("the handler gave up")
 	}
 	return &verdict{err, NackOptions{GiveUp: true}}
 }
+
+// exhausted is like GiveUp, for an error that a later retry may cure.
+func exhausted(err error) error { return &verdict{err, NackOptions{GiveUp: true, exhausted: true}} }
 
 func nackFor(err error) (o NackOptions) {
 	if v, ok := errors.AsType[*verdict](err); ok {

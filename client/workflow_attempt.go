@@ -92,6 +92,8 @@ func (j workflowJob) LogFailure(step string, err error) {
 		"step", step, "job", j.event.name())
 }
 
+func (j workflowJob) Returned(f *workflow.Finish) { j.finish.Store(f) }
+
 func (j workflowJob) Warn(message string) {
 	e := j.event
 	j.sub.c.warn(fmt.Sprintf("job %q of workflow %q in queue %q %s", e.name(), e.Task(), e.Topic, message))

@@ -76,6 +76,7 @@ type flowChildren struct {
 	events       []NewEvent
 	hashes       []string
 	areWorkflows bool
+	topic        string // where the last check has found the children
 }
 
 func (c *flowChildren) Hashes() []string { return c.hashes }
@@ -103,7 +104,7 @@ func (c *flowChildren) Prepare() (*history.Published, workflow.CommitFunc) {
 }
 
 func (c *flowChildren) Check(ctx context.Context, p *history.Published) ([]workflow.ChildState, error) {
-	records, err := c.endedRecords(ctx, p)
+	records, err := c.find(ctx, p)
 	if err != nil {
 		return nil, err
 	}
@@ -117,10 +118,29 @@ func (c *flowChildren) Check(ctx context.Context, p *history.Published) ([]workf
 	return found, nil
 }
 
+// find reads the children in the queue that the history names. If the code names another one, a
+// restore may have copied them there. The copies come first, because the originals may still exist,
+// and belong to the original parent.
+func (c *flowChildren) find(ctx context.Context, p *history.Published) ([]*almanacv1.JobRecord, error) {
+	if c.queue.name != p.Queue {
+		c.topic = c.queue.name
+		records, err := c.endedRecords(ctx, p)
+		missing := ReasonOf(err) == ReasonNotFound || slices.ContainsFunc(records, isUnknownJob)
+		if !missing {
+			return records, err
+		}
+	}
+	c.topic = p.Queue
+	return c.endedRecords(ctx, p)
+}
+
+func isUnknownJob(r *almanacv1.JobRecord) bool {
+	return r != nil && r.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN
+}
+
 // endedRecords returns the record of each child that has ended, and nil for each other one.
 func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) ([]*almanacv1.JobRecord, error) {
-	// A fix or a restore can have changed the queue's name since the children were published.
-	group := results.Group{Topic: c.queue.name, Name: QueueGroup}
+	group := results.Group{Topic: c.topic, Name: QueueGroup}
 	records := make([]*almanacv1.JobRecord, len(p.Hashes))
 	for slices.Contains(records, nil) {
 		var indexes []int
@@ -136,10 +156,6 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 			return nil, err
 		}
 		for _, record := range response.Records {
-			if record.Status == almanacv1.JobStatus_JOB_STATUS_UNKNOWN && group.Topic != p.Queue {
-				return nil, rpcerr.Invalid("the children were published to topic %q, and one is unknown in %q",
-					p.Queue, group.Topic)
-			}
 			records[indexes[record.Index]] = record
 		}
 		if !response.Incomplete {
@@ -152,9 +168,9 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes []int) error {
 	var refs []EventRef
 	for _, i := range indexes {
-		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i)})
+		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i), Exact: true})
 	}
-	changes, err := c.flow.job.sub.c.Events.Cancel(ctx, c.queue.name, refs...)
+	changes, err := c.flow.job.sub.c.Events.Cancel(ctx, c.topic, refs...)
 	if retry.ClusterDown(err) { // The next check cancels them again.
 		return nil
 	}

@@ -8,6 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 // These are the reasons for which [Workflow.SignalOrStart] stores no signal.
@@ -22,8 +23,9 @@ const (
 // existed. The options must not set Replace, Tx or Database.
 //
 // If the job ends before the signal arrives, SignalOrStart starts another, until ctx ends or
-// Options.Timeout has passed. However, a signal that arrives after the function's last receive and
-// before the job's end is stored, and is never read.
+// Options.Timeout has passed. If the function returns before it has received the signal, the job
+// restarts with the argument, which may have 255 KiB as JSON. If that run receives none of the
+// unread signals either, the job becomes dead.
 //
 // If the job is dead or cancelling, the call stores no signal, and fails with [ReasonWorkflowDead]
 // or [ReasonWorkflowCancelling]. After an error with ReasonUnknownOutcome, the job may have
@@ -41,6 +43,12 @@ func (w Workflow[A, R]) SignalOrStart(
 	if err != nil {
 		return Handle[R]{}, err
 	}
+	signal.Start, err = encodeStart(argument)
+	if err != nil {
+		return Handle[R]{}, err
+	}
+	// The signal needs a job that can read it, so even a repeated step starts one after a cancel.
+	ctx = context.WithValue(ctx, originKey{}, nil)
 	ctx, cancel := c.pool.WithTimeout(ctx)
 	defer cancel()
 	for repeats := 0; ; repeats++ {
@@ -50,7 +58,7 @@ func (w Workflow[A, R]) SignalOrStart(
 		}
 		handle := handles[0]
 		if err != nil {
-			return handle, err
+			return handle, handle.explainRefusal(ctx, err)
 		}
 		// The signal names its job by position. With the ID, a retry after a lost response could
 		// reach a newer job, which would store the signal a second time.
@@ -68,6 +76,23 @@ func (w Workflow[A, R]) SignalOrStart(
 			return handle, e
 		}
 	}
+}
+
+func encodeStart[A any](argument A) ([]byte, error) {
+	payload, err := encodeArgument(argument)
+	if err != nil {
+		return nil, err
+	}
+	start := history.NewStart(payload)
+	if len(start) > history.MaxStartBytes {
+		return nil, &Error{
+			Reason: ReasonTooLarge,
+			Message: fmt.Sprintf("the argument of SignalOrStart needs %d bytes, which exceeds the limit of %d KiB",
+				len(start), history.MaxStartBytes>>10),
+			Remedy: "store the value elsewhere, and pass a reference to it",
+		}
+	}
+	return start, nil
 }
 
 func checkSignalOrStart(o *EnqueueOptions, name string) error {
@@ -94,14 +119,11 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 		switch {
 		case err != nil:
 			return false, err
-		case record.Status == almanacv1.JobStatus_JOB_STATUS_DEAD:
-			return false, h.errTaken(ReasonWorkflowDead, "is dead",
-				"retry the job, or end it with ForceCancel so that a new one can start")
-		case record.Cancelling:
-			return false, h.errTaken(ReasonWorkflowCancelling, "is cancelling",
-				"wait for the job's end, and then call SignalOrStart again")
 		case hasFinished(record.Status): // Another group of the topic may still hold the ID.
 			return true, nil
+		}
+		if err := h.checkListening(record); err != nil {
+			return false, err
 		}
 	}
 	outcome, err := h.c.Records.Signal(ctx, signal)
@@ -114,7 +136,32 @@ func (h Handle[R]) signalUnlessEnded(ctx context.Context, signal *almanacv1.Reco
 		return false, h.errTaken(ReasonAlreadyExists, "is not a workflow",
 			"give the workflow an ID that no task of its queue uses")
 	}
-	return signalOutcomes[outcome] == SignalLate, nil
+	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE, nil
+}
+
+// checkListening returns an error if the job is dead or cancelling.
+func (h Handle[R]) checkListening(record *almanacv1.JobRecord) error {
+	switch {
+	case record.Status == almanacv1.JobStatus_JOB_STATUS_DEAD:
+		return h.errTaken(ReasonWorkflowDead, "is dead",
+			"retry the job, or end it with ForceCancel so that a new one can start")
+	case record.Cancelling:
+		return h.errTaken(ReasonWorkflowCancelling, "is cancelling",
+			"wait for the job's end, and then call SignalOrStart again")
+	}
+	return nil
+}
+
+// explainRefusal gives a refused enqueue the reason that the state of the ID's job implies, if any.
+func (h Handle[R]) explainRefusal(ctx context.Context, refusal error) error {
+	if ReasonOf(refusal) != ReasonInvalid {
+		return refusal
+	}
+	record, err := h.Describe(ctx)
+	if err != nil {
+		return refusal
+	}
+	return cmp.Or(h.checkListening(record), refusal)
 }
 
 // hasFinished reports whether a job has ended in a way that no retry can undo.

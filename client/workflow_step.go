@@ -138,6 +138,7 @@ func (s flowStep) IdempotencyKey() string { return s.key }
 func evaluateInFlow[T any](
 	ctx context.Context, flow *Flow, name, key string, f func(context.Context) (T, error),
 ) ([]byte, error) {
+	ctx = withOrigin(ctx, key)
 	value, err := f(context.WithValue(ctx, stepKey{}, flowStep{key}))
 	if err != nil {
 		return nil, err

@@ -91,55 +91,57 @@ func TestOutputWriteErrorsAreReported(t *testing.T) {
 	}
 }
 
-// wantDoubt runs a command without a terminal, which only warns, and then declines it on one.
-func (s *shell) wantDoubt(line, warning string) {
-	s.t.Helper()
-	for _, s.terminal = range []bool{false, true} {
-		r := s.input("n\n", strings.Fields(line)...)
-		declined := strings.Contains(r.err, "was not confirmed")
-		if !strings.Contains(r.err, warning) || declined != s.terminal {
-			s.t.Errorf("%s, with a terminal: %t: %+v", line, s.terminal, r)
-		}
-	}
-	s.terminal = false
-}
-
-func TestChangesDoubtATimeOfDayThatIsStillToCome(t *testing.T) {
+func TestChangesRefuseAFailureTimeThatIsStillToCome(t *testing.T) {
 	t.Parallel()
 	s := newShell(t)
 	s.ok("topic", "create", "t")
-	s.ok("group", "create", "t", "--group", "g")
+	s.ok("event", "publish", "t", "x")
+	s.ok("event", "subscribe", "t", "--group", "g", "--count", "1", "--nack", "--give-up")
 	zone := "UTC"
 	if time.Now().UTC().Hour() > 12 {
 		zone = "Etc/GMT+12" // Midnight is hours away there.
 	}
-	for _, command := range []string{"event cancel t --state dead", "event retry t --state dead", "dlq redrive t"} {
-		s.wantDoubt(command+" --group g --failed-before 23:59 --tz "+zone, "is still to come")
+	run := func(command, before string) result {
+		return s.run(append(strings.Fields(command), "--group", "g", "--tz", zone, "--failed-before", before)...)
 	}
-	purge := func(before string) string {
-		return s.run("dlq", "purge", "t", "--group", "g", "--tz", zone, "--failed-before", before).err
-	}
-	if got := purge("23:59"); !strings.Contains(got, "is still to come") {
-		t.Errorf("the purge prints %q", got)
-	}
-	for _, before := range []string{"00:00", "yesterday 23:59", "today 23:59", "2100-01-01 23:59"} {
-		s.want(purge(before), "")
-	}
-}
-
-func TestRetentionsDoubtMinutesThatMayMeanMonths(t *testing.T) {
-	t.Parallel()
-	s := newShell(t)
-	const warning = "6m, m means minutes; write 186d for months"
-	s.wantDoubt("outbox relay --keep-applied 6m --poll-interval 0s", warning)
-	for _, line := range []string{
-		"topic create t --retention ", "topic alter t --dedup-window ", "group create t --group g --dead-retention ",
-		"group alter t --group g --dead-retention ", "dlq purge t --group g --older-than ",
+	for _, command := range []string{
+		"event cancel t --state dead", "event retry t --state dead", "dlq redrive t", "dlq purge t --yes",
 	} {
-		for value, doubted := range map[string]bool{"6m": true, "6min": false, "90m": false} {
-			if r := s.run(strings.Fields(line + value)...); strings.Contains(r.err, "m means minutes") != doubted {
-				t.Errorf("%s%s: %+v", line, value, r)
+		for before, remedy := range map[string]string{
+			"23:59": "if you mean yesterday", "today 23:59": "if you mean yesterday",
+			"tomorrow 23:59": "specify a time up to", "2100-01-01 23:59": "specify a time up to",
+		} {
+			if r := run(command, before); r.code == 0 || !strings.Contains(r.err, remedy) {
+				t.Errorf("%s before %s: %+v", command, before, r)
 			}
 		}
 	}
+	if r := run("dlq purge t", "yesterday 00:00"); r.code != 0 {
+		t.Errorf("a purge before a time that has passed: %+v", r)
+	}
+	if r := run("event list t --state dead", "23:59"); r.code != 0 || strings.Count(r.out, "\n") != 1 {
+		t.Errorf("the dead jobs: %+v", r)
+	}
+}
+
+func TestRetentionsRefuseMinutesThatMayMeanMonths(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	for _, line := range []string{
+		"topic create t --retention", "topic alter t --dedup-window", "group create t --group g --dead-retention",
+		"group alter t --group g --dead-retention", "dlq purge t --group g --older-than",
+		"keyspace create k --history", "keyspace alter k --history", "outbox relay --keep-applied",
+		"backup prune b --keep", "backup run b --keep", "backup run b --keep-all", "backup run b --keep-hourly",
+	} {
+		s.wantFailure(line+" 6m", cli.ExitUsage, "write 6min for minutes, or 186d for months")
+	}
+	s.wantFailure("topic create t --retention 60m", cli.ExitUsage, "write 60min for minutes, or 1860d for months")
+	s.wantFailure("topic create t --retention 6m15d", cli.ExitUsage, "186d15d for months")
+	s.ok("topic", "create", "t")
+	for _, retention := range []string{"6min", "186d15d", "1h30m", "6m30s", "PT6M", "0m"} {
+		s.ok("topic", "alter", "t", "--retention", retention)
+	}
+	s.ok("group", "create", "t", "--group", "g", "--ack-deadline", "5m")
+	s.ok("event", "publish", "t", "x", "--in", "5m")
+	s.ok("dlq", "redrive", "t", "--group", "g", "--older-than", "5m")
 }

@@ -59,7 +59,7 @@ const outputHelp = `Results go to stdout. Messages and progress go to stderr.
 With -o json, each result is one JSON object on its own line. An event's position (its place in
 a partition) is a string. A revision (the timestamp of a write) appears twice: as a number in
 <field>, and as a string in <field>_str. A value that is not valid UTF-8 appears base64-encoded
-in <field>_base64.`
+in <field>_base64. Characters outside ASCII are escaped, as in \u00fc, so no shell alters them.`
 
 const sizesHelp = `The sizes 512MiB, 256Mi and 512m use powers of 1024. 1GB and 1G use powers of 1000.`
 
@@ -74,7 +74,8 @@ or "9:00 Asia/Kolkata".
 Ambiguous dates such as 01/02/2027 or 202803150800 are rejected. Times that a daylight saving
 change skips or repeats are also rejected.
 
-Durations: use a form such as 100ms, 90m, 1d12h, 2w or PT15M. A day is 24 hours.`
+Durations: use a form such as 100ms, 90m, 1d12h, 2w or PT15M. A day is 24 hours. If data is
+deleted after the duration, 6m is rejected, because it may mean months: write 6min or 186d.`
 
 // addHelp adds the help topics to root, and replaces root's own help page.
 func addHelp(root *cobra.Command) {

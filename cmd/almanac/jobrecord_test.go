@@ -80,7 +80,7 @@ func TestEventGetFollowsJobRecord(t *testing.T) {
 	s.wantJob("text", `status +\w+\nprogress`, `nap +slept`, `wait .* signalled .*\n.* signal .* true\n`)
 
 	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
-	s.want(s.ok("event", "signal", "t", "other", "--id", "j"), "late\n")
+	s.wantFailure("event signal t other --id j", 1, "its job has ended")
 	s.wantOutput("event list t --group g --state succeeded", `^t/0 \S+ id=j ended .* x\n$`)
 	s.expireEvent()
 	s.wantJob("text", `payload +x`, `status +succeeded`, `result +42`, `step +create`)

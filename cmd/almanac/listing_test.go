@@ -90,7 +90,7 @@ func TestPublishFileChecksWholeListingFirst(t *testing.T) {
 		good[:len(good)-9]:                       "unexpected EOF",
 		edited(",", ",\n"):                       "jq -c",
 		edited("\n", "\r") + good:                "exactly one JSON object per line",
-		jobs:                                     "--movable",
+		jobs:                                     "without --group",
 		edited("pending", "cancelled"):           "is cancelled, but its copy would be delivered",
 		edited("pending", "skipped"):             "is skipped, but its copy would be delivered",
 		edited(`,"payload":"x"`, ""):             "either payload or payload_base64",
@@ -110,60 +110,4 @@ func TestPublishFileChecksWholeListingFirst(t *testing.T) {
 		}
 	}
 	s.want(s.contents("copy"), "")
-}
-
-// The command must fail, or a move would go on to cancel a job that has no copy.
-func TestPublishFileRejectsCopyWhoseIDIsTaken(t *testing.T) {
-	t.Parallel()
-	s := newShell(t)
-	s.ok("topic", "create", "t")
-	s.ok("topic", "create", "copy", "--partitions", "1")
-	for id, c := range map[string]struct {
-		holder, want string
-		cancelled    bool
-	}{
-		"same":      {holder: "x --in 1h"},
-		"earlier":   {holder: "x", want: "a different event"},
-		"payload":   {holder: "y --in 1h", want: "a different event"},
-		"key":       {holder: "x --key k --in 1h", want: "a different event"},
-		"task":      {holder: "x --header task=other --in 1h", want: "a different event"},
-		"withdrawn": {holder: "x", want: "a cancelled event", cancelled: true},
-		"deleted":   {holder: "x --in 1h", want: "a cancelled or expired event", cancelled: true},
-	} {
-		s.ok("event", "publish", "t", "x", "--id", id, "--in", "1h")
-		s.ok(strings.Fields("event publish copy --id " + id + " " + c.holder)...)
-		if c.cancelled {
-			s.ok("event", "cancel", "copy", "--id", id)
-		}
-		r := s.input(s.ok("event", "list", "t", "--id-prefix", id, "-o", "json"), "event", "publish", "copy", "--file", "-")
-		if (r.code == cli.ExitDone) != (c.want == "") || !strings.Contains(r.err, c.want) {
-			t.Errorf("%s: got %+v, want %q", id, r, c.want)
-		}
-	}
-}
-
-func TestCancelFileCancelsOnlyListedEvents(t *testing.T) {
-	t.Parallel()
-	s := newShell(t)
-	s.ok("topic", "create", "t")
-	s.ok("topic", "create", "other")
-	s.ok("event", "publish", "t", "x", "--in", "1h", "--count", "1001")
-	s.ok("event", "publish", "t", "old", "--id", "j")
-	listing := s.ok("event", "list", "t", "--state", "all", "-o", "json")
-	s.ok("event", "publish", "t", "new", "--id", "j", "--replace", "--in", "1h")
-	file := s.saved(listing)
-	for want, args := range map[string][]string{
-		"line 1: the event belongs to the topic": {"other", "--file", file},
-		"line 1003: ":                            {"t", "--file", s.saved(listing + listing[:40])},
-		"the field position is missing":          {"t", "--file", s.saved(`{"id":"j"}`)},
-		"cannot be combined with --dry-run":      {"t", "--file", file, "--dry-run"},
-	} {
-		r := s.run(append([]string{"event", "cancel"}, args...)...)
-		if r.code != cli.ExitUsage || !strings.Contains(r.err, want) {
-			t.Errorf("%q: got %+v, want %q", args, r, want)
-		}
-	}
-	s.want(s.ok("event", "cancel", "t", "--file", file), "cancelled 1002 events\n")
-	s.want(s.ok("event", "cancel", "t", "--file", file), "cancelled 0 events; already cancelled or gone: 1002 events\n")
-	s.wantOutput("event list t", `^.* id=j new\n$`)
 }

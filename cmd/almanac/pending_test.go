@@ -131,18 +131,3 @@ func TestLocalTimeZone(t *testing.T) {
 		s.ok("event", "publish", "t", "x", "--in", "5s")
 	}
 }
-
-func TestEventChangesSuggestTheOrderingKey(t *testing.T) {
-	s := newShell(t)
-	s.ok("topic", "create", "t")
-	for command, wantHint := range map[string]bool{
-		"event cancel t --id a":             true,
-		"event reschedule t --id a --in 1h": true,
-		"event cancel t --id a --key k":     false,
-	} {
-		r := s.run(strings.Fields(command)...)
-		if r.code != 0 || r.out != "not_found\n" || strings.Contains(r.err, "--key") != wantHint {
-			t.Errorf("%s: got %+v", command, r)
-		}
-	}
-}

@@ -18,8 +18,6 @@ const eventLines = `{"payload":"one","id":"a","key":"k","in":"1h"}
 {"payload":"five","id":"a","key":"k"}
 {"payload_base64":"AAE=","headers":{"h":"v"},"at":4102444800123}`
 
-// The message ID of a cancelled event stays reserved. Publishing it again reports that nothing was
-// published, and prints no due time.
 func TestPublishUnderACancelledID(t *testing.T) {
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1")
@@ -29,22 +27,11 @@ func TestPublishUnderACancelledID(t *testing.T) {
 		t.Errorf("pending: %+v", r)
 	}
 	s.ok("event", "cancel", "t", "--id", "a")
-	if r := s.run(publish...); r.code != cli.ExitDone || r.out != "t/0 duplicate of a cancelled event id=a\n" ||
-		!strings.Contains(r.err, "event a was cancelled") {
-		t.Errorf("cancelled: %+v", r)
-	}
-	if r := s.run(append(publish, "-o", "json")...); !strings.Contains(r.out,
-		`"due_ms":0,"outcome":"duplicate","cancelled":true}`) {
-		t.Errorf("cancelled: %+v", r)
-	}
-	if r := s.run(append(publish, "--replace")...); r.err != "" || !strings.Contains(r.out, " due Fri 2100-01-01 ") {
-		t.Errorf("replaced: %+v", r)
-	}
+	s.wantOutput(strings.Join(publish, " "), " due Fri 2100-01-01 00:00:00.000 UTC\n$")
 	s.ok("event", "publish", "t", "now", "--id", "b")
 	s.ok("event", "cancel", "t", "--id", "b")
-	if r := s.run("event", "publish", "t", "now", "--id", "b"); !strings.Contains(r.err, "event b was cancelled") {
-		t.Errorf("withdrawn: %+v", r)
-	}
+	s.wantOutput("event publish t now --id b", " UTC\n$")
+	s.wantFailure("event publish t now --id b --header task=other", cli.ExitError, "another task")
 }
 
 // An import that the topic's rate limit slows down publishes every event exactly once, even if it

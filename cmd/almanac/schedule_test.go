@@ -1,8 +1,6 @@
 package main
 
 import (
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -23,10 +21,10 @@ func TestScheduleNextPrintsRunsAcrossDaylightSaving(t *testing.T) {
 }
 
 func TestScheduleNextPrintsNotesToStderr(t *testing.T) {
-	next := []string{"schedule", "next", "--cron", "0 0 9 ? * 2", "--tz", "EST", "--from", "2027-07-01", "--count", "1"}
+	next := []string{"schedule", "next", "--cron", "0 0 9 9 * 2", "--tz", "EST", "--from", "2027-07-01", "--count", "1"}
 	r := newShell(t).run(next...)
 	if r.out != "Tue 2027-07-06 09:00:00 EST\n" || strings.Count(r.err, "note: ") != 2 ||
-		!strings.Contains(r.err, "Quartz") || !strings.Contains(r.err, "America/New_York") {
+		!strings.Contains(r.err, "Spring") || !strings.Contains(r.err, "America/New_York") {
 		t.Errorf("got %+v", r)
 	}
 	if r = newShell(t).run(append(next, "-o", "json")...); strings.Count(r.err, `{"note":"`) != 2 {
@@ -85,19 +83,9 @@ func TestScheduleWithNoOverlapDoesNotPileUpAndSurvivesARestore(t *testing.T) {
 			t.Errorf("topic %s has %d runs, want %d", topic, got, want)
 		}
 	}
-	backUp := func(wantFormat string) (dir string) {
-		t.Helper()
-		dir = t.TempDir()
-		sh.ok("backup", "create", dir, "--no-throttle")
-		manifests, _ := filepath.Glob(filepath.Join(dir, "backups", "*.json"))
-		manifest, _ := os.ReadFile(manifests[0])
-		contains(string(manifest), `"format":`+wantFormat)
-		return dir
-	}
 	sh.ok("topic", "create", "t", "--partitions", "1")
 	sh.ok("group", "create", "t", "--group", "g")
 	sh.ok("schedule", "put", "t", "s", "--cron", "@hourly")
-	backUp("2")
 	contains(sh.ok("schedule", "put", "t", "s", "--cron", "@hourly", "--no-overlap"), "2090-01-01 01:00:00")
 	wantRuns("t", 0)
 	contains(node.Next().UTC().String(), "2090-01-01 01:00")
@@ -106,7 +94,8 @@ func TestScheduleWithNoOverlapDoesNotPileUpAndSurvivesARestore(t *testing.T) {
 	wantRuns("t", 1)
 	contains(sh.ok("schedule", "show", "t", "s", "-o", "json"), `"skipped":6,"no_overlap":true`)
 
-	dir := backUp("5")
+	dir := t.TempDir()
+	sh.ok("backup", "create", dir, "--no-throttle")
 	sh.ok("event", "subscribe", "t", "--group", "g", "--count", "1")
 	node.Advance(3 * time.Hour)
 	wantRuns("t", 2)

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/json"
 	"strings"
 	"testing"
 )
@@ -10,44 +9,65 @@ func TestTxnReportsFailedCondition(t *testing.T) {
 	s := newShell(t)
 	const lock = "if lock absent\nput lock mine\n"
 	for _, x := range []struct {
-		script, flag string
-		code         int
-		out          string
+		script string
+		code   int
+		out    string
 	}{
-		{lock, "--exit-code", 0, "done"},
-		{lock, "--exit-code=false", 0, "a condition does not hold, so nothing was done"},
-		{lock, "--exit-code", 1, "a condition does not hold, so nothing was done"},
-		{lock + "else\nput waiting me", "--exit-code", 1, "a condition does not hold, so the else part was done"},
+		{lock, 0, "done"},
+		{lock, 1, "a condition does not hold, so nothing was done"},
+		{lock + "else", 0, "a condition does not hold, so nothing was done"},
+		{lock + "else\nput waiting me", 0, "a condition does not hold, so the else part was done"},
 	} {
-		r := s.input(x.script, "txn", x.flag)
+		r := s.input(x.script, "txn")
 		if r.code != x.code || !strings.HasPrefix(r.out, x.out+", revision ") ||
 			strings.Contains(r.err, "compare_failed") != (x.code == 1) {
-			t.Errorf("%q with %s: %+v", x.script, x.flag, r)
+			t.Errorf("%q: %+v", x.script, r)
 		}
 	}
 }
 
-func TestTxnWarnsOfUnboundedDelete(t *testing.T) {
+func TestTxnRefusesUnboundedDelete(t *testing.T) {
 	s := newShell(t)
-	s.ok("keyspace", "create", "shop")
-	for script, want := range map[string]string{
-		"in shop\ndel \"\" prefix":                      "line 2 deleted every key in keyspace shop;",
-		"in shop\ndel a to ''":                          `line 2 deleted every key from "a" on in keyspace shop;`,
-		"in shop\ndel a prefix":                         "",
-		"in shop\nif a absent\ndel \"\" prefix\nelse\n": "",
+	s.ok("kv", "put", "a", "1")
+	for _, script := range []string{`del "" prefix`, "del a to ''", "if a exists\nelse\ndel '' PREFIX"} {
+		if r := s.input(script, "txn"); r.code != 2 || !strings.Contains(r.err, "almanac kv del") {
+			t.Errorf("%q: %+v", script, r)
+		}
+	}
+	if r := s.input("in shop\ndel '' prefix", "txn"); !strings.Contains(r.err, "--keyspace shop") {
+		t.Errorf("the remedy would delete in another keyspace: %+v", r)
+	}
+	if r := s.input(`get "" prefix`, "txn", "-o", "json"); !strings.Contains(r.out, `"key":"a"`) {
+		t.Errorf("the read of all keys: %+v", r)
+	}
+}
+
+func TestDeleteWithAnEmptyBoundRequiresYes(t *testing.T) {
+	s := newShell(t)
+	for _, bounds := range [][]string{{"", "--prefix"}, {"", ""}, {"a", ""}, {"", "z"}} {
+		s.ok("kv", "put", "m", "1")
+		del := append([]string{"kv", "del"}, bounds...)
+		if r := s.run(del...); r.code != 2 || !strings.Contains(r.err, "add --yes") {
+			t.Errorf("%q: %+v", bounds, r)
+		}
+		s.want(s.ok(append(del, "--yes")...), "deleted 1\n")
+	}
+}
+
+func TestConditionsRefuseOrderingAValueAgainstABareNumber(t *testing.T) {
+	s := newShell(t)
+	s.ok("topic", "create", "t")
+	for _, r := range []result{
+		s.input("if debt value > 50\nput a 1", "txn"),
+		s.input("publish t x only if debt value < 50", "txn"),
+		s.run("event", "publish", "t", "x", "--only-if", "debt value > 50"),
+		s.input(`{"payload":"x","only_if":"debt value > 50"}`, "event", "publish", "t", "--file", "-"),
 	} {
-		s.ok("kv", "put", "--keyspace", "shop", "a", "1")
-		r := s.input(script, "txn")
-		if r.code != 0 || !strings.Contains(r.err, want) || (want == "") != (r.err == "") {
-			t.Fatalf("%q: %+v", script, r)
-		}
-		if _, remedy, ok := strings.Cut(r.err, "with: almanac "); ok {
-			s.want(s.ok(strings.Fields(remedy)...), "a\t1\n")
+		if r.code == 0 || !strings.Contains(r.err, `write "50"`) {
+			t.Errorf("got %+v", r)
 		}
 	}
-	if r := s.input(`del "" prefix`, "txn", "-o", "json"); !json.Valid([]byte(r.err)) {
-		t.Errorf("the warning is not JSON: %q", r.err)
-	}
+	s.want(s.ok("event", "list", "t", "--state", "all"), "")
 }
 
 func TestTxnCancelsIfPending(t *testing.T) {

@@ -42,7 +42,7 @@ func TestCancellingWorkflowSurvivesARestoreAndWakesWithTheClock(t *testing.T) {
 	dir := t.TempDir()
 	s.ok("backup", "create", dir, "--no-throttle")
 	manifests, _ := filepath.Glob(filepath.Join(dir, "backups", "*.json"))
-	if manifest, _ := os.ReadFile(manifests[0]); !strings.Contains(string(manifest), `"format":5`) {
+	if manifest, _ := os.ReadFile(manifests[0]); !strings.Contains(string(manifest), `"format":6`) {
 		t.Errorf("0.2.0 would accept the manifest %s", manifest)
 	}
 	node = almanactest.Start(t)

@@ -142,6 +142,15 @@ groups:
         annotations:
           summary: A consumer group has moved events to its dead-letter queue.
           description: Find the group on the dashboard's front page, fix the cause of the errors, and retry the jobs.
+      - alert: AlmanacKeysBlocked
+        expr: >-
+          sum by (job, topic, group) (almanac_group_blocked_keys) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Dead letters block ordering keys of an ordered group.
+          description: Fix the cause of the errors, and run the command that `almanac cluster status` names.
       - alert: AlmanacPushFailing
         expr: >-
           sum by (job) (increase(almanac_push_requests_total{result!="acked"}[5m])) > 0

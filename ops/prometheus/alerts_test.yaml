@@ -17,6 +17,7 @@ tests:
       - {series: 'almanac_group_ready_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 0+60x40}
       - {series: 'almanac_schedule_runs_total{job="almanac",instance="a",result="skipped"}', values: 0+1x40}
       - {series: 'almanac_events_settled_total{job="almanac",instance="a",as="dead"}', values: 0x20 1x20}
+      - {series: 'almanac_group_blocked_keys{job="almanac",instance="a",topic="t",group="g"}', values: 1x40}
       - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0+1x40}
       - {series: 'almanac_store_write_stalled{job="almanac",instance="a",store="log"}', values: 1x40}
       - {series: 'almanac_node_disk_scarce{job="almanac",instance="a"}', values: 1x40}
@@ -42,6 +43,7 @@ tests:
           - {labels: '{alertname="AlmanacGroupFallingBehind"}', value: 1}
           - {labels: '{alertname="AlmanacScheduleRunsSkipped"}', value: 1}
           - {labels: '{alertname="AlmanacNewDeadLetters"}', value: 1}
+          - {labels: '{alertname="AlmanacKeysBlocked"}', value: 1}
           - {labels: '{alertname="AlmanacPushFailing"}', value: 1}
           - {labels: '{alertname="AlmanacDiskSlow"}', value: 1}
           - {labels: '{alertname="AlmanacDiskFull"}', value: 1}

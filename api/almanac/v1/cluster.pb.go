@@ -872,7 +872,9 @@ type Problem struct {
 	// The topic that `text` mentions.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The consumer group that `text` mentions.
-	Group         string `protobuf:"bytes,5,opt,name=group,proto3" json:"group,omitempty"`
+	Group string `protobuf:"bytes,5,opt,name=group,proto3" json:"group,omitempty"`
+	// Set if the problem is that dead letters block this many ordering keys of the group.
+	BlockedKeys   uint64 `protobuf:"varint,6,opt,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -940,6 +942,13 @@ func (x *Problem) GetGroup() string {
 		return x.Group
 	}
 	return ""
+}
+
+func (x *Problem) GetBlockedKeys() uint64 {
+	if x != nil {
+		return x.BlockedKeys
+	}
+	return 0
 }
 
 // NodeOverview describes a node and its current load.
@@ -5103,13 +5112,14 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\apending\x18\n" +
 	" \x03(\v2\x16.almanac.v1.EventCountR\apending\x12\x18\n" +
 	"\amissing\x18\v \x03(\tR\amissing\x12@\n" +
-	"\x0efailing_groups\x18\f \x03(\v2\x19.almanac.v1.GroupOverviewR\rfailingGroups\"\x81\x01\n" +
+	"\x0efailing_groups\x18\f \x03(\v2\x19.almanac.v1.GroupOverviewR\rfailingGroups\"\xa4\x01\n" +
 	"\aProblem\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\x12\x1b\n" +
 	"\trange_ids\x18\x03 \x03(\x04R\brangeIds\x12\x14\n" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x05 \x01(\tR\x05group\"\xbb\x01\n" +
+	"\x05group\x18\x05 \x01(\tR\x05group\x12!\n" +
+	"\fblocked_keys\x18\x06 \x01(\x04R\vblockedKeys\"\xbb\x01\n" +
 	"\fNodeOverview\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.almanac.v1.NodeR\x04node\x123\n" +
 	"\x03now\x18\x02 \x03(\v2!.almanac.v1.NodeOverview.NowEntryR\x03now\x12\x18\n" +

@@ -27,11 +27,11 @@ type DeadReason int32
 const (
 	// Not used.
 	DeadReason_DEAD_REASON_UNSPECIFIED DeadReason = 0
-	// The event failed as many times as GroupPolicy.max_attempts allows.
+	// The event failed as many times as GroupPolicy.max_attempts or its worker allows.
 	DeadReason_DEAD_REASON_ATTEMPTS DeadReason = 1
 	// The event was delivered as many times as GroupPolicy.max_deliveries allows.
 	DeadReason_DEAD_REASON_DELIVERIES DeadReason = 2
-	// A group member nacked the event with `give_up`.
+	// A group member nacked the event with `give_up`, and without `exhausted`.
 	DeadReason_DEAD_REASON_GIVEN_UP DeadReason = 3
 )
 
@@ -97,7 +97,9 @@ type DeadLetter struct {
 	// The most recent error text; may be empty. A failure without a text keeps the earlier one.
 	Error string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
 	// When the event was dead-lettered, in milliseconds since 1970.
-	DiedMs        int64 `protobuf:"varint,8,opt,name=died_ms,json=diedMs,proto3" json:"died_ms,omitempty"`
+	DiedMs int64 `protobuf:"varint,8,opt,name=died_ms,json=diedMs,proto3" json:"died_ms,omitempty"`
+	// The later events of its ordering key wait until it is retried, cancelled or purged.
+	BlocksKey     bool `protobuf:"varint,9,opt,name=blocks_key,json=blocksKey,proto3" json:"blocks_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -186,6 +188,13 @@ func (x *DeadLetter) GetDiedMs() int64 {
 		return x.DiedMs
 	}
 	return 0
+}
+
+func (x *DeadLetter) GetBlocksKey() bool {
+	if x != nil {
+		return x.BlocksKey
+	}
+	return false
 }
 
 // DeadLetterSelection selects dead letters of a group.
@@ -700,7 +709,7 @@ var File_almanac_v1_deadletters_proto protoreflect.FileDescriptor
 const file_almanac_v1_deadletters_proto_rawDesc = "" +
 	"\n" +
 	"\x1calmanac/v1/deadletters.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\"\x8c\x02\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\"\xab\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
@@ -712,7 +721,9 @@ const file_almanac_v1_deadletters_proto_rawDesc = "" +
 	"\bfailures\x18\x05 \x01(\rR\bfailures\x12.\n" +
 	"\x06reason\x18\x06 \x01(\x0e2\x16.almanac.v1.DeadReasonR\x06reason\x12\x14\n" +
 	"\x05error\x18\a \x01(\tR\x05error\x12\x17\n" +
-	"\adied_ms\x18\b \x01(\x03R\x06diedMs\"\xdc\x01\n" +
+	"\adied_ms\x18\b \x01(\x03R\x06diedMs\x12\x1d\n" +
+	"\n" +
+	"blocks_key\x18\t \x01(\bR\tblocksKey\"\xdc\x01\n" +
 	"\x13DeadLetterSelection\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12!\n" +

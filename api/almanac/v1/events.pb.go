@@ -32,7 +32,7 @@ const (
 	PublishOutcome_PUBLISH_OUTCOME_PUBLISHED PublishOutcome = 1
 	// The event was not published, because its message ID is a duplicate.
 	PublishOutcome_PUBLISH_OUTCOME_DUPLICATE PublishOutcome = 2
-	// The event replaced the pending event with the same message ID.
+	// The event replaced an unfinished event with the same message ID.
 	PublishOutcome_PUBLISH_OUTCOME_REPLACED PublishOutcome = 3
 	// The event was not published, because its expect_last condition did not hold.
 	PublishOutcome_PUBLISH_OUTCOME_CONFLICT PublishOutcome = 4
@@ -148,7 +148,8 @@ const (
 	AckOutcome_ACK_OUTCOME_UNSPECIFIED AckOutcome = 0
 	// The event is now acked.
 	AckOutcome_ACK_OUTCOME_DONE AckOutcome = 1
-	// The event was already acked or was cancelled, or this delivery was already nacked.
+	// The event was already acked or was cancelled, or this delivery was already nacked. A nack that
+	// ends a replaced event has this outcome too.
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
 	// The event does not exist or is not due yet.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
@@ -1767,11 +1768,13 @@ type NewEvent struct {
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
 	// The event's headers, which are delivered together with the payload.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The deduplication key; empty means none. Publishing an event reserves its message ID in the
-	// partition. While the ID is reserved, publishing another event with that ID has no effect.
+	// The deduplication key; empty means none. Publishing an event reserves its message ID for its
+	// ordering key. While the ID is reserved, publishing another event with that ID and key has no
+	// effect. That event is refused if its header `task` differs, or if the ID belongs to a workflow
+	// that is cancelling.
 	//
 	// The reservation lasts for the topic's deduplication window, and at least until the event is
-	// due. Cancelling the event does not end the reservation.
+	// due. Cancelling the event ends the reservation, except against a retry of its own publish.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Events with the same ordering key go to the same partition; empty means none.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
@@ -1779,8 +1782,9 @@ type NewEvent struct {
 	DueMs int64 `protobuf:"varint,5,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// How long after the publish the event falls due, in milliseconds; 0 means no delay.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// If set, this event replaces a pending event with the same message ID, including its due time.
-	// If there is no such pending event, this event is published as a new one, without deduplication.
+	// If set, this event replaces the unfinished event with the same message ID and ordering key, and
+	// is published even if that has ended. If it is running, it finishes its attempt first, and is
+	// not retried unless it has a step. Below feature level 10, only a pending event is replaced.
 	Replace bool `protobuf:"varint,7,opt,name=replace,proto3" json:"replace,omitempty"`
 	// Publish the event only if the most recent event with the same ordering key has this sequence
 	// number. This provides optimistic concurrency control per ordering key. The value -1 means that
@@ -1797,8 +1801,10 @@ type NewEvent struct {
 	// `traceparent`. A transaction ignores it.
 	Traceparent string `protobuf:"bytes,10,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	// If set, the deduplication window does not apply to this publish. The event is a duplicate
-	// exactly if the newest event with its message ID is unfinished or dead in some group, however
-	// old that is. The event must have a message ID, and must not set `replace`.
+	// exactly if the newest event with its message ID and ordering key is unfinished, however old
+	// that is. It must be unfinished in the group "workers", or in any group if the topic has no such
+	// group. If it is dead instead, the publish cancels it, or is refused if it is a workflow. The
+	// event must have a message ID, and must not set `replace`.
 	UniqueWhileUnfinished bool `protobuf:"varint,11,opt,name=unique_while_unfinished,json=uniqueWhileUnfinished,proto3" json:"unique_while_unfinished,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
@@ -2875,7 +2881,10 @@ type Nack struct {
 	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
 	// Redeliver the events after delay_ms, and count neither a failure nor a delivery. Unless
 	// SubscribeOpened.keeps_events is set, the server rejects this, or treats it as a plain nack.
-	Snooze        bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	Snooze bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	// With `give_up`: the failure is not permanent, but the member allows no further attempt. In an
+	// ordered group, the dead letter then blocks its ordering key.
+	Exhausted     bool `protobuf:"varint,10,opt,name=exhausted,proto3" json:"exhausted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2969,6 +2978,13 @@ func (x *Nack) GetError() string {
 func (x *Nack) GetSnooze() bool {
 	if x != nil {
 		return x.Snooze
+	}
+	return false
+}
+
+func (x *Nack) GetExhausted() bool {
+	if x != nil {
+		return x.Exhausted
 	}
 	return false
 }
@@ -4052,7 +4068,9 @@ type DeliveryUpdate struct {
 	// Orders the extensions of one delivery, for DELIVERY_ACTION_EXTEND. An extension cannot shorten
 	// the deadline after one with a higher number. If your durations vary, increase this number with
 	// each extension, because a request that has timed out can still arrive later.
-	Sequence      uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Sequence uint64 `protobuf:"varint,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// For DELIVERY_ACTION_GIVE_UP: see Nack.exhausted.
+	Exhausted     bool `protobuf:"varint,6,opt,name=exhausted,proto3" json:"exhausted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4120,6 +4138,13 @@ func (x *DeliveryUpdate) GetSequence() uint64 {
 		return x.Sequence
 	}
 	return 0
+}
+
+func (x *DeliveryUpdate) GetExhausted() bool {
+	if x != nil {
+		return x.Exhausted
+	}
+	return false
 }
 
 // UpdateDeliveriesResponse is the response to UpdateDeliveriesRequest.
@@ -4270,7 +4295,7 @@ func (x *AckResults) GetResults() []*AckResult {
 }
 
 // EventRef identifies an event in one of two ways. Either set `partition` and `handle`, or set
-// `message_id`. With `message_id`, also set `ordering_key` if the event has one.
+// `message_id`, with either `ordering_key` or `search` if the event may have a key.
 type EventRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's partition. It is not used if `message_id` is set.
@@ -4280,8 +4305,17 @@ type EventRef struct {
 	// The message ID. It identifies the event only while the topic remembers the ID for
 	// deduplication.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
-	// The event's ordering key, if it has one. It determines the event's partition.
-	OrderingKey   []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// The event's ordering key, if it has one. Events with different keys can share a message ID.
+	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
+	// If `ordering_key` is empty, and no event without a key has the message ID, look for the ID
+	// under all keys. The call fails with "invalid_argument" if several keys have it. Cancelled
+	// events count only if there is no other. Do not set this for an event that is known to have no
+	// key, because the search could find an unrelated one.
+	// In a JSON request it defaults to true. It has no effect below feature level 10.
+	Search *bool `protobuf:"varint,5,opt,name=search,proto3,oneof" json:"search,omitempty"`
+	// The call may repeat one that had another request ID, as a step's retry does. A search then
+	// fails instead of passing over a cancelled event, which may be the one that the call means.
+	Repeatable    bool `protobuf:"varint,6,opt,name=repeatable,proto3" json:"repeatable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4342,6 +4376,20 @@ func (x *EventRef) GetOrderingKey() []byte {
 		return x.OrderingKey
 	}
 	return nil
+}
+
+func (x *EventRef) GetSearch() bool {
+	if x != nil && x.Search != nil {
+		return *x.Search
+	}
+	return false
+}
+
+func (x *EventRef) GetRepeatable() bool {
+	if x != nil {
+		return x.Repeatable
+	}
+	return false
 }
 
 // StoredEvent is an event as it is stored in a topic.
@@ -6082,7 +6130,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12)\n" +
 	"\x05up_to\x18\x06 \x01(\v2\x14.almanac.v1.PositionR\x04upTo\"8\n" +
 	"\x0eSubscribeNacks\x12&\n" +
-	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\x95\x02\n" +
+	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\xbb\x02\n" +
 	"\x04Nack\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -6094,7 +6142,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\bdelay_ms\x18\x06 \x01(\x03R\adelayMs\x12\x17\n" +
 	"\agive_up\x18\a \x01(\bR\x06giveUp\x12\x14\n" +
 	"\x05error\x18\b \x01(\tR\x05error\x12\x1e\n" +
-	"\x06snooze\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06snooze\"\xe3\x01\n" +
+	"\x06snooze\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06snooze\x12$\n" +
+	"\texhausted\x18\n" +
+	" \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\texhausted\"\xe3\x01\n" +
 	"\x0fSubscribeExtend\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x122\n" +
 	"\tpositions\x18\x02 \x03(\v2\x14.almanac.v1.PositionR\tpositions\x12\x13\n" +
@@ -6186,14 +6236,15 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x17UpdateDeliveriesRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x124\n" +
-	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\xaf\x01\n" +
+	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\xd5\x01\n" +
 	"\x0eDeliveryUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1a.almanac.v1.DeliveryActionR\x06action\x12\x1f\n" +
 	"\vduration_ms\x18\x03 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\"\n" +
-	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\"I\n" +
+	"\bsequence\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bsequence\x12$\n" +
+	"\texhausted\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\texhausted\"I\n" +
 	"\x18UpdateDeliveriesResponse\x12-\n" +
 	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"d\n" +
 	"\aSettled\x120\n" +
@@ -6201,13 +6252,18 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05error\x18\x02 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"=\n" +
 	"\n" +
 	"AckResults\x12/\n" +
-	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\x98\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\xf0\x01\n" +
 	"\bEventRef\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06handle\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06handle\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x03 \x01(\tR\tmessageId\x12!\n" +
-	"\fordering_key\x18\x04 \x01(\fR\vorderingKey\"\x9d\x03\n" +
+	"\fordering_key\x18\x04 \x01(\fR\vorderingKey\x12#\n" +
+	"\x06search\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x06search\x88\x01\x01\x12&\n" +
+	"\n" +
+	"repeatable\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\n" +
+	"repeatableB\t\n" +
+	"\a_search\"\x9d\x03\n" +
 	"\vStoredEvent\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12,\n" +
@@ -6660,6 +6716,7 @@ func file_almanac_v1_events_proto_init() {
 	}
 	file_almanac_v1_events_proto_msgTypes[32].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[34].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[43].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[54].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}

@@ -870,7 +870,9 @@ type GroupPartition struct {
 	InFlight uint32 `protobuf:"varint,9,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// Number of events that the group lost to retention: they were deleted before the group had acked
 	// or dead-lettered them.
-	Dropped       uint64 `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped uint64 `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// Number of ordering keys whose events wait for a dead letter; see DeadLetter.blocks_key.
+	BlockedKeys   uint64 `protobuf:"varint,11,opt,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -971,6 +973,13 @@ func (x *GroupPartition) GetInFlight() uint32 {
 func (x *GroupPartition) GetDropped() uint64 {
 	if x != nil {
 		return x.Dropped
+	}
+	return 0
+}
+
+func (x *GroupPartition) GetBlockedKeys() uint64 {
+	if x != nil {
+		return x.BlockedKeys
 	}
 	return 0
 }
@@ -1174,7 +1183,8 @@ type GroupsResetRequest struct {
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Change nothing, and only report the effect that the reset would have.
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Keep the skipped events that are snoozed, in backoff or set aside behind their keys.
+	// Always set this. Every reset keeps the events that are snoozed, in backoff or set aside behind
+	// their keys, but a node of 0.5.0 does so only on request.
 	KeepWaiting   bool `protobuf:"varint,6,opt,name=keep_waiting,json=keepWaiting,proto3" json:"keep_waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1316,7 +1326,7 @@ type GroupReset struct {
 	// group then restarts after the last deleted event, and this field holds that event's due time,
 	// in milliseconds since 1970.
 	GoneMs int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
-	// How many of the skipped events `keep_waiting` would keep.
+	// Always 0, unless a node of 0.5.0 has received a request without `keep_waiting`.
 	DroppedWaiting uint64 `protobuf:"varint,6,opt,name=dropped_waiting,json=droppedWaiting,proto3" json:"dropped_waiting,omitempty"`
 	// Number of waiting events after the new cursor. The reset ends their snoozes and backoffs.
 	Woken         uint64 `protobuf:"varint,7,opt,name=woken,proto3" json:"woken,omitempty"`
@@ -1555,7 +1565,7 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"partitions\x129\n" +
 	"\x19push_unavailable_since_ms\x18\x03 \x01(\x03R\x16pushUnavailableSinceMs\x12\x1d\n" +
 	"\n" +
-	"push_error\x18\x04 \x01(\tR\tpushError\"\xbb\x02\n" +
+	"push_error\x18\x04 \x01(\tR\tpushError\"\xde\x02\n" +
 	"\x0eGroupPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06cursor\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06cursor\x12\x10\n" +
@@ -1567,7 +1577,8 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x05state\x18\b \x01(\x0e2\x16.almanac.v1.GroupStateR\x05state\x12\x1b\n" +
 	"\tin_flight\x18\t \x01(\rR\binFlight\x12\x18\n" +
 	"\adropped\x18\n" +
-	" \x01(\x04R\adropped\"C\n" +
+	" \x01(\x04R\adropped\x12!\n" +
+	"\fblocked_keys\x18\v \x01(\x04R\vblockedKeys\"C\n" +
 	"\x15GroupsLastHourRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"K\n" +

@@ -187,7 +187,9 @@ type JobSelector struct {
 	Partition *uint32 `protobuf:"varint,11,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// The job is the dead letter with this number; see Job.number. It requires `partition`, and dead
 	// as the only state.
-	Number        *uint64 `protobuf:"varint,12,opt,name=number,proto3,oneof" json:"number,omitempty"`
+	Number *uint64 `protobuf:"varint,12,opt,name=number,proto3,oneof" json:"number,omitempty"`
+	// The job is a dead letter that blocks its ordering key. It requires dead as the only state.
+	BlocksKey     bool `protobuf:"varint,13,opt,name=blocks_key,json=blocksKey,proto3" json:"blocks_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -306,6 +308,13 @@ func (x *JobSelector) GetNumber() uint64 {
 	return 0
 }
 
+func (x *JobSelector) GetBlocksKey() bool {
+	if x != nil {
+		return x.BlocksKey
+	}
+	return false
+}
+
 // Job is an event together with its attempts in one group. All times are milliseconds since 1970.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -339,7 +348,9 @@ type Job struct {
 	// The job is a started workflow that was asked to cancel.
 	Cancelling bool `protobuf:"varint,13,opt,name=cancelling,proto3" json:"cancelling,omitempty"`
 	// For a succeeded job: when it ended.
-	EndedMs       int64 `protobuf:"varint,14,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
+	EndedMs int64 `protobuf:"varint,14,opt,name=ended_ms,json=endedMs,proto3" json:"ended_ms,omitempty"`
+	// For a dead job: its DeadLetter.blocks_key.
+	BlocksKey     bool `protobuf:"varint,15,opt,name=blocks_key,json=blocksKey,proto3" json:"blocks_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -470,6 +481,13 @@ func (x *Job) GetEndedMs() int64 {
 		return x.EndedMs
 	}
 	return 0
+}
+
+func (x *Job) GetBlocksKey() bool {
+	if x != nil {
+		return x.BlocksKey
+	}
+	return false
 }
 
 // JobsListRequest asks for a page of jobs.
@@ -1418,7 +1436,7 @@ var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
 const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\x15almanac/v1/jobs.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\x81\x05\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\xa8\x05\n" +
 	"\vJobSelector\x12,\n" +
 	"\x06states\x18\x01 \x03(\x0e2\x14.almanac.v1.JobStateR\x06states\x12 \n" +
 	"\tid_prefix\x18\x02 \x01(\tH\x00R\bidPrefix\x88\x01\x01\x12&\n" +
@@ -1433,7 +1451,10 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	" \x01(\x03H\aR\x0efailedBeforeMs\x88\x01\x01\x12!\n" +
 	"\tpartition\x18\v \x01(\rH\bR\tpartition\x88\x01\x01\x12#\n" +
 	"\x06number\x18\f \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\n" +
-	"H\tR\x06number\x88\x01\x01B\f\n" +
+	"H\tR\x06number\x88\x01\x01\x12%\n" +
+	"\n" +
+	"blocks_key\x18\r \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\n" +
+	"R\tblocksKeyB\f\n" +
 	"\n" +
 	"_id_prefixB\x0f\n" +
 	"\r_ordering_keyB\n" +
@@ -1446,7 +1467,7 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x11_failed_before_msB\f\n" +
 	"\n" +
 	"_partitionB\t\n" +
-	"\a_number\"\xb1\x03\n" +
+	"\a_number\"\xd0\x03\n" +
 	"\x03Job\x12-\n" +
 	"\x05event\x18\x01 \x01(\v2\x17.almanac.v1.StoredEventR\x05event\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.almanac.v1.JobStateR\x05state\x12\x18\n" +
@@ -1465,7 +1486,9 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"cancelling\x18\r \x01(\bR\n" +
 	"cancelling\x12\x19\n" +
-	"\bended_ms\x18\x0e \x01(\x03R\aendedMs\"\xc7\x02\n" +
+	"\bended_ms\x18\x0e \x01(\x03R\aendedMs\x12\x1d\n" +
+	"\n" +
+	"blocks_key\x18\x0f \x01(\bR\tblocksKey\"\xc7\x02\n" +
 	"\x0fJobsListRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12*\n" +

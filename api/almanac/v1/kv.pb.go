@@ -2463,7 +2463,8 @@ type TxnItem_Step struct {
 }
 
 type TxnItem_Signal struct {
-	// Sends a signal. A missing event fails the transaction, but a duplicate or late signal does not.
+	// Sends a signal. A missing event fails the transaction, but a duplicate signal does not. From
+	// feature level 10, a late signal fails it too, with the answer RECORD_OUTCOME_LATE.
 	Signal *RecordsSignalRequest `protobuf:"bytes,10,opt,name=signal,proto3,oneof"`
 }
 

@@ -120,6 +120,8 @@ const (
 	// The delivery or its job had already ended, so the worker must stop running it. For a signal,
 	// the event is cancelled, or all groups have finished it.
 	RecordOutcome_RECORD_OUTCOME_LATE RecordOutcome = 6
+	// A write with `finish` has ended the delivery and restarted the workflow. No result was stored.
+	RecordOutcome_RECORD_OUTCOME_RESTARTED RecordOutcome = 7
 )
 
 // Enum value maps for RecordOutcome.
@@ -132,6 +134,7 @@ var (
 		4: "RECORD_OUTCOME_ELAPSED",
 		5: "RECORD_OUTCOME_SIGNALLED",
 		6: "RECORD_OUTCOME_LATE",
+		7: "RECORD_OUTCOME_RESTARTED",
 	}
 	RecordOutcome_value = map[string]int32{
 		"RECORD_OUTCOME_UNSPECIFIED": 0,
@@ -141,6 +144,7 @@ var (
 		"RECORD_OUTCOME_ELAPSED":     4,
 		"RECORD_OUTCOME_SIGNALLED":   5,
 		"RECORD_OUTCOME_LATE":        6,
+		"RECORD_OUTCOME_RESTARTED":   7,
 	}
 )
 
@@ -345,7 +349,9 @@ type RecordWrite struct {
 	// Suspends a workflow, instead of `awaited` and duration_ms.
 	Suspension *WorkflowSuspension `protobuf:"bytes,7,opt,name=suspension,proto3" json:"suspension,omitempty"`
 	// For RECORD_ACTION_RESTART.
-	Restart       *WorkflowRestart `protobuf:"bytes,8,opt,name=restart,proto3" json:"restart,omitempty"`
+	Restart *WorkflowRestart `protobuf:"bytes,8,opt,name=restart,proto3" json:"restart,omitempty"`
+	// For the RECORD_ACTION_FINISH of a workflow. It has no effect below feature level 10.
+	Finish        *WorkflowFinish `protobuf:"bytes,9,opt,name=finish,proto3" json:"finish,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -436,6 +442,71 @@ func (x *RecordWrite) GetRestart() *WorkflowRestart {
 	return nil
 }
 
+func (x *RecordWrite) GetFinish() *WorkflowFinish {
+	if x != nil {
+		return x.Finish
+	}
+	return nil
+}
+
+// WorkflowFinish states what the run that returns has read. If a signal with a `start` is unread and
+// the job is not cancelling, the node restarts the workflow instead of finishing it. If the new run
+// reads none of the remaining signals, its finish makes the job dead, and fails with
+// "invalid_argument".
+type WorkflowFinish struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of the run, which is 0 before the first restart.
+	Run uint32 `protobuf:"varint,1,opt,name=run,proto3" json:"run,omitempty"`
+	// The indexes of the signals that the run has received.
+	Signals       []uint32 `protobuf:"varint,2,rep,packed,name=signals,proto3" json:"signals,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowFinish) Reset() {
+	*x = WorkflowFinish{}
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowFinish) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowFinish) ProtoMessage() {}
+
+func (x *WorkflowFinish) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowFinish.ProtoReflect.Descriptor instead.
+func (*WorkflowFinish) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WorkflowFinish) GetRun() uint32 {
+	if x != nil {
+		return x.Run
+	}
+	return 0
+}
+
+func (x *WorkflowFinish) GetSignals() []uint32 {
+	if x != nil {
+		return x.Signals
+	}
+	return nil
+}
+
 // WorkflowRestart states what the run that restarts has seen.
 type WorkflowRestart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -450,7 +521,7 @@ type WorkflowRestart struct {
 
 func (x *WorkflowRestart) Reset() {
 	*x = WorkflowRestart{}
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +533,7 @@ func (x *WorkflowRestart) String() string {
 func (*WorkflowRestart) ProtoMessage() {}
 
 func (x *WorkflowRestart) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[1]
+	mi := &file_almanac_v1_records_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -475,7 +546,7 @@ func (x *WorkflowRestart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkflowRestart.ProtoReflect.Descriptor instead.
 func (*WorkflowRestart) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{1}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *WorkflowRestart) GetSteps() uint32 {
@@ -510,7 +581,7 @@ type WorkflowSuspension struct {
 
 func (x *WorkflowSuspension) Reset() {
 	*x = WorkflowSuspension{}
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -522,7 +593,7 @@ func (x *WorkflowSuspension) String() string {
 func (*WorkflowSuspension) ProtoMessage() {}
 
 func (x *WorkflowSuspension) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[2]
+	mi := &file_almanac_v1_records_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -535,7 +606,7 @@ func (x *WorkflowSuspension) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkflowSuspension.ProtoReflect.Descriptor instead.
 func (*WorkflowSuspension) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *WorkflowSuspension) GetSteps() uint32 {
@@ -581,7 +652,7 @@ type RecordsWriteRequest struct {
 
 func (x *RecordsWriteRequest) Reset() {
 	*x = RecordsWriteRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -593,7 +664,7 @@ func (x *RecordsWriteRequest) String() string {
 func (*RecordsWriteRequest) ProtoMessage() {}
 
 func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[3]
+	mi := &file_almanac_v1_records_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -606,7 +677,7 @@ func (x *RecordsWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteRequest.ProtoReflect.Descriptor instead.
 func (*RecordsWriteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RecordsWriteRequest) GetTopic() string {
@@ -641,7 +712,7 @@ type RecordsWriteResponse struct {
 
 func (x *RecordsWriteResponse) Reset() {
 	*x = RecordsWriteResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +724,7 @@ func (x *RecordsWriteResponse) String() string {
 func (*RecordsWriteResponse) ProtoMessage() {}
 
 func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[4]
+	mi := &file_almanac_v1_records_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +737,7 @@ func (x *RecordsWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsWriteResponse.ProtoReflect.Descriptor instead.
 func (*RecordsWriteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RecordsWriteResponse) GetResults() []*RecordWritten {
@@ -689,7 +760,7 @@ type RecordWritten struct {
 
 func (x *RecordWritten) Reset() {
 	*x = RecordWritten{}
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -701,7 +772,7 @@ func (x *RecordWritten) String() string {
 func (*RecordWritten) ProtoMessage() {}
 
 func (x *RecordWritten) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[5]
+	mi := &file_almanac_v1_records_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -714,7 +785,7 @@ func (x *RecordWritten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordWritten.ProtoReflect.Descriptor instead.
 func (*RecordWritten) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RecordWritten) GetOutcome() RecordOutcome {
@@ -751,7 +822,7 @@ type TxnStep struct {
 
 func (x *TxnStep) Reset() {
 	*x = TxnStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +834,7 @@ func (x *TxnStep) String() string {
 func (*TxnStep) ProtoMessage() {}
 
 func (x *TxnStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[6]
+	mi := &file_almanac_v1_records_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +847,7 @@ func (x *TxnStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnStep.ProtoReflect.Descriptor instead.
 func (*TxnStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TxnStep) GetTopic() string {
@@ -853,7 +924,7 @@ type JobRecord struct {
 
 func (x *JobRecord) Reset() {
 	*x = JobRecord{}
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +936,7 @@ func (x *JobRecord) String() string {
 func (*JobRecord) ProtoMessage() {}
 
 func (x *JobRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[7]
+	mi := &file_almanac_v1_records_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +949,7 @@ func (x *JobRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRecord.ProtoReflect.Descriptor instead.
 func (*JobRecord) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *JobRecord) GetIndex() uint32 {
@@ -998,7 +1069,7 @@ type JobStep struct {
 
 func (x *JobStep) Reset() {
 	*x = JobStep{}
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1010,7 +1081,7 @@ func (x *JobStep) String() string {
 func (*JobStep) ProtoMessage() {}
 
 func (x *JobStep) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[8]
+	mi := &file_almanac_v1_records_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1023,7 +1094,7 @@ func (x *JobStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStep.ProtoReflect.Descriptor instead.
 func (*JobStep) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *JobStep) GetName() string {
@@ -1078,7 +1149,7 @@ type RecordsLoadRequest struct {
 
 func (x *RecordsLoadRequest) Reset() {
 	*x = RecordsLoadRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1161,7 @@ func (x *RecordsLoadRequest) String() string {
 func (*RecordsLoadRequest) ProtoMessage() {}
 
 func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[9]
+	mi := &file_almanac_v1_records_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1174,7 @@ func (x *RecordsLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadRequest.ProtoReflect.Descriptor instead.
 func (*RecordsLoadRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RecordsLoadRequest) GetTopic() string {
@@ -1146,7 +1217,7 @@ type RecordsLoadResponse struct {
 
 func (x *RecordsLoadResponse) Reset() {
 	*x = RecordsLoadResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1158,7 +1229,7 @@ func (x *RecordsLoadResponse) String() string {
 func (*RecordsLoadResponse) ProtoMessage() {}
 
 func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[10]
+	mi := &file_almanac_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1171,7 +1242,7 @@ func (x *RecordsLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsLoadResponse.ProtoReflect.Descriptor instead.
 func (*RecordsLoadResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RecordsLoadResponse) GetRecords() []*JobRecord {
@@ -1198,7 +1269,7 @@ type RecordsAwaitRequest struct {
 
 func (x *RecordsAwaitRequest) Reset() {
 	*x = RecordsAwaitRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1210,7 +1281,7 @@ func (x *RecordsAwaitRequest) String() string {
 func (*RecordsAwaitRequest) ProtoMessage() {}
 
 func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[11]
+	mi := &file_almanac_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1223,7 +1294,7 @@ func (x *RecordsAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitRequest.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RecordsAwaitRequest) GetTopic() string {
@@ -1267,7 +1338,7 @@ type RecordsAwaitResponse struct {
 
 func (x *RecordsAwaitResponse) Reset() {
 	*x = RecordsAwaitResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1279,7 +1350,7 @@ func (x *RecordsAwaitResponse) String() string {
 func (*RecordsAwaitResponse) ProtoMessage() {}
 
 func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[12]
+	mi := &file_almanac_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1292,7 +1363,7 @@ func (x *RecordsAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsAwaitResponse.ProtoReflect.Descriptor instead.
 func (*RecordsAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RecordsAwaitResponse) GetRecords() []*JobRecord {
@@ -1329,7 +1400,7 @@ type RecordsDescribeRequest struct {
 
 func (x *RecordsDescribeRequest) Reset() {
 	*x = RecordsDescribeRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1341,7 +1412,7 @@ func (x *RecordsDescribeRequest) String() string {
 func (*RecordsDescribeRequest) ProtoMessage() {}
 
 func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[13]
+	mi := &file_almanac_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1354,7 +1425,7 @@ func (x *RecordsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecordsDescribeRequest) GetTopic() string {
@@ -1405,7 +1476,7 @@ type RecordsDescribeResponse struct {
 
 func (x *RecordsDescribeResponse) Reset() {
 	*x = RecordsDescribeResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1488,7 @@ func (x *RecordsDescribeResponse) String() string {
 func (*RecordsDescribeResponse) ProtoMessage() {}
 
 func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[14]
+	mi := &file_almanac_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1501,7 @@ func (x *RecordsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*RecordsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RecordsDescribeResponse) GetRecord() *JobRecord {
@@ -1462,14 +1533,18 @@ type RecordsSignalRequest struct {
 	RequestId *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// When the application sent the signal, if it has waited elsewhere since. The signal then beats a
 	// later timeout, unless that is already stored. A time in the future counts as the present.
-	SentMs        int64 `protobuf:"varint,6,opt,name=sent_ms,json=sentMs,proto3" json:"sent_ms,omitempty"`
+	SentMs int64 `protobuf:"varint,6,opt,name=sent_ms,json=sentMs,proto3" json:"sent_ms,omitempty"`
+	// The arguments with which a workflow starts again if it returns before it has read the signal:
+	// a JSON object of at most 255 KiB, with the job's payload in "args". It counts against the 4 MiB
+	// of the event's signals. It has no effect below feature level 10. Leave it unset in a transaction.
+	Start         []byte `protobuf:"bytes,7,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecordsSignalRequest) Reset() {
 	*x = RecordsSignalRequest{}
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1556,7 @@ func (x *RecordsSignalRequest) String() string {
 func (*RecordsSignalRequest) ProtoMessage() {}
 
 func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[15]
+	mi := &file_almanac_v1_records_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1569,7 @@ func (x *RecordsSignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalRequest.ProtoReflect.Descriptor instead.
 func (*RecordsSignalRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordsSignalRequest) GetTopic() string {
@@ -1539,6 +1614,13 @@ func (x *RecordsSignalRequest) GetSentMs() int64 {
 	return 0
 }
 
+func (x *RecordsSignalRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
 // RecordsSignalResponse is the response to RecordsSignalRequest.
 type RecordsSignalResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1550,7 +1632,7 @@ type RecordsSignalResponse struct {
 
 func (x *RecordsSignalResponse) Reset() {
 	*x = RecordsSignalResponse{}
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1562,7 +1644,7 @@ func (x *RecordsSignalResponse) String() string {
 func (*RecordsSignalResponse) ProtoMessage() {}
 
 func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_records_proto_msgTypes[16]
+	mi := &file_almanac_v1_records_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1575,7 +1657,7 @@ func (x *RecordsSignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordsSignalResponse.ProtoReflect.Descriptor instead.
 func (*RecordsSignalResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_records_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_records_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RecordsSignalResponse) GetOutcome() RecordOutcome {
@@ -1590,7 +1672,7 @@ var File_almanac_v1_records_proto protoreflect.FileDescriptor
 const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/records.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xf0\x02\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xac\x03\n" +
 	"\vRecordWrite\x12\x1f\n" +
 	"\vdelivery_id\x18\x01 \x01(\tR\n" +
 	"deliveryId\x120\n" +
@@ -1603,9 +1685,13 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"suspension\x18\a \x01(\v2\x1e.almanac.v1.WorkflowSuspensionB\x06\xc0\xb6\xa8\x9a\x02\aR\n" +
 	"suspension\x12=\n" +
-	"\arestart\x18\b \x01(\v2\x1b.almanac.v1.WorkflowRestartB\x06\xc0\xb6\xa8\x9a\x02\bR\arestartB\b\n" +
+	"\arestart\x18\b \x01(\v2\x1b.almanac.v1.WorkflowRestartB\x06\xc0\xb6\xa8\x9a\x02\bR\arestart\x12:\n" +
+	"\x06finish\x18\t \x01(\v2\x1a.almanac.v1.WorkflowFinishB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06finishB\b\n" +
 	"\x06_valueB\x0e\n" +
-	"\f_duration_ms\"A\n" +
+	"\f_duration_ms\"<\n" +
+	"\x0eWorkflowFinish\x12\x10\n" +
+	"\x03run\x18\x01 \x01(\rR\x03run\x12\x18\n" +
+	"\asignals\x18\x02 \x03(\rR\asignals\"A\n" +
 	"\x0fWorkflowRestart\x12\x14\n" +
 	"\x05steps\x18\x01 \x01(\rR\x05steps\x12\x18\n" +
 	"\asignals\x18\x02 \x03(\rR\asignals\"\x7f\n" +
@@ -1684,7 +1770,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x10any_ordering_key\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\x0eanyOrderingKey\"x\n" +
 	"\x17RecordsDescribeResponse\x12-\n" +
 	"\x06record\x18\x01 \x01(\v2\x15.almanac.v1.JobRecordR\x06record\x12.\n" +
-	"\amatches\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\amatches\"\xd9\x01\n" +
+	"\amatches\x18\x02 \x03(\v2\x14.almanac.v1.EventRefR\amatches\"\xf7\x01\n" +
 	"\x14RecordsSignalRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12*\n" +
 	"\x05event\x18\x02 \x01(\v2\x14.almanac.v1.EventRefR\x05event\x12\x12\n" +
@@ -1692,7 +1778,8 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x05value\x18\x04 \x01(\fR\x05value\x124\n" +
 	"\n" +
 	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1f\n" +
-	"\asent_ms\x18\x06 \x01(\x03B\x06\xc0\xb6\xa8\x9a\x02\bR\x06sentMs\"L\n" +
+	"\asent_ms\x18\x06 \x01(\x03B\x06\xc0\xb6\xa8\x9a\x02\bR\x06sentMs\x12\x1c\n" +
+	"\x05start\x18\a \x01(\fB\x06\xc0\xb6\xa8\x9a\x02\x00R\x05start\"L\n" +
 	"\x15RecordsSignalResponse\x123\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x19.almanac.v1.RecordOutcomeR\aoutcome*\xfc\x01\n" +
 	"\fRecordAction\x12\x1d\n" +
@@ -1704,7 +1791,7 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x16RECORD_ACTION_PROGRESS\x10\x05\x12\x18\n" +
 	"\x14RECORD_ACTION_FINISH\x10\x06\x12\x18\n" +
 	"\x14RECORD_ACTION_CANCEL\x10\a\x12\x19\n" +
-	"\x15RECORD_ACTION_RESTART\x10\b*\xd5\x01\n" +
+	"\x15RECORD_ACTION_RESTART\x10\b*\xf3\x01\n" +
 	"\rRecordOutcome\x12\x1e\n" +
 	"\x1aRECORD_OUTCOME_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RECORD_OUTCOME_DONE\x10\x01\x12\x1c\n" +
@@ -1712,7 +1799,8 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x16RECORD_OUTCOME_WAITING\x10\x03\x12\x1a\n" +
 	"\x16RECORD_OUTCOME_ELAPSED\x10\x04\x12\x1c\n" +
 	"\x18RECORD_OUTCOME_SIGNALLED\x10\x05\x12\x17\n" +
-	"\x13RECORD_OUTCOME_LATE\x10\x06*\x97\x02\n" +
+	"\x13RECORD_OUTCOME_LATE\x10\x06\x12\x1c\n" +
+	"\x18RECORD_OUTCOME_RESTARTED\x10\a*\x97\x02\n" +
 	"\tJobStatus\x12\x1a\n" +
 	"\x16JOB_STATUS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATUS_PENDING\x10\x01\x12\x14\n" +
@@ -1755,72 +1843,74 @@ func file_almanac_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_almanac_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_almanac_v1_records_proto_goTypes = []any{
 	(RecordAction)(0),               // 0: almanac.v1.RecordAction
 	(RecordOutcome)(0),              // 1: almanac.v1.RecordOutcome
 	(JobStatus)(0),                  // 2: almanac.v1.JobStatus
 	(StepState)(0),                  // 3: almanac.v1.StepState
 	(*RecordWrite)(nil),             // 4: almanac.v1.RecordWrite
-	(*WorkflowRestart)(nil),         // 5: almanac.v1.WorkflowRestart
-	(*WorkflowSuspension)(nil),      // 6: almanac.v1.WorkflowSuspension
-	(*RecordsWriteRequest)(nil),     // 7: almanac.v1.RecordsWriteRequest
-	(*RecordsWriteResponse)(nil),    // 8: almanac.v1.RecordsWriteResponse
-	(*RecordWritten)(nil),           // 9: almanac.v1.RecordWritten
-	(*TxnStep)(nil),                 // 10: almanac.v1.TxnStep
-	(*JobRecord)(nil),               // 11: almanac.v1.JobRecord
-	(*JobStep)(nil),                 // 12: almanac.v1.JobStep
-	(*RecordsLoadRequest)(nil),      // 13: almanac.v1.RecordsLoadRequest
-	(*RecordsLoadResponse)(nil),     // 14: almanac.v1.RecordsLoadResponse
-	(*RecordsAwaitRequest)(nil),     // 15: almanac.v1.RecordsAwaitRequest
-	(*RecordsAwaitResponse)(nil),    // 16: almanac.v1.RecordsAwaitResponse
-	(*RecordsDescribeRequest)(nil),  // 17: almanac.v1.RecordsDescribeRequest
-	(*RecordsDescribeResponse)(nil), // 18: almanac.v1.RecordsDescribeResponse
-	(*RecordsSignalRequest)(nil),    // 19: almanac.v1.RecordsSignalRequest
-	(*RecordsSignalResponse)(nil),   // 20: almanac.v1.RecordsSignalResponse
-	(*Error)(nil),                   // 21: almanac.v1.Error
-	(*EventRef)(nil),                // 22: almanac.v1.EventRef
-	(*RequestId)(nil),               // 23: almanac.v1.RequestId
+	(*WorkflowFinish)(nil),          // 5: almanac.v1.WorkflowFinish
+	(*WorkflowRestart)(nil),         // 6: almanac.v1.WorkflowRestart
+	(*WorkflowSuspension)(nil),      // 7: almanac.v1.WorkflowSuspension
+	(*RecordsWriteRequest)(nil),     // 8: almanac.v1.RecordsWriteRequest
+	(*RecordsWriteResponse)(nil),    // 9: almanac.v1.RecordsWriteResponse
+	(*RecordWritten)(nil),           // 10: almanac.v1.RecordWritten
+	(*TxnStep)(nil),                 // 11: almanac.v1.TxnStep
+	(*JobRecord)(nil),               // 12: almanac.v1.JobRecord
+	(*JobStep)(nil),                 // 13: almanac.v1.JobStep
+	(*RecordsLoadRequest)(nil),      // 14: almanac.v1.RecordsLoadRequest
+	(*RecordsLoadResponse)(nil),     // 15: almanac.v1.RecordsLoadResponse
+	(*RecordsAwaitRequest)(nil),     // 16: almanac.v1.RecordsAwaitRequest
+	(*RecordsAwaitResponse)(nil),    // 17: almanac.v1.RecordsAwaitResponse
+	(*RecordsDescribeRequest)(nil),  // 18: almanac.v1.RecordsDescribeRequest
+	(*RecordsDescribeResponse)(nil), // 19: almanac.v1.RecordsDescribeResponse
+	(*RecordsSignalRequest)(nil),    // 20: almanac.v1.RecordsSignalRequest
+	(*RecordsSignalResponse)(nil),   // 21: almanac.v1.RecordsSignalResponse
+	(*Error)(nil),                   // 22: almanac.v1.Error
+	(*EventRef)(nil),                // 23: almanac.v1.EventRef
+	(*RequestId)(nil),               // 24: almanac.v1.RequestId
 }
 var file_almanac_v1_records_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.RecordWrite.action:type_name -> almanac.v1.RecordAction
-	6,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
-	5,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
-	4,  // 3: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
-	9,  // 4: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
-	1,  // 5: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
-	21, // 6: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
-	2,  // 7: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
-	12, // 8: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
-	12, // 9: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
-	3,  // 10: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
-	22, // 11: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
-	11, // 12: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
-	22, // 13: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
-	11, // 14: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
-	22, // 15: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
-	11, // 16: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
-	22, // 17: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
-	22, // 18: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
-	23, // 19: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
-	1,  // 20: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
-	7,  // 21: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
-	13, // 22: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
-	15, // 23: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
-	15, // 24: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
-	17, // 25: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
-	19, // 26: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
-	8,  // 27: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
-	14, // 28: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
-	16, // 29: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
-	16, // 30: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
-	18, // 31: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
-	20, // 32: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
-	27, // [27:33] is the sub-list for method output_type
-	21, // [21:27] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	7,  // 1: almanac.v1.RecordWrite.suspension:type_name -> almanac.v1.WorkflowSuspension
+	6,  // 2: almanac.v1.RecordWrite.restart:type_name -> almanac.v1.WorkflowRestart
+	5,  // 3: almanac.v1.RecordWrite.finish:type_name -> almanac.v1.WorkflowFinish
+	4,  // 4: almanac.v1.RecordsWriteRequest.writes:type_name -> almanac.v1.RecordWrite
+	10, // 5: almanac.v1.RecordsWriteResponse.results:type_name -> almanac.v1.RecordWritten
+	1,  // 6: almanac.v1.RecordWritten.outcome:type_name -> almanac.v1.RecordOutcome
+	22, // 7: almanac.v1.RecordWritten.error:type_name -> almanac.v1.Error
+	2,  // 8: almanac.v1.JobRecord.status:type_name -> almanac.v1.JobStatus
+	13, // 9: almanac.v1.JobRecord.steps:type_name -> almanac.v1.JobStep
+	13, // 10: almanac.v1.JobRecord.signals:type_name -> almanac.v1.JobStep
+	3,  // 11: almanac.v1.JobStep.state:type_name -> almanac.v1.StepState
+	23, // 12: almanac.v1.RecordsLoadRequest.events:type_name -> almanac.v1.EventRef
+	12, // 13: almanac.v1.RecordsLoadResponse.records:type_name -> almanac.v1.JobRecord
+	23, // 14: almanac.v1.RecordsAwaitRequest.events:type_name -> almanac.v1.EventRef
+	12, // 15: almanac.v1.RecordsAwaitResponse.records:type_name -> almanac.v1.JobRecord
+	23, // 16: almanac.v1.RecordsDescribeRequest.event:type_name -> almanac.v1.EventRef
+	12, // 17: almanac.v1.RecordsDescribeResponse.record:type_name -> almanac.v1.JobRecord
+	23, // 18: almanac.v1.RecordsDescribeResponse.matches:type_name -> almanac.v1.EventRef
+	23, // 19: almanac.v1.RecordsSignalRequest.event:type_name -> almanac.v1.EventRef
+	24, // 20: almanac.v1.RecordsSignalRequest.request_id:type_name -> almanac.v1.RequestId
+	1,  // 21: almanac.v1.RecordsSignalResponse.outcome:type_name -> almanac.v1.RecordOutcome
+	8,  // 22: almanac.v1.Records.Write:input_type -> almanac.v1.RecordsWriteRequest
+	14, // 23: almanac.v1.Records.Load:input_type -> almanac.v1.RecordsLoadRequest
+	16, // 24: almanac.v1.Records.Await:input_type -> almanac.v1.RecordsAwaitRequest
+	16, // 25: almanac.v1.Records.AwaitAll:input_type -> almanac.v1.RecordsAwaitRequest
+	18, // 26: almanac.v1.Records.Describe:input_type -> almanac.v1.RecordsDescribeRequest
+	20, // 27: almanac.v1.Records.Signal:input_type -> almanac.v1.RecordsSignalRequest
+	9,  // 28: almanac.v1.Records.Write:output_type -> almanac.v1.RecordsWriteResponse
+	15, // 29: almanac.v1.Records.Load:output_type -> almanac.v1.RecordsLoadResponse
+	17, // 30: almanac.v1.Records.Await:output_type -> almanac.v1.RecordsAwaitResponse
+	17, // 31: almanac.v1.Records.AwaitAll:output_type -> almanac.v1.RecordsAwaitResponse
+	19, // 32: almanac.v1.Records.Describe:output_type -> almanac.v1.RecordsDescribeResponse
+	21, // 33: almanac.v1.Records.Signal:output_type -> almanac.v1.RecordsSignalResponse
+	28, // [28:34] is the sub-list for method output_type
+	22, // [22:28] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_records_proto_init() }
@@ -1833,15 +1923,15 @@ func file_almanac_v1_records_proto_init() {
 	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_records_proto_msgTypes[0].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[7].OneofWrappers = []any{}
-	file_almanac_v1_records_proto_msgTypes[11].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[8].OneofWrappers = []any{}
+	file_almanac_v1_records_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_records_proto_rawDesc), len(file_almanac_v1_records_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ import (
 type Nack struct {
 	DelayMS        int64
 	GiveUp, Snooze bool
+	Exhausted      bool
 	Error          string
 }
 
@@ -127,6 +128,7 @@ func (s *Sender) updateOf(a *Answer) *updates.Update {
 		m.DurationMs = o.DelayMS
 	case o.GiveUp:
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP
+		m.Exhausted = o.Exhausted
 		m.Error = o.Error
 	default:
 		m.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
@@ -188,6 +190,7 @@ func answerRequest(ackID uint64, batch []*Answer) *almanacv1.SubscribeRequest {
 		Attempts:   attempts,
 		DelayMs:    first.Nack.DelayMS,
 		GiveUp:     first.Nack.GiveUp,
+		Exhausted:  first.Nack.Exhausted,
 		Error:      first.Nack.Error,
 		Snooze:     first.Nack.Snooze,
 	}

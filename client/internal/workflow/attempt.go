@@ -40,6 +40,8 @@ type Job interface {
 	Snooze(delay time.Duration) error
 	// LogFailure logs the final failure of a step, which does not fail the job.
 	LogFailure(step string, err error)
+	// Returned is called if the function has succeeded, with what the job's finish must state.
+	Returned(*Finish)
 	// Warn reports a likely mistake. The message continues a sentence whose subject is the job.
 	Warn(message string)
 }
@@ -117,7 +119,7 @@ func (a *Attempt) end(err error) error {
 		return a.restart()
 	}
 	if err == nil {
-		a.warnOfUnreadSignals()
+		a.job.Returned(a.finish())
 		return nil
 	}
 	if errors.Is(err, ErrCancelled) && a.replay.cancelled && !a.replay.reportsFailedCleanup(err) {

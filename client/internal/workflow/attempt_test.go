@@ -24,6 +24,7 @@ type memoryJob struct {
 	signals    []*almanacv1.JobStep
 	limit      *Limit
 	warnings   []string
+	finish     *Finish
 	stopping   atomic.Bool
 	abandoned  atomic.Int32
 	summaries  atomic.Int32 // They are not in `requests`, because they run beside writes.
@@ -61,6 +62,7 @@ func (j *memoryJob) put(name string, entry []byte) (taken bool) {
 	return false
 }
 
+func (j *memoryJob) Returned(f *Finish)             { j.finish = f }
 func (*memoryJob) Advanced()                        {}
 func (*memoryJob) Pause(context.Context, int) error { return nil }
 func (*memoryJob) Unanswered() bool                 { return false }

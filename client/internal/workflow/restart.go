@@ -62,3 +62,18 @@ func (a *Attempt) restart() error {
 		},
 	}}
 }
+
+// Finish describes a run whose function has succeeded. The node restarts the workflow if that run
+// has not read a signal from SignalOrStart.
+type Finish struct {
+	Read   *almanacv1.WorkflowFinish
+	unread int // as far as the attempt knows
+}
+
+func (a *Attempt) finish() *Finish {
+	read := slices.Sorted(maps.Keys(a.replay.readSignals))
+	return &Finish{
+		Read:   &almanacv1.WorkflowFinish{Run: a.run.Run, Signals: read},
+		unread: a.record.signalCount - len(read),
+	}
+}

@@ -29,10 +29,11 @@ func (a *Attempt) warnOfSize() {
 		"a long loop must return Workflow.Restart", len(a.replay.entries), maxEntries, a.historyBytes>>10))
 }
 
-func (a *Attempt) warnOfUnreadSignals() {
-	if unread := a.record.signalCount - len(a.replay.readSignals); unread > 0 {
-		a.job.Warn(fmt.Sprintf("has returned with unread signals (%d), which are lost; "+
-			"take them with Receive and a timeout of -1, or keep them with Workflow.Restart", unread))
+// WarnOfUnreadSignals is for a finish that has ended its job, instead of restarting it.
+func (f *Finish) WarnOfUnreadSignals(job Job) {
+	if f.unread > 0 {
+		job.Warn(fmt.Sprintf("has returned with unread signals (%d), which are lost; "+
+			"take them with Receive and a timeout of -1, or send them with SignalOrStart", f.unread))
 	}
 }
 

@@ -48,6 +48,7 @@ func TestAttemptWarnsOfUnreadSignals(t *testing.T) {
 			return ""
 		}))
 	})
+	j.finish.WarnOfUnreadSignals(j)
 	j.wantWarning(t, "unread signals (2)")
 }
 

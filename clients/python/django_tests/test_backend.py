@@ -159,6 +159,15 @@ def test_jobs_of_other_producers_have_distinct_ids_that_resolve(node, tasks):
     assert "default:order:17" in ids
 
 
+def test_result_id_finds_no_job_that_has_a_key(tasks):
+    keyed = default_task_backend.reference(tasks.add).using(id="report", key="ann", delay=86_400).enqueue(1, 2)
+    with pytest.raises(TaskResultDoesNotExist):
+        tasks.add.get_result("default:report")
+    assert default_task_backend.handle("default:report").cancel() == "not_found"
+    assert default_task_backend.client.cancel("default", id="report") == "cancelled"
+    assert keyed.info().status == "cancelled"
+
+
 def test_result_that_cannot_be_stored_fails_at_once(tasks):
     for large, cause in (False, "Unsupported type"), (True, "the limit is"):
         result = finished(tasks.unstorable.using(queue_name="urgent").enqueue(large))
@@ -351,6 +360,15 @@ def test_settings_of_the_manual_are_valid():
 def test_package_has_the_schema_of_the_program():
     schema = subprocess.check_output([_program(), "outbox", "schema"], text=True)
     assert resources.files("almanac.django").joinpath("outbox.sql").read_text() == schema
+
+
+def test_run_of_a_removed_cron_rule_fails(node, tasks):
+    queue = node.client.queue("default")
+    run = queue.reference("shop.tasks.add").using(headers={"task-cron": "1"}).enqueue(1, 2)
+    until(lambda: run.info().failures > 0)
+    assert "manage.py almanac_sync --prune" in run.info().error
+    assert run.info().status != "dead"  # The queue's single attempt does not apply.
+    run.cancel()
 
 
 def test_run_after_and_cron_rules_follow_the_time(node, tasks):

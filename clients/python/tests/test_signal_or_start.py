@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from workflows import TIMEOUT, error_of, fail, retry
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, UnknownOutcomeError, api
+from almanac import AlmanacError, AsyncAlmanac, UnknownOutcomeError, api
 
 
 def declare_chat(queue):
@@ -46,17 +46,14 @@ def test_signal_reaches_a_new_a_waiting_and_an_ended_chat(almanac, name, until):
     assert [handle.duplicate for handle in (new, waiting, ended)] == [False, True, False]
 
 
-def test_finished_chat_whose_id_another_group_holds_gets_no_signal(node, almanac, name):
+def test_another_group_does_not_hold_the_id_of_a_finished_chat(almanac, name):
     queue = almanac.queue(name)
     chat = declare_chat(queue)
     with almanac.start_serving([queue]):
         queue.sync()
         almanac.create_group(name, "audit")
         chat.signal_or_start("message", "bye").result(TIMEOUT)
-    with Almanac(node.endpoint, timeout=3) as impatient, pytest.raises(AlmanacError) as caught:
-        declare_chat(impatient.queue(name)).signal_or_start("message", "lost")
-    assert caught.value.reason == "deadline_exceeded"
-    assert signals_of(almanac, name, b"user-17") == [b'"bye"']
+    assert not chat.signal_or_start("message", "again").duplicate
 
 
 def test_concurrent_callers_start_one_run_and_store_each_signal_once(node, almanac, name):
@@ -177,30 +174,43 @@ def test_cancelling_workflow_gets_no_signal(almanac, name, until):
         assert chat.signal_or_start("message", "accepted").result(TIMEOUT) == "accepted"
 
 
-def test_signal_after_the_last_receive_stays_unread(almanac, name):
+def test_signal_after_the_last_receive_restarts_the_workflow(almanac, name, caplog):
     queue = almanac.queue(name)
     returning = threading.Event()
     may_return = threading.Event()
 
     @queue.workflow()
-    def chat(flow):
+    def chat(flow, run):
         message = flow.receive("message").value
-        returning.set()
-        may_return.wait(TIMEOUT)
-        return message
+        flow.step("last", lambda: returning.set() or may_return.wait(TIMEOUT))
+        return [run, message]
 
     with almanac.start_serving([queue]):
-        chat.using(id="chat-17").signal_or_start("message", "read")
+        chat.using(id="chat-17").signal_or_start("message", "first", 0)
         assert returning.wait(TIMEOUT)
-        handle = chat.using(id="chat-17").signal_or_start("message", "unread")
+        handle = chat.using(id="chat-17").signal_or_start("message", "second", run=1)
         may_return.set()
-        assert (handle.duplicate, handle.result(TIMEOUT)) == (True, "read")
+        assert (handle.duplicate, handle.result(TIMEOUT)) == (True, [1, "second"])
+    assert "unread" not in caplog.text
+
+
+def test_workflow_that_never_receives_the_signal_is_dead(almanac, name):
+    queue = almanac.queue(name)
+    deaf = queue.workflow(name="deaf")(lambda flow: "done")
+    handle = deaf.using(id="chat-17").signal_or_start("message", "unread")
+    with almanac.start_serving([queue]):
+        assert "signalOrStart" in error_of(handle)
+
+
+def test_arguments_that_no_restart_could_have_are_refused(almanac, name):
+    with pytest.raises(ValueError, match="the limit is"):
+        declare_chat(almanac.queue(name)).signal_or_start("message", 1, "x" * 255 * 1024)
 
 
 def test_task_that_holds_the_id_does_not_drop_a_signal_silently(almanac, name):
     queue = almanac.queue(name)
     queue.reference("task").using(id="chat-17", key="user-17").enqueue().send_signal("message")
-    with pytest.raises(AlmanacError, match="is not a workflow"):
+    with pytest.raises(AlmanacError, match="another task"):
         declare_chat(queue).signal_or_start("message", "dropped")
 
 

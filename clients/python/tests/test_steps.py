@@ -67,7 +67,9 @@ def test_steps_outlast_a_snooze_and_a_job_keeps_one_signal_of_each_name(almanac_
     almanac.start_worker("t", "g", onboard, results=True)
     assert almanac_node.advance_job("t", "g", id="a").result == "done"
     assert almanac.get("a").text() == "active"
-    assert almanac.send_signal("t", "more", id="a") == "late"
+    with pytest.raises(AlmanacError, match="has ended") as late:
+        almanac.send_signal("t", "more", id="a")
+    assert late.value.reason == "invalid_argument"
     assert created == ["a"]
 
 

@@ -35,7 +35,7 @@ def test_first_use_creates_the_queue_and_producers_never_alter_it(almanac, proxy
 
     group = policy(almanac, name)
     assert (group.rate_events, group.max_attempts, group.max_deliveries) == (2, 36, 51)
-    assert (group.backoff_max_ms, group.dead_retention_ms) == (3_600_000, 30 * DAY_MS)
+    assert (group.backoff_max_ms, group.dead_retention_ms) == (3_600_000, 0)
     assert almanac.call(api.Events.DescribeTopic, api.DescribeTopicRequest(name=name)).topic.retention_ms == 7 * DAY_MS
     event = almanac.get_event(name, id=handle.id, key="a/b")
     assert (event.headers, event.json()) == ({"task": b"add"}, {"args": [1], "kwargs": {"b": 2}})

@@ -31,29 +31,30 @@ def test_id_is_taken_until_the_job_ends_and_handles_follow_the_newest(almanac, n
         assert first.result(TIMEOUT) == 3
 
 
-def test_dead_job_keeps_its_id_beyond_the_window(almanac_node):
+def test_dead_task_does_not_block_a_unique_enqueue(almanac_node):
     queue = almanac_node.client.queue("q")
     hopeless = queue.task(name="hopeless")(lambda: fail(GiveUp("no"))).using(**UNIQUE)
     with almanac_node.serve([queue]):
         error_of(hopeless.enqueue())
     almanac_node.advance(8 * 86_400)
     again = hopeless.enqueue()
-    assert (again.duplicate, again.info().status) == (True, "dead")
+    assert (again.duplicate, again.info().status) == (False, "ready")
 
 
 def test_asyncio_client_publishes_and_commits_with_the_option(node, topic):
     async def main():
         async with AsyncAlmanac(node.endpoint) as client:
             task = client.queue(topic).reference("sync").using(**UNIQUE)
+            options = {**UNIQUE, "headers": {"task": "sync"}}
 
             async def publish(tx):
-                return tx.publish(topic, **UNIQUE)
+                return tx.publish(topic, **options)
 
             async def single():
-                return (await client.publish(topic, **UNIQUE)).outcome
+                return (await client.publish(topic, **options)).outcome
 
             async def many():
-                return (await client.publish_many(topic, [NewEvent(**UNIQUE)]))[0].outcome
+                return (await client.publish_many(topic, [NewEvent(**options)]))[0].outcome
 
             async def committed():
                 return (await client.transaction(publish)).outcome

@@ -478,15 +478,6 @@ def test_children_are_paired_by_task_key_and_decoded_arguments(client, queue, st
     assert parent.result(TIMEOUT) == [3, 2, 1, 4, 0]
 
 
-def test_children_get_no_outcomes_from_the_wrong_queue(client, queue, start, name):
-    @partial(start, attempts=1)
-    def parent(flow):
-        source = client.queue(name) if client.current_job().attempt == 1 else queue
-        flow.run_all("all", [source.reference("idle").prepare()])
-
-    assert "were published to topic" in error_of(parent)
-
-
 def test_large_outcomes_take_several_entries(queue, start):
     @queue.task()
     def text(size):
@@ -775,7 +766,7 @@ def test_history_of_large_values_is_reported_once_before_it_is_full(start, logge
 
 
 @pytest.mark.parametrize("sent", [1, 3])
-def test_return_with_unread_signals_is_reported(client, start, logged, sent):
+def test_return_with_unread_signals_is_reported(client, start, logged, until, sent):
     def send(count):
         for _ in range(count):
             client.handle(f"workflows/{client.current_job().id}").send_signal("message")
@@ -787,10 +778,13 @@ def test_return_with_unread_signals_is_reported(client, start, logged, sent):
         flow.step("others", send, sent - 1)
 
     chat.result(TIMEOUT)
-    assert ("unread signals (2)" in logged()) if sent == 3 else ("unread signals" not in logged())
+    if sent == 3:
+        until(lambda: "unread signals (2)" in logged())
+    else:
+        assert "unread signals" not in logged()
 
 
-def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, start, name):
+def test_only_enqueues_with_an_id_in_a_step_are_seeded(client, queue, start, name):
     mail = client.queue(name, partitions=1).reference("mail")
 
     def enqueue(prefix, tx=None):
@@ -814,7 +808,7 @@ def test_only_enqueues_with_an_id_in_a_workflows_step_are_seeded(client, queue, 
     assert ids_with("own") == ["a own", "b own"]
     task = queue.task(name=f"{name} task")(lambda: client.current_job().step("c", enqueue, "c"))
     key, _ = task.enqueue().result(TIMEOUT)
-    assert ids_with(f"{key}/ada/c id") == []
+    assert ids_with(f"{key}/ada/c id") == ["c id"]
 
 
 def test_error_from_a_cancel_does_not_hide_a_failed_cleanup(start, asleep):

@@ -25,6 +25,7 @@ import type {
   StoredEvent,
 } from "./events/events.js";
 import * as events from "./events/events.js";
+import { noteCancel } from "./events/origin.js";
 import { Publisher } from "./events/publisher.js";
 import type { JobState, SignalOutcome } from "./events/records.js";
 import * as records from "./events/records.js";
@@ -276,7 +277,8 @@ export class Almanac implements AsyncDisposable {
 
   async cancel(topic: string, event: EventRef, options?: CancelOptions & CallOptions): Promise<CancelOutcome> {
     checkOptions("cancel", options);
-    const request = { topic, events: [events.encodeRef(event)], force: options?.force ?? false };
+    const request = { topic, events: [events.encodeCancelRef(event)], force: options?.force ?? false };
+    noteCancel(event);
     const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
     return enumName(EventAnswer, results[0]?.answer ?? 0);
   }

@@ -45,13 +45,43 @@ describe("runAll", { concurrency: true }, () => {
     assert.deepEqual(await handle.result(), [2, 4]);
   });
 
-  test("stores no outcomes from the wrong queue", async (t) => {
+  test("finds its children in the queue that its history names", async (t) => {
+    for (const exists of [false, true]) {
+      const { start } = fixture(t, node.client);
+      const [old, wide] = [fixture(t, node.client), fixture(t, node.client)];
+      if (exists) await wide.queue.sync();
+      let child = old.queue.task("child", () => "old");
+      const handle = await start((flow) => flow.runAll("all", child, [[]]).then(values), { attempts: 1 });
+      await awaitStatus(handle, "snoozed");
+      child = wide.queue.task("child");
+      old.serve();
+      assert.deepEqual(await handle.result(), ["old"]);
+    }
+  });
+
+  test("cancels its children in the queue that its history names", async (t) => {
     const { queue, start } = fixture(t, node.client);
-    let child = node.client.queue("original").task("child");
-    const handle = await start((flow) => flow.runAll("all", child, [[]]), { attempts: 1 });
+    let child = node.client.queue("outgrown").task("child");
+    const handle = await start((flow) => flow.runAll("all", child, [[]]));
     await awaitStatus(handle, "snoozed");
     child = queue.task("child");
-    await assert.rejects(handle.result(), { status: "dead", error: /published to topic "original"/ });
+    await handle.cancel();
+    await awaitStatus(handle, "cancelled");
+    assert.equal(await node.client.queue("outgrown").jobs.count({ state: "ready" }), 0);
+  });
+
+  test("prefers the copies of its children in the queue that its code names", async (t) => {
+    const { start } = fixture(t, node.client);
+    const restored = fixture(t, node.client);
+    let child = node.client.queue("original").task("child");
+    const handle = await start((flow) => flow.runAll("all", child, [[]]).then(values));
+    await awaitStatus(handle, "snoozed");
+    const [{ id }] = await eventsOf("original");
+    const copy = restored.queue.task("child", () => "copy");
+    await copy.using({ id }).enqueue();
+    child = copy;
+    restored.serve();
+    assert.deepEqual(await handle.result(), ["copy"]);
   });
 
   test("creates its queue before a concurrent wait suspends the job", async (t) => {

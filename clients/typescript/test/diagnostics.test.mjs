@@ -120,6 +120,7 @@ describe("a worker warns", { concurrency: true }, () => {
     const { start, errors } = fixture(t, node.client);
     const enqueued = start((flow) => flow.step("last", async () => (await enqueued).sendSignal("late")));
     await (await enqueued).result();
+    await until(() => errors.length > 0);
     assert.deepEqual(reasons(errors), ["signal_unread"]);
   });
 

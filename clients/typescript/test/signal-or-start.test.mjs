@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { GiveUp } from "@almanacdb/client";
 import { Events } from "@almanacdb/client/api/events";
 import { RecordOutcome, Records, RecordsSignalResponseSchema } from "@almanacdb/client/api/records";
-import { clientThrough, collect, deferred, rejection, respond, sharedNode, until } from "./support.mjs";
+import { clientThrough, collect, rejection, respond, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -46,14 +46,13 @@ test("signalOrStart reaches a workflow that is new, waiting or ended", async (t)
   assert.deepEqual([first.duplicate, same.duplicate, next.duplicate], [false, true, false]);
 });
 
-test("a finished workflow whose ID another group still holds gets no signal", async (t) => {
+test("another group does not hold the ID of a finished workflow", async (t) => {
   const { queue, chat, serve } = chatFixture(t);
   await queue.sync();
   await node.client.createGroup(queue.name, "audit");
   serve();
   await (await chat.signalOrStart("message", "bye", [])).result();
-  await assert.rejects(chat.signalOrStart("message", "lost", [], { timeout: "5s" }), { reason: "deadline_exceeded" });
-  assert.deepEqual(await signalsOf(queue), ["bye"]);
+  assert.equal((await chat.signalOrStart("message", "bye", [])).duplicate, false);
 });
 
 test("twenty concurrent callers start one run, and each signal is stored once", async (t) => {
@@ -120,7 +119,7 @@ test("a cancelling workflow gets no signal", async (t) => {
 test("a task with the workflow's ID does not drop a repeated signal silently", async (t) => {
   const { chat, queue } = chatFixture(t);
   await (await queue.task("t").using(address).enqueue()).sendSignal("message");
-  await assert.rejects(chat.signalOrStart("message", 1, []), { reason: "already_exists" });
+  await assert.rejects(chat.signalOrStart("message", 1, []), { reason: "invalid_argument", message: /another task/ });
 });
 
 test("the retry of a signal does not reach the successor of the run that has stored it", async (t) => {
@@ -192,20 +191,33 @@ test("the timeout and the abort signal end the repetition, and the wait for the 
   await assert.rejects(stalled.signalOrStart("message", 1, [], { timeout: 50 }), { reason: "deadline_exceeded" });
 });
 
-test("a signal that arrives while the last step runs stays unread, and the worker reports it", async (t) => {
-  const [running, proceed] = [deferred(), deferred()];
-  const { chat, queue, serve, errors } = chatFixture(t, (flow) =>
-    flow.step("last", () => {
-      running.resolve();
-      return proceed.promise;
-    }),
-  );
+test("a signal that arrives while the last step runs restarts the workflow with its arguments", async (t) => {
+  const { chat, queue, serve, errors } = chatFixture(t, async (flow, argument) => {
+    const { value } = await flow.receive("message");
+    await flow.step("last", async () => {
+      if (value === "first") await chat.signalOrStart("message", "second", ["run 1"]);
+    });
+    return [argument, value];
+  });
   serve();
-  await chat.enqueue();
-  await running.promise;
-  const handle = await chat.signalOrStart("message", "unread", []).finally(proceed.resolve);
-  await handle.result();
-  assert.deepEqual([await countRuns(queue), errors.map(({ reason }) => reason)], [1, ["signal_unread"]]);
+  const handle = await chat.signalOrStart("message", "first", ["run 0"]);
+  assert.deepEqual(await handle.result(), ["run 1", "second"]);
+  assert.deepEqual([await countRuns(queue), errors], [1, []]);
+  await assert.rejects(handle.sendSignal("message"), { reason: "invalid_argument", message: /has ended/ });
+});
+
+test("a workflow that never receives the signal is dead after its second run", async (t) => {
+  const { chat, serve, errors } = chatFixture(t, () => "done");
+  const handle = await chat.signalOrStart("message", "unread", []);
+  serve();
+  await assert.rejects(handle.result(), { status: "dead", message: /signalOrStart/ });
+  await until(() => errors.length > 0);
+  assert.match(errors[0].message, /signalOrStart/);
+});
+
+test("signalOrStart refuses arguments that no restart could have", async (t) => {
+  const { chat } = chatFixture(t);
+  await assert.rejects(chat.signalOrStart("message", 1, ["x".repeat(255 * 1024)]), { reason: "too_large" });
 });
 
 test("an invalid call of signalOrStart fails before anything is sent", async (t) => {

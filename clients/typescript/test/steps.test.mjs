@@ -52,7 +52,7 @@ test("a signal to a task reports its outcome", async () => {
   assert.deepEqual([await send("before", 1), await send("before", 2)], ["sent", "duplicate"]);
   node.client.work("signals", "g", (job) => job.step("send", () => send("during")), { results: true });
   assert.equal(await result("signals"), "sent");
-  assert.equal(await send("after"), "late");
+  await assert.rejects(send("after"), { reason: "invalid_argument", message: /has ended/ });
   await assert.rejects(node.client.sendSignal("signals", { id: "other" }, "x"), { reason: "not_found" });
 });
 

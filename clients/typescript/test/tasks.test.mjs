@@ -39,7 +39,7 @@ test("the first enqueue creates a queue with its defaults, and a producer alters
   await node.client.queue("new", { attempts: 99, retention: "1d" }).task("a").enqueue();
   await (await denying(t, "CreateTopic", "Create")).queue("new").task("a").enqueue();
   const { maxAttempts, maxDeliveries, backoffMaxMs, deadRetentionMs } = await policyOf("new");
-  assert.deepEqual([maxAttempts, maxDeliveries, backoffMaxMs, deadRetentionMs], [36, 51, day / 24n, 30n * day]);
+  assert.deepEqual([maxAttempts, maxDeliveries, backoffMaxMs, deadRetentionMs], [36, 51, day / 24n, 0n]);
   assert.equal((await describe()).topic.retentionMs, 7n * day);
 });
 

@@ -22,14 +22,14 @@ test("a unique job keeps its ID until it ends, and then all handles follow the n
   assert.deepEqual(await first.result(), later);
 });
 
-test("a dead job keeps its ID beyond the window, and the handle shows that", async (t) => {
-  const { queue, serve } = fixture(t, node.client, { dedupWindow: "1m" });
-  const task = queue.task("t", () => raise(new GiveUp("no"))).using(unique);
+test("a dead task does not block a unique enqueue", async (t) => {
+  const { queue, serve } = fixture(t, node.client, { dedupWindow: "1min" });
+  const task = queue.task("t", (_, fails) => fails && raise(new GiveUp("no"))).using(unique);
   serve();
-  await awaitStatus(await task.enqueue(), "dead");
+  await awaitStatus(await task.enqueue(true), "dead");
   await node.advance("1h");
-  const handle = await task.enqueue();
-  assert.deepEqual([handle.duplicate, (await handle.state()).status], [true, "dead"]);
+  const handle = await task.enqueue(false);
+  assert.deepEqual([handle.duplicate, await handle.result()], [false, false]);
 });
 
 test("publishes and transactions take the option unique", async (t) => {

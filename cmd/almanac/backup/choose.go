@@ -85,16 +85,6 @@ func (c *backupChoice) announce(a *cli.App, m *archive.Manifest) {
 	a.Note(fmt.Sprintf("the newest backup before %s is %s, taken %s", &c.before, m.Name, localTime(m.Time())))
 }
 
-// confirmFuture warns if the time of --before is still to come, and asks on a terminal. Such a time
-// selects the latest backup, which may already contain the damage that the user wants to undo.
-func (c *backupChoice) confirmFuture(a *cli.App, yes bool) error {
-	if !c.before.at.After(time.Now()) {
-		return nil
-	}
-	a.Note("the time of --before is in the future; check its date and its zone")
-	return a.Confirm(yes, false, "restoring that backup")
-}
-
 // suggestNames returns a remedy that names the newest candidate of each cluster.
 func (c *backupChoice) suggestNames(candidates []archive.Entry) string {
 	clusters := archive.Clusters(candidates)
@@ -150,7 +140,7 @@ func (p *pastTime) Set(text string) (err error) {
 }
 
 // parseBefore rejects the two mistakes that would select the latest backup: a revision, and a time
-// of last night that is typed after midnight.
+// that is still to come. That backup may already contain the damage that the user wants to undo.
 func parseBefore(text string) (time.Time, error) {
 	text = strings.TrimSpace(text)
 	number, err := strconv.ParseUint(text, 10, 64)
@@ -162,11 +152,14 @@ func parseBefore(text string) (time.Time, error) {
 	if err != nil {
 		return at, err
 	}
-	if timetext.IsTimeOfDay(text) && at.After(time.Now()) {
-		return at, fault.New(fault.Invalid, "it means %s, which is still to come", localTime(at)).
-			WithRemedy("if you mean yesterday, write --before %s", at.AddDate(0, 0, -1).Format(time.RFC3339))
+	if !at.After(time.Now()) {
+		return at, nil
 	}
-	return at, nil
+	remedy := "check the date and the zone; for the latest backup, omit --before"
+	if timetext.IsTimeOfDay(text) {
+		remedy = "if you mean yesterday, write --before " + at.AddDate(0, 0, -1).Format(time.RFC3339)
+	}
+	return at, fault.New(fault.Invalid, "it means %s, which is still to come", localTime(at)).WithRemedy("%s", remedy)
 }
 
 // String implements pflag.Value.

@@ -3,13 +3,11 @@ package backup
 import (
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // hourlyBackups takes a backup of each cluster in turn, one an hour from 2000-01-01 00:00 UTC.
@@ -36,7 +34,6 @@ func TestRestoreBeforeSelectsNewestEarlierBackup(t *testing.T) {
 			out.wantCount(t, "taken Sat 2000-01-01 02:00:00.000 CET", 1)
 			out.wantCount(t, "20000101-010000", 2) // The result names it too.
 		}
-		c.run(t, 0, "restore", dir, "--before=2000-01-01 14:00").wantCount(t, "in the future", 1)
 		c.run(t, cli.ExitError, "restore", dir, "--before=01:00").wantCount(t, "no backup from before", 1)
 		for _, before := range []string{"", "soon", "5 ago"} {
 			c.run(t, cli.ExitUsage, "restore", dir, "--before", before).wantCount(t, "remedy:", 1)
@@ -71,7 +68,7 @@ func TestRestoreBeforeDoesNotSkipCorruptManifest(t *testing.T) {
 	})
 }
 
-func TestRestoreBeforeRejectsComingTimeOfDayAndRevision(t *testing.T) {
+func TestRestoreBeforeRejectsComingTimeAndRevision(t *testing.T) {
 	t.Setenv("TZ", "Europe/Berlin")
 	synctest.Test(t, func(t *testing.T) {
 		var c idleCluster
@@ -80,32 +77,10 @@ func TestRestoreBeforeRejectsComingTimeOfDayAndRevision(t *testing.T) {
 			"23:50":              "--before 1999-12-31T23:50:00+01:00",
 			"Today 11:50 pm":     "--before 1999-12-31T23:50:00+01:00",
 			"01:30 UTC":          "--before 1999-12-31T01:30:00Z",
+			"2000-01-03 14:00":   "omit --before",
 			"471291478453780480": "use --at",
 		} {
 			c.run(t, cli.ExitUsage, "restore", dir, "--yes", "--before", before).wantCount(t, remedy, 1)
-		}
-	})
-}
-
-func TestRestoreBeforeFutureDateAsksOnTerminal(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var c idleCluster
-		dir := hourlyBackups(t, "a")
-		for _, step := range []struct {
-			answer, flag  string
-			prompts, code int
-		}{
-			{"n", "--yes=false", 1, cli.ExitError}, {"y", "--yes=false", 1, 0}, {"", "--yes", 0, 0},
-			{"", "--dry-run", 0, 0},
-		} {
-			out := &output{}
-			a := &cli.App{In: strings.NewReader(step.answer + "\n"), Out: out, Err: out, Terminal: true}
-			code := execute(t.Context(), a, c.respond, "restore", dir, "--before=2000-01-03 14:00", step.flag)
-			if code != step.code {
-				t.Errorf("%+v exits with %d:\n%s", step, code, out)
-			}
-			out.wantCount(t, "in the future", 1)
-			out.wantCount(t, "Continue?", step.prompts)
 		}
 	})
 }
@@ -116,7 +91,7 @@ func FuzzParseBefore(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		at, err := parseBefore(text)
-		if err == nil && timetext.IsTimeOfDay(text) && at.After(time.Now()) {
+		if err == nil && at.After(time.Now()) {
 			t.Errorf("%q is accepted as %v", text, at)
 		}
 	})

@@ -17,7 +17,6 @@ import (
 type backupSource struct {
 	id      string
 	omitted []*almanacv1.BackupOwner
-	typed   string // the user's input; empty if there is no terminal
 }
 
 // backup runs almanac backup, and returns its output and its exit code.
@@ -31,7 +30,7 @@ func (s backupSource) backup(t *testing.T, args ...string) (stdout, stderr strin
 		return nil
 	}
 	var out, errOut strings.Builder
-	a := &cli.App{In: strings.NewReader(s.typed), Terminal: s.typed != "", Out: &out, Err: &errOut}
+	a := &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut}
 	code = execute(t.Context(), a, respond, append([]string{"backup"}, args...)...)
 	return out.String(), errOut.String(), code
 }
@@ -81,7 +80,7 @@ func TestPruneSpellsOutRetention(t *testing.T) {
 	dir := t.TempDir()
 	source.backup(t, "create", dir)
 	for keep, want := range map[string]string{
-		"1m": "1 minute", "6m": "6 minutes", "36h": "1 day 12 hours", "2w": "14 days", "500ms": "0s",
+		"1min": "1 minute", "6min": "6 minutes", "36h": "1 day 12 hours", "2w": "14 days", "500ms": "0s",
 		"6mo": "186 days", "6 months": "186 days", "1y": "366 days", "1y6mo": "552 days", "1.5 Years": "549 days",
 	} {
 		_, stderr, code := source.backup(t, "prune", dir, "--keep", keep)
@@ -97,22 +96,17 @@ func TestPruneSpellsOutRetention(t *testing.T) {
 	}
 }
 
-func TestPruneConfirmsMinutesThatMayMeanMonths(t *testing.T) {
+func TestPruneRefusesMinutesThatMayMeanMonths(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var source backupSource
 		dir := t.TempDir()
 		source.backup(t, "create", dir)
 		source.backup(t, "create", dir)
 		<-time.After(time.Hour)
-		for _, test := range []struct {
-			typed   string
-			remains int
-		}{{"n\n", 2}, {"y\n", 1}} {
-			_, stderr, _ := backupSource{typed: test.typed}.backup(t, "prune", dir, "--keep=6m")
-			list, _, _ := source.backup(t, "list", dir, "--output=json")
-			if strings.Count(list, "\n") != test.remains || !strings.Contains(stderr, "older than 6 minutes") {
-				t.Errorf("after %q: %s%s", test.typed, stderr, list)
-			}
+		_, stderr, _ := source.backup(t, "prune", dir, "--keep=6m", "--yes")
+		list, _, _ := source.backup(t, "list", dir, "--output=json")
+		if strings.Count(list, "\n") != 2 || !strings.Contains(stderr, "write 6min for minutes") {
+			t.Errorf("got %s%s", stderr, list)
 		}
 	})
 }

@@ -18,14 +18,13 @@ const (
 
 func newPruneCommand(a *cli.App) *cobra.Command {
 	var keep retention
-	var yes bool
 	cmd := &cobra.Command{
 		Use:   "prune FROM --keep 30d",
 		Short: "Delete old backups, and the data that no remaining backup needs",
 		Long: `Delete the backups that are older than the duration given by --keep. FROM is the location of the
 backups: a directory on this machine or an s3:// URL.
 
-Write the duration like 36h, 30d, 2w, 6mo or 1y. The unit "mo" means months, and "m" means
+Write the duration like 36h, 30d, 2w, 6mo or 1y. The unit "mo" means months, and "min" means
 minutes. A month counts as 31 days, and a year as 366 days.
 
 An old backup is deleted only if a newer backup can replace it. The newer backup must:
@@ -58,13 +57,6 @@ versions.`,
 			if err != nil {
 				return err
 			}
-			if keep.mayMeanMonths {
-				doing := fmt.Sprintf("deleting backups older than %s (\"m\" means minutes; write \"mo\" for months)",
-					&keep)
-				if err := a.Confirm(yes, false, doing); err != nil {
-					return err
-				}
-			}
 			now := time.Now()
 			cutoff := now.Add(-keep.duration)
 			fmt.Fprintf(a.Err, "retention is %s: pruning backups from before %s\n", &keep, cutoff.Format(time.RFC3339))
@@ -96,6 +88,6 @@ versions.`,
 		},
 	}
 	cmd.Flags().Var(&keep, "keep", "how long to keep backups, such as 30d, 6mo or 1y. This flag is required")
-	cli.YesFlag(cmd, &yes)
+	cli.YesFlag(cmd, new(bool))
 	return cmd
 }

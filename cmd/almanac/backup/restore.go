@@ -134,9 +134,6 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 	if err != nil {
 		return err
 	}
-	if err := r.backup.confirmFuture(a, r.yes || r.dry); err != nil {
-		return err
-	}
 	if m.Salvage != nil {
 		fmt.Fprintf(a.Err, "backup %s was salvaged from data directories\n", m.Name)
 		warnSalvaged(a, m.Salvage)

@@ -276,7 +276,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).
 				Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
 				Str("resume", "almanac group resume "+of).Named("paused; to let them come").
-				Str("skip", "almanac group reset "+of+" --to latest --keep-waiting").
+				Str("skip", "almanac group reset "+of+" --to latest").
 				Named("to drop them, even those that never ran"))
 		}
 	}

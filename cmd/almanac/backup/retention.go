@@ -13,10 +13,7 @@ import (
 )
 
 // retention is the value of --keep. It is a duration that also accepts months and years as units.
-type retention struct {
-	duration      time.Duration
-	mayMeanMonths bool // true for a value such as 6m, whose unit means months in other backup tools
-}
+type retention struct{ duration time.Duration }
 
 // calendarDays maps each calendar unit to its maximum length in days. Using the maximum ensures
 // that pruning never keeps backups for a shorter time than the user intended.
@@ -26,6 +23,9 @@ var numberWithUnit = regexp.MustCompile(`([0-9.]+) ?([a-zA-Z]+)`)
 
 // Set implements pflag.Value.
 func (r *retention) Set(text string) error {
+	if err := cli.CheckRetention(text); err != nil {
+		return err
+	}
 	var calendar, minutes bool
 	inDays := numberWithUnit.ReplaceAllStringFunc(text, func(part string) string {
 		match := numberWithUnit.FindStringSubmatch(part)
@@ -46,7 +46,7 @@ func (r *retention) Set(text string) error {
 		return fault.New(fault.Invalid, "%q is not a valid duration",
 			text).WithRemedy("use a duration such as 36h, 30d, 2w, 6mo or 1y")
 	}
-	*r = retention{duration, cli.MayMeanMonths(text)}
+	r.duration = duration
 	return nil
 }
 

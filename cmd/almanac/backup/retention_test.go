@@ -13,7 +13,7 @@ func TestRetentionDoesNotReadMonthsAsMinutes(t *testing.T) {
 	if err := r.Set("1y6mo"); err != nil || r.duration != (366+6*31)*24*time.Hour {
 		t.Errorf("1y6mo is read as %s, %v", &r, err)
 	}
-	if err := r.Set("36m"); err != nil || !r.mayMeanMonths {
-		t.Errorf("36m needs no confirmation: %v", err)
+	if err := r.Set("36m"); err == nil {
+		t.Errorf("36m is read as %s", &r)
 	}
 }

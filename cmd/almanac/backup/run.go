@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -64,8 +63,8 @@ almanac backup run /mnt/backups --every 1h --keep 1y --key-file backup.key`,
 	}
 	flags := cmd.Flags()
 	cli.SpanVar(flags, &f.every, "every", 5*time.Minute, "time between the starts of two backups")
-	cli.SpanVar(flags, &f.keepAll, "keep-all", 2*time.Hour, "how long to keep every backup")
-	cli.SpanVar(flags, &f.keepHourly, "keep-hourly", 2*day, "how long to keep the last backup of each hour")
+	cli.RetentionVar(flags, &f.keepAll, "keep-all", 2*time.Hour, "how long to keep every backup")
+	cli.RetentionVar(flags, &f.keepHourly, "keep-hourly", 2*day, "how long to keep the last backup of each hour")
 	flags.Var(&f.keep, "keep", "how long to keep the last backup of each day, such as 30d, 6mo or 1y")
 	flags.BoolVar(&f.noThrottle, "no-throttle", false, noThrottleUsage)
 	return cmd
@@ -78,9 +77,6 @@ func (f *runFlags) check(cmd *cobra.Command) error {
 		return cli.Usagef("--every must be at least 1s")
 	case f.keep.duration <= 0:
 		return cli.Usagef("--keep must be greater than 0")
-	case f.keep.mayMeanMonths: // A service cannot ask for a confirmation, as `backup prune` does.
-		return cli.Usage(fmt.Errorf("--keep would delete all backups older than %s", &f.keep),
-			`write "mo" for months, or "min" if you mean minutes`)
 	case f.keepAll < 0 || f.keepHourly < 0:
 		return cli.Usagef("--keep-all and --keep-hourly must not be negative")
 	case given("keep-all") && f.keepAll > f.keep.duration:

@@ -5,7 +5,6 @@ package cli
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"strings"
@@ -15,7 +14,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/core/printable"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
@@ -132,8 +130,7 @@ const connectTimeout = 2500 * time.Millisecond
 func (a *App) reportTrying(addresses []string) {
 	a.tryingOnce.Do(func() {
 		if a.JSON() {
-			line, _ := json.Marshal(map[string][]string{"trying": addresses}) // encoding strings never fails
-			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
+			a.printJSONMessage(map[string][]string{"trying": addresses})
 			return
 		}
 		fmt.Fprintf(a.Err, "trying %s ...\n", strings.Join(addresses, ", "))
@@ -142,8 +139,7 @@ func (a *App) reportTrying(addresses []string) {
 
 func (a *App) reportWarning(message string) {
 	if a.JSON() {
-		line, _ := json.Marshal(map[string]string{"warning": message}) // encoding strings never fails
-		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
+		a.printJSONMessage(map[string]string{"warning": message})
 		return
 	}
 	fmt.Fprintf(a.Err, "warning: %s\n", message)

@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -12,7 +11,6 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // Exit codes.
@@ -111,8 +109,7 @@ func (a *App) report(cmd *cobra.Command, err error, asJSON bool) {
 		if f.usage != nil {
 			f.Remedy = strings.TrimPrefix(f.Remedy+"; "+strings.Join(f.usage, "; "), "; ")
 		}
-		line, _ := json.Marshal(f) // encoding strings never fails
-		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
+		a.printJSONMessage(f)
 		return
 	}
 	fmt.Fprintf(a.Err, "error: %s (%s)\n", f.Error, f.Reason)

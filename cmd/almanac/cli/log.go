@@ -4,13 +4,15 @@ import (
 	"log/slog"
 
 	"github.com/spf13/cobra"
+
+	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // Logger returns the log of a command that runs until it is stopped. It writes to stderr, in the
 // format that --output selects.
 func (a *App) Logger() *slog.Logger {
 	if a.JSON() {
-		return slog.New(slog.NewJSONHandler(a.Err, nil))
+		return slog.New(slog.NewJSONHandler(printable.JSONWriter{To: a.Err}, nil))
 	}
 	return slog.New(slog.NewTextHandler(a.Err, nil))
 }

@@ -184,7 +184,7 @@ func (r *Record) appendJSON(b []byte) []byte {
 		}
 		b = append(b, f.json...)
 	}
-	return append(b, '}', '\n')
+	return printable.ASCIIJSON(append(b, '}', '\n'))
 }
 
 // jsonString encodes s as a JSON string. Invalid UTF-8 bytes become the Unicode replacement
@@ -194,7 +194,12 @@ func jsonString(s string) string {
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
 	_ = e.Encode(s) // encoding a string never fails
-	return strings.TrimSuffix(string(printable.JSON(b.Bytes())), "\n")
+	return strings.TrimSuffix(b.String(), "\n")
+}
+
+// printJSONMessage writes a message for the user to stderr, as one line of JSON.
+func (a *App) printJSONMessage(message any) {
+	_ = json.NewEncoder(printable.JSONWriter{To: a.Err}).Encode(message) // There is no place to report a failure.
 }
 
 // Printable returns v unchanged if a terminal can show it safely, and quotes it otherwise.

@@ -1,7 +1,7 @@
 package cli
 
 import (
-	"fmt"
+	"math"
 	"regexp"
 	"strconv"
 	"strings"
@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -38,8 +39,8 @@ func SpanText(d time.Duration) string {
 // span implements a command-line flag that holds a duration. The help text formats the flag's
 // default with SpanText.
 type span struct {
-	value *time.Duration
-	typed string
+	value     *time.Duration
+	keepsData bool
 }
 
 // SpanVar adds a flag for a duration.
@@ -48,9 +49,19 @@ func SpanVar(flags *pflag.FlagSet, d *time.Duration, name string, value time.Dur
 	flags.Var(&span{value: d}, name, usage)
 }
 
+// RetentionVar is like SpanVar, for a duration after which data is deleted. See CheckRetention.
+func RetentionVar(flags *pflag.FlagSet, d *time.Duration, name string, value time.Duration, usage string) {
+	*d = value
+	flags.Var(&span{value: d, keepsData: true}, name, usage)
+}
+
 // Set implements pflag.Value.
 func (d *span) Set(s string) error {
-	d.typed = s
+	if d.keepsData {
+		if err := CheckRetention(s); err != nil {
+			return err
+		}
+	}
 	return (*userinput.Span)(d.value).Set(s)
 }
 
@@ -60,23 +71,21 @@ func (d *span) String() string { return SpanText(*d.value) }
 // Type implements pflag.Value.
 func (d *span) Type() string { return "duration" }
 
-var fewMinutes = regexp.MustCompile(`^\s*([1-9]|1[0-9]|2[0-4]|36|48) ?m\s*$`)
+// maybeMonths matches a number with the unit m that stands alone, or before days or weeks.
+var maybeMonths = regexp.MustCompile(`^\+?([0-9.]+) ?m( ?[0-9.]+ ?[dw].*)?$`)
 
-// MayMeanMonths reports whether a duration, such as "6m", is a usual number of months.
-func MayMeanMonths(typed string) bool { return fewMinutes.MatchString(typed) }
-
-// NoteMinutes warns about each of the flags whose minutes may have been meant as months, and
-// reports whether there is one. It suits the flags of SpanVar that say how long data is kept.
-func (a *App) NoteMinutes(flags *pflag.FlagSet, names ...string) (found bool) {
-	for _, name := range names {
-		d := flags.Lookup(name).Value.(*span)
-		if !MayMeanMonths(d.typed) {
-			continue
-		}
-		n := int(d.value.Minutes())
-		a.Note(fmt.Sprintf("in --%s %dm, m means minutes; write %dd for months, or %dmin to avoid this warning",
-			name, n, 31*n, n))
-		found = true
+// CheckRetention rejects a duration such as "6m", after which data is to be deleted. Other tools
+// read it as months there, and the mistake would only show when the data is gone.
+func CheckRetention(text string) error {
+	match := maybeMonths.FindStringSubmatch(strings.TrimSpace(text))
+	if match == nil {
+		return nil
 	}
-	return found
+	n, err := strconv.ParseFloat(match[1], 64)
+	if err != nil || n == 0 {
+		return nil
+	}
+	// The longest month ensures that the suggestion never deletes data early.
+	return fault.New(fault.Invalid, "it is ambiguous, because m can mean minutes or months").
+		WithRemedy("write %smin%s for minutes, or %.0fd%[2]s for months", match[1], match[2], math.Ceil(31*n))
 }

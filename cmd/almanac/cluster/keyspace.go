@@ -56,6 +56,9 @@ func (h *history) Set(s string) error {
 	case "forever":
 		*h = 0
 	default:
+		if err := cli.CheckRetention(s); err != nil {
+			return err
+		}
 		d, err := timetext.ParseSpan(s)
 		if err != nil || d < time.Millisecond {
 			return errors.New("must be auto, forever, or a duration such as 36h or 30d")

@@ -79,11 +79,8 @@ func (f *bulkFlags) change(
 	if f.rate < 0 {
 		return cli.Usagef("--rate must not be negative")
 	}
-	// A purge asks anyway, once it has counted the jobs.
-	if f.noteFutureFailures(a) && f.confirm == nil {
-		if err := a.Confirm(f.yes || f.dryRun, false, "the change"); err != nil {
-			return err
-		}
+	if err := f.rejectComingTimeOfDay(); err != nil {
+		return err
 	}
 	request := &almanacv1.JobsChangeRequest{
 		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun, Force: f.force,

@@ -19,8 +19,7 @@ import (
 type cancelFlags struct {
 	ref refFlags
 	bulkFlags
-	all  bool
-	file string
+	all bool
 }
 
 func newEventCancelCommand(a *cli.App) *cobra.Command {
@@ -32,7 +31,7 @@ func newEventCancelCommand(a *cli.App) *cobra.Command {
 time.
 
 To cancel one event, identify it in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 
@@ -43,7 +42,7 @@ The command then prints one of these results:
   already_cancelled  the event was cancelled earlier
   not_found          there is no such event
 
-The message ID of a cancelled event stays reserved. Publishing that ID again has no effect.
+A cancel frees the message ID of an unfinished event, so you can publish it again.
 
 To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key,
 --header and --task. To cancel every pending event, pass --all. If the command is interrupted, run
@@ -51,9 +50,6 @@ it again to cancel the remaining events.
 
 To also cancel events that are due, select a consumer group's jobs with --group and --state. The
 group only selects: the events are cancelled for all groups. A running job may still finish.
-
-To cancel exactly the events that "almanac event list -o json" has written to a file, pass --file.
-The events are cancelled for all groups, whether they are pending or due.
 
 A workflow that has started is asked to cancel, and is "cancelling" until a worker has run its
 cleanup. Its result is handed_out. With --force, it ends at once, and neither cleans up nor cancels
@@ -63,9 +59,6 @@ almanac event cancel reminders --id-prefix order-17/ --dry-run
 almanac event cancel reminders --group mail --state pending,ready,backoff --header release=41`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("file") {
-				return f.cancelListed(cmd, a, args[0])
-			}
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
@@ -90,8 +83,6 @@ almanac event cancel reminders --group mail --state pending,ready,backoff --head
 		"select jobs by their state in this consumer group. The cancel still affects all groups")
 	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)
 	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic, or all jobs in --state")
-	cmd.Flags().StringVar(&f.file, "file", "",
-		"cancel the events in this output of \"almanac event list -o json\". Pass - to read from stdin")
 	cmd.Flags().BoolVar(&f.force, "force", false, "end started workflows at once, without their cleanup")
 	trackRepeats(cmd.Flags())
 	return cmd
@@ -120,7 +111,6 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 			return err
 		}
 		answer := changes[0].Answer
-		f.ref.noteMissingKey(a, answer)
 		r := (&cli.Record{}).Str("answer", string(answer))
 		if answer == client.AnswerHandedOut {
 			noteCleanup(a, r, queueRecord(cmd.Context(), c, topic, ref))

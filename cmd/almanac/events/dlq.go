@@ -39,6 +39,7 @@ type letterFlags struct {
 	partition uint32
 	number    uint64
 	olderThan time.Duration
+	deletes   bool // The command deletes the selection.
 }
 
 func (f *letterFlags) add(cmd *cobra.Command) {
@@ -46,7 +47,11 @@ func (f *letterFlags) add(cmd *cobra.Command) {
 	cmd.Flags().Uint32Var(&f.partition, "partition", 0, "select only dead letters in this partition (default: all)")
 	cmd.Flags().Uint64Var(&f.number, "number", 0,
 		"select only the dead letter with this number, as shown by \"almanac dlq list\". Requires --partition")
-	cli.SpanVar(cmd.Flags(), &f.olderThan, "older-than", 0,
+	durationVar := cli.SpanVar
+	if f.deletes {
+		durationVar = cli.RetentionVar
+	}
+	durationVar(cmd.Flags(), &f.olderThan, "older-than", 0,
 		"select only dead letters that have been in the queue for at least this long")
 }
 
@@ -172,7 +177,7 @@ the rest.`,
 }
 
 func newLettersPurgeCommand(a *cli.App) *cobra.Command {
-	var f letterFlags
+	f := letterFlags{deletes: true}
 	var bulk bulkFlags
 	cmd := &cobra.Command{
 		Use:   "purge TOPIC --group GROUP",
@@ -185,7 +190,6 @@ command is interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			a.NoteMinutes(cmd.Flags(), "older-than")
 			doing := "purging dead letters of group " + cli.Printable([]byte(f.group))
 			if anyGiven(cmd, "number") {
 				if err := a.Confirm(bulk.yes || bulk.dryRun, false, doing); err != nil {
@@ -213,6 +217,9 @@ func letterRecord(topic string, d *almanacv1.DeadLetter) *cli.Record {
 	r.Str("position", at.String()).Str("id", e.GetMessageId()).Bytes("key", e.GetOrderingKey())
 	r.Num("attempts", int64(d.GetDeliveries())).Num("failures", int64(d.GetFailures())).
 		Str("reason", reasonText(d.GetReason()))
+	if d.GetBlocksKey() {
+		r.Flag("blocks_key", true)
+	}
 	r.Str("error", d.GetError()).Num("died_ms", d.GetDiedMs()).As("died", cli.ClockText(d.GetDiedMs(), time.Local))
 	return r.Bytes("payload", e.GetPayload())
 }
@@ -225,6 +232,9 @@ func letterText(topic string, d *almanacv1.DeadLetter) string {
 		cli.ClockText(d.GetDiedMs(), time.Local), d.GetDeliveries(), reasonText(d.GetReason()))
 	if e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED {
 		text += ", cancelled"
+	}
+	if d.GetBlocksKey() {
+		text += ", blocks its key"
 	}
 	if d.GetError() != "" {
 		text += ": " + cli.Printable([]byte(d.GetError()))

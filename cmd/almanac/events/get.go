@@ -20,7 +20,7 @@ func newEventGetCommand(a *cli.App) *cobra.Command {
 		Long: `Show one event and its delivery state in each consumer group.
 
 Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // NewGroupCommand returns the `almanac group` command.
@@ -84,7 +86,7 @@ func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 		"maximum number of events per partition that can be acked while an earlier event is still unacked")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 0,
 		"maximum number of events per partition that may be waiting for a retry; 0 means no limit")
-	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
+	cli.RetentionVar(flags, &f.letters, "dead-retention", 0,
 		"how long to keep events in the dead-letter queue; 0 means until you purge them")
 	flags.Var(&f.maxInFlight, "max-in-flight",
 		"maximum number of events that the whole group holds at a time; 0 means no limit")
@@ -106,6 +108,10 @@ func (f *policyFlags) mode() almanacv1.GroupMode {
 	return almanacv1.GroupMode_GROUP_MODE_UNSPECIFIED
 }
 
+// oldDeadRetention is the retention of dead jobs that the clients up to 0.5.0 gave to a new queue.
+// Workers remove exactly that value, so an operator's choice of it gets one more millisecond.
+const oldDeadRetention = 30 * 24 * time.Hour
+
 // policy returns a policy with only the fields whose flags were passed, or nil if none was passed.
 func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error) {
 	if f.ordered && f.shared {
@@ -125,6 +131,10 @@ func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error)
 		KeyInFlight:     cli.Given(cmd, "key-in-flight", (*uint32)(&f.keyInFlight)),
 		MaxInFlight:     cli.Given(cmd, "max-in-flight", (*uint32)(&f.maxInFlight)),
 		RateEvents:      cli.Given(cmd, "rate-events", (*float64)(&f.rate)),
+	}
+	isQueue := cmd.Flag("group").Value.String() == client.QueueGroup
+	if isQueue && f.letters == oldDeadRetention {
+		*p.DeadRetentionMs++
 	}
 	if proto.Equal(p, &almanacv1.GroupPolicy{}) {
 		return nil, nil
@@ -184,7 +194,6 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			if err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err
@@ -268,7 +277,6 @@ almanac group alter reminders --group mail --rate-events 100 --max-in-flight 20`
 			if err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "dead-retention")
 			push, err := target.settings(a, cmd)
 			if err != nil {
 				return err
@@ -386,6 +394,7 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
   DROPPED    number of events that retention deleted before the group finished them
   STATE      running, or the reason why events wait, such as rate_limited
   LIMITS     only for a group with flow limits: those limits
+  BLOCKED    only for an ordered group: number of ordering keys that dead letters block
   PUSH       only for a group that pushes its events: whether the target is unavailable
 
 An event is finished when it is acked or moved to the dead-letter queue. The cursor advances
@@ -405,9 +414,16 @@ are tracked separately.`,
 					if policy := d.GetGroup().GetPolicy(); flowLimitsText(policy) != "" {
 						addFlowLimits(records[i], policy)
 					}
+					if d.GetGroup().GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED {
+						records[i].Num("blocked_keys", int64(p.GetBlockedKeys())).
+							As("blocked", strconv.FormatUint(p.GetBlockedKeys(), 10))
+					}
 					if d.GetGroup().GetPushUrl() != "" {
 						addPushState(records[i], d)
 					}
+				}
+				if !a.JSON() {
+					defer noteBlockedKeys(a.Err, args[0], name, d.GetPartitions())
 				}
 				if since := d.GetPushUnavailableSinceMs(); since != 0 && !a.JSON() {
 					defer fmt.Fprintf(a.Err, "the push target has been unavailable since %s: %s\n",
@@ -419,6 +435,15 @@ are tracked separately.`,
 	}
 	groupFlag(cmd, &name)
 	return cmd
+}
+
+// noteBlockedKeys prints the remedy if dead letters block any ordering keys of a group.
+func noteBlockedKeys(to io.Writer, topic, group string, partitions []*almanacv1.GroupPartition) {
+	if !slices.ContainsFunc(partitions, func(p *almanacv1.GroupPartition) bool { return p.GetBlockedKeys() > 0 }) {
+		return
+	}
+	fmt.Fprintf(to, "dead letters block ordering keys; fix the cause, and run `almanac dlq redrive %s --group %s "+
+		"--blocking`\n", fault.ShellQuote(topic), fault.ShellQuote(group))
 }
 
 func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Record {
@@ -456,7 +481,7 @@ func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 func newGroupResetCommand(a *cli.App) *cobra.Command {
 	var name, to string
 	var partition uint32
-	var yes, dryRun, keepWaiting bool
+	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "reset TOPIC --group GROUP --to PLACE",
 		Short: "Move a consumer group backward or forward in its topic, to redeliver or skip events",
@@ -472,8 +497,8 @@ The group skips all events before that point. It receives all events after that 
 events that it has already acknowledged (acked). Deliveries that are in progress during the
 reset are cancelled. The dead-letter queue is not changed.
 
-A waiting job is one that is snoozed, in backoff or set aside behind its key. The reset drops
-those before that point, unless you pass --keep-waiting. Those after it stop waiting.
+A waiting job is one that is snoozed, in backoff or set aside behind its key. The reset keeps
+those before that point; to remove them, use "almanac event cancel". Those after it stop waiting.
 
 The command prints how many events are redelivered and how many are skipped. On a terminal, it
 first asks for confirmation. To see the numbers without changing anything, pass --dry-run.`,
@@ -494,12 +519,11 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				request := &almanacv1.GroupsResetRequest{
-					Topic:       args[0],
-					Group:       name,
-					To:          place,
-					Partition:   cli.Given(cmd, "partition", &partition),
-					DryRun:      dryRun,
-					KeepWaiting: keepWaiting,
+					Topic:     args[0],
+					Group:     name,
+					To:        place,
+					Partition: cli.Given(cmd, "partition", &partition),
+					DryRun:    dryRun,
 				}
 				partitions, err := c.Groups.Reset(cmd.Context(), request)
 				if err != nil {
@@ -512,7 +536,7 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 				}
 				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).
 					Num("again", int64(again)).Num("skipped", int64(skipped))
-				reportWaitingJobs(a.Err, r, partitions, dryRun)
+				reportWokenJobs(a.Err, r, partitions)
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
 					done = "a reset of " + cli.Printable([]byte(name)) + " would do this"
@@ -526,25 +550,17 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 		"point from which the group continues: \"earliest\", \"latest\", a time or an event position")
 	cmd.Flags().Uint32Var(&partition, "partition", 0, "reset only this partition (default: all)")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only print how many events would be redelivered or skipped")
-	cmd.Flags().BoolVar(&keepWaiting, "keep-waiting", false, "do not skip jobs that are snoozed or in backoff")
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }
 
-// reportWaitingJobs warns about the waiting jobs that a reset affects, and adds their numbers to r.
-func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset, dryRun bool) {
-	var dropped, woken int64
+// reportWokenJobs warns about the waiting jobs that a reset wakes, and adds their number to r.
+func reportWokenJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset) {
+	var woken int64
 	for _, p := range partitions {
-		dropped += int64(p.GetDroppedWaiting())
 		woken += int64(p.GetWoken())
 	}
-	r.Num("dropped_waiting", dropped).Num("woken", woken)
-	switch {
-	case dropped > 0 && dryRun:
-		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d); one with --keep-waiting keeps them\n", dropped)
-	case dropped > 0: // A second reset would bring none of them back.
-		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d)\n", dropped)
-	}
+	r.Num("woken", woken)
 	if woken > 0 {
 		fmt.Fprintf(warn, "warning: the reset ends the snoozes and backoffs of the jobs after that point (%d)\n", woken)
 	}

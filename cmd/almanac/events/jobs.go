@@ -138,6 +138,10 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 	case almanacv1.JobState_JOB_STATE_DEAD:
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))
+		if j.GetBlocksKey() {
+			r.Flag("blocks_key", true)
+			text += ", blocks its key"
+		}
 	case almanacv1.JobState_JOB_STATE_SUCCEEDED:
 		r.Num("ended_ms", j.GetEndedMs())
 		text += " ended " + cli.ClockText(j.GetEndedMs(), zone)
@@ -171,7 +175,7 @@ failure count. Other groups are not affected.
 Select the jobs in one of four ways:
   - By selector: pass --state and any filters, such as --error-contains or --key. The states
     dead, backoff and snoozed can be retried. If the command is interrupted, run it again.
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position: pass --partition and --at-position, as printed by "almanac event list --group".
   - By the filters of "almanac dlq redrive": --partition, --number and --older-than. They select
     only dead letters. The dead letter of a cancelled event is deleted, and is not counted.

@@ -78,7 +78,7 @@ func decodeListed(line []byte) (l listedLine, err error) {
 	kind := parseKind(line)
 	if kind == kindListedJob {
 		return l, cli.Usage(errors.New("the line lists a job without its headers and its condition"),
-			"add --movable to `almanac event list`, or list the events without --group")
+			"list the events without --group")
 	}
 	if err := decodeObject(line, &l, listedOptions, listAgain); err != nil {
 		return l, err
@@ -224,4 +224,14 @@ func (f *eventFile) checkListing(from int, check func(line []byte) error) error 
 			return atLine(f.line, err)
 		}
 	}
+}
+
+// noteCopy notices the first line of a listing, and says what its copies lack. A listing does not
+// show which events that affects.
+func (p *publisher) noteCopy(line []byte) {
+	if p.copying || parseKind(line) != kindListedEvent {
+		return
+	}
+	p.copying = true
+	p.Note("the copies get new idempotency keys, and no steps or signals; those that are overdue are due now")
 }

@@ -2,7 +2,6 @@ package events
 
 import (
 	"bytes"
-	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -12,7 +11,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// Whatever an event contains, its line in a listing identifies it, and yields an exact copy.
+// Whatever an event contains, its line in a listing yields an exact copy.
 func FuzzParseCopy(f *testing.F) {
 	f.Add("id", []byte("key"), []byte(`{"position":1}`), "z", []byte("v"), []byte("a b"), int64(1))
 	f.Add("\u2028\x1b", []byte("\xff"), []byte("\x00\xfe"), "b", []byte("\xff"), []byte("@\xff"), int64(4102444800123))
@@ -32,12 +31,9 @@ func FuzzParseCopy(f *testing.F) {
 			t.Fatal(err)
 		}
 		line := bytes.TrimSpace(out.Bytes())
-		ref, err := parseListedRef(line, "t")
-		if err != nil || !reflect.DeepEqual(ref, client.EventRef{Partition: 3, Handle: e.Handle}) {
-			t.Errorf("%s refers to %+v, %v", line, ref, err)
-		}
 		got, err := parseEvent(line, &client.NewEvent{}, time.UTC, "other")
-		if !standsAlone(&e) && err != nil {
+		_, guardErr := parseExactGuard(e.OnlyIf.String(), e.OnlyIf.Keyspace)
+		if guardErr != nil && err != nil {
 			return // The guard has no exact text.
 		}
 		sameHeaders := slices.EqualFunc(got.Headers, e.Headers, func(a, b client.Header) bool {

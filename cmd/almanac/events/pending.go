@@ -30,7 +30,7 @@ func (f *refFlags) add(flags *pflag.FlagSet) {
 // addOthers adds all flags except --partition, for a command that gets it from letterFlags.
 func (f *refFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringVar(&f.id, "id", "", "message ID of the event")
-	flags.StringVar(&f.key, "key", "", "ordering key of the event, if it has one")
+	flags.StringVar(&f.key, "key", "", "ordering key of the event. Without it, the command searches for the ID")
 	flags.StringVar(&f.position, "at-position", "",
 		"position of the event in its partition, such as 1797518888444-0. Requires --partition")
 }
@@ -42,7 +42,7 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	case f.id != "" && (f.position != "" || placed):
 		return client.EventRef{}, cli.Usagef("--id cannot be combined with --at-position or --partition")
 	case f.id != "":
-		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key)}, nil
+		return client.EventRef{MessageID: f.id, OrderingKey: []byte(f.key), Exact: cmd.Flags().Changed("key")}, nil
 	case f.key != "":
 		return client.EventRef{}, cli.Usage(errors.New("--key alone does not identify an event"),
 			"add the event's message ID with --id")
@@ -57,18 +57,10 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 // refMessage converts a reference to its form in the API.
 func refMessage(ref client.EventRef) *almanacv1.EventRef {
 	if ref.MessageID != "" {
-		return &almanacv1.EventRef{MessageId: ref.MessageID, OrderingKey: ref.OrderingKey}
+		return &almanacv1.EventRef{MessageId: ref.MessageID, OrderingKey: ref.OrderingKey, Search: new(!ref.Exact)}
 	}
 	handle := &almanacv1.Position{DueMs: ref.Handle.DueMS, Sequence: ref.Handle.Sequence}
 	return &almanacv1.EventRef{Partition: ref.Partition, Handle: handle}
-}
-
-// noteMissingKey explains the answer not_found if the cause may be a forgotten ordering key, which
-// determines the partition in which the event is looked up.
-func (f *refFlags) noteMissingKey(a *cli.App, answer client.EventAnswer) {
-	if answer == client.AnswerNotFound && f.id != "" && f.key == "" {
-		a.Note("if the event has an ordering key, pass it with --key")
-	}
 }
 
 func parsePosition(s string) (p client.Position, err error) {
@@ -160,7 +152,6 @@ func parseHeaders(flags []string) (headers []client.Header, err error) {
 func newEventListCommand(a *cli.App) *cobra.Command {
 	var f selectorFlags
 	var limit int
-	var movable bool
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
 		Short: "List the events of a topic, or the jobs of a consumer group",
@@ -184,13 +175,7 @@ Each job also shows its task, its attempt number, its number of failures and its
 run a retrying or dead job now, use "almanac event retry".
 
 To copy events, list them with -o json and without --group, and pass that output to
-"almanac event publish --file". To move a group's jobs, add --movable to --state pending,ready. It
-prints their events in the same form, and omits each job that must finish in its own topic:
-  - It has started, is prefetched, has a signal, or waits in the retry list behind its key.
-  - It is the child of a workflow, or the run of a schedule.
-  - It has no message ID, or a newer job has the same ID and key.
-  - Its condition was already checked, is hidden, or cannot be written as --only-if.
-Pause the group first, or a listed job can still start.`,
+"almanac event publish --file".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all
 almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'
@@ -199,9 +184,6 @@ almanac event list reminders --group mail --state succeeded --limit 20`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
 				return cli.Usagef("--limit must be at least 1")
-			}
-			if movable {
-				return listMovable(cmd, a, args[0], &f, limit)
 			}
 			if f.readsJobs(cmd) {
 				return listJobs(cmd, a, args[0], &f, limit)
@@ -229,9 +211,6 @@ almanac event list reminders --group mail --state succeeded --limit 20`,
 	}
 	f.addForReading(cmd, "list")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
-	cmd.Flags().BoolVar(&movable, "movable", false,
-		"with --group, list only the jobs that can move to another topic, in the form that \"almanac event "+
-			"publish --file\" reads")
 	return cmd
 }
 
@@ -273,7 +252,7 @@ func newEventRescheduleCommand(a *cli.App) *cobra.Command {
 time with --at or --in. To make the event due now, pass --in 0s.
 
 Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 
@@ -303,7 +282,6 @@ The command prints one of these results:
 				if err != nil {
 					return err
 				}
-				ref.noteMissingKey(a, change.Answer)
 				r, text := (&cli.Record{}).Str("answer", string(change.Answer)), string(change.Answer)
 				if change.Answer == client.AnswerMoved {
 					r.Str("position", change.Position.String()).Num("due_ms", change.Position.DueMS)

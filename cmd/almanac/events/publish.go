@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -26,9 +25,6 @@ const (
 	maxPublishEvents = 1000
 	maxPublishBytes  = 4 << 20
 )
-
-// parallelLookups is the number of events that a command looks up at a time.
-const parallelLookups = 64
 
 // publishFlags are the flags of `almanac event publish`.
 type publishFlags struct {
@@ -60,15 +56,16 @@ make the event due immediately:
   - a Unix time in milliseconds; a value so small that it looks like seconds is rejected
 
 Unique jobs: with --unique unfinished, the event is a duplicate only while the newest event with
-its ID and key is unfinished or dead in some consumer group, however old that event is.
+its ID and key is unfinished, however old that event is. It cancels a dead task with that ID.
 
 Conditional delivery: --only-if attaches a condition on keys to the event. The condition is
 checked at the due time, and the event is delivered only if the condition holds. Until the due
 time, you can still cancel or reschedule the event. The keys are read from the keyspace given by
 --keyspace. For the syntax, see "almanac txn --help".
 
-In a condition, values compare as bytes, not as numbers. Every comparison with the value of a
-missing key is false, even with !=. To test that a key does not exist, write "KEY absent".
+In a condition, values compare as bytes, so a number after "value <" or "value >" must be in
+quotes. Every comparison with the value of a missing key is false, even with !=. To test that a
+key does not exist, write "KEY absent".
 
 Conditional publishing: --expect takes a sequence number. Each published event gets a position
 in its partition, such as 1797518888444-5. The number after the dash is the event's sequence
@@ -94,7 +91,7 @@ their field "position". A copy keeps the ID, key, headers, payload, condition an
 due now if that time has passed. It gets new idempotency keys, and no steps or signals. A line is
 rejected if its event is cancelled or skipped, or its condition is hidden or was already checked.
 Unless it comes from stdin or a pipe, the whole listing is checked for that before anything is
-published. A copy is also rejected if a different or cancelled event has its ID in the topic.
+published. As with any event, a copy whose ID is taken in the topic is a duplicate.
 
 If the topic has a rate limit, the command slows down to stay within the limit.`,
 		Example: `almanac event publish reminders 'call back' --in 5s
@@ -157,7 +154,7 @@ almanac event publish reminders --file events.jsonl`,
 	flags.StringArrayVar(&f.headers, "header", nil, "header of each event, written as NAME=VALUE; can be repeated")
 	flags.IntVar(&f.count, "count", 1, "number of events to publish")
 	flags.BoolVar(&f.replace, "replace", false,
-		"if a pending (not yet due) event has the same message ID, replace it with the new event")
+		"replace the unfinished event with the same message ID; if that is running, wait for its attempt")
 	flags.StringVar(&f.unique, "unique", "",
 		"pass \"unfinished\" to keep the message ID taken until its event is finished, instead of for the "+
 			"deduplication window")
@@ -239,14 +236,13 @@ type publisher struct {
 
 	keyspace string // the keyspace that delivery conditions in the input file refer to
 
-	batch           []client.NewEvent
-	lineNumbers     []int // lineNumbers[i] is the input line of batch[i]
-	bytes           int
-	published       int       // number of events that the topic has accepted so far
-	firstRejection  error     // error of the first rejected event
-	rateNotice      sync.Once // prints the notice about the topic's rate limit
-	copying         bool      // the file is a listing
-	cancelledNotice sync.Once // warns once that an event reuses the message ID of a cancelled event
+	batch          []client.NewEvent
+	lineNumbers    []int // lineNumbers[i] is the input line of batch[i]
+	bytes          int
+	published      int       // number of events that the topic has accepted so far
+	firstRejection error     // error of the first rejected event
+	rateNotice     sync.Once // prints the notice about the topic's rate limit
+	copying        bool      // the file is a listing
 }
 
 // add appends an event to the batch. If the batch is full, it sends the batch first. `line` is the
@@ -277,10 +273,6 @@ func (p *publisher) send(ctx context.Context) error {
 		return nil
 	}
 	results := p.publish(ctx)
-	if p.copying {
-		p.rejectFalseDuplicates(ctx, results)
-	}
-	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
 	// `next` is the line of the first event that failed; the user can resume from there. `twice` is
@@ -307,7 +299,7 @@ func (p *publisher) send(ctx context.Context) error {
 				continue
 			}
 		}
-		if err := p.print(out, &p.batch[i], r, cancelled[i]); err != nil {
+		if err := p.print(out, &p.batch[i], r); err != nil {
 			return err
 		}
 	}
@@ -357,45 +349,7 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled finds the events in the batch that were dropped as duplicates of a cancelled event. In
-// that case, neither the original nor the duplicate is ever delivered. The result has one flag per
-// event of the batch.
-func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
-	var lookups errgroup.Group
-	lookups.SetLimit(parallelLookups)
-	cancelled := make([]bool, len(results))
-	for i, r := range results {
-		if r.Outcome != client.PublishDuplicate {
-			continue
-		}
-		if p.batch[i].Unique == client.UniqueWhileUnfinished {
-			continue // A cancelled event does not keep its ID from such a publish.
-		}
-		lookups.Go(func() error {
-			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
-			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			// If the original event is missing although it is not due yet, it must have been
-			// cancelled. Once its due time has passed, we cannot tell, because retention could have
-			// deleted it.
-			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
-			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
-			if cancelled[i] {
-				p.cancelledNotice.Do(func() {
-					fmt.Fprintf(p.Err, "event %s was cancelled earlier, and is not published, because its message ID "+
-						"is still reserved; to publish it anyway, pass --replace, or in a file set \"replace\": true "+
-						"on its line only\n", cli.Printable([]byte(id.MessageID)))
-				})
-			}
-			return nil
-		})
-	}
-	// Wait always returns nil here. If a lookup fails, its event is printed as an ordinary
-	// duplicate.
-	_ = lookups.Wait()
-	return cancelled
-}
-
-func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Published, cancelled bool) error {
+func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Published) error {
 	r := (&cli.Record{}).Str("topic", p.topic).Num("partition", int64(result.Partition))
 	if result.Err != nil {
 		r.Str("id", e.MessageID).Str("outcome", result.Outcome.String())
@@ -406,11 +360,6 @@ func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Publ
 		return p.Emit(out, r.Str("error", result.Err.Message), text)
 	}
 	r.Str("position", result.Position.String()).Str("handle", result.Handle.String()).Str("id", e.MessageID)
-	if cancelled {
-		r.Num("due_ms", 0).Str("outcome", result.Outcome.String()).Flag("cancelled", true)
-		return p.Emit(out, r, fmt.Sprintf("%s/%d %s of a cancelled event",
-			p.topic, result.Partition, result.Outcome)+idAndKeyText(e.MessageID, e.OrderingKey))
-	}
 	r.Num("due_ms", result.Position.DueMS).Str("outcome", result.Outcome.String())
 	text := fmt.Sprintf("%s/%d %s due %s",
 		p.topic, result.Partition, result.Position, cli.ClockText(result.Position.DueMS, p.zone))

@@ -41,11 +41,13 @@ const ruleHelp = `A cron rule has five fields: minute, hour, day of the month, m
 fields, the first is the second. A field is *, a value, a range such as mon-fri, a step such as
 */15, or a list of these. The names @hourly, @daily, @weekly, @monthly and @yearly also work.
 Quote the rule, so that the shell does not expand it. Sunday is 0 or 7. Only the two day fields
-may be ?, so a rule from AWS is rejected with its equivalent. If other cron programs read a rule
+may be ?, so a rule from AWS is rejected with its equivalent. After ?, write weekdays as names,
+because Quartz numbers them differently. If other cron programs combine the day fields
 differently, the command prints a note.
 
 If a daylight saving change skips a fixed hour, the run happens right after the gap. If it
-repeats the hour, the run happens once. A rule with * or */n as its hour follows the wall clock.`
+repeats the hour, the run happens once. A rule with * or */n as its hour follows the wall clock,
+and so do three or more runs in consecutive hours, as in '*/15 0-6 * * *'.`
 
 // ruleFlags are the flags that specify when a schedule runs.
 type ruleFlags struct {

@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // jobStates maps the values that --state takes together with --group.
@@ -32,7 +33,7 @@ const jobStatesText = "a comma-separated list of pending, ready, running, backof
 // These are the names of the flags that narrow a selection.
 var (
 	eventFilters   = []string{"from", "to", "id-prefix", "key", "header", "task"}
-	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before"}
+	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before", "blocking"}
 	jobFilters     = slices.Concat(eventFilters, failureFilters)
 )
 
@@ -54,6 +55,7 @@ type selectorFlags struct {
 	group, state                string
 	errorContains, errorPattern string
 	failedAfter, failedBefore   string
+	blocking                    bool
 }
 
 func (f *selectorFlags) addFailureFilters(flags *pflag.FlagSet) {
@@ -62,6 +64,7 @@ func (f *selectorFlags) addFailureFilters(flags *pflag.FlagSet) {
 		"select jobs whose last error has this pattern, as printed by \"almanac event count --by error\"")
 	flags.StringVar(&f.failedAfter, "failed-after", "", "select jobs that last failed at or after this time")
 	flags.StringVar(&f.failedBefore, "failed-before", "", "select jobs that last failed before this time")
+	flags.BoolVar(&f.blocking, "blocking", false, "select dead jobs that block their ordering keys")
 }
 
 // addForReading adds all flags, for a command that reads either events or jobs.
@@ -136,6 +139,9 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	if err := rejectRepeated(cmd, jobFilters...); err != nil {
 		return nil, nil, err
 	}
+	if cmd.Flags().Changed("blocking") && !f.blocking { // It would count as a filter, and select all jobs.
+		return nil, nil, cli.Usagef("--blocking must not be false")
+	}
 	states, err := f.states(cmd)
 	if err != nil {
 		return nil, nil, err
@@ -146,6 +152,7 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	}
 	s := f.eventSelector(cmd, filter)
 	s.States = states
+	s.BlocksKey = f.blocking
 	s.FailedAfterMs, err = failureTime(f.failedAfter, zone)
 	if err != nil {
 		return nil, nil, err
@@ -216,23 +223,25 @@ func failureTime(text string, zone *time.Location) (*int64, error) {
 	return new(t.UnixMilli()), err
 }
 
-// noteFutureFailures warns if --failed-before is a time of day that has not come yet, and reports
-// whether it is. A user who types 23:59 after midnight probably means the day before.
-func (f *selectorFlags) noteFutureFailures(a *cli.App) bool {
+// rejectComingTimeOfDay rejects a --failed-before that is a time of day that has not come yet. A
+// user who types 23:59 after midnight probably means the day before. The node checks all other
+// times, because the cluster's clock can differ from ours.
+func (f *selectorFlags) rejectComingTimeOfDay() error {
+	if !timetext.IsTimeOfDay(f.failedBefore) {
+		return nil
+	}
 	zone, err := cli.ZoneNamed(f.tz)
-	if err != nil || f.failedBefore == "" {
-		return false
+	if err != nil {
+		return err
 	}
 	now := time.Now()
 	today, err := cli.ParsePast(f.failedBefore, now, zone)
 	if err != nil || !today.After(now) {
-		return false
+		return err
 	}
-	dayBefore, err := cli.ParsePast("yesterday "+f.failedBefore, now, zone)
-	if err != nil { // The user has stated a day.
-		return false
-	}
-	a.Note(fmt.Sprintf("--failed-before %s is still to come, so it also selects the jobs that have just failed; "+
-		"for the day before, write %s", today.Format(time.RFC3339), dayBefore.Format(time.RFC3339)))
-	return true
+	return cli.Usage(
+		fmt.Errorf("--failed-before %s is still to come, so it would also select the jobs that have just failed",
+			today.Format(time.RFC3339)),
+		fmt.Sprintf("if you mean yesterday, write --failed-before %s; to select all jobs, omit the flag",
+			today.AddDate(0, 0, -1).Format(time.RFC3339)))
 }

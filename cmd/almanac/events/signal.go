@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
@@ -23,15 +24,15 @@ NAME, including those that start later. VALUE is JSON, or - to read the JSON fro
 what a job waits for, use "almanac event get".
 
 Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
+  - By message ID: pass --id. If several ordering keys have that ID, also pass --key.
   - By position (its place in a partition): pass --partition and --at-position. Both values
     are printed by "almanac event publish" and "almanac event list".
 
-The command fails if there is no such event. Otherwise, it prints one of these results:
+The command fails if there is no such event, if the event was cancelled, or if all groups have
+finished it. Otherwise, it prints one of these results:
   sent       the signal was stored, and cannot be changed
   duplicate  the event already has a signal with this name, which keeps its value; a workflow
-             accepts any number of signals with one name
-  late       the event was cancelled, or all groups have finished it`,
+             accepts any number of signals with one name`,
 		Example:           `almanac event signal reminders confirmed '{"plan":"pro"}' --id order-17/call`,
 		Args:              cli.CheckArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -51,6 +52,13 @@ The command fails if there is no such event. Otherwise, it prints one of these r
 				outcome, err := c.Records.Signal(cmd.Context(), request)
 				if err != nil {
 					return err
+				}
+				if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_LATE {
+					return &client.Error{
+						Reason:  client.ReasonInvalid,
+						Message: fmt.Sprintf("the signal %q was not stored, because its job has ended", request.Name),
+						Remedy:  "see how it has ended with `almanac event get`",
+					}
 				}
 				answer := "sent"
 				if outcome != almanacv1.RecordOutcome_RECORD_OUTCOME_DONE {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // subscribeFlags are the flags of `almanac event subscribe`.
@@ -29,6 +31,8 @@ type subscribeFlags struct {
 	start   *almanacv1.GroupStart
 	limits  policyFlags
 	policy  *almanacv1.GroupPolicy
+
+	refusedJob bool // the subscription has ended because it received a job
 }
 
 func newEventSubscribeCommand(a *cli.App) *cobra.Command {
@@ -43,6 +47,9 @@ Printing: by default, the command prints each event and then acknowledges (acks)
 shows the event's topic, partition, position in the partition, due time, delivery delay and
 payload. Before the command exits, it waits until its acks are committed. Events that it
 received but did not print go back to the group.
+
+The command refuses to ack a job, which is an event with the header "task", because the job would
+never run. It returns the job to the group, and exits. To watch a queue, use "almanac event tail".
 
 Do not pipe this output into a worker program. Each event is acked as soon as it is written to
 the pipe. If the worker dies, the events that it has not processed yet are lost. Use --exec
@@ -168,6 +175,10 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		timed, cancel = context.WithTimeout(ctx, f.timeout)
 		defer cancel()
 	}
+	looksAsNewGroup := f.acksUnprocessed() && isNewGroup(timed, c, topic, f.group)
+	if looksAsNewGroup && startsWithJob(timed, c, topic) {
+		return refuseJobs(topic)
+	}
 	s, err := f.join(timed, c, topic, a.Err)
 	if err != nil {
 		return err
@@ -187,6 +198,11 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	closeErr := s.Close(closing)
+	// A group that nobody uses would keep the queue's events forever. Workers may have joined
+	// theirs meanwhile.
+	if looksAsNewGroup && f.refusedJob && f.group != client.QueueGroup {
+		return errors.Join(err, c.Groups.Delete(closing, topic, f.group))
+	}
 	switch {
 	case timed.Err() == nil || err != nil && client.ReasonOf(err) != client.ReasonDeadline &&
 		client.ReasonOf(err) != client.ReasonCancelled:
@@ -215,6 +231,34 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 		return err
 	}
 	return e
+}
+
+// acksUnprocessed reports whether the command acks the events that it has only printed.
+func (f *subscribeFlags) acksUnprocessed() bool { return f.exec == "" && !f.nackAll }
+
+// isNewGroup reports whether a subscription would create its group. It ignores errors, which the
+// subscription then reports.
+func isNewGroup(ctx context.Context, c *client.Client, topic, group string) bool {
+	groups, err := c.Groups.List(ctx, topic)
+	exists := slices.ContainsFunc(groups, func(g *almanacv1.Group) bool { return g.GetName() == group })
+	return err == nil && !exists
+}
+
+// startsWithJob reports whether the first event of a topic is a job.
+func startsWithJob(ctx context.Context, c *client.Client, topic string) bool {
+	for first, err := range c.Events.List(ctx, topic, client.EventFilter{All: true}, 1) {
+		return err == nil && isJob(first.Headers)
+	}
+	return false
+}
+
+func refuseJobs(topic string) error {
+	return &client.Error{
+		Reason:  client.ReasonInvalid,
+		Message: fmt.Sprintf("the topic %q has jobs, which would never run if this command acked them", topic),
+		Remedy: fmt.Sprintf("to watch the jobs, run `almanac event tail %s`; to process them, pass --exec",
+			fault.ShellQuote(topic)),
+	}
 }
 
 // join subscribes as a member of the group. If the group does not exist, Subscribe creates it, but
@@ -276,6 +320,12 @@ func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscr
 		batch, err := s.NextBatch(ctx, limit)
 		if err != nil {
 			return received, err
+		}
+		hasJob := slices.ContainsFunc(batch, func(e *client.Event) bool { return isJob(e.Headers) })
+		if hasJob && f.acksUnprocessed() {
+			f.refusedJob = true
+			// Unlike the end of the subscription, a snooze does not count as a delivery.
+			return received, errors.Join(refuseJobs(batch[0].Topic), s.Nack(client.NackOptions{Snooze: true}, batch...))
 		}
 		for _, e := range batch {
 			if err := a.Emit(out, eventRecord(e), eventText(e)); err != nil {

@@ -3,6 +3,7 @@ package events
 import (
 	"bytes"
 	"errors"
+	"slices"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -11,6 +12,11 @@ import (
 
 // taskHeader is the header that has the name of a job's task.
 const taskHeader = "task"
+
+// isJob reports whether the event with these headers is the job of a task or a workflow.
+func isJob(headers []client.Header) bool {
+	return slices.ContainsFunc(headers, func(h client.Header) bool { return h.Name == taskHeader })
+}
 
 // taskFlag is the value of --task. It rejects an empty name, which would select all tasks.
 type taskFlag string

@@ -50,7 +50,6 @@ ranges. Each range is replicated on several nodes.`,
 			if err := l.check(); err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "retention", "dedup-window")
 			o.MaxEventBytes, o.MaxHorizon, o.DedupWindow = uint64(l.event), l.horizon, cli.Given(cmd, "dedup-window",
 				&l.window)
 			o.Retention, o.RetentionBytes, o.RetentionHard = l.retention, uint64(l.retained), l.hard
@@ -107,10 +106,11 @@ func (l *topicLimits) flags(flags *pflag.FlagSet) {
 			"limits apply")
 	cli.SpanVar(flags, &l.horizon, "max-horizon", 0,
 		"how far in the future an event may be scheduled. With 0, only the server's limit applies")
-	cli.SpanVar(flags, &l.window, "dedup-window", 7*24*time.Hour,
+	cli.RetentionVar(flags, &l.window, "dedup-window", 7*24*time.Hour,
 		"how long after a publish the topic ignores other events with the same message ID. Duplicates are also "+
 			"ignored for as long as the first event is not due")
-	cli.SpanVar(flags, &l.retention, "retention", 0, "how long events are kept after they become due; 0 means forever")
+	cli.RetentionVar(flags, &l.retention, "retention", 0,
+		"how long events are kept after they become due; 0 means forever")
 	flags.Var(&l.retained, "retention-bytes",
 		"delete the oldest events when the topic exceeds this size; 0 means no limit")
 	flags.BoolVar(&l.hard, "retention-hard", false,
@@ -209,7 +209,6 @@ almanac topic alter reminders --dedup-window 1d`,
 			if err := l.check(); err != nil {
 				return err
 			}
-			a.NoteMinutes(cmd.Flags(), "retention", "dedup-window")
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				t, err := c.Events.AlterTopic(cmd.Context(), request)
 				if err != nil {

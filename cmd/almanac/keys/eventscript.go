@@ -26,7 +26,7 @@ func (p *parser) publish() error {
 	if err != nil {
 		return err
 	}
-	o, err := p.options("at", "in", "id", "key", "unique", "only if")
+	o, err := p.options("at", "in", "id", "key", "replace", "unique", "only if")
 	if err != nil {
 		return err
 	}
@@ -38,6 +38,11 @@ func (p *parser) publish() error {
 		return err
 	}
 	e.Payload, e.MessageID, e.OrderingKey = payload, o["id"].Text, []byte(o["key"].Text)
+	replace, replaces := o["replace"]
+	if replaces && e.MessageID == "" {
+		return fmt.Errorf(`column %d: "replace" needs an ID: add "id ID"`, replace.Column)
+	}
+	e.Replace = replaces
 	if unique, ok := o["unique"]; ok {
 		e.Unique, err = cli.ParseUnique(strings.ToLower(unique.Text))
 		if err == nil {
@@ -154,6 +159,10 @@ func (p *parser) options(names ...string) (options, error) {
 			return nil, fmt.Errorf(
 				"column %d: expected one of the options %s, but found %q; each option may appear only once",
 				name.Column, strings.Join(names, ", "), name.Text)
+		}
+		if known == "replace" { // It has no value.
+			o[known] = name
+			continue
 		}
 		value, err := p.Next("the value of " + known)
 		if err != nil {

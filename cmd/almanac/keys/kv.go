@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -286,21 +287,23 @@ func newDelCommand(a *cli.App) *cobra.Command {
 To delete an interval, pass END. The interval runs from KEY (inclusive) to END (exclusive). If
 END is the empty string "", the interval runs to the end of the keyspace.
 
-To delete all keys of the keyspace, run one of these commands:
-  almanac kv del "" --prefix
-  almanac kv del "" ""
-Both commands ask for confirmation. If there is no terminal to ask on, you must pass --yes.`,
+An empty KEY or END may come from an unset variable, so the command then asks for confirmation.
+If there is no terminal to ask on, you must pass --yes. This deletes all keys of the keyspace:
+  almanac kv del "" --prefix --yes`,
 		Example: "almanac kv del users/ada\nalmanac kv del users/ --prefix",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			span, single, err := spanOf(args, prefix)
+			span, _, err := spanOf(args, prefix)
 			if err != nil {
 				return err
 			}
-			if !single && args[0] == "" && (prefix || args[1] == "") {
-				if err := a.Confirm(yes, true, "deleting all keys"); err != nil {
+			if slices.Contains(args, "") {
+				if err := a.Confirm(yes, true, describeOpenDelete(args)); err != nil {
 					return err
 				}
+			}
+			if prefix && args[0] == "" {
+				span = client.From(nil) // The client refuses to delete an empty prefix.
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				result, err := c.WithKeyspace(a.Keyspace).Delete(cmd.Context(), span)
@@ -315,6 +318,17 @@ Both commands ask for confirmation. If there is no terminal to ask on, you must 
 	cmd.Flags().BoolVar(&prefix, "prefix", false, "delete all keys that start with KEY")
 	cli.YesFlag(cmd, &yes)
 	return cmd
+}
+
+// describeOpenDelete describes a delete whose arguments `KEY [END]` include an empty one.
+func describeOpenDelete(args []string) string {
+	switch {
+	case args[0] != "":
+		return fmt.Sprintf("deleting all keys from %q on", args[0])
+	case len(args) == 2 && args[1] != "":
+		return fmt.Sprintf("deleting all keys before %q", args[1])
+	}
+	return "deleting all keys"
 }
 
 // spanOf returns the span that the arguments `KEY [END]` and the flag --prefix select. It also

@@ -18,6 +18,7 @@ import (
 type script struct {
 	conditions []condition
 	then, els  []step
+	hasElse    bool // The branch may be empty.
 }
 
 type condition func(context.Context, *client.Tx) (holds bool, err error)
@@ -26,16 +27,8 @@ type condition func(context.Context, *client.Tx) (holds bool, err error)
 // keys that were read. For other statements, it returns nil.
 type step struct {
 	line  int
-	event bool  // the statement publishes, cancels or reschedules an event
-	wipes *wipe // set if the statement deletes keys up to the end of a keyspace
+	event bool // the statement publishes, cancels or reschedules an event
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
-}
-
-// wipe describes a delete without an upper bound. The command warns about such a delete, because an
-// unset shell variable can produce one by mistake.
-type wipe struct {
-	keyspace string
-	from     string // the first key; empty if every key is deleted
 }
 
 // parse parses a script. The given keyspace applies until an `in` statement selects another
@@ -159,10 +152,11 @@ func (p *parser) statement(s *script) error {
 		s.conditions = append(s.conditions, conditionOf(c, keyspace))
 		return err
 	case "else":
-		if p.into == &s.els || len(s.conditions) == 0 {
+		if s.hasElse || len(s.conditions) == 0 {
 			return fmt.Errorf("column %d: \"else\" requires a preceding \"if\", and may appear only once", name.Column)
 		}
 		p.into, p.changed = &s.els, nil
+		s.hasElse = true
 	case "put":
 		key, err := p.Key()
 		if err != nil {
@@ -182,18 +176,18 @@ func (p *parser) statement(s *script) error {
 				return err
 			}
 		}
-		words := p.Words
 		span, unbounded, err := p.span()
 		if err != nil {
 			return err
 		}
-		del := step{line: p.line, do: func(ctx context.Context, tx *client.Tx) ([]client.KeyValue, error) {
-			return nil, tx.WithKeyspace(keyspace).Delete(ctx, span)
-		}}
 		if unbounded {
-			del.wipes = &wipe{keyspace: cmp.Or(keyspace, "default"), from: words[0].Text}
+			return fmt.Errorf("column %d: the prefix or the end of a delete must not be empty, as an unset variable "+
+				`would leave it; to delete all keys from KEY on, run: almanac kv del KEY "" --keyspace %s`,
+				column, cmp.Or(keyspace, "default"))
 		}
-		*p.into = append(*p.into, del)
+		p.add(func(ctx context.Context, tx *client.Tx) ([]client.KeyValue, error) {
+			return nil, tx.WithKeyspace(keyspace).Delete(ctx, span)
+		})
 	case "get":
 		span, _, err := p.span()
 		p.add(func(ctx context.Context, tx *client.Tx) (found []client.KeyValue, err error) {

@@ -94,9 +94,9 @@ func TestScriptEventStatements(t *testing.T) {
 		"`2090-01-02 9:00`"); err != nil {
 		t.Fatal(err)
 	}
-	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-17"); err ==
+	if err := run("if a absent\nput a b\nmove reminders key 17 id ship-17 in 2h\n\ncancel reminders id ship-18"); err ==
 		nil || !strings.HasPrefix(err.Error(), "line 5: ") {
-		t.Errorf("a cancel without the ordering key: %v", err)
+		t.Errorf("a cancel of an unknown ID: %v", err)
 	}
 	if err := run("cancel reminders id pay-17\nmove reminders id ship-17 key 17 in 2h"); err != nil {
 		t.Fatal(err)
@@ -150,10 +150,11 @@ func TestScriptSyntaxErrors(t *testing.T) {
 		"if a exists really\nget": "line 1, column 13: unexpected \"really\"",
 		"publish t":               "line 1, column 10: the value is missing",
 		"publish t p at":          "line 1, column 15: the value of at is missing",
-		"publish t p id a id b": "line 1, column 18: expected one of the options at, in, id, key, unique, only if, " +
-			"but found \"id\"; each option may appear only once",
+		"publish t p id a id b": "line 1, column 18: expected one of the options at, in, id, key, replace, unique, " +
+			"only if, but found \"id\"; each option may appear only once",
 		"publish t p id \"\"":    "line 1, column 16: the value of id must not be empty",
 		"publish t p in 1m at 9": "line 1, column 22: \"at\" and \"in\" cannot be combined",
+		"publish t p replace":    "line 1, column 13: \"replace\" needs an ID",
 		"publish t p in soon":    "line 1, column 16: ",
 		"publish t p at never":   "line 1, column 16: ",
 		"cancel t":               "line 1, column 9: the event's id is missing",

@@ -1,20 +1,17 @@
 package keys
 
 import (
-	"encoding/json"
 	"fmt"
 
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
 // NewTxnCommand returns the `almanac txn` command.
 func NewTxnCommand(a *cli.App) *cobra.Command {
 	var file string
-	var exitCode bool
 	cmd := &cobra.Command{
 		Use:   "txn",
 		Short: "Run a script that changes keys and events in one atomic transaction",
@@ -36,17 +33,17 @@ Statements on keys:
   del KEY prefix  delete all keys that start with KEY
 
 Statements on events:
-  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [unique unfinished]
-          [only if CONDITION]
-      publish an event that is due now, after DURATION, or at TIME; "unique" is the same as the
-      flag --unique of "almanac event publish"
+  publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY]
+          [replace | unique unfinished] [only if CONDITION]
+      publish an event that is due now, after DURATION, or at TIME; "replace" and "unique" are the
+      same as those flags of "almanac event publish"
   cancel TOPIC id ID [key KEY] [if unfinished | if pending]
       cancel an event
   move TOPIC id ID [key KEY] (in DURATION | at TIME)
       change the due time of an event
 
 In the statements on events, ID is the event's message ID, and KEY is its ordering key. To
-cancel or move an event that has an ordering key, you must include "key KEY".
+cancel or move an event, you need "key KEY" only if several keys have its ID.
 
 A CONDITION has one of these forms:
   KEY exists
@@ -71,7 +68,10 @@ Example script:
   else
   get orders/17
 
-Comparisons: values compare as bytes, not as numbers. For example, 9 > 50 is true.
+Comparisons: values compare as bytes, not as numbers, so a number after "value <" or "value >"
+must be in quotes. To order numbers, store them with a fixed width, and write: value > "0050"
+
+Deletes: the KEY and END of "del" must not be empty. To delete all keys, use "almanac kv del".
 
 Missing keys: every comparison with the value of a missing key is false, even with !=. The
 fields "version", "create" and "mod" of a missing key are 0. To test that a key does not exist,
@@ -92,11 +92,10 @@ Quoting: put quotes around any word that contains spaces. Double quotes support 
 \n, and single quotes do not. To use the contents of a file as a value, write @FILE. A # starts
 a comment.
 
-Exit code: by default, the exit code is 0 even if a condition does not hold. To get exit code 1
-in that case, pass --exit-code.`,
+Exit code: if a condition does not hold and the script has no "else", the exit code is 1. To
+accept that outcome, end the script with an empty "else".`,
 		Example: `almanac txn --file pay.txt
-almanac txn --keyspace shop --file pay.txt
-almanac txn --exit-code --file lock.txt`,
+almanac txn --keyspace shop --file pay.txt`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			text, err := a.Content("-", file, "script")
@@ -118,46 +117,19 @@ almanac txn --exit-code --file lock.txt`,
 				if err != nil {
 					return s.annotateRejection(held, err)
 				}
-				warnOfWipes(a, s.steps(held), revision)
-				if err := printTxn(a, s, held, revision, attempts, found); err != nil || held || !exitCode {
+				if err := printTxn(a, s, held, revision, attempts, found); err != nil || held || s.hasElse {
 					return err
 				}
 				return &client.Error{
 					Reason: client.ReasonCompareFailed, Message: "a condition of the script does not hold",
-					Remedy: "to see the current values, add \"else\" and a \"get\" statement to the script",
+					Remedy: `to accept that outcome, end the script with "else"; add "get KEY" to see a current value`,
 				}
 			})
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the script from this file")
-	cmd.Flags().BoolVar(&exitCode, "exit-code", false, "exit with code 1 if a condition does not hold")
 	cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
 	return cmd
-}
-
-// warnOfWipes prints a warning for each delete in a script that reached to the end of a keyspace.
-// The warning explains how to read the deleted keys. It runs after the script has committed. Unlike
-// `kv del`, `txn` cannot ask for confirmation first, because stdin may hold the script.
-func warnOfWipes(a *cli.App, steps []step, committed uint64) {
-	for _, step := range steps {
-		w := step.wipes
-		if w == nil {
-			continue
-		}
-		what := "every key"
-		if w.from != "" {
-			what += fmt.Sprintf(" from %q on", w.from)
-		}
-		warning := fmt.Sprintf("line %d deleted %s in keyspace %s; until old versions are garbage-collected, you can "+
-			"read the deleted keys with: almanac kv scan --keyspace %[3]s --rev %[4]d", step.line, what, w.keyspace,
-			committed-1)
-		if a.JSON() {
-			line, _ := json.Marshal(map[string]string{"warning": warning}) // encoding strings never fails
-			fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
-			continue
-		}
-		fmt.Fprintf(a.Err, "warning: %s\n", warning)
-	}
 }
 
 func printTxn(a *cli.App, s *script, held bool, revision uint64, attempts int64, found [][]client.KeyValue) error {

@@ -153,9 +153,9 @@ func newAdoptCommand(a *cli.App) *cobra.Command {
 
 The command changes only the topics on which the two sides disagree.
 
-A restore of Almanac loses the calls that were relayed after its backup. If the relay ran with
---keep-applied, --rows replay returns them to the outbox. It then lists the calls whose effect
-depends on their timing, such as cancels, which you should review. It refuses a topic that is
+A restore of Almanac loses the calls that were relayed after its backup. --rows replay returns
+those that the relay has kept, by default for a day, to the outbox. It then lists the calls whose
+effect depends on their timing, such as cancels, which you should review. It refuses a topic that is
 missing, has a consumer group that is not paused, or has a gap in its kept rows. You can interrupt
 and repeat it. Then start the relay, and resume no group until "almanac outbox status" shows that
 no rows wait.

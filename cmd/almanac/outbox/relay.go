@@ -17,12 +17,14 @@ const (
 	// callRetryTimeout is short, because the relay frees its batch between its own retries.
 	callRetryTimeout = 3 * time.Second
 	httpTimeout      = 30 * time.Second
+
+	// defaultKeepApplied is not zero, because a restore would then lose committed jobs.
+	defaultKeepApplied = 24 * time.Hour
 )
 
 type relayFlags struct {
 	source  database
 	http    string
-	yes     bool
 	options outbox.Options
 }
 
@@ -37,30 +39,25 @@ One relay is enough, and several are safe. All relays of a database must use the
 keyspace, where they keep receipts under the prefix almanac-outbox/. Create that keyspace with
 --history auto, because the keyspace default never frees old receipts.
 
-With --keep-applied, PostgreSQL keeps the applied rows, so that "almanac outbox adopt --rows replay"
-can apply them again after a restore of the cluster. Give all relays the same value.
+PostgreSQL keeps the applied rows for the time in --keep-applied, so that "almanac outbox adopt
+--rows replay" can apply them again after a restore of the cluster. Give all relays the same value.
 
 The relay exits with an error if it cannot reach both sides when it starts, if they disagree
 after a restore or a clone, or if authentication fails for 15 seconds. It retries after all other
 errors.`,
-		Example: "  almanac outbox relay --keyspace outbox --keep-applied 1d --database postgres://shop@localhost/shop",
+		Example: "  almanac outbox relay --keyspace outbox --database postgres://shop@localhost/shop",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if a.NoteMinutes(cmd.Flags(), "keep-applied") {
-				if err := a.Confirm(f.yes, false, "deleting the older applied rows"); err != nil {
-					return err
-				}
-			}
 			return f.run(cmd.Context(), a)
 		},
 	}
 	f.source.flag(cmd)
-	cli.YesFlag(cmd, &f.yes)
+	cli.YesFlag(cmd, new(bool))
 	cli.KeyspaceVar(cmd.Flags(), &f.options.Keyspace)
 	cli.SpanVar(cmd.Flags(), &f.options.PollInterval, "poll-interval", outbox.DefaultPollInterval,
 		"pause between two searches for new rows")
-	cli.SpanVar(cmd.Flags(), &f.options.KeepApplied, "keep-applied", 0,
-		"how long PostgreSQL keeps applied rows for a replay, such as 1d; by default, it keeps none")
+	cli.RetentionVar(cmd.Flags(), &f.options.KeepApplied, "keep-applied", defaultKeepApplied,
+		"how long PostgreSQL keeps applied rows for a replay; 0 keeps none")
 	cmd.Flags().StringVar(&f.http, "http", "",
 		"`address` on which to serve /healthz and /metrics without authentication, such as 127.0.0.1:7403")
 	return cmd

@@ -92,7 +92,7 @@ func (s *session) presumesTaken(del *delivery) bool {
 	}
 	// A stream's reports lag, and a second delivery would break the group's order or its limits.
 	l := del.item.owner
-	return l.slotsPerKey() > 0 || l.limited()
+	return l.slotsPerKey() > 0 || l.limited() || del.item.exclusive
 }
 
 // memberMissing reports whether a stream's client is out of reach. If it misses an ack deadline,

@@ -36,7 +36,8 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 }
 
 // Cancelled tells the Dispatcher that a command has cancelled events that were already due. The
-// Dispatcher stops tracking those events for all groups, except for running events of ordered ones.
+// Dispatcher stops tracking those events for all groups, except for running ones that block a key
+// or an ID.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil
@@ -52,6 +53,7 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: gone}); err != nil {
 			return err
 		}
+		l.releaseSuccessors(positions)
 	}
 	return nil
 }

@@ -53,10 +53,14 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return nil
 	}
 	l := it.owner
+	if err := l.resumeName(r, it); err != nil {
+		return err
+	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	member := wire.Member{ID: a.Member, Kind: a.Kind, Reconnects: a.Reconnects}
 	del := l.restore(it, d.absentSession(now, l, member), a.Attempt, a.SinceMS)
 	it.assigned = true
+	l.blockID(it)
 	del.member = a.Name
 	del.terms = cmp.Or(a.Terms, del.terms)
 	del.record = recordingUntaken
@@ -95,7 +99,7 @@ func (d *Dispatcher) assignedItem(r storage.Reader, a *timeline.Assignment) (*it
 	if l.group.Deleted() || l.group.Generation != timeline.GroupGeneration(a.Generation) {
 		return nil, nil
 	}
-	it, err := l.unfinished(r, a.Position, a.KeyHash)
+	it, err := l.unfinished(r, a.Position, a)
 	if err != nil {
 		return nil, err
 	}
@@ -145,9 +149,9 @@ func (d *Dispatcher) dateDeadlines() {
 }
 
 // unfinished returns the item of an event that the group has not finished with, or nil. It starts
-// to track the event if necessary. If `key` is not 0, a cancelled event counts as unfinished,
-// because its holder still blocks that ordering key.
-func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, key uint64) (*item, error) {
+// to track the event if necessary. `a` is the event's assignment, or the zero value. A cancelled
+// event counts as unfinished if the holder in `a` still blocks its ordering key or its ID.
+func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, a *timeline.Assignment) (*item, error) {
 	if it := l.items[pos]; it != nil {
 		return it, nil
 	}
@@ -170,13 +174,14 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 	if err != nil {
 		return nil, err
 	}
-	if cancelled && key == 0 {
+	blocksID := a.Attempt != 0 && ev.MessageID != ""
+	if cancelled && a.KeyHash == 0 && !blocksID {
 		return nil, nil
 	}
 	if !cancelled && (passed || ev.Undecided()) {
 		return nil, nil
 	}
-	it := l.track(pos, cmp.Or(key, timeline.KeyHash(ev.OrderingKey)))
+	it := l.track(pos, cmp.Or(a.KeyHash, timeline.KeyHash(ev.OrderingKey)))
 	it.cancelled = cancelled
 	if pos.Compare(l.scan) > 0 {
 		// The event must not use up the capacity that the unread events before it need.
@@ -359,7 +364,7 @@ func (l *partitionDispatcher) claim(
 	if l.ordered() || c.Attempt == 0 || m.ID == 0 {
 		return nil, timeline.Expired, nil
 	}
-	it, err := l.unfinished(r, c.Position, 0)
+	it, err := l.unfinished(r, c.Position, &timeline.Assignment{})
 	if err != nil {
 		return nil, 0, err
 	}
@@ -374,6 +379,9 @@ func (l *partitionDispatcher) claim(
 	hasLeft := m.Roams() && c.Attempt == it.deliveries && l.sessionOf(m) == nil
 	if hasLeft {
 		return nil, timeline.Expired, nil
+	}
+	if err := l.resumeName(r, it); err != nil {
+		return nil, 0, err
 	}
 	return l.restore(it, to(), c.Attempt, now.OracleMS), timeline.Extended, nil
 }

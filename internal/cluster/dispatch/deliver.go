@@ -174,8 +174,10 @@ func (d *Dispatcher) recordsBeforeSending(now clock.Mono, l *partitionDispatcher
 		return true
 	}
 	// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
-	// that.
-	return slices.ContainsFunc(batch, func(p pick) bool { return p.item.deliveries > p.item.recorded })
+	// that. The next leader must not discard a replaced event that is still running.
+	return slices.ContainsFunc(batch, func(p pick) bool {
+		return p.item.deliveries > p.item.recorded || p.item.exclusive
+	})
 }
 
 // emitAfterRecording keeps a batch in memory until its deliveries are in the log.

@@ -156,7 +156,7 @@ func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, rea
 		}
 		open = true
 		if g.Policy.MaxInFlight != 0 {
-			report.InFlight += uint32(l.inFlight)
+			report.InFlight += uint32(l.countedInFlight())
 		}
 		if h.permits > 0 {
 			ready = ready || l.ready(now.OracleMS)

@@ -22,6 +22,7 @@ type item struct {
 	state       itemState
 	cursor      cursorRole
 	key         uint64 // hash of the ordering key; 0 if the event has none
+	id          uint64 // hash of the message ID; 0 if the event has none, or has not been read
 	deliveries  uint32 // number of deliveries so far, which is also the attempt number of the last one
 	untaken     uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
 	recorded    uint32 // how many of the deliveries are recorded in the log
@@ -34,7 +35,8 @@ type item struct {
 	replayed    bool      // a redrive or replay queued the event again after the group had finished with it
 	delivered   bool      // a group member might already have received the event
 	assigned    bool      // the log has an assignment of the event, or will get one
-	cancelled   bool      // the event is withdrawn, but its holder still blocks its key, or its entry remains
+	cancelled   bool      // the event is withdrawn, but its holder still blocks its key or ID, or its entry remains
+	exclusive   bool      // the event replaces another or was replaced, as of its last read
 	round       uint16    // see timeline.Retry
 	flight      *delivery // set in the state itemInFlight
 	missedBy    *window   // the last window whose client missed the ack deadline of this event
@@ -47,7 +49,7 @@ type item struct {
 type cursorRole uint8
 
 const (
-	beyondScan   cursorRole = iota // not yet, because unread events precede it
+	beyondScan   cursorRole = iota // not yet, because unread events precede it; or never, because it is cancelled
 	blocksCursor                   // it does, and is counted in partitionDispatcher.unlisted
 	inRetryList                    // it does not, because the retry list has it
 )

@@ -23,6 +23,7 @@ type keyQueue struct {
 	from      base.Position
 	served    bool // the key has had a turn, so its next event queues behind the other keys
 	refilling bool // the key is in partitionDispatcher.refills
+	blocked   bool // a dead letter blocks the key, so no event gets a slot
 }
 
 func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
@@ -59,7 +60,7 @@ func (l *partitionDispatcher) admit(it *item) bool {
 		return true
 	}
 	q := l.keyQueue(it.key)
-	if q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled {
+	if q.used < l.slotsPerKey() && len(q.rest) == 0 && !q.spilled && !q.blocked {
 		l.takeSlot(q, it)
 		return true
 	}
@@ -167,6 +168,11 @@ func (l *partitionDispatcher) fillSlots(key uint64) { l.fillSlotsFor(key, nil) }
 func (l *partitionDispatcher) fillSlotsFor(key uint64, arrived *item) {
 	for q := l.keyQueues[key]; q != nil && q.used < l.slotsPerKey(); q = l.keyQueues[key] {
 		switch {
+		case q.blocked:
+			if len(q.rest) == 0 { // Unblocked finds the events on disk
+				delete(l.keyQueues, key)
+			}
+			return
 		case q.nextOnDisk():
 			if !q.refilling {
 				q.refilling = true
@@ -240,9 +246,10 @@ func (l *partitionDispatcher) reslot() {
 }
 
 // keepForHolder is called for an event that the group need not process any more. It reports whether
-// the item must stay, because a member is still processing the event and so uses a slot.
+// the item must stay, because a member is still processing the event and so blocks its key or ID.
 func (l *partitionDispatcher) keepForHolder(it *item) bool {
-	it.cancelled = it.hasSlot && it.flight != nil
+	it.cancelled = it.flight != nil && (it.hasSlot || it.id != 0)
+	l.blockID(it)
 	return it.cancelled
 }
 

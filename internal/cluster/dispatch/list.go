@@ -84,7 +84,9 @@ func (p *jobPage) add(j wire.Job) error {
 }
 
 // running reports whether an application has taken the item's event, and has not settled it.
-func (it *item) running() bool { return it != nil && it.flight != nil && it.flight.deadline != 0 }
+func (it *item) running() bool {
+	return it != nil && it.flight != nil && it.flight.deadline != 0 && !it.blocksOnlyID()
+}
 
 // addRetrying adds jobs from the current partition's retry list. l is nil if no member is
 // connected.

@@ -70,6 +70,7 @@ type modelLane struct {
 	back     map[base.Position]bool // it came back uncounted
 	last     base.Position          // of first hand-outs
 	retries  map[base.Position]timeline.Retry
+	blocking map[base.Position]bool // dead events that block their keys
 
 	generation uint64
 }
@@ -116,6 +117,7 @@ func newModel(t *rapid.T) *model {
 		for _, p := range modelParts {
 			m.lanes[laneKey{p, g}] = &modelLane{
 				settled: make(map[base.Position]bool), retries: make(map[base.Position]timeline.Retry),
+				blocking: make(map[base.Position]bool),
 			}
 		}
 	}
@@ -244,6 +246,9 @@ func (m *model) inTurn(k laneKey, pos base.Position) {
 			m.t.Fatalf("%v of %v was handed out while %d events of key %s were in flight", pos, k, running, key)
 		}
 		return
+	}
+	if m.blockedByLetter(k, key) {
+		m.t.Fatalf("%v of %v was handed out while a dead letter blocked its key %s", pos, k, key)
 	}
 	for _, other := range m.events[k.part] {
 		if m.keys[k.part][other] != key || other == pos {
@@ -460,11 +465,14 @@ func (m *model) Nack(t *rapid.T) {
 	for _, pos := range m.events[k.part] {
 		if _, ok := l.held[pos]; ok && rapid.Bool().Draw(t, "nack") {
 			s := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: k.part, Group: k.group,
-				Generation: l.generation, Failures: []timeline.Failure{
+				Generation: timeline.InRound(l.generation, timeline.AnyRound), Failures: []timeline.Failure{
 					{Position: pos, Kind: timeline.FailureNack, Attempt: l.attempts[pos]},
 				}}}}
 			if f := &s.Batches[0].Failures[0]; rapid.Bool().Draw(t, "snooze") {
 				f.Kind, f.DelayMS = timeline.FailureSnooze, rapid.SampledFrom([]int64{0, 100}).Draw(t, "delay")
+			} else if rapid.Bool().Draw(t, "last") {
+				f.Kind = timeline.FailureGiveUp
+				f.DelayMS = rapid.SampledFrom([]int64{timeline.NoAttemptsLeft, 0}).Draw(t, "exhausted")
 			}
 			if out := m.fail(s); out[0] == timeline.Full || out[0] == timeline.Already {
 				t.Fatalf("a nack of %v of %v was answered %d", pos, k, out[0])
@@ -473,7 +481,7 @@ func (m *model) Nack(t *rapid.T) {
 	}
 }
 
-// Redrive gives a dead letter to its group once more.
+// Redrive gives a dead letter to its group once more, or purges it.
 func (m *model) Redrive(t *rapid.T) {
 	k := laneKey{
 		rapid.SampledFrom(modelParts).Draw(t, "partition"), base.GroupID(rapid.IntRange(1, 2).Draw(t, "group")),
@@ -486,18 +494,7 @@ func (m *model) Redrive(t *rapid.T) {
 	if len(dead) == 0 {
 		t.Skip()
 	}
-	d := rapid.SampledFrom(dead).Draw(t, "letter")
-	b := m.e.NewBatch(true)
-	_, retrying, err := timeline.ApplyDeadLetterOp(eventEnv(b, 0),
-		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
-	must(t, err)
-	must(t, b.Commit(false))
-	for _, pos := range retrying {
-		l := m.lanes[k]
-		l.settled[pos], l.attempts[pos], l.back[pos] = false, 0, true
-		l.retries[pos] = timeline.Retry{Position: pos}
-	}
-	must(t, m.d.Changed(m.e, &command.GroupChange{Partition: k.part, Group: k.group, Retrying: retrying}))
+	m.changeLetter(k, rapid.SampledFrom(dead).Draw(t, "letter"), rapid.IntRange(0, 2).Draw(t, "purge") > 0)
 }
 
 // fail applies failures and tells the dispatcher.
@@ -512,6 +509,8 @@ func (m *model) fail(s *timeline.Settle) []timeline.Outcome {
 			switch rest[j] {
 			case timeline.Dead:
 				l.settled[f.Position] = true
+				gaveUp := f.Kind == timeline.FailureGiveUp && f.DelayMS != timeline.NoAttemptsLeft
+				l.blocking[f.Position] = b.Group == 2 && !gaveUp
 				delete(l.held, f.Position)
 				delete(l.retries, f.Position)
 				change.Settled = append(change.Settled, f.Position)
@@ -562,7 +561,7 @@ func (m *model) ack(k laneKey, ps []base.Position) {
 	for _, pos := range ps {
 		attempts = append(attempts, l.attempts[pos])
 	}
-	m.ackOf(k, l.generation, ps, attempts)
+	m.ackOf(k, timeline.InRound(l.generation, timeline.AnyRound), ps, attempts)
 }
 
 func (m *model) ackOf(k laneKey, generation uint64, ps []base.Position, attempts []uint32) {
@@ -793,6 +792,9 @@ func (m *model) findable(k laneKey, dl *partitionDispatcher, pos base.Position) 
 		(q.refilling || q.used >= dl.slotsPerKey()) && (!follows || dl.ordered()) {
 		return true
 	}
+	if m.blockedByLetter(k, m.keys[k.part][pos]) {
+		return true
+	}
 	return dl.ordered() && e.KeyHash != 0 && slices.ContainsFunc(m.events[k.part], func(o base.Position) bool {
 		return o.Compare(pos) < 0 && m.keys[k.part][o] == m.keys[k.part][pos] && !m.lanes[k].settled[o]
 	})
@@ -810,7 +812,19 @@ func (m *model) drain() {
 		m.nextID++
 		m.open(&modelSession{id: SessionID{ID: m.nextID}, group: g, parts: modelParts, granted: 1 << 20, seen: m.now})
 	}
+	for again := true; again; again = m.endBlocks() {
+		m.ackAll()
+	}
+}
+
+// ackAll acks events until no more are delivered. Only those of blocked keys may be left.
+func (m *model) ackAll() {
+	rounds := 0
 	for again := true; again; {
+		rounds++
+		if rounds > 10_000 {
+			m.t.Fatal("the dispatcher never runs out of work")
+		}
 		if o := m.d.Opening(); o != nil {
 			m.openGroups(o)
 		}
@@ -836,7 +850,7 @@ func (m *model) drain() {
 	}
 	for k, l := range m.lanes {
 		for _, pos := range m.events[k.part] {
-			if pos.DueMS <= m.clockMS && !l.settled[pos] {
+			if pos.DueMS <= m.clockMS && !l.settled[pos] && !m.mayWait(k, pos) {
 				m.t.Fatalf("%v of %v was lost", pos, k)
 			}
 		}
@@ -855,7 +869,7 @@ func TestModel(t *testing.T) {
 // createGroup, publish and settle do directly what a range does when it applies a command.
 
 func eventEnv(b engine.Batch, clockMS int64) timeline.Env {
-	return timeline.NewEnv(b, base.TimestampAt(clockMS), &base.TopicPolicy{}, timeline.FlowLevel, false)
+	return timeline.NewEnv(b, base.TimestampAt(clockMS), &base.TopicPolicy{}, timeline.BlockedKeysLevel, false)
 }
 
 func createGroup(t fataler, e engine.Engine, g base.GroupID, p timeline.Policy, parts ...base.PartitionID) {

@@ -44,6 +44,11 @@ type partitionDispatcher struct {
 	// ahead holds the items of an ordered group that lie beyond the read position l.scan; see
 	// enqueue.
 	ahead []*item
+	// successors maps a replaced or cancelled event to the items that wait for its end. Items that
+	// are no longer tracked are removed lazily.
+	successors map[base.Position][]*item
+	// cancelledRuns holds the cancelled events with an ID whose deliveries have yet to end.
+	cancelledRuns map[jobName][]*item
 
 	nowMS      int64              // the timestamp oracle's time at the last Pump
 	loaded     timeline.RetryTurn // loadDue has read an indexed retry list up to here
@@ -73,6 +78,8 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.queued = 0
 	l.refills = nil
 	l.ahead = nil
+	l.successors = nil
+	l.cancelledRuns = nil
 	l.loaded = timeline.RetryTurn{}
 	l.nextLoadMS = 0
 	l.setAsideTo = base.Position{}
@@ -223,6 +230,7 @@ func (l *partitionDispatcher) drop(it *item) {
 	l.parent.unassign(it)
 	l.forget(it)
 	l.fillSlots(it.key)
+	l.unblockID(it)
 }
 
 // forget frees the memory of an item that is in no queue.
@@ -309,6 +317,7 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 		l.scan = l.group.Cursor
 		l.catchUp() // Otherwise a later event of the same key could take the slot of an item in l.ahead.
 	}
+	l.releaseSuccessors(positions)
 }
 
 // dropExpired stops tracking the events at or before position upTo, because retention has deleted
@@ -337,6 +346,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 			l.drop(it)
 		}
 	}
+	l.recheckSuccessors()
 	return nil
 }
 

@@ -51,7 +51,7 @@ func (l *partitionDispatcher) pickWaiting(
 	}
 	defer events.Close() // Each lookup has already reported its own error.
 	taken := 0
-	var gone, slotless []*item
+	var gone, slotless, behindLetters, yielding []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
 		it := l.waiting[taken]
 		if l.lacksSlot(it) {
@@ -66,11 +66,27 @@ func (l *partitionDispatcher) pickWaiting(
 			gone = append(gone, it)
 			continue
 		}
+		behindLetter, err := l.keyBlocked(r, it)
+		if err != nil {
+			return nil, 0, err
+		}
+		if behindLetter {
+			behindLetters = append(behindLetters, it)
+			continue
+		}
 		blocked, err := l.blockIfHeld(r, it, &ev)
 		if err != nil {
 			return nil, 0, err
 		}
 		if blocked {
+			continue
+		}
+		yields, err := l.yieldToReplacement(r, it, &ev)
+		if err != nil {
+			return nil, 0, err
+		}
+		if yields {
+			yielding = append(yielding, it)
 			continue
 		}
 		bytes += ev.Weight()
@@ -89,9 +105,15 @@ func (l *partitionDispatcher) pickWaiting(
 			l.drop(it)
 		}
 	}
+	for _, it := range yielding {
+		l.freeSlotOfSuccessor(it)
+	}
 	for _, it := range slotless {
 		l.unplace(it)
 		l.enqueue(it)
+	}
+	for _, it := range behindLetters {
+		l.waitForDeadLetter(it)
 	}
 	return picked, bytes, nil
 }
@@ -170,13 +192,30 @@ func (l *partitionDispatcher) pickNew(
 			if !admitted {
 				continue
 			}
+			behindLetter, err := l.keyBlocked(r, it)
+			if err != nil {
+				return nil, err
+			}
+			if behindLetter {
+				l.waitForDeadLetter(it)
+				continue
+			}
 			blocked, err := l.blockIfHeld(r, it, &ev)
 			if err != nil {
 				return nil, err
 			}
-			if !blocked {
-				picked = append(picked, pick{it, ev})
+			if blocked {
+				continue
 			}
+			yields, err := l.yieldToReplacement(r, it, &ev)
+			if err != nil {
+				return nil, err
+			}
+			if yields {
+				l.freeSlotOfSuccessor(it)
+				continue
+			}
+			picked = append(picked, pick{it, ev})
 		}
 		if len(fresh) > 0 {
 			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)

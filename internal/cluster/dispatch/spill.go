@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -16,6 +17,8 @@ import (
 //   - The entry follows `loaded` in the order of retry times, so loadDue reaches it.
 //   - Its key's queue is marked as spilled, so refill reaches it when a slot becomes free.
 //   - In an ordered group, an earlier entry of its key is found in one of those ways.
+//
+// The entries of a key that a dead letter blocks are found when Dispatcher.Unblocked is called.
 
 const (
 	// never is the value of partitionDispatcher.nextLoadMS if no entry follows `loaded`.
@@ -150,6 +153,7 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 		limit = 1
 	}
 	l.nextLoadMS = never
+	blocks := timeline.NewBlockedKeys(r, l.partition, &l.group)
 	err := timeline.ScanRetriesByTime(r, l.partition, l.group.Group, l.loaded,
 		func(t timeline.RetryTurn, key uint64) bool {
 			read++
@@ -160,14 +164,15 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 			l.loaded = t
 			switch q := l.keyQueues[key]; {
 			case l.items[t.Position] != nil:
-			case q != nil && q.used >= l.slotsPerKey():
+			case q != nil && (q.blocked || q.used >= l.slotsPerKey()):
 				q.spill(t.Position)
+			case q == nil && blocks.Has(key): // Unblocked finds the entry
 			default:
 				list = append(list, found{t.Position, key})
 			}
 			return true
 		})
-	if err != nil {
+	if err := cmp.Or(err, blocks.Err()); err != nil {
 		return err
 	}
 	if l.nextLoadMS > l.nowMS { // entries that are set aside from now on need not wait for loadDue

@@ -47,7 +47,7 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 		return h
 	}
 	h.Members = uint32(len(l.sessions))
-	h.InFlight = uint32(l.inFlight)
+	h.InFlight = uint32(l.countedInFlight())
 	h.Pause = cmp.Or(l.pause(), l.heldBackBy(), l.heldBackByKeys())
 	return h
 }

@@ -317,6 +317,9 @@ func (l *leaderState) applied(now clock.Mono) {
 		}
 	}
 	l.forwardCancels()
+	for _, key := range fx.Unblocked {
+		l.events.Unblocked(key)
+	}
 	for _, p := range fx.Released {
 		if err := l.events.Released(l.r.opts.Engine, p); err != nil {
 			l.r.fatal(fmt.Errorf("range %d cannot read the groups of partition %v: %w", l.r.id, p, err))

@@ -15,11 +15,14 @@ type batch struct {
 }
 
 // newBatch takes as many rows as it can, and always the first. A transaction accepts one operation
-// for each message ID, so a repetition waits for a later batch. To keep their order, so do all
-// later rows that share an ID or an ordering key with a waiting row.
+// for each job, so a repetition waits for a later batch. A row that searches may mean any job with
+// its ID. To keep their order, all later rows also wait that share an ID or an ordering key with a
+// waiting row.
 func newBatch(rows []*row) batch {
 	var b batch
-	callOfID := make(map[string]int) // indexes in b.calls
+	type job struct{ id, key string }
+	callOfJob := make(map[job]int) // indexes in b.calls
+	usedIDs, searchedIDs := make(map[string]bool), make(map[string]bool)
 	waitingIDs, waitingKeys := make(map[string]bool), make(map[string]bool)
 	for _, r := range rows {
 		if r.result != applied {
@@ -27,9 +30,10 @@ func newBatch(rows []*row) batch {
 			continue
 		}
 		id, key := r.event.MessageID, string(r.event.OrderingKey)
-		earlier, repeated := callOfID[id]
+		earlier, repeated := callOfJob[job{id, key}]
 		collides := repeated && !r.overwrites(b.calls[earlier])
-		if collides || waitingIDs[id] || waitingKeys[key] {
+		mayCollide := searchedIDs[id] || (r.searches() && usedIDs[id])
+		if collides || mayCollide || waitingIDs[id] || waitingKeys[key] {
 			waitingIDs[id] = id != ""
 			waitingKeys[key] = key != ""
 			continue
@@ -38,7 +42,9 @@ func newBatch(rows []*row) batch {
 			b.calls[earlier] = nil
 		}
 		if id != "" {
-			callOfID[id] = len(b.calls)
+			callOfJob[job{id, key}] = len(b.calls)
+			usedIDs[id] = true
+			searchedIDs[id] = r.searches()
 		}
 		b.rows = append(b.rows, r)
 		b.calls = append(b.calls, r)
@@ -47,17 +53,19 @@ func newBatch(rows []*row) batch {
 	return b
 }
 
-// overwrites reports whether r leaves no trace of an earlier row with the same message ID. Without
+// overwrites reports whether r leaves no trace of an earlier row for the same job. Without
 // this rule, an ID that an application debounces would drain at one row per batch.
 func (r *row) overwrites(earlier *row) bool {
 	return r.operation == opReplace && earlier.operation == opReplace &&
-		bytes.Equal(r.event.OrderingKey, earlier.event.OrderingKey) &&
-		earlier.event.Due.After(r.calledAt)
+		bytes.Equal(r.header("task"), earlier.header("task"))
 }
 
 // call makes exactly one call in the transaction, so that a refusal's number identifies the row.
 func (r *row) call(tx *client.Tx, topic string) error {
-	ref := client.EventRef{MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey}
+	ref := client.EventRef{
+		MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey,
+		Exact: !r.searches(), Repeatable: r.header("repeated") != nil,
+	}
 	switch r.operation {
 	case opPublish, opReplace:
 		return tx.Publish(topic, r.seededEvent())
@@ -66,7 +74,7 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	case opReschedule:
 		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
 	case opSignal:
-		return tx.ForwardSignal(topic, ref, r.signalName(), r.event.Payload, r.calledAt)
+		return tx.ForwardSignal(topic, ref, string(r.header("name")), r.event.Payload, r.calledAt)
 	}
 	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
 }

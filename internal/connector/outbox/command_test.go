@@ -211,6 +211,9 @@ func TestCommandWarnsOfHistoryUntilReceiptsMove(t *testing.T) {
 	check(t, d.postgres.Restart(d.ctx))
 	for line := range strings.Lines(example(t, "sh", "outbox adopt")) {
 		line = strings.ReplaceAll(line, `"$DATABASE_URL"`, d.url("relay"))
+		if strings.Contains(line, "adopt") {
+			line += " --yes" // The manual says to confirm that the kept calls are abandoned.
+		}
 		d.almanac(strings.Fields(line)[1:]...)
 	}
 	wantWarnings(0, "--keyspace=outbox")

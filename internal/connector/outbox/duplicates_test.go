@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-func TestRelayReportsIDThatACancelledJobHolds(t *testing.T) {
+func TestRelayReportsIDThatAnotherJobHolds(t *testing.T) {
 	f := newFixture(t)
 	var log strings.Builder
 	f.relay.opts.Log = slog.New(slog.NewTextHandler(&log, nil))
-	f.exec(`SELECT almanac.publish('jobs', 'first', id => 'ann', delay => '1 hour'); SELECT almanac.cancel('jobs', 'ann')`)
+	f.exec(`SELECT almanac.publish('jobs', 'first', id => 'ann', delay => '1 hour')`)
 	f.drain("jobs")
 	f.exec(`SELECT almanac.cancel('jobs', 'none'); SELECT almanac.publish('jobs', 'other', id => 'bob', replace => true);
 		SELECT almanac.publish('jobs', 'dropped', id => 'ann')`)
@@ -23,8 +23,8 @@ func TestRelayReportsIDThatACancelledJobHolds(t *testing.T) {
 	f.drain("jobs")
 
 	f.wantPayloads("jobs", "other", "second")
-	wantResponse(t, f.relay, "/metrics", http.StatusOK, `"applied"} 5\n.*"duplicate"} 1\n`)
-	if got := log.String(); strings.Count(got, "\n") != 1 || !strings.Contains(got, "topic=jobs id=ann remedy=") {
+	wantResponse(t, f.relay, "/metrics", http.StatusOK, `"applied"} 4\n.*"duplicate"} 1\n`)
+	if got := log.String(); strings.Count(got, "\n") != 1 || !strings.Contains(got, `id=ann remedy="do nothing if a retried`) {
 		t.Errorf("the log is:\n%s", got)
 	}
 }

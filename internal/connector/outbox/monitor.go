@@ -61,7 +61,8 @@ func (r *Relay) logDuplicate(topic string, row *row) {
 		return
 	}
 	r.opts.Log.Warn("a job or event was dropped, because its ID is taken", "topic", topic, "id", row.event.MessageID,
-		"remedy", "to reuse the ID of a finished or cancelled job, enqueue with the option `replace`")
+		"remedy", "do nothing if a retried step or a restore has repeated the call, because the job exists or was "+
+			"cancelled; only for a new job with the ID of a finished one, enqueue with the option `replace`")
 }
 
 func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {

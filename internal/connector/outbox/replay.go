@@ -223,7 +223,7 @@ func (g gap) String() string {
 		return t.UTC().Format(time.RFC3339)
 	}
 	return fmt.Sprintf("calls that were relayed between %s and %s have expired, "+
-		"or their relay ran without --keep-applied",
+		"or their relay kept no applied rows",
 		format(g.after, "the topic's first call"), format(g.before, "now"))
 }
 
@@ -280,7 +280,9 @@ func (db *Database) unsettle(ctx context.Context, topic string, p part) (int, er
 		), returned AS (
 			INSERT INTO almanac.outbox
 				(topic, seq, row_id, called_at, due_at, bytes, operation, id, key, headers, payload)
-			OVERRIDING SYSTEM VALUE SELECT $1, c.* FROM removed, unnest(calls) c
+			OVERRIDING SYSTEM VALUE
+			SELECT $1, seq, row_id, called_at, due_at, bytes, operation, id, key, `+repeatedHeadersSQL+`, payload
+			FROM removed, unnest(calls)
 			RETURNING 1
 		)
 		SELECT (SELECT count(*) FROM returned) FROM moved`,

@@ -47,15 +47,27 @@ type row struct {
 	failure string // the error of a failed row
 }
 
-// signalName returns the name of a signal, which its row stores as a header.
-func (r *row) signalName() string {
+// header returns the value of a header, or nil. A signal's row stores its name in one.
+func (r *row) header(name string) []byte {
 	for _, h := range r.event.Headers {
-		if h.Name == "name" {
-			return string(h.Value)
+		if h.Name == name {
+			return h.Value
 		}
 	}
-	return ""
+	return nil
 }
+
+// searches reports whether the call has omitted its key, and so names a job under any key.
+func (r *row) searches() bool {
+	changesEvent := r.operation != opPublish && r.operation != opReplace
+	return changesEvent && string(r.header("search")) == "true"
+}
+
+// repeatedHeadersSQL yields the headers of a row that may be applied for a second time. A search
+// must then not pass over a job that the row has already cancelled.
+const repeatedHeadersSQL = `CASE WHEN ` + searchesSQL + ` THEN headers || '{"repeated": "true"}' ELSE headers END`
+
+const searchesSQL = `operation NOT IN ('publish', 'replace') AND headers ->> 'search' = 'true'`
 
 // maxBatchBytes ends a batch. The row that crosses the limit is still part of the batch.
 const maxBatchBytes = 1 << 20

@@ -144,20 +144,6 @@ BEGIN
     PERFORM almanac.publish_bytes(topic, convert_to(payload::text, 'UTF8'), id, key, at, delay, replace, headers);
 END $$;
 
-CREATE FUNCTION almanac.cancel(
-    topic text, id text, key text = NULL
-) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    PERFORM almanac.outbox_insert('cancel', topic, '', id, key, NULL, NULL, NULL);
-END $$;
-
-CREATE FUNCTION almanac.reschedule(
-    topic text, id text, key text = NULL, at timestamptz = NULL, delay interval = NULL
-) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    PERFORM almanac.outbox_insert('reschedule', topic, '', id, key, at, delay, NULL);
-END $$;
-
 -- Returns a task's job that waits for the relay, or that the relay has given up with an error.
 CREATE FUNCTION almanac.find_task(topic text, id text) RETURNS TABLE (task text, payload bytea, error text)
 LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
@@ -194,13 +180,41 @@ IF almanac.outbox_version() <> 1 THEN
 END IF;
 
 lacks_signal := NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = 'almanac'::regnamespace AND proname = 'signal');
-IF lacks_signal THEN
-    -- The name is a header, because the relay of 0.2.0 depends on the tables' exact columns.
-    CREATE FUNCTION almanac.signal(
-        topic text, id text, name text, value json = NULL, key text = NULL
+<<add_changes>> BEGIN
+    EXIT add_changes WHEN EXISTS (SELECT FROM pg_proc WHERE pronamespace = 'almanac'::regnamespace
+                                  AND proname = 'signal' AND strpos(prosrc, '"search"') > 0);
+
+    -- A call that omits the key searches under all keys. The handle of a job without a key passes
+    -- NULL, and must not search. The default is therefore a text that is too long to be a key.
+    -- A replaced function keeps its owner and its grants.
+    CREATE OR REPLACE FUNCTION almanac.cancel(
+        topic text, id text, key text = repeat('*', 1025)
     ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     DECLARE
-        payload bytea := convert_to(coalesce(value::text, ''), 'UTF8');
+        given_key text := nullif(key, repeat('*', 1025));
+        headers   jsonb := CASE WHEN key IS DISTINCT FROM given_key THEN '{"search": "true"}' END;
+    BEGIN
+        PERFORM almanac.outbox_insert('cancel', topic, '', id, given_key, NULL, NULL, headers);
+    END $$;
+
+    CREATE OR REPLACE FUNCTION almanac.reschedule(
+        topic text, id text, key text = repeat('*', 1025), at timestamptz = NULL, delay interval = NULL
+    ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+    DECLARE
+        given_key text := nullif(key, repeat('*', 1025));
+        headers   jsonb := CASE WHEN key IS DISTINCT FROM given_key THEN '{"search": "true"}' END;
+    BEGIN
+        PERFORM almanac.outbox_insert('reschedule', topic, '', id, given_key, at, delay, headers);
+    END $$;
+
+    -- The name is a header, because the relay of 0.2.0 depends on the tables' exact columns.
+    CREATE OR REPLACE FUNCTION almanac.signal(
+        topic text, id text, name text, value json = NULL, key text = repeat('*', 1025)
+    ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+    DECLARE
+        payload   bytea := convert_to(coalesce(value::text, ''), 'UTF8');
+        given_key text := nullif(key, repeat('*', 1025));
+        headers   jsonb := CASE WHEN key IS DISTINCT FROM given_key THEN '{"search": "true"}' ELSE '{}' END;
     BEGIN
         IF name IS NULL OR octet_length(convert_to(name, 'UTF8')) NOT BETWEEN 1 AND 256 THEN
             RAISE invalid_parameter_value USING MESSAGE = 'almanac: name must have 1 to 256 bytes';
@@ -208,11 +222,17 @@ IF lacks_signal THEN
         IF octet_length(payload) > 256 * 1024 THEN
             RAISE invalid_parameter_value USING MESSAGE = 'almanac: value must not exceed 256 KiB';
         END IF;
-        PERFORM almanac.outbox_insert('signal', topic, payload, id, key, NULL, NULL, jsonb_build_object('name', name));
+        headers := headers || jsonb_build_object('name', name);
+        PERFORM almanac.outbox_insert('signal', topic, payload, id, given_key, NULL, NULL, headers);
     END $$;
-    -- It runs with its owner's privileges, which must not be those of a superuser who added it.
-    EXECUTE 'ALTER FUNCTION almanac.signal OWNER TO ' || outbox_owner;
-END IF;
+    IF lacks_signal THEN
+        -- It runs with its owner's privileges, which must not be those of a superuser who added it.
+        EXECUTE 'ALTER FUNCTION almanac.signal OWNER TO ' || outbox_owner;
+    END IF;
+EXCEPTION WHEN insufficient_privilege THEN
+    RAISE NOTICE USING MESSAGE = 'almanac: cannot update the functions cancel, reschedule and signal: ' || SQLERRM;
+    lacks_signal := false;
+END add_changes;
 
 -- A caller acts with the relay's permissions in Almanac, so each role needs an explicit grant. But
 -- PUBLIC can execute a function that is new, or that was restored without its ACL. That default is

@@ -76,12 +76,12 @@ func TestSignalIsAppliedOnce(t *testing.T) {
 
 func TestWorkflowGetsItsSignalsOnceAndInOrderAfterARefusedReplacement(t *testing.T) {
 	f := newFixture(t)
-	for range 2 {
+	for _, name := range []string{"chat", "other"} {
 		f.exec(`SELECT almanac.publish('jobs', '', id => 'a', key => 'k', replace => true,
-			headers => '{"task": "almanac.workflow/chat"}')`)
+			headers => '{"task": "almanac.workflow/` + name + `"}')`)
 	}
 	f.drain("jobs")
-	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'already due'", "a")
+	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'task'", "a")
 	f.exec("SELECT almanac.signal('jobs', 'a', 'say', n::text::json, 'k') FROM generate_series(1, 3) n")
 	if err := f.interruptBatch(func() { f.drain("jobs") }); !errors.Is(err, errSuperseded) {
 		t.Errorf("the frozen relay got %v", err)
@@ -107,12 +107,27 @@ func TestRefusedSignalsBlockNothingAndCanBeResubmitted(t *testing.T) {
 		SELECT almanac.signal('reminders', 'full', n::text, repeat('1', 260000)::json, 'k') FROM generate_series(1, 17) n`)
 	f.drain("reminders")
 	const failures = "SELECT id FROM almanac.outbox_failures ORDER BY seq"
-	f.await(failures, "early", "early", "full")
+	f.await(failures, "early", "early", "cancelled", "full")
 
 	f.exec(example(t, "sql", "operation = 'signal'"))
 	f.drain("reminders")
-	f.await(failures, "full")
+	f.await(failures, "cancelled", "full")
 	f.wantSignals("reminders", "early", map[string]string{"paid": `"é"`, "empty": ""})
+}
+
+func TestLateSignalFailsOnlyItsOwnRow(t *testing.T) {
+	f := newFixture(t)
+	f.exec(`
+		SELECT almanac.publish('jobs', '', id, 'k') FROM unnest(ARRAY['ended', 'waiting']) id;
+		SELECT almanac.cancel('jobs', 'ended', 'k')`)
+	f.drain("jobs")
+	f.exec(`
+		SELECT almanac.publish('jobs', '', 'new', 'k');
+		SELECT almanac.signal('jobs', id, 'paid', '1', 'k') FROM unnest(ARRAY['ended', 'waiting', 'new']) id`)
+	f.drain("jobs")
+	f.await("SELECT id FROM almanac.outbox_failures WHERE error ~ 'has ended'", "ended")
+	f.wantSignals("jobs", "waiting", map[string]string{"paid": "1"})
+	f.wantSignals("jobs", "new", map[string]string{"paid": "1"})
 }
 
 func TestOlderRelayKeepsSignalsForResubmission(t *testing.T) {

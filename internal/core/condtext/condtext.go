@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"regexp"
 	"strconv"
 	"strings"
 )
@@ -102,6 +103,9 @@ func (p *Parser) Comparison() (c Comparison, err error) {
 		return c, fmt.Errorf("column %d: expected =, !=, < or >, but found %.100q", how.Column, how.Text)
 	}
 	if c.Target == Value {
+		if err := p.checkTextOrder(c.Relation); err != nil {
+			return c, err
+		}
 		c.Value, err = p.Value()
 		return c, err
 	}
@@ -116,4 +120,22 @@ func (p *Parser) Comparison() (c Comparison, err error) {
 	// Clamping does not change the result, because no version or revision is that high.
 	c.Number = int64(min(n, math.MaxInt64))
 	return c, nil
+}
+
+var number = regexp.MustCompile(`^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$`)
+
+// checkTextOrder rejects a bare number as the next word if a value is ordered against it. Its
+// author expects a numeric comparison, and would get a wrong result for some values only.
+func (p *Parser) checkTextOrder(r Relation) error {
+	orders := r == Less || r == Greater
+	if !orders || len(p.Words) == 0 {
+		return nil
+	}
+	operand := p.Words[0]
+	if operand.Quoted || !number.MatchString(operand.Text) {
+		return nil
+	}
+	return p.Errorf(`values compare as text, in which 9 is greater than 50, so < and > take no bare number; `+
+		`store numbers with a fixed width, and quote the operand, as in > "0050"; to compare text, write %.100q`,
+		operand.Text)
 }

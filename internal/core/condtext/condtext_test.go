@@ -7,6 +7,23 @@ import (
 	"testing"
 )
 
+func TestParseRejectsOrderingAValueAgainstABareNumber(t *testing.T) {
+	for _, text := range []string{
+		"a value > 50", "a value < -1.5", "a exists and b VALUE > 0050", "a value > .5", "a value < 1e6",
+	} {
+		if _, err := new(Parser).Parse(text); err == nil || !strings.Contains(err.Error(), "compare as text") {
+			t.Errorf("%s: got %v", text, err)
+		}
+	}
+	for _, text := range []string{
+		`a value > "50"`, "a value < '50'", "a value = 50", "a value != 50", "a version > 50", "a value > 2027-01-01",
+	} {
+		if _, err := new(Parser).Parse(text); err != nil {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
+
 // FuzzParse checks that a condition keeps its meaning when all of its words are quoted.
 func FuzzParse(f *testing.F) {
 	f.Add(`orders/17 value = "open" and 'a b' absent # comment`)

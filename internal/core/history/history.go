@@ -24,6 +24,8 @@ const (
 	HeaderParent = "almanac-parent"
 	// HeaderSeed determines the idempotency keys of a child job.
 	HeaderSeed = "almanac-seed"
+	// HeaderOrigin names the step that has enqueued a job which must not have a seed.
+	HeaderOrigin = "almanac-origin"
 )
 
 // EntryName returns the name of the n-th entry in a job's record, counted from 0.

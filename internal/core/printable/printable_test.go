@@ -16,13 +16,22 @@ func TestJSONEscapesControlCharacters(t *testing.T) {
 		"\\\u202egpj.exe":          `"\\\u202egpj.exe"`,
 		"\u061c\u200f\u2066\u2069": `"\u061c\u200f\u2066\u2069"`,
 	} {
-		var out bytes.Buffer
-		if err := json.NewEncoder(JSONWriter{&out}).Encode(text); err != nil || out.String() != want+"\n" {
-			t.Errorf("%+q is encoded as %+q, want %+q: %v", text, out.String(), want, err)
+		encoded, err := json.Marshal(text)
+		if got := string(JSON(encoded)); err != nil || got != want {
+			t.Errorf("%+q is encoded as %+q, want %+q: %v", text, got, want, err)
 		}
 		var decoded string
-		if err := json.Unmarshal(out.Bytes(), &decoded); err != nil || decoded != text {
+		if err := json.Unmarshal(JSON(encoded), &decoded); err != nil || decoded != text {
 			t.Errorf("%+q is decoded as %+q: %v", text, decoded, err)
 		}
+	}
+}
+
+func TestJSONWriterWritesOnlyASCII(t *testing.T) {
+	const want = `"gr\u00fcn \\\u202e\u007f \ud83d\udc69"` + "\n"
+	var out bytes.Buffer
+	err := json.NewEncoder(JSONWriter{&out}).Encode("gr\u00fcn \\\u202e\x7f \U0001f469")
+	if err != nil || out.String() != want {
+		t.Errorf("got %+q, want %+q: %v", out.String(), want, err)
 	}
 }

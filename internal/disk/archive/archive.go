@@ -32,31 +32,18 @@ import (
 // adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs, the
 // flow limits of groups, and the rounds and indexes of retry lists. Format 4 adds the details of
 // retry entries, the indexes of jobs by ID, and the records of jobs. Format 5 adds schedules
-// without overlap. A backup has the lowest format that can describe it, so that earlier releases
-// can restore it if possible.
-const Format = 5
+// without overlap. Format 6 adds the records of feature level 10.
+const Format = 6
 
-// format returns the lowest format version that can describe the backup.
+// format returns the format that the backup needs. It is one that the previous release reads,
+// unless the cluster has finalized its upgrade.
 func (m *Manifest) format() int {
-	extended := func(record []byte) bool { return bytes.HasPrefix(record, []byte{catalogue.Extended}) }
-	format := 1
 	for _, o := range m.Owners {
-		marks := 0
-		for extended(o.Record[marks:]) {
-			marks++
-		}
-		switch {
-		case marks >= 3:
-			return 5
-		case marks == 2:
-			format = 4
-		case slices.ContainsFunc(o.Groups, extended):
-			format = max(format, 3)
-		case marks == 1:
-			format = max(format, 2)
+		if _, marks := catalogue.Unmark(o.Record); marks >= catalogue.Format6Marks {
+			return Format
 		}
 	}
-	return format
+	return 5
 }
 
 // Manifest describes the contents of a backup. It is written last, so an interrupted backup has no

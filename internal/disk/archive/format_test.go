@@ -6,14 +6,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-func TestManifestHasTheLowestPossibleFormat(t *testing.T) {
-	plain, extended := []byte{2}, []byte{catalogue.Extended, 2}
+func TestManifestHasFormat6OnlyForTopicsOfLevel10(t *testing.T) {
+	marked := func(n int) Owner { return Owner{Record: catalogue.Mark([]byte{2}, n)} }
 	for want, owners := range map[int][]Owner{
-		1: {{Record: plain, Groups: [][]byte{plain}}},
-		2: {{Record: extended, Groups: [][]byte{plain}}, {Record: plain}},
-		3: {{Record: extended}, {Record: plain, Groups: [][]byte{plain, extended}}},
-		4: {{Record: append([]byte{catalogue.Extended}, extended...)}, {Groups: [][]byte{extended}}},
-		5: {{Record: append([]byte{catalogue.Extended, catalogue.Extended}, extended...)}},
+		5: {marked(catalogue.KeyspaceMarks), marked(catalogue.Format5Marks)},
+		6: {marked(catalogue.KeyspaceMarks), marked(catalogue.Format6Marks), marked(catalogue.Format5Marks)},
 	} {
 		if got := (&Manifest{Owners: owners}).format(); got != want {
 			t.Errorf("the format is %d, want %d", got, want)

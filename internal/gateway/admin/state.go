@@ -206,6 +206,7 @@ func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
 		name := cmp.Or(g.Group, "other")
 		ch.put(groupLag, float64(g.Lag), g.Topic, name)
 		ch.put(groupAge, age(g.OldestMS), g.Topic, name)
+		ch.put(groupBlockedKeys, float64(g.BlockedKeys), g.Topic, name)
 		ch.put(groupReadyAge, age(g.ReadyMS), g.Topic, name)
 	}
 	ch.put(eventsPending, float64(pending))

@@ -257,6 +257,8 @@ var (
 	groupReadyAge = read("almanac_group_ready_seconds", gauge, "seconds", []string{"topic", "group"},
 		"How long a consumer group's oldest unfinished job has been ready or running. Snoozes and backoffs do not "+
 			"count, and neither do the jobs of an ordered group that wait behind them.")
+	groupBlockedKeys = read("almanac_group_blocked_keys", gauge, "keys", []string{"topic", "group"},
+		"Ordering keys of an ordered group that dead letters block, in ranges that this node leads.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
 		"Events that publishers sent to this node, by result: accepted, duplicate or failed.").
 		draw(chartIncrease, "accepted")

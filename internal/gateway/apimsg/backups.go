@@ -87,9 +87,7 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 		for _, id := range o.Former {
 			m.FormerIds = append(m.FormerIds, uint64(id))
 		}
-		if o.Extended {
-			m.Record = append([]byte{catalogue.Extended}, m.Record...)
-		}
+		m.Record = catalogue.Mark(m.Record, catalogue.KeyspaceMarks)
 		return m
 	}
 	topic := *o.Topic
@@ -97,20 +95,13 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 	m := &almanacv1.BackupOwner{
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(&topic),
 	}
-	switch {
-	case o.NeedsLevel7:
-		m.Record = append([]byte{catalogue.Extended, catalogue.Extended, catalogue.Extended}, m.Record...)
-	case o.IndexedJobs:
-		m.Record = append([]byte{catalogue.Extended, catalogue.Extended}, m.Record...)
-	case o.Extended:
-		m.Record = append([]byte{catalogue.Extended}, m.Record...)
+	marks := catalogue.Format5Marks
+	if o.NeedsLevel10 {
+		marks = catalogue.Format6Marks
 	}
+	m.Record = catalogue.Mark(m.Record, marks)
 	for i := range o.Groups {
-		record := catalogue.GroupTable.Encode(&o.Groups[i])
-		if o.NeedsLevel5(&o.Groups[i]) {
-			record = append([]byte{catalogue.Extended}, record...)
-		}
-		m.Groups = append(m.Groups, record)
+		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
 	}
 	return m
 }

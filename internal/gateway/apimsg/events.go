@@ -43,15 +43,15 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 	}}
 }
 
-// Headers converts the headers of a stored event. It omits timeline.HeaderSeed, because a program
-// that copies the headers would give another event the same idempotency keys.
+// Headers converts the headers of a stored event. It omits the hidden ones, because a program that
+// copies the headers would give another event the same idempotency keys or origin.
 func Headers(stored []timeline.Header) []*almanacv1.Header {
 	if len(stored) == 0 {
 		return nil
 	}
 	headers := make([]*almanacv1.Header, 0, len(stored))
 	for _, h := range stored {
-		if h.Name != timeline.HeaderSeed {
+		if !timeline.IsHiddenHeader(h.Name) {
 			headers = append(headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
 		}
 	}
@@ -89,10 +89,16 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	switch {
 	case m.GetGiveUp() && m.GetSnooze():
 		return nil, fault.New(fault.Invalid, "a nack must not both give up and snooze")
+	case m.GetExhausted() && !m.GetGiveUp():
+		return nil, fault.New(fault.Invalid, "a nack must give up if its attempts are exhausted")
 	case m.GetGiveUp():
 		kind = timeline.FailureGiveUp
 	case m.GetSnooze():
 		kind = timeline.FailureSnooze
+	}
+	delayMS := m.GetDelayMs()
+	if m.GetExhausted() {
+		delayMS = timeline.NoAttemptsLeft
 	}
 	errorText := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
 	failures := make([]timeline.Failure, len(positions))
@@ -101,7 +107,7 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 			Position: Position(p),
 			Kind:     kind,
 			Attempt:  attempts[min(i, len(attempts)-1)],
-			DelayMS:  m.GetDelayMs(),
+			DelayMS:  delayMS,
 			Error:    errorText,
 		}
 	}
@@ -149,6 +155,8 @@ var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
 	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
 	timeline.Extended: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED,
+
+	timeline.Superseded: almanacv1.AckOutcome_ACK_OUTCOME_ALREADY,
 }
 
 // Position converts an event position from the API. A nil message gives the zero position.

@@ -44,6 +44,7 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 		failures, err = Failures(nack)
 	case almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP:
 		takesError, nack.GiveUp = true, true
+		nack.Exhausted = u.Exhausted
 		failures, err = Failures(nack)
 	case almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE:
 		takesDuration, nack.Snooze = true, true
@@ -71,6 +72,8 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 		err = fault.New(fault.Invalid, "the action %s takes no duration", name)
 	case u.Error != "" && !takesError:
 		err = fault.New(fault.Invalid, "the action %s takes no error text", name)
+	case u.Exhausted && !nack.GiveUp:
+		err = fault.New(fault.Invalid, "the action %s does not take `exhausted`", name)
 	case u.Sequence != 0 && claims == nil:
 		err = fault.New(fault.Invalid, "the action %s takes no sequence number", name)
 	}

@@ -157,7 +157,7 @@ func eventOf(topic string, p base.Partition, e *timeline.Event) *cronosdb.Event 
 		to.Meta = make(map[string]string, len(headers))
 	}
 	for _, h := range headers {
-		if h.Name != timeline.HeaderSeed { // as in apimsg.Headers
+		if !timeline.IsHiddenHeader(h.Name) {
 			to.Meta[validText(h.Name)] = validText(string(h.Value))
 		}
 	}

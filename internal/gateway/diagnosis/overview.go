@@ -175,7 +175,7 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 				sum.Add(timeline.Backlog{
 					Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS, LastDeadMS: g.LastDeadMS,
 					ReadyMS:  cmp.Or(g.ReadyMS, g.OldestMS),
-					Unfailed: g.Unfailed,
+					Unfailed: g.Unfailed, BlockedKeys: g.BlockedKeys,
 				})
 				state.lags[groupName{g.Topic, g.Group}] = sum
 			}
@@ -282,7 +282,7 @@ func (s *Inspector) mostLagging(
 }
 
 // groupProblems returns a problem for each consumer group in state.groups that has a backlog but is
-// making no progress.
+// making no progress, and for each group with blocked keys.
 func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	for _, g := range state.groups {
 		if reason := stallReasons[g.State]; reason != "" {
@@ -305,7 +305,7 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			"of the groups that have a backlog, %d more were not checked; almanac group describe shows the "+
 				"state of each", unchecked)})
 	}
-	return problems
+	return append(problems, blockedKeyProblems(state.lags)...)
 }
 
 // stallReasons has a description for each state in which a consumer group makes no progress.

@@ -1,7 +1,6 @@
 package grpcapi
 
 import (
-	"bytes"
 	"context"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -49,17 +48,19 @@ func (s *backupsServer) Begin(
 	if err == nil {
 		access, err = s.backups.Access(ctx, m.At)
 	}
+	if err == nil {
+		err = s.backups.MarkLevel(ctx, m.At, owners)
+	}
 	if err != nil {
 		s.backups.End(m.Number, m.Nodes())
 		return nil, s.status(err)
 	}
-	s.backups.MarkExtended(ctx, m, owners)
 	return apimsg.BackupSnapshot(s.cluster, m, owners, access, without), nil
 }
 
 func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
-	var record []byte
-	if record, o.Extended = bytes.CutPrefix(m.GetRecord(), []byte{catalogue.Extended}); m.GetTopic() == "" {
+	record, marks := catalogue.Unmark(m.GetRecord())
+	if m.GetTopic() == "" {
 		k, err := catalogue.KeyspaceTable.Decode(record)
 		if err == nil && k.ID == base.SystemKeyspace {
 			err = fault.New(fault.Invalid, "cannot restore keyspace %q: it holds the cluster's catalogue",
@@ -68,15 +69,17 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
 		return o, err
 	}
-	record, o.IndexedJobs = bytes.CutPrefix(record, []byte{catalogue.Extended})
-	record, o.NeedsLevel7 = bytes.CutPrefix(record, []byte{catalogue.Extended})
+	if marks > catalogue.Format6Marks {
+		return o, fault.New(fault.Unimplemented, "topic %q is from the backup of a later release", m.GetTopic()).
+			WithRemedy("upgrade the cluster first")
+	}
+	o.NeedsLevel10 = marks == catalogue.Format6Marks
 	t, err := catalogue.TopicTable.Decode(record)
 	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
-		record, marked := bytes.CutPrefix(m.GetGroups()[i], []byte{catalogue.Extended})
+		record, _ := catalogue.Unmark(m.GetGroups()[i])
 		g, err = catalogue.GroupTable.Decode(record)
-		o.Retrying = o.Retrying || marked && !o.NeedsLevel5(&g)
 		o.Groups = append(o.Groups, g)
 	}
 	return o, err

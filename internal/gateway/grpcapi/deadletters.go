@@ -144,6 +144,7 @@ func deadLetterMessage(p base.Partition, d *timeline.DeadLetter) *almanacv1.Dead
 		Reason:     almanacv1.DeadReason(d.Reason),
 		Error:      d.Error,
 		DiedMs:     d.DiedMS,
+		BlocksKey:  d.BlocksKey,
 		Event:      storedEvent(&timeline.Listed{Event: d.Event, Partition: p, State: timeline.Due}),
 	}
 }

@@ -139,7 +139,7 @@ type Backups interface {
 	ExcludedSpans(ctx context.Context, names []string) ([]base.Span, error)
 	Explain(ctx context.Context, err error) error
 	Catalogue(ctx context.Context, at base.Timestamp) ([]backups.Owner, error)
-	MarkExtended(ctx context.Context, s *backups.Snapshot, owners []backups.Owner)
+	MarkLevel(ctx context.Context, at base.Timestamp, owners []backups.Owner) error
 	Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error)
 	Read(ctx context.Context, node base.NodeID, r base.RangeID, req *wire.BackupRead) (wire.BackupRecords, error)
 	End(number uint64, nodes []base.NodeID)

@@ -112,7 +112,7 @@ func (s *groupsServer) Describe(
 			Partition: uint32(p.Partition), Cursor: &almanacv1.Position{DueMs: g.Cursor.DueMS, Sequence: g.Cursor.Seq},
 			Lag: p.Lag, LagMore: p.More, OldestMs: p.OldestMS, Retrying: g.Retrying, Dead: g.Dead,
 			InFlight: p.Dispatch.InFlight, State: states[i],
-			Dropped: g.Dropped,
+			Dropped: g.Dropped, BlockedKeys: g.BlockedKeys,
 		})
 	}
 	return resp, nil
@@ -130,18 +130,17 @@ func (s *groupsServer) Reset(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	options := events.ResetOptions{DryRun: r.DryRun, KeepWaiting: r.KeepWaiting}
+	options := events.ResetOptions{DryRun: r.DryRun}
 	effects, err := s.groups.Reset(ctx, r.Topic, r.Group, partitionOf(r.Partition), to, options)
 	resp := &almanacv1.GroupsResetResponse{}
 	for _, e := range effects {
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupReset{
-			Partition:      uint32(e.Partition),
-			Cursor:         &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
-			Again:          e.Again,
-			Skipped:        e.Skipped,
-			GoneMs:         e.GoneMS(&to),
-			DroppedWaiting: e.Dropped,
-			Woken:          e.Woken,
+			Partition: uint32(e.Partition),
+			Cursor:    &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
+			Again:     e.Again,
+			Skipped:   e.Skipped,
+			GoneMs:    e.GoneMS(&to),
+			Woken:     e.Woken,
 		})
 	}
 	return resp, s.status(err)

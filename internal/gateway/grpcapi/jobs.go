@@ -42,6 +42,7 @@ type jobsServer struct {
 	*errorEncoder
 	jobs   Jobs
 	memory *admission.MemoryLimiter
+	now    func() time.Time
 }
 
 // List implements almanacv1.JobsServer.
@@ -145,7 +146,7 @@ func jobMessage(j *events.Job, r *almanacv1.JobsListRequest) *almanacv1.Job {
 	m := &almanacv1.Job{
 		Event: e, State: almanacv1.JobState(j.State), Attempt: j.Attempt, Failures: j.Failures, Error: j.Error,
 		SinceMs: j.SinceMS, DeadlineMs: j.DeadlineMS, Member: j.Member, NextAttemptMs: j.NextMS, Number: j.Number,
-		FailedMs: j.FailedMS, EndedMs: j.EndedMS,
+		FailedMs: j.FailedMS, EndedMs: j.EndedMS, BlocksKey: j.BlocksKey,
 	}
 	if j.State == events.JobDead {
 		m.DiedMs = j.FailedMS

@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -19,6 +20,9 @@ func (s *jobsServer) Change(
 ) (*almanacv1.JobsChangeResponse, error) {
 	change, err := jobChangeOf(r)
 	if err != nil {
+		return nil, s.status(err)
+	}
+	if err := checkFailedBefore(r.Selector.GetFailedBeforeMs(), s.now()); err != nil {
 		return nil, s.status(err)
 	}
 	admitted := s.memory.Begin()
@@ -40,6 +44,21 @@ func (s *jobsServer) Change(
 			&almanacv1.DiscardedTimer{Call: t.Call, DurationMs: t.DurationMS, EndMs: t.EndMS})
 	}
 	return resp, s.status(err)
+}
+
+// maxClientClockLead lets a client whose clock is slightly ahead pass its current time.
+const maxClientClockLead = time.Minute
+
+// checkFailedBefore rejects a bound that is still to come. It excludes nothing, so it probably has
+// the wrong day or zone, and the change would reach the jobs that the caller wants to spare.
+func checkFailedBefore(boundMS int64, now time.Time) error {
+	if boundMS <= now.Add(maxClientClockLead).UnixMilli() {
+		return nil
+	}
+	return fault.New(fault.Invalid, "the time before which the jobs must have failed, %s, is still to come",
+		time.UnixMilli(boundMS).UTC().Format(time.RFC3339)).
+		WithRemedy("specify a time up to %s, or omit it to also select the jobs that have just failed",
+			now.UTC().Format(time.RFC3339))
 }
 
 func jobChangeOf(r *almanacv1.JobsChangeRequest) (*events.JobChange, error) {

@@ -36,9 +36,7 @@ func (s *eventsServer) get(ctx context.Context, r *almanacv1.EventsGetRequest) (
 	}
 	if found == nil {
 		return nil, fault.New(fault.NotFound, "topic %q has no such event", r.Topic).
-			WithRemedy(
-				"if the event has an ordering key, specify that key together with the message ID; or identify the " +
-					"event by its partition and position")
+			WithRemedy("check the event's message ID and its ordering key, or use its partition and position")
 	}
 	event, err := s.storedEvents(ctx, found.Listed)
 	if err != nil {
@@ -82,7 +80,8 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 	}
 	return events.Ref{
 		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: apimsg.Position(r.GetHandle())},
-		OrderingKey: r.GetOrderingKey(), Partition: base.Partition(r.GetPartition()),
+		OrderingKey: r.GetOrderingKey(), Partition: base.Partition(r.GetPartition()), Search: r.GetSearch(),
+		Repeatable: r.GetRepeatable(),
 	}, nil
 }
 
@@ -220,7 +219,7 @@ func (s *eventsServer) Cancel(
 func (s *eventsServer) cancel(
 	ctx context.Context, r *almanacv1.EventsCancelRequest,
 ) (*almanacv1.EventsCancelResponse, error) {
-	refs, err := s.cancelRefs(r)
+	refs, err := s.cancelRefs(r, r.RequestId.GetAgain())
 	if err != nil {
 		return nil, err
 	}
@@ -244,7 +243,7 @@ func (s *eventsServer) cancel(
 }
 
 // cancelRefs validates a cancel request, and returns the list of events that the request names.
-func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
+func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest, resent bool) ([]events.Ref, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
 	}
@@ -259,6 +258,7 @@ func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest) ([]events.
 		if refs[i], err = eventRef(e); err != nil {
 			return nil, err
 		}
+		refs[i].Resent = resent
 	}
 	return refs, nil
 }
@@ -331,6 +331,7 @@ func (s *eventsServer) reschedule(
 	ctx context.Context, r *almanacv1.EventsRescheduleRequest,
 ) (*almanacv1.EventsRescheduleResponse, error) {
 	ref, to, err := s.moveOf(r)
+	ref.Resent = r.RequestId.GetAgain()
 	if err == nil {
 		err = s.authorizeMove(ctx, almanacv1.Events_Reschedule_FullMethodName, r.Topic, &ref)
 	}

@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/history"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/subscription"
@@ -81,6 +82,7 @@ var recordOutcomes = map[timeline.Outcome]almanacv1.RecordOutcome{
 	timeline.Waiting:   almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING,
 	timeline.Elapsed:   almanacv1.RecordOutcome_RECORD_OUTCOME_ELAPSED,
 	timeline.Signalled: almanacv1.RecordOutcome_RECORD_OUTCOME_SIGNALLED,
+	timeline.Restarted: almanacv1.RecordOutcome_RECORD_OUTCOME_RESTARTED,
 	timeline.OverLimit: almanacv1.RecordOutcome_RECORD_OUTCOME_UNSPECIFIED,
 }
 
@@ -101,8 +103,9 @@ func outcomeError(o timeline.Outcome) error {
 	case timeline.NotCancelling:
 		return fault.New(fault.Invalid, "cannot end the job as cancelled, because it was not asked to cancel")
 	case timeline.SignalsShared:
-		return fault.New(fault.Invalid, "cannot delete the workflow's signals, because another group runs it too").
-			WithRemedy("give workflows that restart a topic with only one group")
+		return timeline.ErrSignalsShared()
+	case timeline.SignalsUnread:
+		return timeline.ErrSignalsUnread()
 	case timeline.Full:
 		return fault.New(fault.Busy, "the group's window of out-of-order acks is full").WithRemedy("retry shortly")
 	}
@@ -142,6 +145,9 @@ func recordWriteOf(m *almanacv1.RecordWrite) (timeline.RecordWrite, error) {
 			Steps: s.Steps, Signals: s.Signals, Cancelling: s.Cancelling, UntilMS: s.UntilMs,
 		}
 	}
+	if f := m.Finish; f != nil {
+		w.Finish = &timeline.Finish{Run: f.Run, Signals: f.Signals}
+	}
 	if m.Action == almanacv1.RecordAction_RECORD_ACTION_RESTART {
 		w.Rewrite = &timeline.Rewrite{
 			Seen: m.Restart.GetSteps(), Entries: [][]byte{m.Value}, Signals: m.Restart.GetSignals(),
@@ -174,7 +180,8 @@ func checkRecordWrite(m *almanacv1.RecordWrite) error {
 			WithRemedy("use step, sleep, wait, suspend, progress, finish, cancel or restart")
 	case m.Name != "" && !uses.name, m.Value != nil && uses.valueBytes == 0,
 		m.DurationMs != nil && !uses.duration, len(m.Awaited) > 0 && !uses.awaited,
-		m.Suspension != nil && !uses.awaited, m.Restart != nil && !restarts:
+		m.Suspension != nil && !uses.awaited, m.Restart != nil && !restarts,
+		m.Finish != nil && m.Action != almanacv1.RecordAction_RECORD_ACTION_FINISH:
 		return fault.New(fault.Invalid, "the write sets a field that %v does not use", m.Action)
 	case m.GetDurationMs() < 0 || m.GetDurationMs() > timeline.MaxWaitMS:
 		return fault.New(fault.Invalid, "the duration is %d ms, but must be between 0 and 365 days", *m.DurationMs)
@@ -188,7 +195,8 @@ func checkRecordWrite(m *almanacv1.RecordWrite) error {
 		return fault.New(fault.Invalid, "a suspension needs a duration, or the names that it awaits")
 	case restarts && (m.Restart == nil || len(m.Value) == 0):
 		return fault.New(fault.Invalid, "a restart needs the fields restart and value")
-	case len(m.Awaited) > timeline.MaxEntries, len(m.Restart.GetSignals()) > timeline.MaxEntries:
+	case len(m.Awaited) > timeline.MaxEntries, len(m.Restart.GetSignals()) > timeline.MaxEntries,
+		len(m.Finish.GetSignals()) > timeline.MaxEntries:
 		return timeline.ErrOverLimit()
 	}
 	err := checkRecordValue(m.Value, uses.valueBytes)
@@ -226,13 +234,39 @@ func (s *recordsServer) Signal(
 	if err := cmp.Or(invalid, err); err != nil {
 		return nil, s.status(err)
 	}
+	if len(r.Start) > 0 {
+		if err := checkStart(r.Start); err != nil {
+			return nil, s.status(err)
+		}
+		signal.Start = r.Start
+	}
+	signal.Event.Resent = by.IsRetry
 	outcome, err := s.records.SendSignal(ctx, by.Request, r.Topic, signal)
 	if err == nil && outcome == timeline.NotFound {
 		err = fault.New(fault.NotFound, "cannot send the signal: topic %q has no such event", r.Topic).
-			WithRemedy("if the event has an ordering key, specify that key together with the message ID")
+			WithRemedy("check the event's message ID and its ordering key")
 	}
 	resp := &almanacv1.RecordsSignalResponse{Outcome: recordOutcome(outcome)}
 	return resp, s.status(cmp.Or(err, outcomeError(outcome)))
+}
+
+func checkStart(start []byte) error {
+	if len(start) > history.MaxStartBytes {
+		return fault.New(fault.TooLarge, "the signal's start has %d bytes, which exceeds the limit of %d KiB",
+			len(start), history.MaxStartBytes>>10).WithRemedy("give the workflow smaller arguments")
+	}
+	if err := history.CheckStart(start); err != nil {
+		return fault.New(fault.Invalid, "the signal's start is invalid: %v", err)
+	}
+	return nil
+}
+
+// signalOp converts a transaction's signal.
+func signalOp(r *almanacv1.RecordsSignalRequest) (*events.Signal, error) {
+	if len(r.GetStart()) > 0 {
+		return nil, fault.New(fault.Invalid, "a signal in a transaction cannot have a start")
+	}
+	return signalOf(r)
 }
 
 func signalOf(r *almanacv1.RecordsSignalRequest) (*events.Signal, error) {

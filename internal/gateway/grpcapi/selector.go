@@ -24,9 +24,13 @@ func selectorOf(m *almanacv1.JobSelector) (s events.Selector, err error) {
 	if m.Number != nil && (m.Partition == nil || !onlyDead) {
 		return s, fault.New(fault.Invalid, "a dead letter's number requires a partition, and dead as the only state")
 	}
+	if m.BlocksKey && !onlyDead {
+		return s, fault.New(fault.Invalid, "selecting the jobs that block their keys requires dead as the only state")
+	}
 	s = events.Selector{
 		States: states, Partition: partitionOf(m.Partition), Number: m.Number, ErrorContains: m.GetErrorContains(),
 		ErrorPattern: m.ErrorPattern, FailedAfterMS: m.GetFailedAfterMs(), FailedBeforeMS: m.GetFailedBeforeMs(),
+		BlocksKey: m.BlocksKey,
 	}
 	if s.FailedBeforeMS != 0 && s.FailedBeforeMS <= s.FailedAfterMS {
 		return s, fault.New(fault.Invalid, "failed_before_ms must be later than failed_after_ms")

@@ -129,7 +129,7 @@ func (s *transactionsServer) updateOf(
 			u.Writes = append(u.Writes, w)
 			opCount++
 		default:
-			a, err := s.eventItemOf(ctx, i, item)
+			a, err := s.eventItemOf(ctx, i, item, r.RequestId.GetAgain())
 			if err != nil {
 				return nil, nil, err
 			}

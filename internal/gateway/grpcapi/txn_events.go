@@ -26,9 +26,9 @@ type eventItem struct {
 }
 
 // eventItemOf validates and converts a transaction item that operates on events. The second
-// argument is the item's index in the request.
+// argument is the item's index in the request, and `resent` marks a retry of that request.
 func (s *transactionsServer) eventItemOf(
-	ctx context.Context, number int, item *almanacv1.TxnItem,
+	ctx context.Context, number int, item *almanacv1.TxnItem, resent bool,
 ) (a eventItem, err error) {
 	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
 		item.GetReschedule().GetRequestId(), item.GetSignal().GetRequestId()) != nil {
@@ -49,10 +49,11 @@ func (s *transactionsServer) eventItemOf(
 		}
 		a.Topic, a.resultName, a.IfPending = o.Cancel.GetTopic(), changeResultName, item.GetIfPending()
 		a.IfUnfinished = item.GetIfUnfinished()
-		a.Cancel, err = s.validator.cancelRefs(o.Cancel)
+		a.Cancel, err = s.validator.cancelRefs(o.Cancel, resent)
 	case *almanacv1.TxnItem_Reschedule:
 		a.Topic, a.resultName, a.Move = o.Reschedule.GetTopic(), changeResultName, new(events.Ref)
 		*a.Move, a.To, err = s.validator.moveOf(o.Reschedule)
+		a.Move.Resent = resent
 		if err == nil {
 			err = s.validator.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
 		}
@@ -61,7 +62,10 @@ func (s *transactionsServer) eventItemOf(
 		a.Op, err = stepOp(o.Step)
 	case *almanacv1.TxnItem_Signal:
 		a.Topic, a.resultName = o.Signal.GetTopic(), recordOutcomeName
-		a.Signal, err = signalOf(o.Signal)
+		a.Signal, err = signalOp(o.Signal)
+		if err == nil {
+			a.Signal.Event.Resent = resent
+		}
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
 		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }

@@ -24,7 +24,7 @@ var codecs = map[string]struct {
 	admit     func(*admission.Call, []byte, proto.Message, func() bool) error
 	unmarshal func([]byte, proto.Message) error
 }{
-	"application/json":  {marshalLine, admitJSON, protojson.Unmarshal},
+	"application/json":  {marshalLine, admitJSON, unmarshalJSON},
 	"application/proto": {proto.Marshal, (*admission.Call).AdmitBody, protodecode.Unmarshal},
 }
 

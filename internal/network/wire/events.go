@@ -38,6 +38,8 @@ type EventRead struct {
 	Records *timeline.RecordQuery
 	// Succeeded asks for jobs in the partitions [From, To).
 	Succeeded *timeline.SucceededQuery
+	// IDs searches the partitions [From, To).
+	IDs *timeline.IDQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -64,6 +66,7 @@ type EventReadReply struct {
 	Unfinished  *timeline.UnfinishedPage
 	Records     *timeline.RecordPage
 	Succeeded   *timeline.SucceededPage
+	Matches     []timeline.IDMatch // the result of IDs
 }
 
 func (x *EventReadReply) resetsWaitingJobs() bool {
@@ -79,6 +82,9 @@ func (x *EventRead) Scans() bool {
 		// Workers that load their steps must not queue behind the callers that await them.
 		return q.OnlyEnded && len(q.Jobs) > maxUnpacedJobs
 	}
+	if x.IDs != nil {
+		return len(x.IDs.IDs)*int(x.To-x.From) > maxUnpacedLookups
+	}
 	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil || x.Succeeded != nil ||
 		(x.Schedules != nil && x.Schedules.Limit > 0)
 }
@@ -92,9 +98,7 @@ func (x *EventRead) Span() base.Span {
 // Append implements Body.
 func (x *EventRead) Append(b []byte) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Topic), uint64(x.From), uint64(x.To))
-	b = appendSome(b, x.Find, func(b []byte, f *timeline.Ref) []byte {
-		return codec.AppendPosition(codec.AppendBytes(b, f.MessageID), f.Position)
-	})
+	b = appendSome(b, x.Find, timeline.AppendRef)
 	b = appendSome(b, x.List, func(b []byte, l *timeline.List) []byte {
 		b = appendPlace(appendFilter(b, &l.Filter), l.From)
 		return codec.AppendBool(appendInts(b, l.Events, l.Bytes), l.Bare)
@@ -105,7 +109,10 @@ func (x *EventRead) Append(b []byte) []byte {
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
 	backward := x.DeadLetters != nil && x.DeadLetters.Backward
 	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil,
-		x.Succeeded != nil))
+		x.Succeeded != nil, x.IDs != nil))
+	if x.IDs != nil {
+		b = appendIDQuery(b, x.IDs)
+	}
 	if x.Succeeded != nil {
 		b = appendSucceededQuery(b, x.Succeeded)
 	}
@@ -131,7 +138,7 @@ func (x *EventRead) Append(b []byte) []byte {
 func (x *EventRead) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.From, x.To = base.TopicID(d.Uvarint()), base.Partition(d.Uint32()), base.Partition(d.Uint32())
-	x.Find = readSome(&d, func(d *codec.Reader, f *timeline.Ref) { f.MessageID, f.Position = d.Text(), d.Position() })
+	x.Find = readSome(&d, timeline.ReadRef)
 	x.List = readSome(&d, func(d *codec.Reader, l *timeline.List) {
 		l.Filter, l.From = readFilter(d), readPlace(d)
 		l.Events, l.Bytes, l.Bare = int(d.Varint()), int(d.Varint()), d.Bool()
@@ -142,8 +149,11 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded bool
-	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded)
+	var hasDeadLetters, backward, hasUnfinished, hasRecords, hasSucceeded, hasIDs bool
+	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords, &hasSucceeded, &hasIDs)
+	if hasIDs {
+		x.IDs = readIDQuery(&d)
+	}
 	if hasSucceeded {
 		x.Succeeded = readSucceededQuery(&d)
 	}
@@ -196,7 +206,10 @@ func (x *EventReadReply) Append(b []byte) []byte {
 	})
 	b = codec.AppendList(b, x.Status, appendStatus)
 	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs(),
-		x.Records != nil, x.Succeeded != nil))
+		x.Records != nil, x.Succeeded != nil, len(x.Matches) > 0))
+	if len(x.Matches) > 0 {
+		b = codec.AppendList(b, x.Matches, appendIDMatch)
+	}
 	if x.Succeeded != nil {
 		b = appendSucceededPage(b, x.Succeeded)
 	}
@@ -251,8 +264,11 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords, hasSucceeded bool
-	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords, &hasSucceeded)
+	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords, hasSucceeded, hasMatches bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords, &hasSucceeded, &hasMatches)
+	if hasMatches {
+		x.Matches = readIDMatches(&d)
+	}
 	if hasSucceeded {
 		x.Succeeded = readSucceededPage(&d)
 	}

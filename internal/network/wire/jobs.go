@@ -117,7 +117,7 @@ func readUnfinishedQuery(d *codec.Reader) *timeline.UnfinishedQuery {
 func appendUnfinishedPage(b []byte, p *timeline.UnfinishedPage) []byte {
 	b = codec.AppendList(b, p.Events, func(b []byte, u *timeline.Unfinished) []byte {
 		b = codec.AppendNumbers(b, uint64(u.Deliveries), uint64(u.Failures), uint64(u.NotBeforeMS), uint64(u.FailedMS))
-		b = codec.AppendBool(b, u.Snoozed)
+		b = append(b, flags(u.Snoozed, u.Obsolete))
 		b = codec.AppendBytes(b, u.Error)
 		return appendEvent(b, &u.Event)
 	})
@@ -129,8 +129,9 @@ func readUnfinishedPage(d *codec.Reader) *timeline.UnfinishedPage {
 	events := codec.List(d, 15, func(d *codec.Reader, u *timeline.Unfinished) {
 		*u = timeline.Unfinished{
 			Deliveries: d.Uint32(), Failures: d.Uint32(), NotBeforeMS: int64(d.Uvarint()), FailedMS: int64(d.Uvarint()),
-			Snoozed: d.Bool(), Error: d.Text(),
 		}
+		readFlags(d, &u.Snoozed, &u.Obsolete)
+		u.Error = d.Text()
 		decodeEvent(d, &u.Event)
 	})
 	return &timeline.UnfinishedPage{Events: events, NowMS: d.Varint(), Next: d.Position()}

@@ -30,6 +30,7 @@ type GroupLag struct {
 	LastDeadMS          int64  // see timeline.Backlog
 	ReadyMS             int64  // see timeline.Backlog
 	Unfailed            uint64 // see timeline.Backlog
+	BlockedKeys         uint64 // see timeline.Backlog
 }
 
 // Problems is the response to MethodProblems. It lists the problems that a node has diagnosed in

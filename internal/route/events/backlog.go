@@ -75,7 +75,7 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 }
 
 // BacklogsWithDead is like Backlogs, but reserves up to `reserved` of the maxGroups places for the
-// groups with the newest dead letters, which may have no lag.
+// groups with blocked keys, and then for those with the newest dead letters. They may have no lag.
 func (s *Surveys) BacklogsWithDead(ctx context.Context, maxGroups, reserved int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -105,7 +105,9 @@ func (s *Surveys) BacklogsWithDead(ctx context.Context, maxGroups, reserved int)
 	})
 	wanted := map[groupKey]bool{}
 	dead := slices.DeleteFunc(slices.Clone(list), func(t *total) bool { return t.Dead == 0 })
-	slices.SortStableFunc(dead, func(x, y *total) int { return cmp.Compare(y.LastDeadMS, x.LastDeadMS) })
+	slices.SortStableFunc(dead, func(x, y *total) int {
+		return cmp.Or(cmp.Compare(y.BlockedKeys, x.BlockedKeys), cmp.Compare(y.LastDeadMS, x.LastDeadMS))
+	})
 	for _, t := range slices.Concat(dead[:min(reserved, len(dead))], list) {
 		if len(wanted) >= maxGroups {
 			break

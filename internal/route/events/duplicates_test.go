@@ -11,6 +11,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
+func validateItems(items []timeline.Item) error {
+	return timeline.ValidateItems(items, timeline.KeyedIDLevel)
+}
+
 func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 	inWorld(t, 1, 1, func(t *testing.T, w *world) {
 		w.well()
@@ -38,7 +42,7 @@ func TestTransactPublishesEachMessageIDOnce(t *testing.T) {
 				if got := strings.Join(payloads, " "); got != "first new unnamed unnamed elsewhere" {
 					t.Errorf("the transaction publishes: %s", got)
 				}
-				if err := timeline.ValidateItems(items); err != nil {
+				if err := validateItems(items); err != nil {
 					return err
 				}
 				return &fault.Error{Kind: fault.ItemRefused, Item: &fault.Item{Index: uint32(len(items) - 1)}}
@@ -56,7 +60,7 @@ func TestTransactCancelsEachMessageIDOnce(t *testing.T) {
 		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
 		cancel := events.Op{Topic: "t", Cancel: []events.Ref{{Ref: timeline.Ref{MessageID: "a"}}}, IfPending: true}
 		if err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, []events.Op{cancel, cancel},
-			timeline.ValidateItems); err != nil {
+			validateItems); err != nil {
 			t.Error(err)
 		}
 	})
@@ -83,24 +87,16 @@ func TestTransactReportsPublishThatCanNeverFitQuota(t *testing.T) {
 	})
 }
 
-// A plain publish delivers both events in these cases, so a transaction must not drop one.
+// A plain publish delivers both events in this case, so a transaction must not drop one.
 func TestTransactRejectsSameMessageIDThatIsNoDuplicate(t *testing.T) {
 	inWorld(t, 1, 1, func(t *testing.T, w *world) {
 		w.well()
 		m := w.at(1)
-		m.create(t, wire.CreateTopic{Name: "window", Partitions: 1})
-		m.create(t, wire.CreateTopic{
-			Name: "no window", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending},
-		})
-		for topic, replace := range map[string]bool{"window": true, "no window": false} {
-			ops := []events.Op{
-				{Topic: topic, Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a", Replace: replace}}},
-			}
-			err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops,
-				timeline.ValidateItems)
-			if fault.KindOf(err) != fault.Invalid {
-				t.Errorf("%s: got %v", topic, err)
-			}
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1, Limits: base.TopicPolicy{DedupWindowMS: base.WhilePending}})
+		ops := []events.Op{{Topic: "t", Publish: []timeline.NewEvent{{MessageID: "a"}, {MessageID: "a"}}}}
+		err := m.events.WithTxnItems(t.Context(), base.RequestID{Client: 1, Number: 1}, ops, validateItems)
+		if fault.KindOf(err) != fault.Invalid {
+			t.Errorf("got %v", err)
 		}
 	})
 }

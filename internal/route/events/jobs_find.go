@@ -12,8 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// FindJobs returns the job with a message ID from each partition that has one, the latest first.
-// Unlike other lookups, it does not need the ordering key that selects the partition.
+// maxNamesakes limits the jobs with one ID that FindJobs returns from each range.
+const maxNamesakes = 100
+
+// FindJobs returns the jobs with a message ID, one for each ordering key, the latest first.
 func (g *Gateway) FindJobs(ctx context.Context, topic, groupName, id string) (found []Record, err error) {
 	if len(id) > timeline.MaxMessageID {
 		return nil, nil // No job has such an ID, and the query would repeat it for each partition.
@@ -40,12 +42,13 @@ func (g *Gateway) FindJobs(ctx context.Context, topic, groupName, id string) (fo
 }
 
 func (g *Gateway) findJobsInRange(ctx context.Context, group *catalogue.Group, p part, id string) ([]Record, error) {
+	jobs, err := g.candidates(ctx, group.Topic, p, id)
+	if err != nil {
+		return nil, err
+	}
 	var found []Record
-	for p.from < p.to {
-		q := &timeline.RecordQuery{Group: group.ID, OnlyEnded: true, Bytes: recordsBytes}
-		for n := p.from; n < p.to; n++ {
-			q.Jobs = append(q.Jobs, timeline.JobRef{Partition: n, Ref: timeline.Ref{MessageID: id}})
-		}
+	for len(jobs) > 0 {
+		q := &timeline.RecordQuery{Group: group.ID, Jobs: jobs, OnlyEnded: true, Bytes: recordsBytes}
 		reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: group.Topic, From: p.from, To: p.to, Records: q})
 		if err != nil {
 			return nil, err
@@ -56,10 +59,37 @@ func (g *Gateway) findJobsInRange(ctx context.Context, group *catalogue.Group, p
 		}
 		for i, view := range views {
 			if view.Status != timeline.StatusUnknown {
-				found = append(found, Record{Partition: q.Jobs[i].Partition, JobView: view})
+				found = append(found, Record{Partition: jobs[i].Partition, JobView: view})
 			}
 		}
-		p.from += base.Partition(len(views))
+		jobs = jobs[len(views):]
 	}
 	return found, nil
+}
+
+// candidates returns the jobs of one range that may have an ID. Below KeyedIDLevel, the ID alone
+// names one job in each partition.
+func (g *Gateway) candidates(
+	ctx context.Context, topic base.TopicID, p part, id string,
+) (jobs []timeline.JobRef, err error) {
+	keyed, err := g.hasKeyedIDs(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !keyed {
+		for n := p.from; n < p.to; n++ {
+			jobs = append(jobs, timeline.JobRef{Partition: n, Ref: timeline.Ref{MessageID: id}})
+		}
+		return jobs, nil
+	}
+	q := &timeline.IDQuery{IDs: []string{id}, Limit: maxNamesakes}
+	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: topic, From: p.from, To: p.to, IDs: q})
+	if err != nil {
+		return nil, err
+	}
+	for _, m := range reply.Matches {
+		ref := timeline.Ref{MessageID: id, KeyDigest: m.KeyDigest}
+		jobs = append(jobs, timeline.JobRef{Partition: m.Partition, Ref: ref})
+	}
+	return jobs, nil
 }

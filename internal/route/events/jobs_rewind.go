@@ -68,7 +68,7 @@ func (g *Gateway) rewindJob(ctx context.Context, c *JobChange, ref Ref, result *
 	}
 	if job.Status == timeline.StatusUnknown && c.Event != nil {
 		return fault.New(fault.NotFound, "cannot rewind the job: topic %q has no such event", c.Topic).
-			WithRemedy("if the event has an ordering key, specify that key together with the message ID")
+			WithRemedy("check the event's message ID and its ordering key")
 	}
 	plan, refusal := planRewind(&job.JobView, c.Rewind)
 	if refusal != nil {
@@ -125,7 +125,7 @@ func (g *Gateway) readHistory(ctx context.Context, c *JobChange, ref Ref) (job *
 	q := &RecordQuery{Topic: c.Topic, Group: c.Group, Events: []Ref{ref}, Entries: true, Running: true}
 	x := newRecordsRead(g, q)
 	err = x.onGroup(ctx, func(waiting context.Context) error {
-		found, err := x.run(ctx, waiting)
+		found, err := x.run(ctx, waiting, x.jobs, recordsBytes)
 		if err != nil {
 			return err
 		}

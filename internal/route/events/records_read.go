@@ -64,7 +64,7 @@ func (g *Gateway) ReadRecords(ctx context.Context, q *RecordQuery) (found Record
 	}
 	x := newRecordsRead(g, q)
 	err = x.onGroup(ctx, func(waiting context.Context) (err error) {
-		found, err = x.run(ctx, waiting)
+		found, err = x.run(ctx, waiting, x.jobs, recordsBytes)
 		return err
 	})
 	found.NowMS = cmp.Or(now.Millis(), g.store.Timestamps().OracleTime())
@@ -157,8 +157,9 @@ type rangeRecords struct {
 	err error
 }
 
-func (x *recordsRead) run(ctx, waiting context.Context) (all Records, err error) {
-	ranges, err := x.byRange(ctx, x.jobs)
+// run reads some jobs, whose pages have about `bytes` in all.
+func (x *recordsRead) run(ctx, waiting context.Context, jobs []*queriedJob, bytes int) (all Records, err error) {
+	ranges, err := x.byRange(ctx, jobs)
 	if err != nil {
 		return all, err
 	}
@@ -171,7 +172,7 @@ func (x *recordsRead) run(ctx, waiting context.Context) (all Records, err error)
 	results := make(chan rangeRecords, len(ranges))
 	for _, jobs := range ranges {
 		readers.Go(func() {
-			found, err := x.awaitRange(ctx, waiting, jobs, recordsBytes/len(ranges))
+			found, err := x.awaitRange(ctx, waiting, jobs, bytes/len(ranges))
 			results <- rangeRecords{found, err}
 		})
 	}
@@ -230,6 +231,17 @@ func (x *recordsRead) byRange(ctx context.Context, jobs []*queriedJob) (ranges [
 	return ranges, err
 }
 
+// bareRefs returns the jobs' references that are not resolved yet. The reader of a range resolves
+// its own, so that a slow search does not delay the other ranges. It then groups its jobs again.
+func (x *recordsRead) bareRefs(jobs []*queriedJob) (refs []*Ref) {
+	for _, j := range jobs {
+		if ref := &x.query.Events[j.index]; ref.isBare() {
+			refs = append(refs, ref)
+		}
+	}
+	return refs
+}
+
 // partitionsOf returns the partitions from the first to the last of some sorted jobs.
 func partitionsOf(jobs []*queriedJob) part {
 	return part{jobs[0].partition, jobs[len(jobs)-1].partition + 1}
@@ -242,6 +254,12 @@ func hasSplit(err error, jobs []*queriedJob) bool {
 
 // awaitRange reads the jobs of one range until it has one to return, or `waiting` ends.
 func (x *recordsRead) awaitRange(ctx, waiting context.Context, jobs []*queriedJob, bytes int) (Records, error) {
+	if refs := x.bareRefs(jobs); len(refs) > 0 {
+		if err := x.gateway.resolve(ctx, x.topic, refs...); err != nil {
+			return Records{}, err
+		}
+		return x.run(ctx, waiting, jobs, bytes)
+	}
 	for {
 		found, unread, err := x.readRange(ctx, jobs, bytes)
 		if err == nil && len(found) == 0 && len(unread) == 0 {
@@ -280,7 +298,7 @@ func (x *recordsRead) readRequest(jobs []*queriedJob, bytes int) *wire.EventRead
 		CountSignals: x.query.CountSignals,
 	}
 	for i, j := range jobs {
-		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].Ref}
+		q.Jobs[i] = timeline.JobRef{Partition: j.partition, Ref: x.query.Events[j.index].local()}
 	}
 	p := partitionsOf(jobs)
 	return &wire.EventRead{Topic: x.topic.ID, From: p.from, To: p.to, Records: q}

@@ -91,6 +91,12 @@ func (s *endedStream) follow(ctx, waiting context.Context, jobs []*queriedJob, b
 
 // followRange alternates between reading all unsent jobs of a range, and watching them.
 func (s *endedStream) followRange(ctx, waiting context.Context, jobs []*queriedJob, bytes int) error {
+	if refs := s.bareRefs(jobs); len(refs) > 0 {
+		if err := s.gateway.resolve(ctx, s.topic, refs...); err != nil {
+			return err
+		}
+		return s.follow(ctx, waiting, jobs, bytes)
+	}
 	// A stream that ends without an error must have read each job at least once.
 	err := s.sendEnded(ctx, waiting, unsent(jobs), bytes)
 	if err != nil {

@@ -36,6 +36,7 @@ type Selector struct {
 	States        []JobState // JobRetrying and JobSucceeded must each be alone
 	Partition     *base.Partition
 	Number        *uint64         // of a dead letter; requires Partition, and JobDead as the only state
+	BlocksKey     bool            // requires JobDead as the only state
 	Event         timeline.Filter // its States are ignored
 	Error         *string         // the whole text of the last error
 	ErrorContains string
@@ -53,6 +54,9 @@ func (s *Selector) only(state JobState) bool { return len(s.States) == 1 && s.St
 // matches checks everything except the partition, which instead limits what is read.
 func (s *Selector) matches(j *Job) bool {
 	if s.Number != nil && j.Number != *s.Number {
+		return false
+	}
+	if s.BlocksKey && !j.BlocksKey {
 		return false
 	}
 	filter := s.Event

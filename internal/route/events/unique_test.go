@@ -18,7 +18,8 @@ func TestTransactionPublishesAUniqueIDOnce(t *testing.T) {
 	item := timeline.Item{
 		Partition: base.PartitionID{Topic: 1}, Publish: &timeline.NewEvent{MessageID: "a", UniqueWhileUnfinished: true},
 	}
-	if got := g.redundantItems([]timeline.Item{item, item}); !maps.Equal(got, map[int]int{1: repeated}) {
-		t.Errorf("the redundant items are %v", got)
+	got, err := g.redundantItems([]timeline.Item{item, item})
+	if err != nil || !maps.Equal(got, map[int]int{1: repeated}) {
+		t.Errorf("the redundant items are %v, %v", got, err)
 	}
 }

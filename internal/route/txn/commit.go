@@ -47,7 +47,7 @@ const (
 func (t *Transactions) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (at base.Timestamp, err error) {
-	if err := timeline.ValidateItems(items); err != nil {
+	if err := timeline.ValidateItems(items, t.store.Level()); err != nil {
 		return 0, err
 	}
 	x := t.newTransaction(ctx, by, u, items)

@@ -56,16 +56,17 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	if err := commit(order, put("a", "1"), put("z", "1")); err != nil {
 		t.Fatal(err)
 	}
-	for p, id := range map[base.Partition]string{0: "pay", 2: "ship"} {
-		if e := find(t, c, p, timeline.Ref{MessageID: id}); e == nil || e.Event.Position.DueMS != later {
-			t.Fatalf("event %s is %+v", id, e)
+	paid := timeline.Ref{MessageID: "pay", KeyDigest: timeline.KeyDigest(pay.OrderingKey)}
+	shipped := timeline.Ref{MessageID: "ship"}
+	for p, ref := range map[base.Partition]timeline.Ref{0: paid, 2: shipped} {
+		if e := find(t, c, p, ref); e == nil || e.Event.Position.DueMS != later {
+			t.Fatalf("event %s is %+v", ref.MessageID, e)
 		}
 	}
 	if _, got := read(t, c, 1, 0, "a", "z"); got[0] != 1 || got[1] != 1 {
 		t.Fatalf("the keys are %v", got)
 	}
 
-	shipped := timeline.Ref{MessageID: "ship"}
 	err := commit([]timeline.Item{
 		{Partition: partition(2), Cancel: &shipped},
 		{Partition: partition(0), Cancel: &timeline.Ref{MessageID: "none"}},
@@ -74,7 +75,7 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	if _, got := read(t, c, 1, 0, "a"); got[0] != 1 {
 		t.Errorf("a refused transaction wrote %v", got)
 	}
-	move := &timeline.Move{Event: timeline.Ref{MessageID: "pay"}, DueMS: later + 5}
+	move := &timeline.Move{Event: paid, DueMS: later + 5}
 	if err := commit([]timeline.Item{
 		{Partition: partition(2), Cancel: &shipped}, {Partition: partition(0), Move: move},
 	}); err != nil {
@@ -83,7 +84,7 @@ func TestCommitIsAtomicOverKeysAndEvents(t *testing.T) {
 	if e := find(t, c, 2, shipped); e != nil {
 		t.Errorf("the cancelled event is %+v", e)
 	}
-	if e := find(t, c, 0, timeline.Ref{MessageID: "pay"}); e == nil || e.Event.Position.DueMS != later+5 ||
+	if e := find(t, c, 0, paid); e == nil || e.Event.Position.DueMS != later+5 ||
 		e.Event.Handle.DueMS != later {
 		t.Errorf("the moved event is %+v", e)
 	}

@@ -212,7 +212,7 @@ func TestConditionsAsTextRequireReadPermission(t *testing.T) {
 	ctx, kv := s.as("clerk"), almanacv1.NewKVClient(s.conn)
 	for text, want := range map[string]codes.Code{
 		"names/bob exists":                          codes.OK,
-		"names/bob exists and salary/bob value > 9": codes.PermissionDenied,
+		"names/bob exists and salary/bob value = 9": codes.PermissionDenied,
 		`"\x73alary/bob" exists`:                    codes.PermissionDenied,
 	} {
 		txn := &almanacv1.TxnRequest{Keyspace: "hr", Condition: text}

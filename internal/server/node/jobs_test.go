@@ -166,10 +166,13 @@ func TestLateAckReportsDeadLetter(t *testing.T) {
 
 func TestRetryFindsDeadJobBesideRunningOneWithItsID(t *testing.T) {
 	t.Parallel()
-	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
+	// Without a window, an ID can be used again while its dead job stays.
+	p.check(p.events.AlterTopic(p.ctx, &almanacv1.AlterTopicRequest{Name: "t", DedupWindowMs: new(int64(0))}))
 	ref := client.EventRef{MessageID: "0"}
-	p.settle(nackOf(p.deliveries[0].GetId(), "no", 0))
-	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "0", Replace: true}))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "0"}))
+	p.settle(nackOf(p.next("0").GetId(), "no", 0))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "0"}))
 	for running := 0; running == 0; {
 		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Max: 1})
 		p.check(r, err)

@@ -114,7 +114,7 @@ func TestRecordsDescribeFindsJobWithoutItsOrderingKey(t *testing.T) {
 		p.check(p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: id, OrderingKey: key}))
 		want(id, 1, almanacv1.JobStatus_JOB_STATUS_CANCELLED)
 	}
-	want("shared", 4, almanacv1.JobStatus_JOB_STATUS_READY)
+	want("shared", 16, almanacv1.JobStatus_JOB_STATUS_READY)
 	want("missing", 0, almanacv1.JobStatus_JOB_STATUS_UNKNOWN)
 }
 

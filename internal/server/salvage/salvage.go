@@ -20,9 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Source is a writable copy of one node's stores.
@@ -87,12 +85,10 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 	var omitted []base.Span
 	for i := range owners {
 		o := &owners[i]
-		o.Extended = true // Earlier releases must refuse the backup, because they would not warn about it.
 		own := within(pieces, o.Span())
-		o.IndexedJobs = o.Topic != nil && slices.ContainsFunc(own, func(p *piece) bool {
-			return p.candidate != nil && p.state.FeatureLevel >= timeline.WaitingLevel
+		o.NeedsLevel10 = o.Topic != nil && slices.ContainsFunc(own, func(p *piece) bool {
+			return p.candidate != nil && p.state.FeatureLevel >= backups.Format6Level
 		})
-		o.NeedsLevel7 = o.Topic != nil && system.state.FeatureLevel >= command.NoOverlapLevel
 		if slices.ContainsFunc(own, func(p *piece) bool { return p.candidate != nil && p.state.Restoring() }) {
 			omitted = append(omitted, o.Span())
 			s.Report.Missing = append(s.Report.Missing, describeSpan(o, o.Span())+", whose restore had not finished")

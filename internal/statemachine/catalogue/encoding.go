@@ -44,11 +44,10 @@ var (
 	TokenTable       = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
 )
 
-// Extended precedes the record of a topic in a backup if the topic has schedules or push groups,
-// that of a keyspace if it has key leases, and that of a group if it has WebhookPrefixes. Releases
-// without these features read this byte as an unknown format version, so they reject the restore
-// before it starts, even if their own command line has written the backup. TopicTable,
-// KeyspaceTable and GroupTable must never use this version.
+// Extended is the byte with which Mark starts a record in a backup. A release that expects fewer
+// marks reads it as an unknown format version, so it rejects the restore before that starts, even
+// if its own command line has written the backup. TopicTable, KeyspaceTable and GroupTable must
+// never use this version.
 const Extended = 128
 
 // Encode returns the value of a record.

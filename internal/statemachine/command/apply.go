@@ -44,7 +44,8 @@ func (a *application) commit() mvcc.Commit {
 // eventEnv returns the environment in which package timeline applies the command.
 func (a *application) eventEnv() timeline.Env {
 	st := a.state
-	return timeline.NewEnv(a.view, st.Clock, &st.Policy, st.FeatureLevel, st.Locks > 0)
+	env := timeline.NewEnv(a.view, st.Clock, &st.Policy, st.FeatureLevel, st.Locks > 0)
+	return env.ReportingUnblocked(a.Effects.unblocked())
 }
 
 // Local holds the inputs of Apply that are specific to one replica. These inputs never affect the

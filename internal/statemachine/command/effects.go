@@ -36,6 +36,8 @@ type Effects struct {
 	GroupsChanged bool
 	// Recorded lists the partitions in which the records of jobs may have changed.
 	Recorded []base.PartitionID
+	// Unblocked lists the ordering keys that dead letters no longer block.
+	Unblocked []timeline.GroupKey
 }
 
 // ScheduleChange reports that a command has tried to change a schedule of a partition.
@@ -89,8 +91,17 @@ func (fx *Effects) Reset() {
 	fx.Published, fx.Groups, fx.Cancelled, fx.Swept = fx.Published[:0], fx.Groups[:0], fx.Cancelled[:0], fx.Swept[:0]
 	fx.Released, fx.Schedules = fx.Released[:0], fx.Schedules[:0]
 	fx.Recorded = fx.Recorded[:0]
+	fx.Unblocked = fx.Unblocked[:0]
 	fx.Runs, fx.SkippedRuns, fx.DeferredPlans, fx.GroupsChanged = 0, 0, 0, false
 	fx.OverlappingRuns = 0
+}
+
+// unblocked returns the address of fx.Unblocked, or nil on a replica that collects no effects.
+func (fx *Effects) unblocked() *[]timeline.GroupKey {
+	if fx == nil {
+		return nil
+	}
+	return &fx.Unblocked
 }
 
 func (fx *Effects) planned(p *timeline.Planned, clockMS int64) {
@@ -198,6 +209,8 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 			switch outcomes[len(b.Acks)+j] {
 			case timeline.Dead:
 				fx.Dead++
+				change.Settled = append(change.Settled, b.Failures[j].Position)
+			case timeline.Superseded:
 				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Already:
 				if f := &b.Failures[j]; f.Kind != timeline.FailureAside {

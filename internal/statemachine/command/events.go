@@ -98,7 +98,11 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 			part.New = a.RequestLog.New(partID(batch.Partition.Partition, part), a.Timestamp)
 		}
 	}
-	res.Published, err = timeline.ApplyPublish(a.eventEnv(), a.Timestamp, p)
+	env := a.eventEnv()
+	if a.Effects != nil {
+		env = env.ReportingCancels(&a.Effects.Cancelled)
+	}
+	res.Published, err = timeline.ApplyPublish(env, a.Timestamp, p)
 	if err == nil && a.Effects != nil {
 		a.Effects.published(p, res.Published, a.state.Clock.Millis())
 	}

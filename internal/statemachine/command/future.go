@@ -44,7 +44,11 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
 	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
-		changes, err := timeline.ApplyCancel(a.eventEnv(), c)
+		env := a.eventEnv()
+		if a.Effects != nil { // The cancel also reaches the events that its own have replaced.
+			env = env.ReportingCancels(&a.Effects.Cancelled)
+		}
+		changes, err := timeline.ApplyCancel(env, c)
 		if err == nil && a.Effects != nil {
 			a.Effects.Cancelled = append(a.Effects.Cancelled,
 				timeline.CancelResults{Partition: c.Partition, Changes: changes})

@@ -272,6 +272,10 @@ func drawBody(t *rapid.T, k Kind) any {
 			if w.Action == timeline.ActionSignal {
 				w.DurationMS = 0
 				w.SentMS = rapid.Int64Min(0).Draw(t, "sent")
+				w.Start = rapid.SampledFrom([][]byte{nil, []byte(`{"args":1}`)}).Draw(t, "start")
+			}
+			if w.Action == timeline.ActionFinish && rapid.Bool().Draw(t, "workflow") {
+				w.Finish = &timeline.Finish{Run: rapid.Uint32().Draw(t, "run"), Signals: []uint32{0, 300}}
 			}
 			if w.Action == timeline.ActionSuspendWorkflow {
 				w.Suspension = rapid.Make[timeline.Suspension]().Draw(t, "suspension")
@@ -408,7 +412,10 @@ func drawAnswer(t *rapid.T) twophase.Response {
 }
 
 func drawRef(t *rapid.T) timeline.Ref {
-	return timeline.Ref{MessageID: rapid.String().Draw(t, "id"), Position: drawPosition(t)}
+	if id := rapid.String().Draw(t, "id"); id != "" {
+		return timeline.Ref{MessageID: id, KeyDigest: rapid.Uint64().Draw(t, "key")}
+	}
+	return timeline.Ref{Position: drawPosition(t)}
 }
 
 func drawKind(t *rapid.T) Kind {
@@ -512,7 +519,7 @@ func flattenTxn(t *mvcc.Txn) string {
 
 func drawItem(t *rapid.T) timeline.Item {
 	it := timeline.Item{Index: rapid.Uint32().Draw(t, "index"), Partition: drawPartition(t)}
-	ref := timeline.Ref{MessageID: rapid.String().Draw(t, "id"), Position: drawPosition(t)}
+	ref := drawRef(t)
 	switch rapid.IntRange(0, 4).Draw(t, "item") {
 	case 0:
 		e := drawEvent(t)

@@ -42,7 +42,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
 				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension",
-				"NewEvent.UniqueWhileUnfinished")...)
+				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Policy.HoldsIDs",
+				"RecordWrite.Start", "RecordWrite.Finish")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.
 			w.Parts = []twophase.Part{{First: []byte("W"), Last: []byte("Y")}}
@@ -109,6 +110,9 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Action:  timeline.ActionRewrite,
 		Rewrite: &timeline.Rewrite{Seen: 3, LastMS: 300, Keep: 2, Entries: [][]byte{{7}}, Signals: []uint32{4}},
 	})
+	encodings["reference with a key"] = timeline.AppendRef(nil,
+		&timeline.Ref{MessageID: "a", KeyDigest: timeline.KeyDigest([]byte("k"))})
+	encodings["policy of the workers"] = timeline.AppendPolicy(nil, &timeline.Policy{HoldsIDs: true})
 	encodings["publish of a unique job"] = timeline.AppendItem(nil,
 		&timeline.Item{Publish: &timeline.NewEvent{MessageID: "a", UniqueWhileUnfinished: true}})
 	fuzztest.Golden(t, "testdata/commands.txt",

@@ -40,5 +40,5 @@ func applyWriteRecords(a application, c *timeline.WriteRecords) (Result, error) 
 
 func recordsGrow(body any) bool {
 	return slices.ContainsFunc(body.(*timeline.WriteRecords).Writes,
-		func(w timeline.RecordWrite) bool { return len(w.Value) > 0 || w.Rewrite != nil })
+		func(w timeline.RecordWrite) bool { return len(w.Value) > 0 || w.Rewrite != nil || w.Start != nil })
 }

@@ -92,24 +92,30 @@ var kinds = [...]kind{
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel},
+		changedAt: levels{
+			timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.KeyedIDLevel, timeline.ReplaceLevel,
+		},
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
-		name: "ack or nack", raisesClock: true, internal: true, changedAt: levels{JobsLevel, timeline.WaitingLevel},
+		name: "ack or nack", raisesClock: true, internal: true,
+		changedAt: levels{JobsLevel, timeline.WaitingLevel, timeline.BlockedKeysLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
+		changedAt: levels{timeline.BlockedKeysLevel},
 	},
 		encodeSettle, decodeSettle, applySettle),
 	KindSnooze: withBody(kind{
-		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
+		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true,
+		changedAt: levels{timeline.WaitingLevel, timeline.BlockedKeysLevel},
 	}, encodeSettle, decodeSettle, applySettle),
 	// Like acks, the steps of running jobs bypass admission control.
 	KindRecords: withBody(kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
@@ -142,11 +148,14 @@ var kinds = [...]kind{
 	}, encodeSweep, decodeSweep, applySweep),
 	KindCancel: withBody(kind{
 		name: "cancel", gated: true,
-		changedAt: levels{timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel},
+		changedAt: levels{
+			timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
+			timeline.KeyedIDLevel,
+		},
 	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.GrowthLevel},
+		changedAt: levels{timeline.GrowthLevel, timeline.KeyedIDLevel},
 	}, encodeMove, decodeMove, applyMove),
 	// A prewrite bypasses admission control, because it must not be delayed while its transaction
 	// holds locks in other ranges. Instead, the coordinator goes through admission control once for
@@ -155,6 +164,7 @@ var kinds = [...]kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: levels{
 			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.ReplaceLevel,
 		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
@@ -170,6 +180,7 @@ var kinds = [...]kind{
 		encodeNothing[twophase.Sweep], decodeNothing[twophase.Sweep], applySweepAttempts),
 	KindLoad: withBody(kind{
 		name: "restored records", raisesClock: true, loads: true, level: LoadLevel, grows: loadGrows,
+		changedAt: levels{10}, // The records may follow the rules of that level.
 	},
 		encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],
@@ -180,7 +191,7 @@ var kinds = [...]kind{
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,
-		changedAt: levels{timeline.WorkflowLevel},
+		changedAt: levels{timeline.WorkflowLevel, timeline.KeyedIDLevel},
 	}, encodePlan, decodePlan, applyPlan),
 	// Commands on key leases bypass admission control, so that an overload cannot make leases
 	// expire.

@@ -286,7 +286,7 @@ func (r *replay) prewrite() {
 		second.Index = 1
 		w.Items = append(w.Items, second)
 	}
-	if timeline.ValidateItems(w.Items) != nil {
+	if timeline.ValidateItems(w.Items, MinLevel) != nil {
 		return
 	}
 	w.Primary = w.Anchor()

@@ -34,6 +34,16 @@ var replayScenarios = map[string]func(scenario){
 		s.expireEvents()
 		s.lock(timeline.Item{Cancel: new(s.at(job)), IfPending: true, IfUnfinished: true})
 	},
+	"retention behind the letter of an exhausted job": func(s scenario) {
+		s.addGroup(1)
+		keyed := timeline.NewEvent{OrderingKey: []byte("k")}
+		c := &timeline.Settle{Batches: []timeline.SettleBatch{{Partition: s.id, Group: 1, Failures: []timeline.Failure{
+			{Position: s.addEvent(keyed), Kind: timeline.FailureGiveUp, Attempt: 1, DelayMS: timeline.NoAttemptsLeft},
+		}}}}
+		s.apply(SettleHeader(c), c)
+		s.addEvent(keyed)
+		s.expireEvents()
+	},
 	"retention at a blocked job with a prepared ack": func(s scenario) {
 		s.addGroup(1)
 		keyed := timeline.NewEvent{OrderingKey: []byte("k")}
@@ -94,6 +104,44 @@ var replayScenarios = map[string]func(scenario){
 		s.write(1, job, timeline.ActionStep)
 		s.nowMS += 2 * 3600 * 1000
 		s.write(1, job, timeline.ActionFinish)
+	},
+	"one ID under two keys, for two tasks, and after a cancel": func(s scenario) {
+		s.addGroup(1)
+		job := func(task, key string) timeline.NewEvent {
+			headers := []timeline.Header{{Name: "task", Value: []byte(task)}}
+			return timeline.NewEvent{MessageID: "a", OrderingKey: []byte(key), Headers: headers}
+		}
+		first := s.addEvent(job("invoice", "ann"))
+		s.addEvent(job("invoice", "bob"))
+		s.addEvent(job("receipt", "ann"))
+		s.write(1, first, timeline.ActionStep)
+		s.fail(first, timeline.FailureGiveUp)
+		unique := job("invoice", "ann")
+		unique.UniqueWhileUnfinished = true
+		s.cancelEvent(s.addEvent(unique))
+		s.addEvent(job("receipt", "ann"))
+	},
+	"transaction with a late signal": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionFinish)
+		signal := &timeline.RecordWrite{Partition: s.id, Event: s.at(job), Action: timeline.ActionSignal, Name: "x"}
+		s.lock(timeline.Item{Record: signal})
+	},
+	"finishes with an unread signal": func(s scenario) {
+		s.addGroup(1)
+		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))
+		signal := timeline.RecordWrite{
+			Partition: s.id, Event: job, Action: timeline.ActionSignal, Name: "x", Start: []byte(`{"args":{}}`),
+		}
+		finish := timeline.RecordWrite{
+			Partition: s.id, Event: job, Action: timeline.ActionFinish, Group: 1, Attempt: 1, Finish: &timeline.Finish{},
+		}
+		header := Header{Kind: KindRecords, Timed: true}
+		s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{signal, finish}})
+		finish.Attempt++
+		finish.Generation = timeline.InRound(0, timeline.AnyRound)
+		s.apply(header, &timeline.WriteRecords{Writes: []timeline.RecordWrite{finish}})
 	},
 	"signals from the past and the future": func(s scenario) {
 		job := s.at(s.addEvent(timeline.NewEvent{Headers: replayWorkflow}))

@@ -303,6 +303,7 @@ func (a application) transactions() *twophase.Range {
 		LastTimestamp: &st.LastTimestamp,
 		Locks:         &st.Locks,
 		TxnTable:      a.TxnTable,
+		Unblocked:     a.Effects.unblocked(),
 	}
 	if st.Descriptor.Topic != 0 {
 		r.Policy = &st.Policy

@@ -20,9 +20,9 @@ const (
 // cron is a parsed cron rule. It matches wall clock readings, and knows nothing about time zones.
 type cron struct {
 	expression *cronexpr.Expression
-	// fixedHour is set unless the hour field is * or */n. It selects how the rule treats a daylight
-	// saving change; see Times.Next.
-	fixedHour bool
+	// fixedHours marks the hours whose runs are appointments at a time of day, and not part of a
+	// steady series. It selects how a run is treated at a daylight saving change; see Times.Next.
+	fixedHours [24]bool
 	// lastDayOffset is the n of the day of the month L-n, or 0. The library lacks that form,
 	// so the expression then matches every day.
 	lastDayOffset int
@@ -60,6 +60,7 @@ type field struct {
 }
 
 const (
+	minuteField  = 1
 	hourField    = 2
 	dayField     = 3
 	weekdayField = 5
@@ -104,7 +105,8 @@ func parseCron(text string) (*cron, error) {
 	if len(fields) == 5 {
 		fields = slices.Insert(fields, 0, "0")
 	}
-	c := &cron{fixedHour: fields[hourField][0] != '*' && fields[hourField] != "?"}
+	c := new(cron)
+	listsHours := fields[hourField][0] != '*' && fields[hourField] != "?"
 	if offset, ok := strings.CutPrefix(fields[dayField], "l-"); ok {
 		n, err := strconv.ParseUint(offset, 10, 8)
 		anyWeekday := fields[weekdayField] == "*" || fields[weekdayField] == "?"
@@ -122,6 +124,9 @@ func parseCron(text string) (*cron, error) {
 				text, cronFields[i].name, problem).WithRemedy(cronRemedy)
 		}
 	}
+	if listsHours {
+		c.fixedHours = fixedHoursOf(fields[minuteField], fields[hourField])
+	}
 	// The library reads a sixth field as the year, unless there are seven.
 	var err error
 	if c.expression, err = cronexpr.Parse(strings.Join(append(fields, "*"), " ")); err != nil {
@@ -129,6 +134,44 @@ func parseCron(text string) (*cron, error) {
 	}
 	return c, nil
 }
+
+// fixedHoursOf returns the hours of a rule that belong to no series. A series is a stretch of
+// consecutive hours with at least three runs, so that "30 1,2" still means two appointments. Both
+// fields must be expanded.
+func fixedHoursOf(minutes, hours string) (fixed [24]bool) {
+	listed := strings.Split(hours, ",")
+	runsIn := func(hour int) bool { return slices.Contains(listed, strconv.Itoa((hour+24)%24)) }
+	minSeriesHours := 3
+	if minutes == "*" || strings.Contains(minutes, ",") {
+		minSeriesHours = 2
+	}
+	for hour := range fixed {
+		stretch := 1
+		for _, step := range []int{-1, 1} {
+			for next := hour + step; stretch < minSeriesHours && runsIn(next); next += step {
+				stretch++
+			}
+		}
+		fixed[hour] = runsIn(hour) && stretch < minSeriesHours
+	}
+	return fixed
+}
+
+// isFixed reports whether a wall clock reading lies in a fixed hour.
+func (c *cron) isFixed(wall int64) bool { return c.fixedHours[time.Unix(wall, 0).UTC().Hour()] }
+
+// hasFixedRun reports whether a run of a fixed hour lies between two wall clock readings, of which
+// the second is exclusive.
+func (c *cron) hasFixedRun(from, to int64) bool {
+	for wall, ok := c.next(from); ok && wall < to; wall, ok = c.next(nextHour(wall)) {
+		if c.isFixed(wall) {
+			return true
+		}
+	}
+	return false
+}
+
+func nextHour(wall int64) int64 { return time.Unix(wall, 0).Truncate(time.Hour).Unix() + 3600 }
 
 // expand validates a field, and rewrites its ranges and steps as plain lists of numbers. The
 // library cannot be trusted with them: it drops Sunday from the range 5-7, reads the weekday 01 as

@@ -46,6 +46,26 @@ func checkQuestionMarks(text string) error {
 		text, misplaced).WithRemedy("%s", cmp.Or(strings.Join(remedies, "; "), cronRemedy))
 }
 
+// checkQuartzWeekdays rejects a valid rule that has ? as its day of the month, and numbers as its
+// weekdays. Quartz requires that ?, and counts from Sunday as 1, so its rule would run a day late.
+// The clients make the same check, because a worker does not submit a rule that is stored already.
+func checkQuartzWeekdays(text string) error {
+	fields := strings.Fields(strings.ToLower(text))
+	if len(fields) < 5 || fields[len(fields)-3] != "?" {
+		return nil
+	}
+	weekdays := fields[len(fields)-1]
+	quartz, validInQuartz := nameWeekdays(weekdays, 1)
+	if !validInQuartz || quartz == weekdays {
+		return nil
+	}
+	own, _ := nameWeekdays(weekdays, 0)
+	start := strings.Join(fields[:len(fields)-1], " ")
+	return fault.New(fault.Invalid, "cron rule %q is ambiguous: the day of the week %s means %s in Quartz, "+
+		"but %s in a crontab", text, weekdays, quartz, own).
+		WithRemedy("if the rule is from Quartz, write '%s %s'; otherwise write '%[1]s %[3]s'", start, quartz, own)
+}
+
 // fromAWS translates the fields of a rule from AWS, apart from its year.
 func fromAWS(fields []string) (rule string, ok bool) {
 	if len(fields) != 6 || (fields[2] == "?") == (fields[4] == "?") {
@@ -62,7 +82,7 @@ func fromAWS(fields []string) (rule string, ok bool) {
 func validRule(fields []string) (rule string, ok bool) {
 	rule = strings.Join(fields, " ")
 	_, err := parseCron(rule)
-	return rule, err == nil
+	return rule, err == nil && checkQuartzWeekdays(rule) == nil
 }
 
 // weekdayNumber matches the numbers in a field that are weekdays, and not steps or ordinals.
@@ -97,22 +117,16 @@ func (r Rule) Notes() (notes []string) {
 }
 
 // dayNotes describes how well-known dialects read the two day fields differently.
-func dayNotes(day, weekday string, hasSeconds bool) (notes []string) {
-	// Five fields without a ? are a crontab's, which numbers the weekdays as we do.
-	if quartz, ok := nameWeekdays(weekday, 1); ok && quartz != weekday && (hasSeconds || day == "?") {
-		own, _ := nameWeekdays(weekday, 0)
-		notes = append(notes, fmt.Sprintf("the day of the week %s means %s here, but %s in Quartz and AWS; "+
-			"write names instead of numbers", weekday, own, quartz))
-	}
+func dayNotes(day, weekday string, hasSeconds bool) []string {
 	if day == "*" || day == "?" || weekday == "*" || weekday == "?" {
-		return notes
+		return nil
 	}
 	const either = "this rule runs on the days that match either %s or %s, whereas %s requires both; " +
 		"for a day such as the first Sunday of the month, write * and sun#1 as the day fields"
 	if day[0] == '*' || weekday[0] == '*' {
-		return append(notes, fmt.Sprintf(either, day, weekday, "Vixie cron (Linux)"))
+		return []string{fmt.Sprintf(either, day, weekday, "Vixie cron (Linux)")}
 	} else if hasSeconds {
-		return append(notes, fmt.Sprintf(either, day, weekday, "Spring"))
+		return []string{fmt.Sprintf(either, day, weekday, "Spring")}
 	}
-	return notes
+	return nil
 }

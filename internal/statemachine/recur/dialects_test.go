@@ -1,6 +1,7 @@
 package recur
 
 import (
+	"cmp"
 	"regexp"
 	"strings"
 	"testing"
@@ -40,6 +41,28 @@ func TestCompileRunningRejectsRulesFromAWSAndShowsTheEquivalent(t *testing.T) {
 	}
 }
 
+func TestCompileRunningRejectsNumberedWeekdaysFromQuartz(t *testing.T) {
+	for cron, want := range map[string]string{
+		"0 0 9 ? * 2":       "from Quartz, write '0 0 9 ? * mon'; otherwise write '0 0 9 ? * tue'",
+		"0 0 9 ? * 2-6 *":   "write '0 0 9 ? * mon-fri'; otherwise write '0 0 9 ? * tue-sat'",
+		"0 0 9 ? * 6#3":     "write '0 0 9 ? * fri#3'",
+		"0 0 9 ? * 6L":      "write '0 0 9 ? * fril'",
+		"0 0 9 ? * MON,4/2": "write '0 0 9 ? * mon,wed/2'",
+		"0 9 ? * 7":         "write '0 9 ? * sat'; otherwise write '0 9 ? * sun'",
+	} {
+		_, err := CompileRunning(Rule{Cron: cron}, millis(t, newYear))
+		if f := fault.As(err); f == nil || f.Kind != fault.Invalid || !strings.Contains(f.Remedy, want) {
+			t.Errorf("%q: got %#v, want %q", cron, f, want)
+		}
+	}
+	// Quartz rejects these rules, or reads them as we do.
+	for _, cron := range []string{"0 9 * * 2", "0 0 9 * * 2", "0 0 9 ? * 0-4", "0 0 9 ? * mon#2", "0 0 9 ? * */2"} {
+		if _, err := CompileRunning(Rule{Cron: cron}, millis(t, newYear)); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 // Releases have stored these rules, so their leaders and ours must compute the same runs.
 func TestCompileKeepsTheMeaningOfStoredRules(t *testing.T) {
 	for rule, want := range map[Rule]string{
@@ -59,10 +82,6 @@ func TestCompileKeepsTheMeaningOfStoredRules(t *testing.T) {
 
 func TestNotesNameOtherReadingsOfARule(t *testing.T) {
 	for rule, want := range map[Rule]string{
-		{Cron: "0 0 9 ? * 2-6"}:             "2-6 means tue-sat here, but mon-fri in Quartz",
-		{Cron: "0 0 9 * * 6#3"}:             "6#3 means sat#3 here, but fri#3 in Quartz",
-		{Cron: "0 0 9 ? * 2 *"}:             "2 means tue here, but mon in Quartz",
-		{Cron: "0 9 ? * 7"}:                 "7 means sun here, but sat in Quartz",
 		{Cron: "0 4 1-7 * */7"}:             "either 1-7 or */7, whereas Vixie cron",
 		{Cron: "0 4 */2 * 3"}:               "either */2 or 3, whereas Vixie cron",
 		{Cron: "0 0 4 1-7 * sun"}:           "whereas Spring",
@@ -131,7 +150,8 @@ func FuzzCompileRunning(f *testing.F) {
 			return
 		}
 		for _, m := range suggestion.FindAllStringSubmatch(fault.As(err).Remedy, -1) {
-			if _, err := parseCron(m[1]); err != nil || checkQuestionMarks(m[1]) != nil {
+			_, err := parseCron(m[1])
+			if cmp.Or(err, checkQuestionMarks(m[1]), checkQuartzWeekdays(m[1])) != nil {
 				t.Errorf("the remedy for %q suggests the invalid rule %q", cron, m[1])
 			}
 		}

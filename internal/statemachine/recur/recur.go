@@ -66,11 +66,17 @@ func CompileRunning(r Rule, nowMS int64) (*Times, error) {
 		return nil, err
 	}
 	t, err := Compile(r)
-	if err == nil && t.Next(nowMS) == Never {
+	if err != nil {
+		return nil, err
+	}
+	if err := checkQuartzWeekdays(r.Normalize().Cron); err != nil {
+		return nil, err
+	}
+	if t.Next(nowMS) == Never {
 		return nil, fault.New(fault.Invalid, "cron rule %q never matches between now and the end of %d",
 			r.Cron, lastYear).WithRemedy("check that the day of the month exists in the given months")
 	}
-	return t, err
+	return t, nil
 }
 
 // Cache speeds up the compilation of many rules, which often share their text or their time zone.

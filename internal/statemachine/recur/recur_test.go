@@ -2,6 +2,7 @@ package recur
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -50,12 +51,16 @@ var referenceRules = []struct {
 	{"30 2 * * *", true, func(r reading) bool { return r.minute == 30 && r.hour == 2 }},
 	{"@daily", true, func(r reading) bool { return r.minute == 0 && r.hour == 0 }},
 	{"59 23 * * 6", true, func(r reading) bool { return r.minute == 59 && r.hour == 23 && r.weekday == time.Saturday }},
-	{"*/20 0-3 * * 5-7", true, func(r reading) bool {
+	{"*/20 0-3 * * 5-7", false, func(r reading) bool {
 		return r.minute%20 == 0 && r.hour <= 3 && (r.weekday >= time.Friday || r.weekday == time.Sunday)
 	}},
 	{"0 9 1,31 jan-OCT mon", true, func(r reading) bool {
 		return r.minute == 0 && r.hour == 9 && r.month <= 10 && (r.day == 1 || r.day == 31 || r.weekday == time.Monday)
 	}},
+	{"*/20 2 * * *", true, func(r reading) bool { return r.minute%20 == 0 && r.hour == 2 }},
+	{"30 1,2 * * *", true, func(r reading) bool { return r.minute == 30 && (r.hour == 1 || r.hour == 2) }},
+	{"30 0-23 * * *", false, func(r reading) bool { return r.minute == 30 }},
+	{"30 23,0,1 * * *", false, func(r reading) bool { return r.minute == 30 && (r.hour == 23 || r.hour <= 1) }},
 	{"15 * * * *", false, func(r reading) bool { return r.minute == 15 }},
 	{"0 45 */2 * * *", false, func(r reading) bool { return r.minute == 45 && r.hour%2 == 0 }},
 }
@@ -93,6 +98,31 @@ func TestNextMatchesMinuteByMinuteEvaluation(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestNextKeepsThePaceOfASeriesAcrossClockChanges(t *testing.T) {
+	// Berlin skips or repeats the hour from 02:00. The gaps are in minutes.
+	for _, test := range []struct{ cron, first, gaps string }{
+		{"*/15 0-23 * * *", "2027-10-31T01:45:00+02:00", "15 15 15 15 15 15 15 15 15 15"},
+		{"10,40 2,3 * * *", "2027-10-31T02:10:00+02:00", "30 30 30 30 30"},
+		{"0 1-4 * * *", "2027-10-31T01:00:00+02:00", "60 60 60 60"},
+		{"10,40 0-23 * * *", "2027-03-28T01:10:00+01:00", "30 30 30"},
+		// A series in other hours does not affect an appointment.
+		{"30 2,8-17 * * *", "2027-10-31T02:30:00+02:00", "420"},
+		{"30 2,8-17 * * *", "2027-03-28T01:00:00+01:00", "60 330"},
+	} {
+		times := compile(t, Rule{Cron: test.cron, Zone: "Europe/Berlin"})
+		run := millis(t, test.first)
+		var gaps []string
+		for range strings.FieldsSeq(test.gaps) {
+			next := times.Next(run)
+			gaps = append(gaps, strconv.FormatInt((next-run)/60_000, 10))
+			run = next
+		}
+		if got := strings.Join(gaps, " "); got != test.gaps {
+			t.Errorf("%q after %s has the gaps %s, want %s", test.cron, test.first, got, test.gaps)
+		}
 	}
 }
 

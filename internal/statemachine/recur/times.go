@@ -11,32 +11,35 @@ const Never = math.MaxInt64
 // Next returns the first run after afterMS, or Never. All times are in milliseconds since 1970, and
 // must not be negative.
 //
-// Daylight saving changes are treated as in Vixie cron. If the rule has a fixed hour, a skipped
-// time runs right after the gap, and a repeated time runs only at its first occurrence. If the hour
-// is * or */n, the runs follow the wall clock: skipped times do not run, and repeated times run
-// twice.
+// Daylight saving changes are treated much as in Vixie cron. In a fixed hour, a skipped time runs
+// right after the gap, and a repeated time runs only at its first occurrence. If the hour is * or
+// */n, or part of a series such as 0-23, the runs follow the wall clock: skipped times do not run,
+// and repeated times run twice. A series thus keeps its pace.
 func (t *Times) Next(afterMS int64) int64 {
 	if t.cron == nil {
 		return (afterMS/t.everyMS + 1) * t.everyMS
 	}
 	for from := afterMS/1000 + 1; ; {
 		p := periodAt(t.zone, from)
-		if t.cron.fixedHour && p.shift > 0 && from == p.start {
-			if wall, ok := t.cron.next(p.start + p.offset - p.shift); ok && wall < p.start+p.offset {
-				return p.start * 1000
-			}
+		wallStart := from + p.offset
+		if p.shift > 0 && from == p.start && t.cron.hasFixedRun(wallStart-p.shift, wallStart) {
+			return p.start * 1000
 		}
-		if t.cron.fixedHour && p.shift < 0 {
-			from = max(from, p.start-p.shift)
-		}
-		wall, ok := t.cron.next(from + p.offset)
+		wall, ok := t.cron.next(wallStart)
 		if !ok {
 			return Never
 		}
-		if run := wall - p.offset; run < p.end {
+		run := wall - p.offset
+		repeatsUntil := p.start - p.shift
+		isRepeated := p.shift < 0 && run < repeatsUntil
+		switch {
+		case isRepeated && t.cron.isFixed(wall):
+			from = min(nextHour(wall)-p.offset, repeatsUntil)
+		case run < p.end:
 			return run * 1000
+		default:
+			from = p.end
 		}
-		from = p.end
 	}
 }
 

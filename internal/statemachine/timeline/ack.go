@@ -92,6 +92,8 @@ const (
 	OverLimit     Outcome = 14 // the record has no room for the entry
 	NotCancelling Outcome = 15 // ActionCancel names a job that was not asked to cancel
 	SignalsShared Outcome = 16 // ActionRewrite would delete signals that another group needs
+	Restarted     Outcome = 17 // a finish has restarted its workflow, because a signal was unread
+	SignalsUnread Outcome = 18 // a finish has made its workflow dead, because a signal is still unread
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

@@ -112,7 +112,8 @@ func (s *settler) assignment(pos base.Position) (Assignment, error) {
 // unassignIgnored deletes the assignments of the deliveries whose acks or failures had no effect.
 // Nothing else in the log shows that the holder of a cancelled event has finished with it.
 func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
-	if s.g.Policy.Mode != Ordered && s.g.Policy.KeyInFlight == 0 {
+	limitsKeys := s.g.Policy.Mode == Ordered || s.g.Policy.KeyInFlight != 0
+	if !limitsKeys && !s.rules.newestWins { // With that rule, the holder blocks its ID in any group.
 		return nil
 	}
 	for i := range out {

@@ -56,10 +56,10 @@ const (
 
 // ApplyCancel cancels events and returns one result for each, in order.
 //
-// An event that is not yet due is deleted, but its message ID is kept for deduplication. An event
-// that is already due stays in the partition and gets FlagCancelled. If a consumer group's cursor
-// was waiting for that event, the cursor moves past it. A started workflow is only asked to
-// cancel.
+// An event that is not yet due is deleted. An event that is already due stays in the partition and
+// gets FlagCancelled. If a consumer group's cursor was waiting for that event, the cursor moves
+// past it. From KeyedIDLevel, the ID becomes free unless the job has finished. A started workflow
+// is only asked to cancel.
 //
 // If a transaction has locked one of the events, ApplyCancel rejects the whole command with
 // fault.Locked. Every other error is fatal.
@@ -105,11 +105,40 @@ func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) 
 	return changes, e.close()
 }
 
-func (e *editor) cancel(ref *Ref) (c Changed, err error) {
+// cancel cancels an event. An ID stands for all jobs that have it, and so also for those that the
+// event has replaced. A position, which is what a selector yields, stands for one event.
+func (e *editor) cancel(ref *Ref) (Changed, error) { return e.cancelEvent(ref, ref.MessageID != "") }
+
+func (e *editor) cancelEvent(ref *Ref, withPredecessors bool) (Changed, error) {
 	ev, size, c, err := e.changeable(ref)
 	if err != nil {
 		return c, err
 	}
+	pos := higher(ev.Position, c.Position)
+	freesID, err := e.cancelFreesID(e.p, &ev)
+	if err != nil {
+		return c, err
+	}
+	c, err = e.cancelFound(ref, ev, size, c)
+	if err != nil || c.Result == ResultCancelling {
+		return c, err
+	}
+	if withPredecessors {
+		if err := e.cancelPredecessors(&ev); err != nil {
+			return c, err
+		}
+	}
+	if !freesID && !e.completesCancel {
+		return c, nil
+	}
+	if ev.MessageID == "" { // The ID of a deleted event can still be taken.
+		return c, e.releaseID(ref.name(), pos, nil)
+	}
+	return c, e.releaseID(e.nameOf(ev.MessageID, ev.OrderingKey), pos, &ev)
+}
+
+// cancelFound cancels an event, given the results of changeable.
+func (e *editor) cancelFound(ref *Ref, ev Event, size int, c Changed) (Changed, error) {
 	if c.Result == ResultNotFound {
 		return e.cancelDeleted(higher(ev.Position, ref.Position))
 	}
@@ -169,7 +198,7 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	if e.rules.keepJobs {
 		find = e.p.findJob
 	}
-	pos, value, taken, err := find(e.v, e.clockMS, ref)
+	pos, value, taken, err := find(e.v, e.clockMS, e.atLevel(ref))
 	if err != nil {
 		return ev, 0, c, err
 	}
@@ -199,6 +228,9 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 	for _, g := range groups {
 		s := newSettler(e.Env, e.p, &g)
 		for _, pos := range cancelled {
+			if err := s.unblockCopies(pos); err != nil {
+				return err
+			}
 			if err := e.p.cancelCopies(e.v, &g, pos); err != nil {
 				return err
 			}

@@ -17,7 +17,7 @@ type DeadReason uint8
 
 // These are the reasons for moving an event to the dead-letter queue.
 const (
-	DeadAttempts   DeadReason = 1 // the event failed Policy.MaxAttempts times
+	DeadAttempts   DeadReason = 1 // the event failed Policy.MaxAttempts times, or with NoAttemptsLeft
 	DeadDeliveries DeadReason = 2 // the event was delivered Policy.MaxDeliveries times
 	DeadByRequest  DeadReason = 3 // a group member asked to dead-letter the event
 )
@@ -31,6 +31,7 @@ type DeadLetter struct {
 	DiedMS     int64  // when the event was dead-lettered, by the range's replicated clock
 	Error      string // error message of the last failure
 	Event      Event
+	BlocksKey  bool // not stored in the letter, and set only in a DeadLetterPage
 }
 
 // deadLetter adds an event to the group's dead-letter queue. If `listed` is true, the event is in
@@ -44,6 +45,7 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		Reason:     reason,
 		DiedMS:     s.clockMS,
 		Error:      e.Error,
+		Event:      *event,
 	}
 	record := appendDead(nil, &d, e.Position, value)
 	if err := s.v.Set(s.p.deadKey(s.g.Group, d.Number), record); err != nil {
@@ -55,9 +57,12 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 		}
 	}
 	if s.rules.retryDetails && event.MessageID != "" {
-		if err := s.v.Set(s.p.deadIDKey(s.g.Group, event.MessageID, d.Number), nil); err != nil {
+		if err := s.v.Set(s.p.deadIDKey(s.g.Group, s.idHash(event), d.Number), nil); err != nil {
 			return err
 		}
+	}
+	if err := s.addBlock(&d); err != nil {
+		return err
 	}
 	s.g.DeadBytes += uint64(len(record))
 	s.g.NextDead++

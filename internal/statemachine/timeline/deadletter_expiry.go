@@ -20,6 +20,9 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 		if err := s.p.indexCopy(s.v, g.Group, number, &d.Event, false); err != nil {
 			return false, err
 		}
+		if err := s.p.unblockLetter(s.Env, g, &d); err != nil {
+			return false, err
+		}
 		s.charge(len(value))
 		old = append(old, number)
 		size += uint64(len(value))

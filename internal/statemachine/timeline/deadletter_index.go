@@ -57,8 +57,11 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 // with the given number if `there` is true, and removes it otherwise.
 func (p *partition) indexCopy(v storage.View, g base.GroupID, number uint64, e *Event, there bool) error {
 	if !there && e.MessageID != "" {
-		if err := v.Delete(p.deadIDKey(g, e.MessageID, number)); err != nil {
-			return err
+		name := jobName{id: e.MessageID, key: KeyDigest(e.OrderingKey)}
+		for _, hash := range name.hashes() {
+			if err := v.Delete(p.deadIDKey(g, hash, number)); err != nil {
+				return err
+			}
 		}
 	}
 	for _, seq := range e.sequences() {
@@ -202,9 +205,9 @@ func (p *partition) deadIDPrefix(g base.GroupID, hash uint64) []byte {
 	return p.buf
 }
 
-// deadIDKey returns the key of the empty record that finds a dead letter by its message ID.
-func (p *partition) deadIDKey(g base.GroupID, id string, number uint64) []byte {
-	return keys.AppendOrdered(p.deadIDPrefix(g, KeyHash([]byte(id))), number)
+// deadIDKey returns the key of the empty record that finds a dead letter by the hash of its name.
+func (p *partition) deadIDKey(g base.GroupID, hash, number uint64) []byte {
+	return keys.AppendOrdered(p.deadIDPrefix(g, hash), number)
 }
 
 // isDeadID reports whether a key of keys.FamilyDead, without its group ID, is a deadIDKey.

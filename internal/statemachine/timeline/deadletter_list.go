@@ -35,7 +35,10 @@ func ReadDeadLetters(
 		page.DeadLetters = append(page.DeadLetters, d)
 		return true
 	})
-	return page, err
+	if err != nil {
+		return page, err
+	}
+	return page, newPartition(id).markBlocking(r, g, page.DeadLetters)
 }
 
 // ReadDeadLettersBackward returns up to `limit` dead letters with numbers less than `below`, the
@@ -71,5 +74,8 @@ func ReadDeadLettersBackward(
 		size += len(value)
 		page.DeadLetters = append(page.DeadLetters, d)
 	}
-	return page, it.Error()
+	if err := it.Error(); err != nil {
+		return page, err
+	}
+	return page, p.markBlocking(r, g, page.DeadLetters)
 }

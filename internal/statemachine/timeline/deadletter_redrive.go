@@ -144,6 +144,9 @@ func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Po
 			return outcome, base.Position{}, nil
 		}
 	}
+	if err := s.p.unblockLetter(s.Env, &s.g, &d); err != nil {
+		return 0, base.Position{}, err
+	}
 	s.g.Dead--
 	s.g.DeadBytes -= uint64(len(value))
 	if err := s.p.indexCopy(s.v, s.g.Group, number, &d.Event, false); err != nil {
@@ -201,20 +204,30 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 	if err != nil {
 		return 0, err
 	}
+	// The events of a blocked key may have filled the list, and only a retry lets them leave it.
+	blocked, err := KeyBlocked(s.v, s.p.id, &s.g, KeyHash(e.OrderingKey))
+	if err != nil {
+		return 0, err
+	}
 	switch {
 	case listed:
 		return Retrying, s.endBackoff(&known)
 	case comes:
 		return Retrying, nil
-	case !s.hasRoom():
+	case e.Flags&FlagReplaced != 0: // It would undo the work of its successor.
+		return Done, nil
+	case !s.hasRoom() && !blocked:
 		return Full, nil
+	}
+	if err := s.p.unblockEvent(s.Env, &s.g, e); err != nil {
+		return 0, err
 	}
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
 	if s.rules.redriveRounds {
 		entry.Round = newRound(s.clockMS)
 	}
 	if s.rules.retryDetails {
-		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.IDHash = s.idHash(e)
 		entry.Kept = !here
 	}
 	if !here {

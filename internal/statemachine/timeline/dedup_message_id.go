@@ -2,9 +2,11 @@ package timeline
 
 import (
 	"bytes"
+	"cmp"
 	"math"
 	"math/bits"
 	"slices"
+	"strings"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -23,6 +25,9 @@ import (
 // Buckets are arranged in levels, and the time interval of a bucket doubles with each level. An ID
 // goes into the lowest level whose interval is at least the ID's remaining lifetime. In each level,
 // only two buckets can therefore hold unexpired IDs: the current one and the next.
+//
+// From KeyedIDLevel, an entry belongs to an ID and a key. Such entries have levels of their own, so
+// that a lookup stops reading the earlier entries once those have expired.
 
 // shortestBucketMS is the time interval of the smallest (level 0) buckets of message IDs. The
 // interval doubles with each level, and reaches 7 days at level 7.
@@ -38,38 +43,67 @@ type bucket struct {
 // bucketAt returns the bucket at the given level whose time interval contains `ms`, a Unix time in
 // milliseconds.
 func bucketAt(level uint8, ms int64) bucket {
-	return bucket{level, uint64(ms / (shortestBucketMS << level))}
+	return bucket{level, uint64(ms / intervalMS(level))}
 }
+
+func intervalMS(level uint8) int64 { return shortestBucketMS << (level % firstKeyedLevel) }
+
+func (b bucket) keyed() bool { return b.level >= firstKeyedLevel }
 
 func (b bucket) next() bucket { return bucket{b.level, b.number + 1} }
 
 func (b bucket) nextLevel() bucket { return bucket{level: b.level + 1} }
 
-func (b bucket) endMS() int64 { return int64(b.number+1) * (shortestBucketMS << b.level) }
+func (b bucket) endMS() int64 { return int64(b.number+1) * intervalMS(b.level) }
 
 // bucketFor returns the bucket for a message ID that is recorded at nowMS and expires at freeMS.
 func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
 
+// bucketUntil returns the bucket for an entry that this command writes.
+func (env *Env) bucketUntil(freeMS int64) bucket {
+	in := bucketAt(0, freeMS)
+	if freeMS > env.clockMS {
+		in = bucketFor(env.clockMS, freeMS)
+	}
+	if env.rules.keyedIDs {
+		in.level += firstKeyedLevel
+	}
+	return in
+}
+
 // buckets is a bit set that records which buckets of message IDs are in use. In each level of
 // buckets, only two consecutive buckets can hold unexpired IDs. Each level therefore needs only two
 // bits: one for its even-numbered bucket, and one for its odd-numbered bucket.
-type buckets uint64
+// The second word has the keyed levels.
+type buckets [2]uint64
 
-const bucketLevels = 32
+const (
+	firstKeyedLevel = 32
+	bucketLevels    = 2 * firstKeyedLevel
+)
 
-func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
+func (b bucket) word() uint8 { return b.level / firstKeyedLevel }
 
-func (s buckets) has(b bucket) bool { return s&b.bit() != 0 }
+func (b bucket) bit() uint64 { return 1 << (2*uint64(b.level%firstKeyedLevel) + b.number&1) }
 
-// each calls fn for every level of the bucket hierarchy that has a bucket in the set s.
+func (s buckets) has(b bucket) bool { return s[b.word()]&b.bit() != 0 }
+
+func (s *buckets) add(b bucket) { s[b.word()] |= b.bit() }
+
+func (s *buckets) remove(b bucket) { s[b.word()] &^= b.bit() }
+
+// each calls fn for every level of the bucket hierarchy that has a bucket in the set s, in
+// ascending order.
 func (s buckets) each(fn func(level uint8) error) error {
-	for s != 0 {
-		level := uint8(bits.TrailingZeros64(uint64(s)) / 2)
-		s &^= 3 << (2 * level)
-		if err := fn(level); err != nil {
-			return err
+	for i, word := range s {
+		for word != 0 {
+			level := uint8(bits.TrailingZeros64(word) / 2)
+			word &^= 3 << (2 * level)
+			if err := fn(uint8(i)*firstKeyedLevel + level); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
@@ -82,22 +116,38 @@ type takenID struct {
 	located       // the event's current and original position; the event may no longer exist
 	fresh   bool  // this command created the entry and has not written it yet
 
+	// described is set if the next field is valid. An entry from before KeyedIDLevel has it only if
+	// a lookup has found its event.
+	described bool
+	enqueue
+	cancelled bool // the ID is free, except against a retry of its enqueue
+
 	replaced bool // an earlier publish, validated but not written yet, will replace this event
 }
 
 // expiredID is the ID of an event that is due at once, in a topic without a deduplication window.
 // It deduplicates nothing, but must find the event until all groups have finished it.
 type expiredID struct {
-	id string
-	located
+	name  jobName
+	entry takenID
 }
 
 // located holds two positions of an event: its current position (`now`), and the position at which
 // it was first published (`handle`).
 type located struct{ now, handle base.Position }
 
-func (p *partition) idKey(in bucket, id string) []byte {
-	p.buf = append(p.bucketKey(in), id...)
+func (p *partition) idKey(in bucket, name jobName) []byte {
+	if in.keyed() {
+		p.buf = keys.AppendOrdered(p.keyedIDPrefix(in, name.id), name.key)
+	} else {
+		p.buf = append(p.bucketKey(in), name.id...)
+	}
+	return p.buf
+}
+
+// keyedIDPrefix returns the common prefix of an ID's entries in a keyed bucket.
+func (p *partition) keyedIDPrefix(in bucket, id string) []byte {
+	p.buf = codec.AppendBytes(p.bucketKey(in), id)
 	return p.buf
 }
 
@@ -107,42 +157,48 @@ func (p *partition) bucketKey(in bucket) []byte {
 	return p.buf
 }
 
-// findID returns the deduplication entry of a message ID; ok is false if there is no unexpired
-// entry.
+// findID returns the deduplication entry of a name; ok is false if there is no unexpired entry.
 func (p *partition) findID(
-	r storage.Reader, used buckets, clockMS int64, id string,
+	r storage.Reader, used buckets, clockMS int64, name jobName,
 ) (taken takenID, ok bool, err error) {
-	found := make(map[string]takenID)
-	if err := p.findIDs(r, used, clockMS, []string{id}, found); err != nil {
+	found := make(map[jobName]takenID)
+	if err := p.findIDs(r, used, clockMS, []jobName{name}, found); err != nil {
 		return taken, false, err
 	}
-	taken, ok = found[id]
+	taken, ok = found[name]
 	return taken, ok, nil
 }
 
-// findIDs adds the unexpired deduplication entries of the given message IDs to `found`. Entries are
+// findIDs adds the unexpired deduplication entries of the given names to `found`. Entries are
 // grouped into buckets by expiry time. Only the buckets in the set `used` are read.
 //
-// findIDs sorts the slice `ids` in place, because lookups are faster in key order. It calls Get for
-// each ID instead of using an iterator. Nearly all IDs are absent, and Get can detect that without
-// searching the store.
+// findIDs sorts the slice `names` in place, because lookups are faster in key order. It calls Get
+// for each name instead of using an iterator. Nearly all names are absent, and Get can detect that
+// without searching the store.
 func (p *partition) findIDs(
-	r storage.Reader, used buckets, clockMS int64, ids []string, found map[string]takenID,
+	r storage.Reader, used buckets, clockMS int64, names []jobName, found map[jobName]takenID,
 ) error {
-	slices.Sort(ids)
+	slices.SortFunc(names, compareNames)
 	return used.each(func(level uint8) error {
 		now := bucketAt(level, clockMS)
 		for _, in := range [...]bucket{now, now.next()} {
 			if !used.has(in) {
 				continue
 			}
-			for _, id := range ids {
-				taken, ok, err := p.readID(r, in, id)
+			for _, name := range names {
+				taken, ok, err := p.readID(r, in, name)
 				if err != nil {
 					return err
 				}
-				if ok && taken.freeMS > clockMS {
-					found[id] = taken
+				if !ok || taken.freeMS <= clockMS {
+					continue
+				}
+				ok, err = p.belongsTo(r, clockMS, &taken, name)
+				if err != nil {
+					return err
+				}
+				if ok {
+					found[name] = taken
 				}
 			}
 		}
@@ -150,8 +206,38 @@ func (p *partition) findIDs(
 	})
 }
 
-func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenID, ok bool, err error) {
-	value, ok, err := r.Get(p.idKey(in, id))
+// compareNames orders names almost like the keys of a keyed bucket.
+func compareNames(a, b jobName) int {
+	if len(a.id) != len(b.id) {
+		return len(a.id) - len(b.id)
+	}
+	if order := strings.Compare(a.id, b.id); order != 0 {
+		return order
+	}
+	return cmp.Compare(a.key, b.key)
+}
+
+// belongsTo reports whether an entry with the name's ID also has its key. An entry from before
+// KeyedIDLevel takes its key and description from its event. Once that is gone, the entry protects
+// the ID under every key.
+func (p *partition) belongsTo(r storage.Reader, clockMS int64, entry *takenID, name jobName) (bool, error) {
+	if entry.in.keyed() || name.anyKey {
+		return true, nil
+	}
+	e, err := p.findEvent(r, clockMS, &Ref{Position: entry.now})
+	if err != nil {
+		return false, err
+	}
+	if e == nil {
+		return true, nil
+	}
+	entry.described = true
+	entry.enqueue = enqueueOf(e.Headers)
+	return name.matches(e), nil
+}
+
+func (p *partition) readID(r storage.Reader, in bucket, name jobName) (taken takenID, ok bool, err error) {
+	value, ok, err := r.Get(p.idKey(in, name))
 	if err != nil {
 		return taken, false, err
 	}
@@ -166,44 +252,54 @@ func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenI
 	return taken, true, nil
 }
 
-// findTaken looks up which of the events' message IDs are already in use. It stores the IDs in
-// a.ids, and their deduplication entries in a.taken. Call it before writing any of the events.
+// findTaken looks up which of the events' names are already in use. It stores the names in a.names,
+// and their deduplication entries in a.taken. Call it before writing any of the events.
 func (a *publisher) findTaken(events []NewEvent) error {
-	a.ids = a.ids[:0]
+	a.names = a.names[:0]
 	for i := range events {
-		if id := events[i].MessageID; id != "" {
-			a.ids = append(a.ids, id)
+		if e := &events[i]; e.MessageID != "" {
+			a.names = append(a.names, a.nameOf(e.MessageID, e.OrderingKey))
 		}
 	}
 	if a.taken == nil {
-		a.taken = make(map[string]takenID, len(a.ids))
+		a.taken = make(map[jobName]takenID, len(a.names))
 	}
 	clear(a.taken) // All partitions of a command use the same map.
-	return a.p.findIDs(a.v, a.meta.Buckets, a.clockMS, a.ids, a.taken)
+	return a.p.findIDs(a.v, a.meta.Buckets, a.clockMS, a.names, a.taken)
 }
 
-// take marks a message ID as used until the time freeMS, by creating a deduplication entry. The
-// entry stays in memory until writeTaken writes it. The caller must first look up the ID with
+// take marks a name as used by an event until the time freeMS, by creating a deduplication entry.
+// The entry stays in memory until writeTaken writes it. The caller must first look up the name with
 // findTaken.
-func (a *publisher) take(id string, freeMS int64, at located) {
-	if freeMS <= a.clockMS {
-		if a.rules.keepJobs {
-			a.expired = append(a.expired, expiredID{id, at})
-		}
-		return
+func (a *publisher) take(name jobName, freeMS int64, ev *Event) {
+	freeMS = max(freeMS, a.clockMS)
+	entry := takenID{in: a.bucketUntil(freeMS), freeMS: freeMS, located: located{ev.Position, ev.Handle}, fresh: true}
+	if a.rules.keyedIDs {
+		entry.described = true
+		entry.enqueue = enqueueOf(ev.Headers)
 	}
-	a.taken[id] = takenID{in: bucketFor(a.clockMS, freeMS), freeMS: freeMS, located: at, fresh: true}
+	if freeMS > a.clockMS {
+		a.taken[name] = entry
+	} else if a.rules.keepJobs {
+		a.expired = append(a.expired, expiredID{name, entry})
+	}
 }
 
-// free deletes the deduplication entry of a message ID, if there is one. The caller must first have
-// looked up the ID with findTaken.
-func (a *publisher) free(id string) error {
-	taken, ok := a.taken[id]
+// free deletes the deduplication entry of a name, if there is one. The caller must first have
+// looked up the name with findTaken.
+func (a *publisher) free(name jobName) error {
+	taken, ok := a.taken[name]
 	if !ok {
 		return nil
 	}
-	delete(a.taken, id)
-	return a.v.Delete(a.p.idKey(taken.in, id))
+	delete(a.taken, name)
+	if err := a.v.Delete(a.p.idKey(taken.in, name)); err != nil {
+		return err
+	}
+	if !a.rules.keyedIDs || taken.now.DueMS > a.clockMS {
+		return nil
+	}
+	return a.unnameRecords(taken.now)
 }
 
 // writeTaken writes the deduplication entries that this command has created for message IDs. It
@@ -211,24 +307,29 @@ func (a *publisher) free(id string) error {
 // event.
 func (a *publisher) writeTaken() error {
 	for _, e := range a.expired {
-		a.value = appendID(a.value[:0], &takenID{freeMS: a.clockMS, located: e.located})
-		if err := a.v.Set(a.p.idKey(bucketAt(0, a.clockMS), e.id), a.value); err != nil {
+		a.value = appendID(a.value[:0], &e.entry)
+		if err := a.v.Set(a.p.idKey(e.entry.in, e.name), a.value); err != nil {
 			return err
 		}
 	}
 	a.expired = nil
-	for i, id := range a.ids {
-		t := a.taken[id]
-		if !t.fresh || (i > 0 && id == a.ids[i-1]) {
+	for i, name := range a.names {
+		t := a.taken[name]
+		if !t.fresh || (i > 0 && name == a.names[i-1]) {
 			continue
 		}
-		a.meta.Buckets |= t.in.bit()
-		a.value = appendID(a.value[:0], &t)
-		if err := a.v.Set(a.p.idKey(t.in, id), a.value); err != nil {
+		if err := a.writeID(name, &t); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// writeID writes an unexpired entry.
+func (e *editor) writeID(name jobName, t *takenID) error {
+	e.meta.Buckets.add(t.in)
+	e.value = appendID(e.value[:0], t)
+	return e.v.Set(e.p.idKey(t.in, name), e.value)
 }
 
 // dropBuckets deletes the buckets whose message IDs expired while the range's replicated clock
@@ -253,7 +354,7 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 				return err
 			}
 			if left == nil {
-				e.meta.Buckets &^= in.bit()
+				e.meta.Buckets.remove(in)
 			}
 		}
 		return nil
@@ -329,13 +430,26 @@ func decodeBucket(suffix []byte) (b bucket, valid bool) {
 }
 
 func appendID(b []byte, t *takenID) []byte {
-	return appendLocated(codec.AppendNumbers(append(b, idFormat), uint64(t.freeMS)), &t.located)
+	if !t.described {
+		return appendLocated(codec.AppendNumbers(append(b, idFormat), uint64(t.freeMS)), &t.located)
+	}
+	b = appendLocated(codec.AppendNumbers(append(b, idFormatDescribed), uint64(t.freeMS)), &t.located)
+	return codec.AppendBool(codec.AppendNumbers(b, t.task, t.origin), t.cancelled)
 }
 
 func decodeID(p base.PartitionID, value []byte) (takenID, error) {
 	r := codec.NewReader(value)
-	r.Format(idFormat, "a message ID entry")
-	t := takenID{freeMS: int64(r.Uvarint()), located: readLocated(&r)}
+	described := len(value) > 0 && value[0] == idFormatDescribed
+	if described {
+		r.Byte()
+	} else {
+		r.Format(idFormat, "a message ID entry")
+	}
+	t := takenID{freeMS: int64(r.Uvarint()), located: readLocated(&r), described: described}
+	if described {
+		t.enqueue = enqueue{task: r.Uvarint(), origin: r.Uvarint()}
+		t.cancelled = r.Bool()
+	}
 	if t.freeMS < 0 {
 		r.Fail("the expiry time %d ms is negative", t.freeMS)
 	}

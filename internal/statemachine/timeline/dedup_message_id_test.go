@@ -46,7 +46,7 @@ func TestExpiredMessageIDsAreDeleted(t *testing.T) {
 		}
 	}
 	publish(t, v, 1100*day, NewEvent{})
-	if s, _, err := readStats(v, testPartition); err != nil || s.Buckets != 0 || countIDs(t, v) != 0 {
+	if s, _, err := readStats(v, testPartition); err != nil || s.Buckets != (buckets{}) || countIDs(t, v) != 0 {
 		t.Errorf("buckets %b are in use for %d ids, %v", s.Buckets, countIDs(t, v), err)
 	}
 }

@@ -1,7 +1,5 @@
 package timeline
 
-import "github.com/almanacdb/almanac/internal/core/fault"
-
 // yieldsToUnfinished reports whether an unfinished or dead job keeps a new event with its ID from
 // being published, even after the deduplication window. That holds for every workflow.
 func (env *Env) yieldsToUnfinished(e *NewEvent) bool {
@@ -9,37 +7,40 @@ func (env *Env) yieldsToUnfinished(e *NewEvent) bool {
 	return e.UniqueWhileUnfinished || startsWorkflow
 }
 
-// checkUnfinishedID returns the result of publishing an event whose ID belongs to an unfinished or
-// dead job, even if the ID has expired. The result is zero if no such job is in the way.
-//
-// An atomic request cannot be rejected once it has written an event, so it then clears mayReject.
-func (a *publisher) checkUnfinishedID(e *NewEvent, mayReject bool) (Published, error) {
-	holder, err := a.unfinishedJob(e.MessageID)
+// checkID is checkHolder below KeyedIDLevel.
+func (a *publisher) checkID(e *NewEvent, j *evaluation) error {
+	if j.taken.freeMS != 0 && !e.ignoresWindow() {
+		j.result = duplicateOf(j.taken.located)
+		return nil
+	}
+	if !a.yieldsToUnfinished(e) {
+		return nil
+	}
+	groups, err := a.p.liveGroups(a.v)
 	if err != nil {
-		return Published{}, err
+		return err
+	}
+	holder, err := a.unfinishedJob(groups, j.name)
+	if err != nil {
+		return err
 	}
 	switch {
 	case holder == nil, e.Replace && holder.mutable(a.clockMS):
-		return Published{}, nil
-	case e.Replace && mayReject:
-		// The outbox relays of earlier releases would retry any other kind of error forever.
-		f := fault.New(fault.Invalid, "cannot replace the job %q with a workflow, because it is already due",
-			e.MessageID).WithRemedy("cancel the job and wait for its end, or use another ID")
-		return Published{Outcome: OutcomeRejected, Rejection: f}, nil
+	case e.Replace:
+		j.refuse(dueWorkflow(e.MessageID), located{holder.Position, holder.Handle})
+	default:
+		j.result = duplicateOf(located{holder.Position, holder.Handle})
 	}
-	return Published{Outcome: OutcomeDuplicate, Position: holder.Position, Handle: holder.Handle}, nil
+	return nil
 }
 
-// unfinishedJob returns the event with a message ID if it is unfinished or dead, and otherwise nil.
-func (a *publisher) unfinishedJob(id string) (*Event, error) {
-	groups, err := a.p.liveGroups(a.v)
-	if err != nil {
-		return nil, err
-	}
-	taken, ok := a.taken[id]
+// unfinishedJob returns the event with a name if it is unfinished or dead in one of the groups, and
+// otherwise nil.
+func (a *publisher) unfinishedJob(groups []Group, name jobName) (*Event, error) {
+	taken, ok := a.taken[name]
 	if !ok {
 		search := jobSearch{r: a.v, p: a.p, groups: groups}
-		if err := search.byID(id); err != nil {
+		if err := search.byName(name); err != nil {
 			return nil, err
 		}
 		return search.newest, nil

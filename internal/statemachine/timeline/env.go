@@ -13,6 +13,8 @@ type Env struct {
 	policy       *base.TopicPolicy
 	rules        rules
 	mayHaveLocks bool
+	cancelled    *[]CancelResults // see ReportingCancels
+	unblocked    *[]GroupKey      // see ReportingUnblocked
 }
 
 // NewEnv returns the environment of a command. `clock` is the range clock, which the command has
@@ -20,6 +22,27 @@ type Env struct {
 // transactions only if mayHaveLocks is set.
 func NewEnv(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, level uint32, mayHaveLocks bool) Env {
 	return Env{v: v, clockMS: clock.Millis(), policy: policy, rules: rulesAt(level), mayHaveLocks: mayHaveLocks}
+}
+
+// ReportingUnblocked returns an environment whose commands append the ordering keys that they
+// unblock to a list, which may be nil. Any command that can cancel an event can unblock a key.
+func (e Env) ReportingUnblocked(list *[]GroupKey) Env {
+	e.unblocked = list
+	return e
+}
+
+// ReportingCancels returns an environment whose commands append the events that they cancel as a
+// side effect to a list.
+func (e Env) ReportingCancels(list *[]CancelResults) Env {
+	e.cancelled = list
+	return e
+}
+
+// report tells the leader of an event that the command has cancelled as a side effect.
+func (e *Env) report(p base.PartitionID, c Changed) {
+	if e.cancelled != nil {
+		*e.cancelled = append(*e.cancelled, CancelResults{p, []Changed{c}})
+	}
 }
 
 // readOnly is a storage view for dry runs. It discards all writes.

@@ -20,9 +20,8 @@ type NewEvent struct {
 	Payload     []byte
 	DueMS       int64 // requested due time in Unix milliseconds; 0 to use DelayMS
 	DelayMS     int64 // used if DueMS is 0; counts from the range's clock reading when the command is applied
-	// Replace selects what happens if a pending event has the same message ID. If Replace is set,
-	// this event replaces the pending one and keeps its stable ID, Event.Handle. Otherwise this
-	// event is dropped as a duplicate.
+	// Replace makes this event replace an earlier one with the same message ID, instead of being
+	// dropped as a duplicate. If that one is pending, this event keeps its Event.Handle.
 	Replace bool
 	// UniqueWhileUnfinished makes this event a duplicate exactly if the newest event with its
 	// message ID is unfinished or dead, whatever the deduplication window.
@@ -53,6 +52,9 @@ type Event struct {
 	Payload     []byte
 	OnlyIf      []byte         // the encoded guard (a condition on keys); empty if there is none
 	Decided     base.Timestamp // when the event's guard condition was evaluated; 0 if not yet
+	// Predecessors lists the replaced events that a group must finish before it receives this one,
+	// in order. It needs FlagReplacement, and is not sent between nodes.
+	Predecessors []base.Position
 }
 
 // Flags is a bit set of an event's flags. The values are stored on disk; never renumber them.
@@ -60,10 +62,15 @@ type Flags uint8
 
 // These are the flags of an event.
 const (
-	FlagCancelled Flags = 1 << iota
-	FlagSkipped         // the event's guard condition was false
-	FlagGuarded         // the event is delivered only if its guard, a condition on keys, holds
+	FlagCancelled   Flags = 1 << iota
+	FlagSkipped           // the event's guard condition was false
+	FlagGuarded           // the event is delivered only if its guard, a condition on keys, holds
+	FlagReplacement       // the event was published with NewEvent.Replace
+	FlagReplaced          // a newer event has replaced this one, which may have been running then
 )
+
+// InReplacement reports whether the event must not run together with another of its message ID.
+func (f Flags) InReplacement() bool { return f&(FlagReplacement|FlagReplaced) != 0 }
 
 // Withdrawn reports whether the event must not be delivered. That is the case if it was cancelled,
 // or if its guard condition was false.

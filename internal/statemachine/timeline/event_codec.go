@@ -9,15 +9,23 @@ import (
 )
 
 // appendEvent appends the stored value of an event. The fields are: format version, flags, original
-// position (Handle), revision, message ID, ordering key, headers, payload, and the guard if there
-// is one. The event's current position is stored in its key instead.
+// position (Handle), revision, message ID, ordering key, headers, payload, the guard if there is
+// one, and a replacement's predecessors. The event's current position is stored in its key instead.
 func appendEvent(b []byte, e *Event) []byte {
 	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
 	b = binary.AppendUvarint(b, uint64(e.Revision))
 	b = codec.AppendBytes(b, e.MessageID)
 	b = codec.AppendBytes(b, e.OrderingKey)
 	b = AppendHeaders(b, e.Headers)
-	return AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
+	b = AppendOnlyIf(codec.AppendBytes(b, e.Payload), e)
+	if e.Flags&FlagReplacement == 0 {
+		return b
+	}
+	b = binary.AppendUvarint(b, uint64(len(e.Predecessors)))
+	for _, pos := range e.Predecessors {
+		b = codec.AppendPosition(b, pos)
+	}
+	return b
 }
 
 // AppendHandle appends an event's handle, which is the position at which the event was first
@@ -94,6 +102,12 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	e.Headers = ReadHeaders(&r)
 	e.Payload = r.Bytes()
 	ReadOnlyIf(&r, &e)
+	if e.Flags&FlagReplacement != 0 {
+		e.Predecessors = codec.Make[base.Position](&r, 2)
+		for i := range e.Predecessors {
+			e.Predecessors[i] = readPosition(&r)
+		}
+	}
 	if err := r.End("an event"); err != nil {
 		return Event{}, corruptRecord(err,
 			"cannot decode the event at %v: its value is truncated or has an unknown format version", pos)
@@ -195,13 +209,27 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
 	}
 }
 
-// AppendRef appends the encoding of ref to b.
+// AppendRef appends the encoding of ref to b. A reference by ID has no position, so its KeyDigest
+// takes the place of the sequence number. Earlier releases ignore that.
 func AppendRef(b []byte, ref *Ref) []byte {
-	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), ref.Position)
+	pos := ref.Position
+	if ref.KeyDigest != 0 {
+		pos = base.Position{Seq: ref.KeyDigest}
+	}
+	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), pos)
 }
 
 // ReadRef decodes a reference to an event.
 func ReadRef(r *codec.Reader, ref *Ref) {
 	ref.MessageID = r.Text()
 	ref.Position = r.Position()
+	if ref.MessageID != "" && ref.Position.DueMS == 0 {
+		ref.KeyDigest = ref.Position.Seq
+		ref.Position.Seq = 0
+	}
+}
+
+func readRef(r *codec.Reader) (ref Ref) {
+	ReadRef(r, &ref)
+	return ref
 }

@@ -11,6 +11,8 @@ type editor struct {
 	before Stats  // a copy of the stored meta record, used to detect changes
 	value  []byte // scratch buffer for encoding values
 
+	// completesCancel is set if a group has just acked the event in order to end its cleanup.
+	completesCancel bool
 }
 
 func newEditor(env Env) editor { return editor{Env: env} }

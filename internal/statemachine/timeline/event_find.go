@@ -5,11 +5,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ref identifies an event in a partition, by MessageID if that is set, and otherwise by Position.
-// For a rescheduled event, Position can be either its current or its original position.
+// Ref identifies an event in a partition, by MessageID and KeyDigest if the ID is set, and
+// otherwise by Position. For a rescheduled event, Position can be either its current or its
+// original position.
 type Ref struct {
 	MessageID string
+	KeyDigest uint64
 	Position  base.Position
+	// AnyKey ignores the key, as a cluster does below KeyedIDLevel. The node that serves a read
+	// sets it, so it is not encoded.
+	AnyKey bool
 }
 
 // Found is an event together with its delivery state in each group.
@@ -127,7 +132,7 @@ func (p *partition) find(
 		if err != nil {
 			return pos, nil, false, err
 		}
-		id, taken, err := p.findID(r, meta.Buckets, clockMS, ref.MessageID)
+		id, taken, err := p.findID(r, meta.Buckets, clockMS, ref.name())
 		if err != nil {
 			return pos, nil, false, err
 		}

@@ -34,7 +34,7 @@ func (p *partition) findJob(
 	case ref.MessageID == "":
 		err = s.byPosition(ref.Position)
 	default:
-		err = s.byID(ref.MessageID)
+		err = s.byName(ref.name())
 	}
 	if err != nil {
 		return pos, nil, taken, err
@@ -75,9 +75,9 @@ func (s *jobSearch) add(e Event) {
 	}
 }
 
-// addIfNamed adds an event that has the ID and can still run, and reports whether it did.
-func (s *jobSearch) addIfNamed(e Event, id string) bool {
-	if e.MessageID != id || e.Flags.Withdrawn() {
+// addIfNamed adds an event that has the name and can still run, and reports whether it did.
+func (s *jobSearch) addIfNamed(e Event, name jobName) bool {
+	if !name.matches(&e) || e.Flags.Withdrawn() {
 		return false
 	}
 	s.add(e)
@@ -122,24 +122,25 @@ func (s *jobSearch) retryAt(g *Group, pos base.Position) error {
 	})
 }
 
-func (s *jobSearch) byID(id string) error {
-	hash := KeyHash([]byte(id))
-	add := func(e Event) bool { return s.addIfNamed(e, id) }
-	for i := range s.groups {
-		g := &s.groups[i]
-		if err := s.eachRetry(g, byID, hash, add); err != nil {
-			return err
-		}
-		if err := s.eachDead(g, hash, add); err != nil {
-			return err
+func (s *jobSearch) byName(name jobName) error {
+	add := func(e Event) bool { return s.addIfNamed(e, name) }
+	for _, hash := range name.hashes() {
+		for i := range s.groups {
+			g := &s.groups[i]
+			if err := s.eachRetry(g, byID, hash, add); err != nil {
+				return err
+			}
+			if err := s.eachDead(g, hash, add); err != nil {
+				return err
+			}
 		}
 	}
-	return s.p.eachBucket(s.r, func(in bucket) (bucket, error) { return in.next(), s.inBucket(in, id) })
+	return s.p.eachBucket(s.r, func(in bucket) (bucket, error) { return in.next(), s.inBucket(in, name) })
 }
 
-// inBucket adds the event to which a bucket maps the ID, unless all groups have finished it.
-func (s *jobSearch) inBucket(in bucket, id string) error {
-	entry, ok, err := s.p.readID(s.r, in, id)
+// inBucket adds the event to which a bucket maps the name, unless all groups have finished it.
+func (s *jobSearch) inBucket(in bucket, name jobName) error {
+	entry, ok, err := s.p.readID(s.r, in, name)
 	if err != nil {
 		return err
 	}
@@ -159,7 +160,7 @@ func (s *jobSearch) inBucket(in bucket, id string) error {
 			return err
 		}
 		if state.DeliveryState != Acked {
-			s.addIfNamed(e, id)
+			s.addIfNamed(e, name)
 			break
 		}
 	}

@@ -1,6 +1,7 @@
 package timeline
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"testing"
@@ -24,6 +25,7 @@ type waitingWorld struct {
 	policy base.TopicPolicy
 
 	workflows bool   // the range has reached FailedCleanupLevel
+	level     uint32 // overrides the feature level unless it is 0
 	senders   uint64 // the number of requests that have sent signals
 }
 
@@ -38,9 +40,9 @@ func newWaitingWorld(t rapid.TB, v storage.View, policy Policy) *waitingWorld {
 func (w *waitingWorld) env() Env {
 	level := uint32(WaitingLevel)
 	if w.workflows {
-		level = FailedCleanupLevel
+		level = UnreadSignalsLevel
 	}
-	return NewEnv(w.v, at(w.nowMS), &w.policy, level, true)
+	return NewEnv(w.v, at(w.nowMS), &w.policy, cmp.Or(w.level, level), true)
 }
 
 func (w *waitingWorld) check(err error) {
@@ -249,7 +251,7 @@ func TestBlockedJobsSurviveResetAndDoNotStopRetention(t *testing.T) {
 			if n := w.records(keys.FamilyTimeline); n != remaining || int(w.group().Retrying) != 2*heads {
 				t.Errorf("reset %v: %d events remain, and the group is %+v", reset, n, w.group())
 			}
-			if _, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "0"}); !ok {
+			if _, ok, err := Find(w.v, testPartition, w.nowMS, &Ref{MessageID: "0", AnyKey: true}); !ok {
 				t.Errorf("reset %v: the blocked job has lost its ID: %v", reset, err)
 			}
 		}

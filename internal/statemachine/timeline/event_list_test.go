@@ -86,7 +86,7 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 		}
 	}
 	for name, taken := range mp.ids {
-		f, ok, err := Find(m.e, id, m.clock.Millis(), &Ref{MessageID: name})
+		f, ok, err := Find(m.e, id, m.clock.Millis(), &Ref{MessageID: name, AnyKey: true})
 		unfinished := slices.ContainsFunc(f.Groups, func(g GroupState) bool { return g.DeliveryState != Acked })
 		if unfinished && f.MessageID == name && (taken.free <= m.clock.Millis() || mp.find(taken.now) < 0) {
 			continue // see TestUnfinishedJobsKeepTheirNames

@@ -47,6 +47,8 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendPublishResults(nil, []Published{made(5, 9)}))
 	f.Add(appendPublishResults(nil, []Published{refused(fault.Invalid)}))
 	f.Add(appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
+	f.Add(appendID(nil, cancelledID()))
+	f.Add(appendMeta(nil, &Stats{Buckets: buckets{1, 4}}))
 	f.Add(appendGroup(nil, fullGroup()))
 	f.Add(appendRetry(nil, fullRetry()))
 	f.Add(appendCheckpoint(nil, Sum{3, 300, 1}))

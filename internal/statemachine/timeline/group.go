@@ -65,6 +65,7 @@ type Group struct {
 	Policy     Policy
 
 	RecordBytes uint64 // total size of the records of the group's jobs
+	BlockedKeys uint64 // number of ordering keys that dead letters block; 0 unless the group is ordered
 }
 
 // Deleted reports whether the record is the tombstone of a deleted group. The tombstone is
@@ -75,9 +76,9 @@ func (g *Group) Deleted() bool { return g.Start == 0 }
 // ApplyCreateGroup creates a consumer group's cursor in each partition that c lists.
 //
 // The command is idempotent. If the group already exists in a partition, the command only replaces
-// its policy, and only if c.Policy has a higher version. A deleted group stays deleted. Changing
-// the policy's Mode also increments the group's generation, so that all unfinished events are
-// delivered again.
+// its policy, and only if c.Policy has a higher version or adds HoldsIDs. A deleted group stays
+// deleted. Changing the policy's Mode also increments the group's generation, so that all
+// unfinished events are delivered again.
 //
 // The command is rejected with fault.Invalid if c.Start or c.Policy is invalid, or if the group ID
 // is 0. Every other error is fatal.
@@ -118,7 +119,9 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 	if err != nil {
 		return err
 	}
-	if ok && (g.Deleted() || g.Policy.Version >= c.Policy.Version) {
+	marksWorkers := c.Policy.HoldsIDs && !g.Policy.HoldsIDs && c.Policy.Version == g.Policy.Version
+	isNewer := c.Policy.Version > g.Policy.Version || marksWorkers
+	if ok && (g.Deleted() || !isNewer) {
 		return nil
 	}
 	if !ok {
@@ -137,6 +140,9 @@ func createGroup(env Env, p *partition, c *CreateGroup) error {
 	policy := c.Policy.WithDefaults()
 	if ok && g.Policy.Mode != policy.Mode {
 		g.Generation++
+		if err := p.unblockAll(env.v, &g); err != nil {
+			return err
+		}
 	}
 	g.Policy = policy
 	return p.writeGroup(env.v, &g)

@@ -28,6 +28,8 @@ type Backlog struct {
 	// ReadyMS is the earliest time from which one of the events in Lag may run, or 0 if there is
 	// none. It can lie in the future, because the clock of an idle range stands still.
 	ReadyMS int64
+	// BlockedKeys is the number of ordering keys that dead letters block.
+	BlockedKeys uint64
 }
 
 // Add adds the backlog o, which belongs to other partitions, to b.
@@ -36,6 +38,7 @@ func (b *Backlog) Add(o Backlog) {
 	b.Lag += o.Lag
 	b.Retrying += o.Retrying
 	b.Dead += o.Dead
+	b.BlockedKeys += o.BlockedKeys
 	b.LastDeadMS = max(b.LastDeadMS, o.LastDeadMS)
 	b.OldestMS = earliest(b.OldestMS, o.OldestMS)
 	b.ReadyMS = earliest(b.ReadyMS, o.ReadyMS)
@@ -86,7 +89,7 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 // backlog returns a consumer group's backlog in one partition. The argument `due` is the number of
 // due events in that partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
-	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
+	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead, BlockedKeys: g.BlockedKeys}
 	b.Unfailed, err = c.p.unfailed(c.r, g)
 	if err != nil {
 		return b, err

@@ -12,7 +12,7 @@ import (
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
 	flags := codec.Flag(indexedFlag, g.Indexed) | codec.Flag(keptFlag, g.KeptBytes > 0) |
-		codec.Flag(recordsFlag, g.RecordBytes > 0)
+		codec.Flag(recordsFlag, g.RecordBytes > 0) | codec.Flag(blockedFlag, g.BlockedKeys > 0)
 	b = append(b, groupFormat, byte(g.Start)|flags)
 	if g.Deleted() {
 		return b
@@ -25,6 +25,9 @@ func appendGroup(b []byte, g *Group) []byte {
 	if g.RecordBytes > 0 {
 		b = binary.AppendUvarint(b, g.RecordBytes)
 	}
+	if g.BlockedKeys > 0 {
+		b = binary.AppendUvarint(b, g.BlockedKeys)
+	}
 	return AppendPolicy(b, &g.Policy)
 }
 
@@ -33,8 +36,9 @@ const (
 	indexedFlag = 0x80 // stores Group.Indexed
 	keptFlag    = 0x40 // the record has Group.KeptBytes
 	recordsFlag = 0x20 // the record has Group.RecordBytes
+	blockedFlag = 0x10 // the record has Group.BlockedKeys
 
-	sizeFlags = keptFlag | recordsFlag
+	sizeFlags = keptFlag | recordsFlag | blockedFlag
 )
 
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
@@ -53,6 +57,7 @@ func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, erro
 		g.Dropped = r.Uvarint()
 		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
 		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
+		g.BlockedKeys = readOptionalSize(&r, start&blockedFlag != 0)
 		g.Policy = ReadPolicy(&r)
 	} else if start&sizeFlags != 0 {
 		r.Fail("a deleted group must not have sizes")
@@ -77,6 +82,7 @@ const (
 	policyPaused = 1 << iota
 	policyRetryLimitSet
 	policyLimitsFlow // the three flow limits follow the other fields
+	policyHoldsIDs
 )
 
 // AppendPolicy appends a policy. Stored records and network messages both use this encoding.
@@ -85,7 +91,8 @@ func AppendPolicy(b []byte, p *Policy) []byte {
 	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))
 	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
 	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
-		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
+		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow())|
+		codec.Flag(policyHoldsIDs, p.HoldsIDs))
 	b = binary.AppendVarint(b, p.DeadRetentionMS)
 	if !p.LimitsFlow() {
 		return b
@@ -107,10 +114,11 @@ func ReadPolicy(r *codec.Reader) Policy {
 		RetryLimit:    r.Uint32(),
 	}
 	flags := r.Byte()
-	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
+	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow|policyHoldsIDs {
 		r.Fail("a group's policy has the unknown flags %#x", flags)
 	}
 	p.Paused = flags&policyPaused != 0
+	p.HoldsIDs = flags&policyHoldsIDs != 0
 	p.RetryLimitSet = flags&policyRetryLimitSet != 0
 	p.DeadRetentionMS = r.Varint()
 	if flags&policyLimitsFlow != 0 {

@@ -26,9 +26,6 @@ func (p *Policy) LimitsGroup() bool { return p.MaxInFlight != 0 || p.RateEvents 
 // LimitsFlow reports whether the policy has a limit for the group or for each key.
 func (p *Policy) LimitsFlow() bool { return p.LimitsGroup() || p.KeyInFlight != 0 }
 
-// Extended reports whether the policy uses a field that needs feature level 5.
-func (p *Policy) Extended() bool { return p.LimitsFlow() || p.RetryLimitSet }
-
 // checkFlow checks the rules for flow limits that are not simple ranges of integers.
 func (p *Policy) checkFlow() error {
 	if r := p.RateEvents; r != 0 && (r < minRate || r > maxRate || math.IsNaN(r)) {

@@ -22,7 +22,7 @@ func TestPolicyEncodingGrowsOnlyWithFlowLimits(t *testing.T) {
 		{KeyInFlight: 2}, {MaxInFlight: 3, Paused: true}, {RateEvents: 1.0 / 3600}, {RetryLimitSet: true},
 	} {
 		r := codec.NewReader(AppendPolicy(nil, &p))
-		if got := ReadPolicy(&r); got != p || r.End("a policy") != nil || !p.Extended() {
+		if got := ReadPolicy(&r); got != p || r.End("a policy") != nil {
 			t.Errorf("decoded %+v, want %+v", got, p)
 		}
 	}

@@ -50,6 +50,10 @@ type Policy struct {
 	RateEvents  float64 // maximum number of deliveries per second in all partitions together
 	// RetryLimitSet distinguishes a RetryLimit that a user has set from an equal default.
 	RetryLimitSet bool
+
+	// HoldsIDs marks the workers of a queue. If a topic has such a group, no other group keeps a
+	// job's ID taken. It requires KeyedIDLevel.
+	HoldsIDs bool
 }
 
 // These constants define the valid values for the fields of a Policy.

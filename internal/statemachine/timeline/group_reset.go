@@ -46,6 +46,9 @@ func (p *partition) reset(env Env, g *Group, c *ChangeGroup) error {
 	g.Cursor = cursor
 	g.Generation++
 	g.Acked = 0
+	if err := p.unblockAfterCursor(env, g); err != nil {
+		return err
+	}
 	return p.resetRetries(env, g, c)
 }
 

@@ -32,8 +32,8 @@ func (i *Import) Event(e *Event) error {
 		return nil
 	}
 	in := bucketFor(i.clockMS, e.Position.DueMS)
-	i.meta.Buckets |= in.bit()
-	return i.set(i.p.idKey(in, e.MessageID),
+	i.meta.Buckets.add(in)
+	return i.set(i.p.idKey(in, jobName{id: e.MessageID}),
 		appendID(nil, &takenID{freeMS: e.Position.DueMS, located: located{e.Position, e.Handle}}))
 }
 

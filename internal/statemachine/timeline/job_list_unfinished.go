@@ -25,6 +25,7 @@ type Unfinished struct {
 	Deliveries, Failures  uint32
 	NotBeforeMS, FailedMS int64
 	Snoozed               bool
+	Obsolete              bool // the event was replaced, and will not start another attempt
 	Error                 string
 }
 
@@ -91,9 +92,14 @@ func ReadUnfinished(
 			events.next()
 		}
 		size += u.Event.Weight() + len(u.Error)
-		if ok && !u.Event.Flags.Withdrawn() {
-			page.Events = append(page.Events, u)
+		if !ok || u.Event.Flags.Withdrawn() {
+			continue
 		}
+		u.Obsolete, err = Obsolete(r, id, &g, &u.Event)
+		if err != nil {
+			return page, err
+		}
+		page.Events = append(page.Events, u)
 	}
 	page.Next = base.Position{}
 	return page, nil

@@ -69,7 +69,11 @@ type Entry struct {
 	UntilMS int64 // the end of a sleep or a wait; 0 if there is none
 	Value   []byte
 	Sender  base.RequestID // the request that sent a signal; may be zero
+	Start   []byte         // see RecordWrite.Start; reads omit it
 }
+
+// valueBytes returns what the entry counts against MaxRecordBytes.
+func (e *Entry) valueBytes() uint64 { return uint64(len(e.Value) + len(e.Start)) }
 
 // jobRecord is a record without its entries.
 type jobRecord struct {
@@ -77,6 +81,8 @@ type jobRecord struct {
 	position  base.Position
 	handle    base.Position
 	messageID string
+	keyDigest uint64
+	knowsKey  bool // keyDigest is valid; false without an ID, and in a record from before KeyedIDLevel
 
 	entries    uint32
 	nameBytes  uint64
@@ -87,6 +93,9 @@ type jobRecord struct {
 	// Only workflows have these flags.
 	wakesOnChange bool // every new step or signal ends the last suspension
 	cancelling    bool // the job was asked to cancel
+	// carried is the number of signals that were unread when a finish restarted the workflow. It
+	// returns to 0 once a rewrite deletes one of them.
+	carried uint32
 
 	outcome   JobStatus // succeeded, cancelled or finished; 0 before that
 	hasResult bool
@@ -275,7 +284,7 @@ func (s recordSet) eachIndexKey(r *jobRecord, fn func(key []byte) error) error {
 		return err
 	}
 	if r.messageID != "" {
-		if err := alias(indexByID, KeyHash([]byte(r.messageID))); err != nil {
+		if err := alias(indexByID, r.name().hash()); err != nil {
 			return err
 		}
 	}
@@ -295,13 +304,13 @@ func (s recordSet) entry(r *jobRecord, name string) (*Entry, error) {
 
 // add stores an entry under a free name, and returns Done or OverLimit.
 func (s recordSet) add(r *jobRecord, e *Entry) (Outcome, error) {
-	if r.entries >= MaxEntries || r.valueBytes+uint64(len(e.Value)) > MaxRecordBytes {
+	if r.entries >= MaxEntries || r.valueBytes+e.valueBytes() > MaxRecordBytes {
 		return OverLimit, nil
 	}
 	e.Number = r.entries
 	r.entries++
 	r.nameBytes += uint64(len(e.Name))
-	r.valueBytes += uint64(len(e.Value))
+	r.valueBytes += e.valueBytes()
 	if err := s.putEntry(r, e); err != nil {
 		return 0, err
 	}

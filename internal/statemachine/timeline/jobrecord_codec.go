@@ -8,14 +8,77 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// appendRecord uses the oldest format that can store the record.
-func appendRecord(b []byte, r *jobRecord) []byte {
-	if r.wakesOnChange || r.cancelling {
-		b = append(b, jobRecordFormatWorkflow)
-		b = codec.AppendBool(codec.AppendBool(b, r.wakesOnChange), r.cancelling)
-	} else {
-		b = append(b, jobRecordFormat)
+// These are the flags of jobRecordFormatFlags.
+const (
+	recordWakesOnChange = 1 << iota
+	recordCancelling
+	recordHasCarried
+	recordKnowsKey
+)
+
+func (r *jobRecord) flags() byte {
+	return codec.Flag(recordWakesOnChange, r.wakesOnChange) | codec.Flag(recordCancelling, r.cancelling) |
+		codec.Flag(recordHasCarried, r.carried > 0) | codec.Flag(recordKnowsKey, r.knowsKey)
+}
+
+// format returns the oldest format that can store the record.
+func (r *jobRecord) format() byte {
+	switch flags := r.flags(); {
+	case flags >= recordHasCarried:
+		return jobRecordFormatFlags
+	case flags != 0:
+		return jobRecordFormatWorkflow
 	}
+	return jobRecordFormat
+}
+
+// appendRecordHead appends the format, and the fields that depend on it.
+func appendRecordHead(b []byte, r *jobRecord) []byte {
+	format := r.format()
+	b = append(b, format)
+	switch format {
+	case jobRecordFormatWorkflow:
+		b = codec.AppendBool(codec.AppendBool(b, r.wakesOnChange), r.cancelling)
+	case jobRecordFormatFlags:
+		b = append(b, r.flags())
+		if r.carried > 0 {
+			b = codec.AppendNumbers(b, uint64(r.carried))
+		}
+		if r.knowsKey {
+			b = codec.AppendNumbers(b, r.keyDigest)
+		}
+	}
+	return b
+}
+
+func readRecordHead(d *codec.Reader, r *jobRecord) {
+	format := d.Byte()
+	switch format {
+	case jobRecordFormatWorkflow:
+		r.wakesOnChange = d.Bool()
+		r.cancelling = d.Bool()
+	case jobRecordFormatFlags:
+		flags := d.Byte()
+		r.wakesOnChange = flags&recordWakesOnChange != 0
+		r.cancelling = flags&recordCancelling != 0
+		if flags&recordHasCarried != 0 {
+			r.carried = d.Uint32()
+		}
+		r.knowsKey = flags&recordKnowsKey != 0
+		if r.knowsKey {
+			r.keyDigest = d.Uvarint()
+		}
+		if flags != r.flags() {
+			d.Fail("the flags %x do not match the fields of their record", flags)
+		}
+	}
+	if format != r.format() {
+		d.Fail("the record has the format %d, but its fields need the format %d", format, r.format())
+	}
+}
+
+func appendRecord(b []byte, r *jobRecord) []byte {
+	b = appendRecordHead(b, r)
 	b = AppendHandle(b, r.handle, r.position)
 	b = codec.AppendBytes(b, r.messageID)
 	b = codec.AppendNumbers(b, uint64(r.entries), r.nameBytes, r.valueBytes)
@@ -28,24 +91,24 @@ func appendRecord(b []byte, r *jobRecord) []byte {
 func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 	const what = "a job's record"
 	d := codec.NewReader(value)
-	var wakesOnChange, cancelling bool
-	if len(value) > 0 && value[0] == jobRecordFormatWorkflow {
-		d.Byte()
-		wakesOnChange = d.Bool()
-		cancelling = d.Bool()
-		if !wakesOnChange && !cancelling {
-			d.Fail("the record of a workflow must have a flag")
-		}
+	r := &jobRecord{position: pos}
+	if len(value) > 0 && (value[0] == jobRecordFormatWorkflow || value[0] == jobRecordFormatFlags) {
+		readRecordHead(&d, r)
 	} else {
 		d.Format(jobRecordFormat, what)
 	}
-	r := &jobRecord{
-		wakesOnChange: wakesOnChange, cancelling: cancelling,
-		position: pos, handle: ReadHandle(&d, pos), messageID: d.Text(),
-		entries: d.Uint32(), nameBytes: d.Uvarint(), valueBytes: d.Uvarint(),
-		wakeMS: readTime(&d), checkMS: readTime(&d), endedMS: readTime(&d),
-		progress: d.Bytes(), outcome: JobStatus(d.Byte()), hasResult: d.Bool(), result: d.Bytes(),
-	}
+	r.handle = ReadHandle(&d, pos)
+	r.messageID = d.Text()
+	r.entries = d.Uint32()
+	r.nameBytes = d.Uvarint()
+	r.valueBytes = d.Uvarint()
+	r.wakeMS = readTime(&d)
+	r.checkMS = readTime(&d)
+	r.endedMS = readTime(&d)
+	r.progress = d.Bytes()
+	r.outcome = JobStatus(d.Byte())
+	r.hasResult = d.Bool()
+	r.result = d.Bytes()
 	if (r.checkMS == 0) == (r.endedMS == 0) || r.checkMS < 0 || r.endedMS < 0 {
 		d.Fail("the record must have either the time of its next check or that of its end")
 	}
@@ -58,7 +121,21 @@ func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 func readTime(d *codec.Reader) int64 { return int64(d.Uvarint()) }
 
 // appendEntry omits the name, which is part of the key.
-func appendEntry(b []byte, e *Entry) []byte { return appendEntryFields(append(b, entryFormat), e) }
+func appendEntry(b []byte, e *Entry) []byte {
+	if e.Start == nil {
+		return appendEntryFields(append(b, entryFormat), e)
+	}
+	b = appendEntryFields(append(b, entryFormatStart), e)
+	return codec.AppendBytes(b, e.Start)
+}
+
+func readStart(d *codec.Reader) []byte {
+	start := d.Bytes()
+	if start == nil {
+		d.Fail("the start of a signal must not be empty")
+	}
+	return start
+}
 
 func appendEntryFields(b []byte, e *Entry) []byte {
 	b = append(b, byte(e.State))
@@ -75,8 +152,15 @@ func readEntryFields(d *codec.Reader, name string) Entry {
 
 func decodeEntry(name string, value []byte) (*Entry, error) {
 	d := codec.NewReader(value)
-	d.Format(entryFormat, "a job's step")
+	format := byte(entryFormat)
+	if len(value) > 0 && value[0] == entryFormatStart {
+		format = entryFormatStart
+	}
+	d.Format(format, "a job's step")
 	e := readEntryFields(&d, name)
+	if format == entryFormatStart {
+		e.Start = readStart(&d)
+	}
 	if e.State < EntryValue || e.State > EntryTimedOut {
 		d.Fail("a step has the unknown state %d", e.State)
 	}
@@ -144,19 +228,27 @@ func checkJobRecord(key, value []byte, bad error) (err error) {
 	return err
 }
 
+// actionExtended is set in the action of an encoded write that ends with a Finish or a Start.
+const actionExtended = 0x80
+
 // AppendRecordWrite appends a write without its partition.
 func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
-	b = AppendRef(append(b, byte(w.Action)), &w.Event)
+	action := byte(w.Action) | codec.Flag(actionExtended, w.Finish != nil || w.Start != nil)
+	b = AppendRef(append(b, action), &w.Event)
 	b = codec.AppendNumbers(b, uint64(w.Group), w.Generation, uint64(w.Attempt), w.Member)
 	b = codec.AppendBytes(b, w.Name)
 	b = codec.AppendBytes(codec.AppendBool(b, w.HasValue), w.Value)
 	b = binary.AppendVarint(b, *w.timeField())
 	b = codec.AppendList(b, w.Awaited, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = appendSender(b, w.Sender)
-	if w.Action == ActionRewrite {
+	switch {
+	case w.Finish != nil:
+		return appendIndexes(codec.AppendNumbers(b, uint64(w.Finish.Run)), w.Finish.Signals)
+	case w.Start != nil:
+		return codec.AppendBytes(b, w.Start)
+	case w.Action == ActionRewrite:
 		return appendRewrite(b, w.Rewrite)
-	}
-	if w.Action != ActionSuspendWorkflow {
+	case w.Action != ActionSuspendWorkflow:
 		return b
 	}
 	s := &w.Suspension
@@ -166,8 +258,10 @@ func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
 
 // ReadRecordWrite is the inverse of AppendRecordWrite.
 func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
+	action := d.Byte()
 	w := RecordWrite{
-		Partition: p, Action: RecordAction(d.Byte()), Event: Ref{MessageID: d.Text(), Position: d.Position()},
+		Partition: p, Action: RecordAction(action &^ actionExtended),
+		Event: readRef(d),
 		Group: base.GroupID(d.Uvarint()), Generation: d.Uvarint(), Attempt: d.Uint32(), Member: d.Uvarint(),
 		Name: d.Text(), HasValue: d.Bool(), Value: d.Bytes(),
 	}
@@ -183,10 +277,24 @@ func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
 	if w.Action == ActionRewrite {
 		w.Rewrite = readRewrite(d)
 	}
+	if action&actionExtended != 0 {
+		readExtension(d, &w)
+	}
 	if w.Action < ActionStep || w.Action > ActionRewrite {
 		d.Fail("a write to a job's record has the unknown action %d", w.Action)
 	}
 	return w
+}
+
+func readExtension(d *codec.Reader, w *RecordWrite) {
+	switch w.Action {
+	case ActionFinish:
+		w.Finish = &Finish{Run: d.Uint32(), Signals: readIndexes(d)}
+	case ActionSignal:
+		w.Start = readStart(d)
+	default:
+		d.Fail("the action %d has no extension", w.Action)
+	}
 }
 
 // timeField returns the field that is encoded after the value. A signal has no duration, and below
@@ -201,15 +309,22 @@ func (w *RecordWrite) timeField() *int64 {
 func appendRewrite(b []byte, x *Rewrite) []byte {
 	b = codec.AppendNumbers(b, uint64(x.Seen), uint64(x.LastMS), uint64(x.Keep))
 	b = codec.AppendList(b, x.Entries, func(b []byte, value *[]byte) []byte { return codec.AppendBytes(b, *value) })
-	index := func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) }
-	return codec.AppendList(b, x.Signals, index)
+	return appendIndexes(b, x.Signals)
+}
+
+func appendIndexes(b []byte, indexes []uint32) []byte {
+	return codec.AppendList(b, indexes, func(b []byte, i *uint32) []byte { return codec.AppendNumbers(b, uint64(*i)) })
+}
+
+func readIndexes(d *codec.Reader) []uint32 {
+	return codec.List(d, 1, func(d *codec.Reader, i *uint32) { *i = d.Uint32() })
 }
 
 func readRewrite(d *codec.Reader) *Rewrite {
 	x := &Rewrite{
 		Seen: d.Uint32(), LastMS: readTime(d), Keep: d.Uint32(),
 		Entries: codec.List(d, 1, func(d *codec.Reader, value *[]byte) { *value = d.Bytes() }),
-		Signals: codec.List(d, 1, func(d *codec.Reader, i *uint32) { *i = d.Uint32() }),
+		Signals: readIndexes(d),
 	}
 	if x.Keep > x.Seen || len(x.Entries) == 0 {
 		d.Fail("a rewrite keeps %d of %d entries, and adds %d", x.Keep, x.Seen, len(x.Entries))

@@ -17,7 +17,7 @@ func (p *partition) resolveJob(r storage.Reader, clockMS int64, ref *Ref) (base.
 		pos = base.Position{}
 	}
 	if certain := taken || (value != nil && ref.MessageID == ""); !certain {
-		recorded, err := p.newestRecord(r, ref)
+		recorded, err := p.newestRecord(r, clockMS, ref)
 		if err != nil {
 			return pos, nil, err
 		}
@@ -35,49 +35,67 @@ func (p *partition) resolveJob(r storage.Reader, clockMS int64, ref *Ref) (base.
 
 // newestRecord returns the highest position at which some group has a record with the given name,
 // or the zero position.
-func (p *partition) newestRecord(r storage.Reader, ref *Ref) (newest base.Position, err error) {
+func (p *partition) newestRecord(r storage.Reader, clockMS int64, ref *Ref) (newest base.Position, err error) {
 	index := byte(indexByHandle)
-	number := ref.Position.Seq
+	numbers := []uint64{ref.Position.Seq}
 	if ref.MessageID != "" {
 		index = indexByID
-		number = KeyHash([]byte(ref.MessageID))
+		numbers = ref.name().hashes()
 	}
 	try := func(g base.GroupID, pos base.Position) (bool, error) {
 		record, err := p.readRecord(r, g, pos)
-		if err != nil {
+		if err != nil || record == nil {
 			return false, err
 		}
-		if record == nil || !record.hasName(ref) {
-			return false, nil
+		named, err := p.recordHasName(r, clockMS, record, ref)
+		if named {
+			newest = higher(newest, pos)
 		}
-		newest = higher(newest, pos)
-		return true, nil
+		return named, err
 	}
 	err = p.groups(r, func(g Group) error {
 		if g.RecordBytes == 0 {
 			return nil
 		}
 		found, err := try(g.Group, ref.Position)
-		if err != nil {
+		if err != nil || found {
 			return err
 		}
-		if found {
-			return nil
-		}
-		return searchBackwards(r, p.recordIndexPrefix(g.Group, index, number), func(suffix []byte) (bool, error) {
-			pos, _, err := keys.DecodePosition(suffix)
+		for _, number := range numbers {
+			err := searchBackwards(r, p.recordIndexPrefix(g.Group, index, number), func(suffix []byte) (bool, error) {
+				pos, _, err := keys.DecodePosition(suffix)
+				if err != nil {
+					return false, err
+				}
+				return try(g.Group, pos)
+			})
 			if err != nil {
-				return false, err
+				return err
 			}
-			return try(g.Group, pos)
-		})
+		}
+		return nil
 	})
 	return newest, err
 }
 
-func (r *jobRecord) hasName(ref *Ref) bool {
-	if ref.MessageID != "" {
-		return r.messageID == ref.MessageID
+// recordHasName reports whether a reference names the job of a record. A record from before
+// KeyedIDLevel has the key of its event, and every key once that is gone.
+func (p *partition) recordHasName(r storage.Reader, clockMS int64, record *jobRecord, ref *Ref) (bool, error) {
+	switch {
+	case ref.MessageID == "":
+		return record.position == ref.Position || record.handle == ref.Position, nil
+	case record.messageID != ref.MessageID:
+		return false, nil
+	case ref.AnyKey:
+		return true, nil
+	case record.knowsKey:
+		return record.keyDigest == ref.KeyDigest, nil
 	}
-	return r.position == ref.Position || r.handle == ref.Position
+	e, err := p.findEvent(r, clockMS, &Ref{Position: record.position})
+	if err != nil {
+		return false, err
+	}
+	return e == nil || ref.name().matches(e), nil
 }
+
+func (r *jobRecord) name() jobName { return jobName{id: r.messageID, key: r.keyDigest} }

@@ -313,6 +313,7 @@ func (x *recordReader) addEntries(j *JobView, record *jobRecord, handle base.Pos
 	}
 	for i := range j.Signals {
 		j.Signals[i].Name = plainName(j.Signals[i].Name)
+		j.Signals[i].Start = nil
 	}
 	j.Steps, err = x.p.readEntries(x.r, x.Group, record)
 	j.Steps = slices.DeleteFunc(j.Steps, func(e Entry) bool { return e.Name == eventEntry })

@@ -25,7 +25,7 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if err != nil {
 		return 0, err
 	}
-	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, &write.Event)
+	pos, event, err := ed.p.resolveJob(w.v, w.clockMS, w.atLevel(&write.Event))
 	if err != nil {
 		return 0, err
 	}
@@ -75,12 +75,29 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if deleted {
 		return Done, nil
 	}
-	mayRun, err := ed.p.mayRun(w.v, groups, event)
+	readers := groups
+	if w.rules.rejectLateSignals && IsWorkflow(event.Headers) {
+		// A group that only watches a queue must not hide that the workers have ended the job.
+		readers, err = ed.p.holdingGroups(w.v)
+		if err != nil {
+			return 0, err
+		}
+	}
+	mayRun, err := ed.p.mayRun(w.v, readers, event)
 	if err != nil {
 		return 0, err
 	}
 	if !mayRun {
 		return Already, nil
+	}
+	if write.Start != nil {
+		finished, err := w.finishedInSomeGroup(ed.p, groups, event)
+		if err != nil {
+			return 0, err
+		}
+		if finished {
+			return Already, nil
+		}
 	}
 	outcome, err := ed.signals().add(r, signal)
 	if err != nil {

@@ -207,6 +207,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 					}
 					w.want(refusal, j.now, RecordWrite{Action: ActionStep, Name: "late"})
 					w.want(Already, j.now, RecordWrite{Action: ActionSignal, Name: "go too late"})
+					j.wantLateSignalRejected(t, w)
 				}
 			}
 		}
@@ -260,6 +261,7 @@ func TestRecordsMatchModel(outer *testing.T) {
 			"cancel a dead job": on(StatusDead, func(t *rapid.T, j *modelRecord) { j.cancel(t, w) }),
 			"end a cleanup":     on(0, func(_ *rapid.T, j *modelRecord) { j.endCleanup(w) }),
 			"restart":           on(0, func(t *rapid.T, j *modelRecord) { j.restart(t, w) }),
+			"return":            on(0, func(t *rapid.T, j *modelRecord) { j.finishWorkflow(t, w) }),
 			"rewind":            on(0, func(t *rapid.T, j *modelRecord) { j.rewind(t, w) }),
 			"rewind a dead job": on(StatusDead, func(t *rapid.T, j *modelRecord) { j.rewind(t, w) }),
 			"reuse an ID":       on(0, func(t *rapid.T, j *modelRecord) { j.reuseID(t, w) }),
@@ -453,6 +455,8 @@ func sampleRecordEncodings() map[string][]byte {
 			Number: 2, State: EntryWaiting, AtMS: 3, UntilMS: 5, Value: []byte("v"), Sender: base.RequestID{Client: 6},
 		}),
 		"workflow":        appendRecord(nil, &jobRecord{checkMS: 1, cancelling: true}),
+		"restarted":       appendRecord(nil, &jobRecord{checkMS: 1, wakesOnChange: true, carried: 300}),
+		"start":           appendEntry(nil, &Entry{State: EntryValue, Start: []byte("s")}),
 		"key of a record": newPartition(testPartition).recordKey(2, r.position),
 		"key of an entry": newPartition(testPartition).entryKey(2, r.position, "name"),
 		"key by time":     newPartition(testPartition).timeKey(2, r),

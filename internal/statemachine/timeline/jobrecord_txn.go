@@ -24,7 +24,7 @@ func (t *Preparation) recordTarget(p *partition, w *RecordWrite) (target, error)
 	if id := w.Event.MessageID; id != "" { // A committed transaction may be about to publish the event.
 		a.lockKeys = append(a.lockKeys, p.idLockKey(id))
 	}
-	_, e, err := p.resolveJob(t.v, t.clockMS, &w.Event)
+	_, e, err := p.resolveJob(t.v, t.clockMS, t.atLevel(&w.Event))
 	if err != nil {
 		return a, err
 	}
@@ -42,6 +42,11 @@ func ErrOverLimit() *fault.Error {
 		WithRemedy("store large values elsewhere, and let a long-lived workflow restart before it reaches the limit")
 }
 
+func errJobEnded() *fault.Error {
+	return fault.New(fault.Invalid, "the job has ended").
+		WithRemedy("handle this error as a signal that has come too late")
+}
+
 // validateRecordWrite makes a dry run of a step or a signal. A step that exists rejects the
 // transaction, which therefore commits at most once.
 func (t *Preparation) validateRecordWrite(it *Item) (*fault.Error, error) {
@@ -55,6 +60,8 @@ func (t *Preparation) validateRecordWrite(it *Item) (*fault.Error, error) {
 		return it.rejection(uint8(o), ErrOverLimit(), "the job's record is full"), nil
 	case o == NotFound:
 		return it.rejection(uint8(o), fault.New(fault.NotFound, "it does not exist"), "cannot find the event"), nil
+	case o == Already && it.Record.Action == ActionSignal && t.rules.rejectLateSignals:
+		return it.rejection(uint8(o), errJobEnded(), "cannot send the signal"), nil
 	case o == Done || it.Record.Action == ActionSignal:
 		return nil, nil
 	case o == Duplicate:

@@ -59,16 +59,25 @@ type RecordWrite struct {
 	Suspension Suspension // for ActionSuspendWorkflow
 	Rewrite    *Rewrite   // for ActionRewrite
 	SentMS     int64      // for ActionSignal; 0 if the signal counts from its arrival
+
+	// The remaining fields are optional, and require UnreadSignalsLevel.
+	Finish *Finish // for ActionFinish
+	// Start is for ActionSignal. If the workflow returns before it has read the signal, it starts
+	// again with these arguments, which have passed history.CheckStart.
+	Start []byte
 }
 
 // Weight estimates the write's size in memory, in bytes.
 func (w *RecordWrite) Weight() int {
-	contents := len(w.Event.MessageID) + len(w.Name) + len(w.Value)
+	contents := len(w.Event.MessageID) + len(w.Name) + len(w.Value) + len(w.Start)
 	for _, name := range w.Awaited {
 		contents += len(name)
 	}
 	if w.Rewrite != nil {
 		contents += w.Rewrite.weight()
+	}
+	if w.Finish != nil {
+		contents += 4 * len(w.Finish.Signals)
 	}
 	return Weight(contents, 1+len(w.Awaited))
 }
@@ -194,6 +203,15 @@ func (w *recordWriter) applyBatch(batch []pendingWrite) error {
 	s.generation = generation
 	var answers []pendingWrite
 	for _, write := range batch {
+		if write.Finish != nil {
+			*write.outcome, err = s.divertFinish(write.RecordWrite)
+			if err != nil {
+				return err
+			}
+			if *write.outcome != 0 {
+				continue
+			}
+		}
 		if write.Action.acks() || write.Action.suspends() {
 			answers = append(answers, write)
 			continue
@@ -294,6 +312,10 @@ func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
 		}
 	}
 	r := &jobRecord{position: pos, handle: e.Handle, messageID: e.MessageID, checkMS: s.clockMS + checkIntervalMS}
+	if s.rules.keyedIDs && e.MessageID != "" {
+		r.keyDigest = KeyDigest(e.OrderingKey)
+		r.knowsKey = true
+	}
 	return r, 0, nil
 }
 
@@ -352,6 +374,7 @@ func (w *RecordWrite) newEntry(clockMS int64) *Entry {
 		e.State = EntryValue
 		e.Value = w.Value
 		e.Sender = w.Sender
+		e.Start = w.Start
 		return e
 	}
 	if w.DurationMS >= 0 {

@@ -27,6 +27,15 @@ const (
 	FailedCleanupLevel = 9
 	// KeptEventLevel is the feature level from which the record of a long job keeps its event.
 	KeptEventLevel = 9
+	// UnreadSignalsLevel is the feature level from which an unread signal can restart its workflow,
+	// and a late one rejects its transaction.
+	UnreadSignalsLevel = 10
+	// KeyedIDLevel is the feature level from which an ID and a key name one job, of one task.
+	KeyedIDLevel = 10
+	// BlockedKeysLevel is the feature level from which dead letters can block their ordering keys.
+	BlockedKeysLevel = 10
+	// ReplaceLevel is the feature level from which a replacement also reaches a due event.
+	ReplaceLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -52,6 +61,14 @@ type rules struct {
 
 	keepFailedCleanups bool // a cancel leaves a dead workflow unchanged if that is already cancelling
 	keepEvents         bool // the record of a long job gets a copy of its event when the job ends
+
+	rejectLateSignals bool // a late signal rejects its transaction, and only holdingGroups keep a workflow open
+
+	keyedIDs bool // a job's name includes its key, and dedup_holder.go decides who may take it
+
+	newestWins bool // a replacement ends the due events with its name, or waits for their attempts
+
+	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -77,5 +94,13 @@ func rulesAt(level uint32) rules {
 
 		keepFailedCleanups: level >= FailedCleanupLevel,
 		keepEvents:         level >= KeptEventLevel,
+
+		rejectLateSignals: level >= UnreadSignalsLevel,
+
+		keyedIDs: level >= KeyedIDLevel,
+
+		newestWins: level >= ReplaceLevel,
+
+		deadLettersBlock: level >= BlockedKeysLevel,
 	}
 }

@@ -27,6 +27,7 @@ func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartitio
 	for group, got := range s.Groups {
 		g := mp.groups[group]
 		want := Backlog{Lag: uint64(len(g.retries)), Retrying: uint64(len(g.retries)), Dead: uint64(len(g.dead))}
+		want.BlockedKeys = uint64(len(g.blockedKeys()))
 		want.Unfailed = want.Retrying
 		for _, e := range g.retries {
 			if e.Failures > 0 && !e.Snoozed {

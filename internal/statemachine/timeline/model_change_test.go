@@ -103,6 +103,7 @@ func (m *modelPartition) withdraw(clockMS int64, pos base.Position) {
 		for i := range g.dead {
 			if e := &g.dead[i].Event; e.Position == pos {
 				e.Flags = FlagCancelled
+				g.dead[i].BlocksKey = false
 			}
 		}
 		m.advance(g, endOf(clockMS))

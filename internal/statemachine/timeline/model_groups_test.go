@@ -24,6 +24,8 @@ type modelGroup struct {
 	dead    []DeadLetter
 	buried  uint64 // number of dead letters ever
 	dropped uint64
+
+	blocksKeys bool // the range has reached BlockedKeysLevel
 }
 
 func drawPolicy(t *rapid.T) Policy {
@@ -116,7 +118,7 @@ func (m *modelPartition) fail(
 		entry.Deliveries, entry.NotBeforeMS = f.Attempt, clockMS
 		entry.Untaken++
 	case FailureSnooze:
-		entry.Deliveries, entry.Error, entry.NotBeforeMS = f.Attempt, f.Error, clockMS+f.DelayMS
+		entry.Deliveries, entry.Error, entry.NotBeforeMS = f.Attempt, f.Error, clockMS+max(f.DelayMS, 0)
 		entry.Untaken++
 	default:
 		entry.Deliveries, entry.Error, entry.NotBeforeMS = f.Attempt, f.Error, clockMS
@@ -128,6 +130,8 @@ func (m *modelPartition) fail(
 			}
 		}
 		switch {
+		case f.Kind == FailureGiveUp && f.DelayMS == NoAttemptsLeft && g.blocksKeys:
+			reason = DeadAttempts
 		case f.Kind == FailureGiveUp:
 			reason = DeadByRequest
 		case entry.Failures >= g.policy.MaxAttempts:
@@ -141,6 +145,7 @@ func (m *modelPartition) fail(
 		delete(g.retries, pos)
 		g.dead = append(g.dead, DeadLetter{
 			g.buried, entry.Deliveries - entry.Untaken, entry.Failures, reason, clockMS, entry.Error, e,
+			g.blocksKeys && g.policy.Mode == Ordered && len(e.OrderingKey) > 0 && reason != DeadByRequest,
 		})
 		g.buried++
 		return Dead
@@ -205,6 +210,7 @@ func (m *machine) ChangeGroup(t *rapid.T) {
 		Delete:     rapid.IntRange(0, 9).Draw(t, "delete") == 0, To: m.drawStart(t),
 	}
 	if !c.Delete {
+		c.KeepWaiting = rapid.Bool().Draw(t, "keep waiting") // Older logs also have resets without it.
 		m.checkReset(t, c.Group, &c.To)
 	}
 	m.apply(t, func(v storage.View) error { return ApplyChangeGroup(testEnv(v, m.clock, nil), &c) })
@@ -215,12 +221,35 @@ func (m *machine) ChangeGroup(t *rapid.T) {
 		case c.Delete:
 			mp.groups[c.Group] = &modelGroup{}
 		case g != nil && g.start != 0:
-			g.cursor = mp.start(m.clock.Millis(), c.To)
+			cursor := mp.start(m.clock.Millis(), c.To)
+			waiting := mp.waitingUpTo(g, cursor)
+			g.cursor = cursor
 			g.resets++
 			g.forget()
+			if c.KeepWaiting {
+				g.retries = waiting
+			}
+			g.unblock(func(pos base.Position) bool { return pos.Compare(g.cursor) > 0 })
 			mp.advance(g, endOf(m.clock.Millis()))
 		}
 	}
+}
+
+// waitingUpTo returns a group's retry entries up to a position, and new ones for its blocked jobs.
+func (m *modelPartition) waitingUpTo(g *modelGroup, upTo base.Position) map[base.Position]Retry {
+	waiting := map[base.Position]Retry{}
+	for _, e := range m.events {
+		unsettled := e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]
+		if unsettled && e.Position.Compare(upTo) <= 0 && g.blocks(&e) {
+			waiting[e.Position] = Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey)}
+		}
+	}
+	for pos, entry := range g.retries {
+		if pos.Compare(upTo) <= 0 {
+			waiting[pos] = entry
+		}
+	}
+	return waiting
 }
 
 // checkReset compares what a reset would do with each event.
@@ -269,10 +298,14 @@ func (m *machine) checkReset(t *rapid.T, group base.GroupID, to *Start) {
 	}
 }
 
-// blocks reports whether an event waits for the retry of an earlier one with its key.
+// blocks reports whether an event waits for a dead letter, or for the retry of an earlier event with
+// its key.
 func (g *modelGroup) blocks(e *Event) bool {
 	if g.policy.Mode != Ordered || len(e.OrderingKey) == 0 || e.Flags.Withdrawn() {
 		return false
+	}
+	if g.blockedKeys()[KeyHash(e.OrderingKey)] {
+		return true
 	}
 	for pos, entry := range g.retries {
 		if entry.KeyHash == KeyHash(e.OrderingKey) && pos.Compare(e.Position) < 0 {
@@ -301,6 +334,7 @@ func (m *machine) AlterGroup(t *rapid.T) {
 	}
 	if g.policy.Mode != c.Policy.Mode {
 		g.resets++
+		g.unblock(func(base.Position) bool { return true })
 	}
 	g.policy = c.Policy
 }
@@ -331,8 +365,8 @@ func (m *machine) near(t *rapid.T, mp *modelPartition, after base.Position) base
 func drawFailure(t *rapid.T, pos base.Position) Failure {
 	return Failure{
 		Position: pos, Kind: FailureKind(rapid.IntRange(int(FailureNack), int(FailureSnooze)).Draw(t, "kind")),
-		Attempt: rapid.Uint32Range(1, 5).Draw(t, "attempt"), DelayMS: rapid.Int64Range(0, 2).Draw(t, "delay"),
-		Error: "e",
+		Attempt: rapid.Uint32Range(1, 5).Draw(t, "attempt"), Error: "e",
+		DelayMS: rapid.Int64Range(NoAttemptsLeft, 2).Draw(t, "delay"),
 	}
 }
 
@@ -342,6 +376,7 @@ func (m *machine) Settle(t *rapid.T) {
 	}
 	var s Settle
 	var want []Outcome
+	blocksKeys := rapid.IntRange(0, 4).Draw(t, "level") > 0
 	for range rapid.IntRange(1, 2).Draw(t, "batches") {
 		b := SettleBatch{
 			Partition: rapid.SampledFrom(m.ids).Draw(t, "partition"),
@@ -355,6 +390,7 @@ func (m *machine) Settle(t *rapid.T) {
 		var after base.Position
 		if g != nil {
 			after = g.cursor
+			g.blocksKeys = blocksKeys
 		}
 		for range rapid.IntRange(0, 6).Draw(t, "acks") {
 			b.Acks = append(b.Acks, m.near(t, mp, after))
@@ -372,7 +408,9 @@ func (m *machine) Settle(t *rapid.T) {
 		s.Batches = append(s.Batches, b)
 	}
 	m.apply(t, func(v storage.View) error {
-		got, err := ApplySettle(testEnv(v, m.clock, nil), &s)
+		env := testEnv(v, m.clock, nil)
+		env.rules.deadLettersBlock = blocksKeys
+		got, err := ApplySettle(env, &s)
 		if err == nil && !slices.Equal(got, want) {
 			t.Fatalf("%+v at clock %d is answered %v, want %v", s.Batches, m.clock.Millis(), got, want)
 		}
@@ -495,9 +533,10 @@ func (m *modelPartition) redrive(g *modelGroup, e *Event) Outcome {
 		return Retrying
 	case e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]:
 		return Retrying // the group gets it anyway, after a reset for example
-	case len(g.retries) >= int(g.policy.RetryLimit):
+	case len(g.retries) >= int(g.policy.RetryLimit) && !g.blockedKeys()[KeyHash(e.OrderingKey)]:
 		return Full
 	}
+	g.unblock(func(pos base.Position) bool { return pos == e.Position })
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true, Round: newRound(0)}
 	if at < 0 {
 		entry.Event = string(appendEvent(nil, e))
@@ -524,7 +563,7 @@ func (m *machine) checkGroups(t *rapid.T, id base.PartitionID, mp *modelPartitio
 			Group: gid, Start: g.start, Generation: g.resets, Cursor: g.cursor, Acked: uint32(len(g.settled)),
 			Retrying: uint32(len(g.retries)),
 			Dead:     uint64(len(g.dead)), NextDead: g.buried, Policy: g.policy, DeadBytes: g.deadBytes(),
-			Dropped: g.dropped,
+			Dropped: g.dropped, BlockedKeys: uint64(len(g.blockedKeys())),
 		}
 		if got != want || len(listed) == 0 || listed[0] != want {
 			t.Fatalf("group is %+v, listed %+v, want %+v", got, listed, want)
@@ -532,6 +571,7 @@ func (m *machine) checkGroups(t *rapid.T, id base.PartitionID, mp *modelPartitio
 		listed = listed[1:]
 		m.checkMarks(t, id, gid, g)
 		m.checkFailed(t, id, gid, g)
+		m.checkBlocks(t, id, &got, g)
 	}
 	if len(listed) > 0 {
 		t.Fatalf("unknown groups %+v", listed)

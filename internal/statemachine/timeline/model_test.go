@@ -358,7 +358,7 @@ func (m *machine) Check(t *rapid.T) {
 // checkIDs checks which message ids are taken.
 func (m *machine) checkIDs(t *rapid.T, id base.PartitionID, mp *modelPartition, used buckets) {
 	for _, name := range []string{"a", "b", "c", "\x00", "\x00\x01"} {
-		got, taken, err := newPartition(id).findID(m.e, used, m.clock.Millis(), name)
+		got, taken, err := newPartition(id).findID(m.e, used, m.clock.Millis(), jobName{id: name, anyKey: true})
 		want := mp.ids[name]
 		if err != nil || taken != (want.free > m.clock.Millis()) ||
 			taken && (got.located != want.located || got.freeMS != want.free) {
@@ -471,6 +471,7 @@ func runModel(t *rapid.T, e engine.Engine, topic base.TopicID, check string) {
 		"open":    m.OpenGroup,
 		"settle":  m.Settle,
 		"settle2": m.Settle, // twice as likely
+		"exhaust": m.Exhaust,
 		"letters": m.DeadLetterOp,
 		"sweep":   m.Sweep,
 		"cancel":  m.Cancel,

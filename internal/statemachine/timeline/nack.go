@@ -12,6 +12,11 @@ type Failure struct {
 	Member   uint64 // ID of the member that reports the failure; 0 if it is not known
 }
 
+// NoAttemptsLeft is the DelayMS of a FailureGiveUp whose handler has not given up, but has used all
+// attempts that its worker allows. It is not a FailureKind, so that a gateway needs no feature
+// level for it: nodes and ranges below BlockedKeysLevel ignore the delay of such a failure.
+const NoAttemptsLeft = -1
+
 // MaxFailureError is the maximum length in bytes of a stored Failure.Error. Longer messages are
 // truncated.
 const MaxFailureError = 1024
@@ -82,16 +87,31 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Already, s.removeObsolete(entry.Position, listed)
 	}
+	if f.Kind != FailureAside {
+		obsolete, err := Obsolete(s.v, s.p.id, &s.g, &e)
+		if err != nil {
+			return 0, err
+		}
+		if obsolete {
+			return Superseded, s.discard(&e, listed)
+		}
+	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
 	if s.rules.retryDetails {
-		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.IDHash = s.idHash(&e)
 		entry.RetryDetails.add(f.Kind, s.clockMS)
 	}
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
+	if reason == DeadByRequest && f.DelayMS == NoAttemptsLeft && s.rules.deadLettersBlock {
+		reason = DeadAttempts
+	}
 	switch {
 	case reason != 0:
 		if err := s.deadLetter(&entry, reason, &e, value, listed); err != nil {
 			return Full, err
+		}
+		if e.Flags&FlagReplaced != 0 {
+			return Dead, s.endReplaced(&e)
 		}
 		return Dead, nil
 	// A refused snooze or release would become a missed deadline, and count against the event. The

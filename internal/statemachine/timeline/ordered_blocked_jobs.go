@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// In an ordered group, a job is blocked while an earlier job of its key is in the retry list. It
-// waits as long as that one, but needs an entry of its own only once the cursor must pass it: for
-// retention, or for a reset that keeps waiting jobs.
+// In an ordered group, a job is blocked while an earlier job of its key is in the retry list, or
+// while a dead letter blocks its key. It waits as long as that lasts, but needs an entry of its own
+// only once the cursor must pass it: for retention, or for a reset that keeps waiting jobs.
 
 // MaxResetScan is how many events of a partition ReadReset searches for blocked jobs.
 const MaxResetScan = 100_000
@@ -21,14 +21,23 @@ type keyHeads struct {
 	g *Group
 	// first has the entries that were looked up. For a list without indexes, it is nil or complete.
 	first map[uint64]base.Position
+	dead  *BlockedKeys
 }
 
-func (g *Group) mayHaveBlockedJobs() bool { return g.Policy.Mode == Ordered && g.Retrying > 0 }
+func (g *Group) mayHaveBlockedJobs() bool {
+	return g.Policy.Mode == Ordered && (g.Retrying > 0 || g.BlockedKeys > 0)
+}
 
 // blocks reports whether the job at pos, whose ordering key has the given hash, is blocked.
 func (h *keyHeads) blocks(key uint64, pos base.Position) (bool, error) {
 	if key == 0 || !h.g.mayHaveBlockedJobs() {
 		return false, nil
+	}
+	if h.dead == nil {
+		h.dead = NewBlockedKeys(h.r, h.p.id, h.g)
+	}
+	if h.dead.Has(key) {
+		return true, h.dead.Err()
 	}
 	if err := h.load(key); err != nil {
 		return false, err

@@ -55,7 +55,7 @@ type PublishOutcome uint8
 const (
 	OutcomePublished PublishOutcome = 1 // the event was added
 	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
-	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
+	OutcomeReplaced  PublishOutcome = 3 // the event replaced an unfinished event with the same message ID
 	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event is not the one that NewEvent.LastSeq expects
 	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
 )
@@ -86,11 +86,11 @@ type publisher struct {
 	editor
 	revision base.Timestamp
 	results  []Published
-	ids      []string           // sorted message IDs of the events
-	taken    map[string]takenID // deduplication entries by message ID, including those from this command
-	expired  []expiredID        // not written yet
+	names    []jobName           // sorted names of the events with message IDs
+	taken    map[jobName]takenID // deduplication entries, including those from this command
+	expired  []expiredID         // not written yet
 	quota    quota
-	freed    []base.Position // replaced events that were due but undecided; cursors may wait at them
+	freed    []base.Position // due events that the command has replaced or cancelled; cursors may wait at them
 }
 
 func newPublisher(env Env, revision base.Timestamp) publisher {
@@ -161,6 +161,10 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 // before it writes the first one.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
+		if i := a.mixedTasks(events); i >= 0 {
+			a.rejectAll(len(events), i, refusal(OtherTask(events[i].MessageID)))
+			return nil
+		}
 		for i := range events {
 			j, err := a.evaluate(&events[i], true)
 			if err != nil {
@@ -172,7 +176,7 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 				return nil
 			}
 			if j.result.Outcome == 0 {
-				a.reserve(&events[i], &j)
+				a.reserve(&j)
 			}
 		}
 		a.quota.reserved = 0
@@ -204,6 +208,10 @@ type evaluation struct {
 	dueMS  int64
 	taken  takenID // the deduplication entry for the event's message ID; zero if there is none
 	growth int64   // bytes that the event adds to the partition; set only if there is a quota
+
+	name      jobName
+	mayReject bool
+	deadTask  base.Position // the dead job that the event cancels; zero if there is none
 }
 
 // evaluate decides whether an event will be published, rejected or treated as a duplicate. It
@@ -220,20 +228,16 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	}
 	j.dueMS = dueMS(a.clockMS, e)
 	if e.MessageID != "" {
-		var ok bool
-		j.taken, ok = a.taken[e.MessageID]
-		if ok && !e.ignoresWindow() {
-			j.result = Published{Outcome: OutcomeDuplicate, Position: j.taken.now, Handle: j.taken.handle}
-			return j, nil
+		j.name = a.nameOf(e.MessageID, e.OrderingKey)
+		j.taken = a.taken[j.name]
+		j.mayReject = expects
+		if a.rules.keyedIDs {
+			err = a.checkHolder(e, &j)
+		} else {
+			err = a.checkID(e, &j)
 		}
-		if a.yieldsToUnfinished(e) {
-			j.result, err = a.checkUnfinishedID(e, expects)
-			if err != nil {
-				return j, err
-			}
-			if j.result.Outcome != 0 {
-				return j, nil
-			}
+		if err != nil || j.result.Outcome != 0 {
+			return j, err
 		}
 	}
 	if !expects { // for an atomic request, the checks below have already run
@@ -281,18 +285,24 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 		Payload:     e.Payload,
 		OnlyIf:      e.OnlyIf,
 	}
+	replaced := false
 	switch {
+	case e.Replace && a.rules.newestWins:
+		replaced, err = a.replace(j.name, &ev)
 	case j.taken.freeMS == 0:
 	case e.Replace:
-		ev.Handle, err = a.removeReplaced(e.MessageID, &j.taken)
+		ev.Handle, err = a.removeReplaced(j.name, &j.taken)
 	default:
-		err = a.free(e.MessageID) // The earlier event has ended, and keeps its own handle.
+		err = a.free(j.name) // The earlier event has ended, and keeps its own handle.
 	}
 	if err != nil {
 		return err
 	}
+	if err := a.cancelDeadTask(j.deadTask); err != nil {
+		return err
+	}
 	outcome := OutcomePublished
-	if ev.Handle != (base.Position{}) {
+	if replaced || ev.Handle != (base.Position{}) {
 		outcome = OutcomeReplaced
 	}
 	if err := a.add(j.dueMS, &ev); err != nil {
@@ -306,15 +316,29 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	if free <= a.clockMS && a.yieldsToUnfinished(e) {
 		free = a.clockMS + 1 // The rest of this command would not find an expired ID.
 	}
-	a.take(e.MessageID, free, located{ev.Position, ev.Handle})
+	a.take(j.name, free, &ev)
+	return nil
+}
+
+// cancelDeadTask cancels the job at pos, unless that is zero. Its dead letters stay.
+func (a *publisher) cancelDeadTask(pos base.Position) error {
+	if pos == (base.Position{}) {
+		return nil
+	}
+	c, err := a.cancel(&Ref{Position: pos})
+	if err != nil {
+		return err
+	}
+	a.freed = append(a.freed, pos)
+	a.report(a.p.id, c)
 	return nil
 }
 
 // removeReplaced frees a message ID for a replacement event, by deleting the ID's deduplication
 // entry. If the old event can still be replaced, removeReplaced also removes that event and returns
 // its original position (its handle). Otherwise it returns the zero position.
-func (a *publisher) removeReplaced(id string, taken *takenID) (handle base.Position, err error) {
-	if err := a.free(id); err != nil {
+func (a *publisher) removeReplaced(name jobName, taken *takenID) (handle base.Position, err error) {
+	if err := a.free(name); err != nil {
 		return handle, err
 	}
 	old, size, ok, err := a.read(taken.now)

@@ -72,7 +72,7 @@ func (f *Forecast) Pass(events []NewEvent) {
 		}
 		freeMS := max(dueMS(f.a.clockMS, e), f.a.clockMS+f.a.policy.Window())
 		if freeMS > f.a.clockMS {
-			f.a.take(e.MessageID, freeMS, located{})
+			f.a.take(f.a.nameOf(e.MessageID, e.OrderingKey), freeMS, &Event{Headers: e.Headers})
 		}
 	}
 }

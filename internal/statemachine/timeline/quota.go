@@ -40,11 +40,11 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 
 // reserve counts a validated event against the quota before the event is written. The quota checks
 // for the following events then include it.
-func (a *publisher) reserve(e *NewEvent, j *evaluation) {
+func (a *publisher) reserve(j *evaluation) {
 	a.quota.reserved += j.growth
 	if j.taken.freeMS != 0 {
 		j.taken.replaced = true
-		a.taken[e.MessageID] = j.taken
+		a.taken[j.name] = j.taken
 	}
 }
 

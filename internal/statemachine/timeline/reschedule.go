@@ -121,10 +121,11 @@ func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	if err := a.findTaken([]NewEvent{*to}); err != nil {
 		return err
 	}
-	if err := a.free(ev.MessageID); err != nil {
+	name := a.nameOf(ev.MessageID, ev.OrderingKey)
+	if err := a.free(name); err != nil {
 		return err
 	}
-	a.take(ev.MessageID, max(due, a.clockMS+a.policy.Window()), located{ev.Position, ev.Handle})
+	a.take(name, max(due, a.clockMS+a.policy.Window()), ev)
 	return a.writeTaken()
 }
 

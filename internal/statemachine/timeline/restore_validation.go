@@ -88,6 +88,9 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 	if f == keys.FamilyDead && isDeadID(rest) && len(value) == 0 {
 		return nil
 	}
+	if f == keys.FamilyDead && isBlock(rest) && len(value) == 8 {
+		return nil
+	}
 	if f == keys.FamilyDead {
 		letter := len(rest) == 0 || rest[0] != byEvent
 		if !letter {

@@ -50,10 +50,12 @@ func FuzzCheckRecord(f *testing.F) {
 	add := func(family keys.Family, key, value []byte) { f.Add(byte(family), bytes.Clone(key[prefix:]), value) }
 	add(keys.FamilyPartition, p.metaKey(), appendMeta(nil, &Stats{NextSeq: 300}))
 	add(keys.FamilyTimeline, p.eventKey(fullEvent().Position), appendEvent(nil, fullEvent()))
-	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, "id"),
+	add(keys.FamilyMessageID, p.idKey(bucket{1, 2}, jobName{id: "id"}),
 		appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(3, 7)}}))
 	add(keys.FamilyMoved, p.movedKey(4), appendMoved(nil, pos(5, 9)))
 	add(keys.FamilyGroup, p.groupKey(4), appendGroup(nil, fullGroup()))
+	add(keys.FamilyGroup, p.groupKey(5), appendGroup(nil, &Group{Start: StartLatest, BlockedKeys: 300}))
+	add(keys.FamilyDead, p.blockKey(5, block{keyHash: 7, position: pos(5, 9)}), make([]byte, 8))
 	add(keys.FamilyAcked, p.ackedKey(4, pos(5, 9)), nil)
 	add(keys.FamilyRetry, p.retryKey(4, pos(5, 9)), appendRetry(nil, fullRetry()))
 	add(keys.FamilyDead, p.deadKey(4, 5), fullDead())

@@ -145,7 +145,7 @@ func (s *settler) keep(entry *Retry) error {
 	}
 	entry.Event = string(appendEvent(nil, &e))
 	entry.Kept = true
-	entry.IDHash = KeyHash([]byte(e.MessageID))
+	entry.IDHash = s.idHash(&e)
 	return s.putRetry(entry, true)
 }
 

@@ -82,18 +82,6 @@ func decodeSchedule(p base.PartitionID, name string, value []byte) (Schedule, er
 	return s, nil
 }
 
-// HasNoOverlap reports whether a record of keys.FamilyTimer is a schedule with NoOverlap.
-func HasNoOverlap(suffix, value []byte) bool {
-	if len(suffix) == 0 || suffix[0] != timerSchedule {
-		return false
-	}
-	s, err := decodeSchedule(base.PartitionID{}, "", value)
-	if err != nil {
-		return false
-	}
-	return s.NoOverlap
-}
-
 // checkTimer validates a record of keys.FamilyTimer. If the key is malformed, it returns `bad`.
 func checkTimer(p base.PartitionID, suffix, value []byte, bad error) error {
 	switch {

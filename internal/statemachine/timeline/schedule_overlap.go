@@ -27,8 +27,8 @@ func (a *planner) publishUnlessOverlapping(s *Schedule, runMS int64) error {
 	return nil
 }
 
-// unfinished reports whether some group has yet to finish a run. A dead run counts as finished,
-// because one failure must not stop a schedule until an operator intervenes.
+// unfinished reports whether some holding group has yet to finish a run. A dead run counts as
+// finished, because one failure must not stop a schedule until an operator intervenes.
 func (a *planner) unfinished(handle base.Position) (bool, error) {
 	if handle == (base.Position{}) {
 		return false, nil
@@ -40,7 +40,7 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 	if run == nil || run.Flags.Withdrawn() {
 		return false, nil
 	}
-	groups, err := a.p.liveGroups(a.v)
+	groups, err := a.p.holdingGroups(a.v)
 	if err != nil {
 		return false, err
 	}
@@ -48,6 +48,5 @@ func (a *planner) unfinished(handle base.Position) (bool, error) {
 		return true, nil // Otherwise the runs would pile up for the topic's first group.
 	}
 	states, err := a.p.deliveryStates(a.v, groups, run.Position)
-	isOpen := func(g GroupState) bool { return g.DeliveryState == Unsettled || g.DeliveryState == Retried }
-	return slices.ContainsFunc(states, isOpen), err
+	return slices.ContainsFunc(states, GroupState.isOpen), err
 }

@@ -26,6 +26,11 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 				&CreateGroup{Group: 2, Start: Start{Rule: start}, Partitions: partitions}))
 		}
 	}
+	markWorkers := func(_ *scheduled, w *waitingWorld) {
+		w.check(ApplyCreateGroup(w.env(), &CreateGroup{
+			Group: 1, Start: Start{Rule: StartEarliest}, Policy: Policy{HoldsIDs: true}, Partitions: partitions,
+		}))
+	}
 	deleteGroup := func(_ *scheduled, w *waitingWorld) {
 		w.check(ApplyChangeGroup(w.env(), &ChangeGroup{Group: 1, Delete: true, Partitions: partitions}))
 	}
@@ -64,6 +69,7 @@ func TestNoOverlapSkipsARunWhileThePreviousOneIsUnfinished(t *testing.T) {
 		"cleaned up":                    {[]action{askToCancel, cleanUp}, 0},
 		"dropped by a reset":            {[]action{reset}, 0},
 		"finished by one of two groups": {[]action{addGroup(StartEarliest), finish}, 1},
+		"finished by the workers":       {[]action{addGroup(StartEarliest), markWorkers, finish}, 0},
 		"without a group":               {[]action{deleteGroup}, 1},
 		"cancelled without a group":     {[]action{deleteGroup, cancel}, 0},
 		"before the group's start":      {[]action{deleteGroup, addGroup(StartLatest)}, 0},

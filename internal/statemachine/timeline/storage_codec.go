@@ -42,11 +42,24 @@ const (
 	entryFormat     = 1
 
 	jobRecordFormatWorkflow = 2 // adds the flags of a workflow
+	jobRecordFormatFlags    = 3 // has a byte of flags, which announce further fields
+	entryFormatStart        = 2 // adds the start of a signal
+)
+
+// These formats require KeyedIDLevel.
+const (
+	metaFormatKeyed   = 2 // adds the set of keyed buckets
+	idFormatDescribed = 2 // adds the task, the origin, and whether the job is cancelled
 )
 
 // appendMeta appends a partition's meta record.
 func appendMeta(b []byte, m *Stats) []byte {
-	b = codec.AppendNumbers(append(b, metaFormat), m.NextSeq, m.Minute, uint64(m.Buckets))
+	if keyed := m.Buckets[1]; keyed != 0 {
+		b = codec.AppendNumbers(append(b, metaFormatKeyed), keyed)
+	} else {
+		b = append(b, metaFormat)
+	}
+	b = codec.AppendNumbers(b, m.NextSeq, m.Minute, m.Buckets[0])
 	b = codec.AppendPosition(appendSum(appendSum(b, m.Sum), m.Gone), m.Floor)
 	if m.SignalBytes > 0 {
 		b = binary.AppendUvarint(b, m.SignalBytes)
@@ -62,11 +75,17 @@ func readSum(r *codec.Reader) Sum {
 
 func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 	r := codec.NewReader(value)
-	r.Format(metaFormat, "a partition's record")
+	var keyed uint64
+	if len(value) > 0 && value[0] == metaFormatKeyed {
+		r.Byte()
+		keyed = readOptionalSize(&r, true)
+	} else {
+		r.Format(metaFormat, "a partition's record")
+	}
 	m := Stats{
 		NextSeq: r.Uvarint(),
 		Minute:  r.Uvarint(),
-		Buckets: buckets(r.Uvarint()),
+		Buckets: buckets{r.Uvarint(), keyed},
 		Sum:     readSum(&r),
 		Gone:    readSum(&r),
 		Floor:   readPosition(&r),

@@ -72,8 +72,12 @@ func TestRecordsOnDisk(t *testing.T) {
 		{"event", "0101" + "01d00f05" + "01" + "00000000", appendEvent(nil, movedEvent())},
 		{"meta", "01" + "03" + "07" + "818002" + "02ac0201" + "030401" + "0a" + "09",
 			appendMeta(nil, &Stats{
-				NextSeq: 3, Minute: 7, Buckets: 0x8001, Sum: Sum{2, 300, 1}, Gone: Sum{3, 4, 1}, Floor: pos(5, 9),
+				NextSeq: 3, Minute: 7, Buckets: buckets{0x8001}, Sum: Sum{2, 300, 1}, Gone: Sum{3, 4, 1},
+				Floor: pos(5, 9),
 			})},
+		{"meta", "02" + "04" + "03" + "00" + "01" + "000000" + "000000" + "0000",
+			appendMeta(nil, &Stats{NextSeq: 3, Buckets: buckets{1, 4}})},
+		{"id", "02" + "ac02" + "0a" + "09" + "00" + "07" + "08" + "01", appendID(nil, cancelledID())},
 		{"request", "01" + "02" + "d00f" + "05" + "00", appendPublishResults(nil, []Published{known(1000, 5)})},
 		{"id", "01" + "ac02" + "0a" + "09" + "00",
 			appendID(nil, &takenID{freeMS: 300, located: located{pos(5, 9), pos(5, 9)}})},
@@ -107,7 +111,7 @@ func TestKeysOnDisk(t *testing.T) {
 	for want, key := range map[string][]byte{
 		"20" + partition: bytes.Clone(p.metaKey()),
 		"21" + partition + "0000000000000005" + "0000000000000009":          bytes.Clone(p.eventKey(at)),
-		"22" + partition + "02" + "02012c" + "6964":                         bytes.Clone(p.idKey(bucket{2, 300}, "id")),
+		"22" + partition + "02" + "02012c" + "6964":                         bytes.Clone(p.idKey(bucket{2, 300}, jobName{id: "id"})),
 		"23" + partition + "0107":                                           bytes.Clone(p.movedKey(7)),
 		"24" + partition + "0104":                                           bytes.Clone(p.groupKey(4)),
 		"25" + partition + "0104" + "0000000000000005" + "0000000000000009": bytes.Clone(p.ackedKey(4, at)),
@@ -251,7 +255,7 @@ func TestGroupRoundTrip(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		g := Group{
 			Group:      base.GroupID(rapid.Uint64().Draw(t, "id")),
-			Start:      StartRule(rapid.ByteRange(1, recordsFlag-1).Draw(t, "start")),
+			Start:      StartRule(rapid.ByteRange(1, blockedFlag-1).Draw(t, "start")),
 			KeptBytes:  rapid.Uint64().Draw(t, "kept"),
 			Indexed:    rapid.Bool().Draw(t, "indexed"),
 			Generation: rapid.Uint64().Draw(t, "generation"),
@@ -267,4 +271,10 @@ func TestGroupRoundTrip(t *testing.T) {
 			t.Fatalf("got %+v, %v; want %+v", got, err, g)
 		}
 	})
+}
+
+func cancelledID() *takenID {
+	return &takenID{
+		freeMS: 300, located: located{pos(5, 9), pos(5, 9)}, described: true, enqueue: enqueue{7, 8}, cancelled: true,
+	}
 }

@@ -464,7 +464,7 @@ func TestMalformedStateIsReportedAsCorrupt(t *testing.T) {
 	p := newPartition(testPartition)
 	tests := map[string]struct{ key, value []byte }{
 		"meta":     {bytes.Clone(p.metaKey()), []byte{9}},
-		"index":    {bytes.Clone(p.idKey(bucketAt(0, 100), "a")), nil},
+		"index":    {bytes.Clone(p.idKey(bucketAt(0, 100), jobName{id: "a"})), nil},
 		"group":    {bytes.Clone(p.groupKey(1)), []byte{1}},
 		"group id": {append(bytes.Clone(p.groupKey(1)), 0), []byte{1}},
 		"event":    {bytes.Clone(p.eventKey(pos(100, 0))), []byte{1}},

@@ -98,12 +98,16 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	if e.Committed == 0 {
 		return nil
 	}
-	a := newPublisher(e.Env, e.Committed)
+	var replaced []CancelResults
+	a := newPublisher(e.ReportingCancels(&replaced), e.Committed)
 	if err := a.open(p.id); err != nil {
 		return err
 	}
 	if err := a.changes(in.items, done); err != nil {
 		return err
+	}
+	for _, c := range replaced {
+		done.Cancelled = append(done.Cancelled, c.Changes...)
 	}
 	done.Guarded = slices.ContainsFunc(in.items, func(it intentItem) bool {
 		return it.Move != nil || (it.Publish != nil && len(it.Publish.OnlyIf) > 0)
@@ -183,13 +187,14 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		if it.at == (base.Position{}) {
 			continue
 		}
-		if it.IfUnfinished {
-			c, err := a.cancel(&Ref{Position: it.at})
+		cancelsDeadTask := it.Publish != nil && it.Publish.UniqueWhileUnfinished
+		if it.IfUnfinished || cancelsDeadTask {
+			c, err := a.cancelLocked(it)
 			if err != nil {
 				return err
 			}
 			done.Cancelled = append(done.Cancelled, c)
-			if c.Result != ResultCancelling {
+			if c.Result != ResultCancelling && it.at.DueMS <= a.clockMS {
 				due = append(due, it.at)
 			}
 			continue
@@ -205,7 +210,12 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				a.p.id, it.at)
 		}
 		if it.Move != nil {
-			named = append(named, NewEvent{MessageID: old[i].MessageID})
+			named = append(named, NewEvent{MessageID: old[i].MessageID, OrderingKey: old[i].OrderingKey})
+		}
+		if it.Cancel != nil {
+			if err := a.releaseID(a.nameOf(old[i].MessageID, old[i].OrderingKey), it.at, &old[i]); err != nil {
+				return err
+			}
 		}
 		if it.Decide != nil {
 			decided = true
@@ -219,10 +229,8 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	for i := range items {
 		it := &items[i]
 		ev := &old[i]
-		if it.Publish != nil {
-			if _, taken := a.taken[it.Publish.MessageID]; taken && !it.Publish.ignoresWindow() {
-				continue // a duplicate of an event that is already published
-			}
+		if it.Publish != nil && a.isLateDuplicate(it.Publish) {
+			continue
 		}
 		if it.Decide != nil {
 			if err := a.decide(ev, sizes[i], it.Decide.Skip); err != nil {
@@ -239,6 +247,7 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		switch {
 		case it.Publish != nil:
 			to = *it.Publish
+			removed := *ev
 			*ev = Event{
 				Handle:      ev.Handle,
 				Flags:       to.flags(),
@@ -246,6 +255,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 				OrderingKey: to.OrderingKey,
 				Headers:     to.Headers,
 				OnlyIf:      to.OnlyIf,
+			}
+			if to.Replace && a.rules.newestWins {
+				if err := a.replaceAtCommit(ev, &removed); err != nil {
+					return err
+				}
 			}
 		case it.Move != nil:
 			to = it.Move.apply(ev)
@@ -273,6 +287,23 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	return a.releaseGroups(due) // a group's cursor may have been waiting at an event that is now removed or decided
 }
 
+// cancelLocked cancels the event that an item has locked, as the command would.
+func (a *publisher) cancelLocked(it *intentItem) (Changed, error) {
+	byID := it.Cancel != nil && it.Cancel.MessageID != ""
+	return a.cancelEvent(&Ref{Position: it.at}, byID)
+}
+
+// isLateDuplicate reports whether a committed publish is a duplicate that its prewrite has left in
+// the intent. No gateway of the previous release lets a prewrite do that, and from KeyedIDLevel no
+// prewrite can.
+func (a *publisher) isLateDuplicate(e *NewEvent) bool {
+	if a.rules.keyedIDs {
+		return false
+	}
+	_, taken := a.taken[a.nameOf(e.MessageID, nil)]
+	return taken && !e.ignoresWindow()
+}
+
 // place writes an event that a transaction publishes or reschedules. If the event specifies a delay
 // instead of a due time, the delay counts from the commit timestamp.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
@@ -288,10 +319,11 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if ev.MessageID == "" {
 		return nil
 	}
-	if err := a.free(ev.MessageID); err != nil {
+	name := a.nameOf(ev.MessageID, ev.OrderingKey)
+	if err := a.free(name); err != nil {
 		return err
 	}
-	a.take(ev.MessageID, max(due, a.clockMS+a.policy.Window()), located{ev.Position, ev.Handle})
+	a.take(name, max(due, a.clockMS+a.policy.Window()), ev)
 	return nil
 }
 

@@ -44,8 +44,10 @@ const MaxItems = 8192
 
 // ValidateItems checks a transaction's event operations (items) without reading any state. It
 // returns fault.TooLarge if there are too many items. It returns fault.Invalid if an item is
-// malformed, or if two items refer to the same event.
-func ValidateItems(items []Item) error {
+// malformed, or if two items refer to the same event at the cluster's feature level.
+func ValidateItems(items []Item, level uint32) error { return validateItems(items, rulesAt(level)) }
+
+func validateItems(items []Item, rules rules) error {
 	if len(items) > MaxItems {
 		return fault.New(fault.TooLarge, "the transaction has %d event operations, which exceeds the limit of %d",
 			len(items), MaxItems).
@@ -90,7 +92,12 @@ func ValidateItems(items []Item) error {
 				one.Position = base.Position{}
 			}
 		}
-		if before, twice := seen[one]; twice {
+		if !rules.keyedIDs {
+			one.KeyDigest = 0
+		}
+		before, twice := seen[one]
+		reusesID := rules.keyedIDs && items[before].Cancel != nil && it.Publish != nil
+		if twice && !reusesID {
 			return fault.New(fault.Invalid, "items %d and %d of the transaction refer to the same event",
 				before, i).WithRemedy("use each event at most once in a transaction")
 		}

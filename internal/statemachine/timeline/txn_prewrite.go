@@ -25,6 +25,14 @@ type target struct {
 	lockKeys  [][]byte      // additional locks that the item needs, on message IDs, ordering keys and acks
 	duplicate bool          // the item publishes an event whose message ID is taken; set by Rejected
 	signalled base.Position // the handle of the event to which the item sends a signal
+
+	name        jobName // that of the job which the item publishes, cancels or moves
+	workflow    bool    // the existing event starts a workflow
+	successor   bool    // the existing event has predecessors
+	freesID     bool    // a cancel of the existing event would free its ID
+	afterCancel *target // the earlier cancel that frees the name of a publish
+	deadTask    bool    // the publish cancels the existing event; set by Rejected
+	replacesDue bool    // the publish replaces a due job that has not ended; set by Rejected
 }
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
@@ -42,7 +50,10 @@ func Prepare(env Env, items []Item) (*Preparation, error) {
 			return nil, fatal(err)
 		}
 	}
-	return t, nil
+	if !t.rules.keyedIDs {
+		return t, nil
+	}
+	return t, t.each(t.pairCancels)
 }
 
 // each calls f once for each partition, with that partition's items and their targets.
@@ -133,19 +144,24 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		}
 	}
 	ref, key := it.ref()
+	ref = t.atLevel(ref)
 	name(ref.MessageID, key)
+	a.name = ref.name()
 	if it.Publish != nil && !it.Publish.Replace {
 		return a, nil
 	}
 	find := p.find
-	if t.rules.keepJobs && it.Publish == nil {
+	if (t.rules.keepJobs && it.Publish == nil) || t.rules.newestWins {
 		find = p.findJob
 	}
-	pos, value, _, err := find(t.v, t.clockMS, ref)
+	pos, value, taken, err := find(t.v, t.clockMS, ref)
 	if err != nil {
 		return a, err
 	}
 	if value == nil {
+		if taken && it.IfUnfinished && t.rules.keyedIDs {
+			a.event = pos // A publish can follow the cancel of a job that was already cancelled.
+		}
 		return a, nil
 	}
 	ev, err := decodeEvent(pos, value)
@@ -153,12 +169,18 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 		return a, err
 	}
 	name(ev.MessageID, ev.OrderingKey)
+	a.name = t.nameOf(ev.MessageID, ev.OrderingKey)
+	a.workflow = IsWorkflow(ev.Headers)
+	a.successor = len(ev.Predecessors) > 0
 	a.event = pos
 	a.mutable = ev.mutable(t.clockMS)
 	if it.IfPending && ev.Flags&FlagCancelled != 0 {
 		a.mutable = false
 	}
-	return a, nil
+	if it.Cancel != nil {
+		a.freesID, err = t.cancelFreesID(p, &ev)
+	}
+	return a, err
 }
 
 // ref identifies the event that the item publishes, cancels or reschedules. For a publish, it also
@@ -166,7 +188,11 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 func (it *Item) ref() (ref *Ref, key []byte) {
 	switch {
 	case it.Publish != nil:
-		return &Ref{MessageID: it.Publish.MessageID}, it.Publish.OrderingKey
+		ref = &Ref{MessageID: it.Publish.MessageID}
+		if ref.MessageID != "" {
+			ref.KeyDigest = KeyDigest(it.Publish.OrderingKey)
+		}
+		return ref, it.Publish.OrderingKey
 	case it.Cancel != nil:
 		return it.Cancel, nil
 	default:
@@ -188,13 +214,19 @@ func (t *Preparation) FixOutcomes() []PublishOutcome {
 		case t.targets[i].duplicate:
 			outcomes[i] = OutcomeDuplicate
 			it.dropPublish()
-		case t.targets[i].mutable:
+		case t.targets[i].mutable || t.targets[i].replacesDue:
 			outcomes[i] = OutcomeReplaced
 		default:
 			outcomes[i] = OutcomePublished
 		}
 	}
 	return outcomes
+}
+
+// commitMissesDuplicate reports whether the commit would publish an event although it is a
+// duplicate. The commit never searches for unfinished jobs.
+func (t *Preparation) commitMissesDuplicate(e *NewEvent) bool {
+	return t.rules.keyedIDs || t.yieldsToUnfinished(e)
 }
 
 // dropPublish turns a publish into an item that does nothing.
@@ -216,17 +248,19 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item = items[i]
 			marks = append(marks, targets[i].lockKeys...)
-			if e := items[i].Publish; e != nil && targets[i].duplicate && t.yieldsToUnfinished(e) {
-				in.items[i].dropPublish() // The commit does not search for unfinished jobs.
+			if targets[i].duplicate && items[i].Publish != nil && t.commitMissesDuplicate(items[i].Publish) {
+				in.items[i].dropPublish()
 			}
 			if handle := targets[i].signalled; handle != (base.Position{}) { // The event may move meanwhile.
 				in.items[i].Record = new(*items[i].Record)
 				in.items[i].Record.Event = Ref{Position: handle}
 			}
-			// In an intent, IfUnfinished means that the event was already due at the prewrite.
-			cancelsDue := items[i].IfUnfinished && !targets[i].mutable && at != base.Position{}
+			// In an intent, IfUnfinished means that the event was already due at the prewrite, or
+			// has predecessors, which are.
+			reachesDue := !targets[i].mutable || targets[i].successor
+			cancelsDue := items[i].IfUnfinished && reachesDue && at != base.Position{}
 			in.items[i].IfUnfinished = cancelsDue
-			if !targets[i].mutable && !cancelsDue {
+			if !targets[i].mutable && !cancelsDue && !targets[i].deadTask {
 				continue // no pending event needs a lock: the item adds an event, acks one, or does nothing
 			}
 			in.items[i].at = at

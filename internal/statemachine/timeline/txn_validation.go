@@ -12,6 +12,11 @@ import (
 // the same result.
 func (t *Preparation) Rejected(id base.RequestID) error {
 	named := id != (base.RequestID{})
+	if !t.rules.keyedIDs { // The gateway may have heard of the finalization before the leader.
+		if err := validateItems(t.items, t.rules); err != nil {
+			return err
+		}
+	}
 	return t.each(func(p *partition, items []Item, targets []target) error {
 		if err := rejectDuplicateTargets(items, targets); err != nil {
 			return err
@@ -104,6 +109,15 @@ func published(items []Item) (events []NewEvent) {
 }
 
 func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) {
+	if to.afterCancel != nil {
+		f, err := a.assumeCancelled(to.afterCancel)
+		if err != nil {
+			return nil, err
+		}
+		if f != nil {
+			return it.rejection(uint8(OutcomeRejected), f, "cannot publish the event"), nil
+		}
+	}
 	j, err := a.evaluate(it.Publish, true)
 	if err != nil {
 		return nil, err
@@ -114,10 +128,17 @@ func (a *publisher) validatePublish(it *Item, to *target) (*fault.Error, error) 
 		f.Item.LastSeq = j.result.LastSeq
 		return f, nil
 	case j.result.Outcome == 0:
-		a.reserve(it.Publish, &j)
+		a.reserve(&j)
+	}
+	if j.deadTask != (base.Position{}) {
+		to.event = j.deadTask
+		to.deadTask = true
 	}
 	to.duplicate = j.result.Outcome == OutcomeDuplicate
-	return nil, nil
+	if it.Publish.Replace && a.rules.newestWins && !to.mutable {
+		to.replacesDue, err = a.wouldReplace(j.name)
+	}
+	return nil, err
 }
 
 func (a *publisher) validateChange(it *Item) (*fault.Error, error) {

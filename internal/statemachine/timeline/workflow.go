@@ -14,6 +14,8 @@ import (
 const (
 	// HeaderSeed replaces an event's identity in the idempotency keys of its jobs.
 	HeaderSeed = "almanac-seed"
+	// HeaderOrigin names the step that has enqueued a job, without affecting its idempotency keys.
+	HeaderOrigin = "almanac-origin"
 
 	headerTask     = "task"
 	workflowPrefix = "almanac.workflow/"
@@ -31,6 +33,10 @@ func headerValue(headers []Header, name string) []byte {
 
 // Seed returns the value of an event's HeaderSeed, or "".
 func Seed(headers []Header) string { return string(headerValue(headers, HeaderSeed)) }
+
+// IsHiddenHeader reports whether responses omit a header, because a copy of it would make another
+// event count as the same enqueue.
+func IsHiddenHeader(name string) bool { return name == HeaderSeed || name == HeaderOrigin }
 
 // IsWorkflow reports whether an event with these headers starts a workflow.
 func IsWorkflow(headers []Header) bool {

@@ -80,6 +80,7 @@ func (s *settler) flagCancelling(r *jobRecord) error {
 func (w *recordWriter) completeCancel(write *RecordWrite) error {
 	e := newEditor(w.Env)
 	e.rules.workflows = true // A restored range can have a cancelling workflow below WorkflowLevel.
+	e.completesCancel = true
 	changes, err := e.cancelAll(write.Partition, []Ref{write.Event})
 	if err != nil {
 		return err

@@ -80,6 +80,9 @@ func (s *groupWriter) rewrite(w *RecordWrite) (Outcome, error) {
 	entries := x.newEntries(max(s.clockMS, lastMS+1))
 	r.wakeMS = 0
 	r.wakesOnChange = false
+	if anyBelow(x.Signals, r.carried) {
+		r.carried = 0
+	}
 	if err := s.records().replaceEnd(r, old[x.Keep:], entries); err != nil {
 		return 0, err
 	}
@@ -195,7 +198,7 @@ func (s recordSet) replaceEnd(r *jobRecord, old, entries []Entry) error {
 	for _, e := range old {
 		r.entries--
 		r.nameBytes -= uint64(len(e.Name))
-		r.valueBytes -= uint64(len(e.Value))
+		r.valueBytes -= e.valueBytes()
 		if err := s.v.Delete(s.p.entryKey(s.owner, r.position, e.Name)); err != nil {
 			return err
 		}

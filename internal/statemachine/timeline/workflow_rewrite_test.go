@@ -68,6 +68,9 @@ func (j *modelRecord) rewrite(t *rapid.T, w *waitingWorld, write RecordWrite) {
 		if rapid.Bool().Draw(t, "delete") {
 			x.Signals = append(x.Signals, uint32(i))
 			deleted = append(deleted, signal)
+			if i < j.carried {
+				j.carried = 0
+			}
 		} else {
 			kept = append(kept, signal)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/order")}}
@@ -18,6 +19,7 @@ var workflowHeaders = []Header{{Name: "task", Value: []byte("almanac.workflow/or
 type modelWorkflow struct {
 	workflow   bool
 	signals    []RecordWrite
+	carried    int // the number of signals for which a finish has restarted the job
 	cancelling bool
 	wakeMS     int64 // the end of the current suspension
 }
@@ -61,6 +63,9 @@ func (j *modelRecord) signalWorkflow(t *rapid.T, w *waitingWorld) {
 	} else {
 		w.senders++
 		signal.Sender = base.RequestID{Client: 1, Number: uint64(w.nowMS)<<base.RequestBits + w.senders}
+		if rapid.Bool().Draw(t, "start") {
+			signal.Start = history.NewStart(fmt.Append(nil, w.senders))
+		}
 		w.want(Done, j.now, signal)
 	}
 	j.signals = append(j.signals, signal)
@@ -128,7 +133,9 @@ func (j *modelRecord) reuseID(t *rapid.T, w *waitingWorld) {
 	got := w.publish(e)[0]
 	ended, err := w.transact(Item{Publish: &e})
 	ok := got == Published{Outcome: OutcomeDuplicate, Position: j.now, Handle: j.handle} && err == nil
-	if e.Replace {
+	// TestIDsMatchModel has the exact rules.
+	mayBeRefused := !j.workflow || j.cancelling || w.job(Ref{Position: j.now}).Status == StatusDead
+	if e.Replace || (mayBeRefused && !ok) {
 		ok = got.Outcome == OutcomeRejected && err != nil && fault.As(err).Item.Reason == fault.Invalid
 	}
 	if !ok || ended.New > 0 {

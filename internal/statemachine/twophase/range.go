@@ -28,10 +28,13 @@ type Range struct {
 	FeatureLevel  uint32
 	Ended         []timeline.Ended // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable        // in-memory index of the range's transactions; may be nil
+	// Unblocked receives the ordering keys that the command unblocks; it may be nil.
+	Unblocked *[]timeline.GroupKey
 }
 
 func (r *Range) eventEnv() timeline.Env {
-	return timeline.NewEnv(r.View, r.Clock, r.Policy, r.FeatureLevel, *r.Locks > 0)
+	env := timeline.NewEnv(r.View, r.Clock, r.Policy, r.FeatureLevel, *r.Locks > 0)
+	return env.ReportingUnblocked(r.Unblocked)
 }
 
 // Apply executes the prewrite: it validates and locks the transaction's writes in this range.

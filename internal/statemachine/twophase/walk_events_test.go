@@ -104,6 +104,12 @@ func (w *world) addTopic() {
 	}
 }
 
+// An ID always has the same key and seed, so it is published only once, even after a cancel.
+var (
+	keyOfID = map[string][]byte{"id 1": []byte("x")}
+	oneSeed = []timeline.Header{{Name: timeline.HeaderSeed, Value: []byte("step")}}
+)
+
 // event returns a new event. Some have an ordering key, a message id, a due time, and a guard.
 func (w *world) event(by string, n int) (e timeline.NewEvent) {
 	e.Payload, e.OrderingKey = fmt.Appendf(nil, "%s%d", by, n), []byte([]string{"", "x", "x", "y"}[w.r.IntN(4)])
@@ -112,6 +118,8 @@ func (w *world) event(by string, n int) (e timeline.NewEvent) {
 	}
 	if w.r.IntN(2) == 0 {
 		e.MessageID = fmt.Sprintf("id %d", w.r.IntN(2))
+		e.OrderingKey = keyOfID[e.MessageID]
+		e.Headers = oneSeed
 	}
 	if w.r.IntN(5) == 0 {
 		e.OnlyIf = []byte(w.pick(1)[0])
@@ -162,7 +170,8 @@ func (w *world) items(by string) (items []timeline.Item) {
 	for n := range 1 + w.r.IntN(2) {
 		p := partitionOf(w.r.IntN(2))
 		it := timeline.Item{Index: uint32(n), Partition: p}
-		ref := timeline.Ref{MessageID: fmt.Sprintf("id %d", w.r.IntN(2))}
+		id := fmt.Sprintf("id %d", w.r.IntN(2))
+		ref := timeline.Ref{MessageID: id, KeyDigest: timeline.KeyDigest(keyOfID[id])}
 		if list := w.events(p); len(list) > 0 && w.r.IntN(4) > 0 {
 			ref = timeline.Ref{Position: list[w.r.IntN(len(list))].Handle}
 		}
@@ -178,7 +187,10 @@ func (w *world) items(by string) (items []timeline.Item) {
 			e := w.event(by, n)
 			it.Publish = &e
 		}
-		if items = append(items, it); timeline.ValidateItems(items) != nil {
+		if n > 0 && w.reusesID(&items[0], &it) {
+			continue
+		}
+		if items = append(items, it); timeline.ValidateItems(items, timeline.Level) != nil {
 			items = items[:len(items)-1]
 		}
 	}
@@ -186,6 +198,16 @@ func (w *world) items(by string) (items []timeline.Item) {
 		return int(a.Partition.Partition) - int(b.Partition.Partition)
 	})
 	return items
+}
+
+// reusesID reports whether the second item publishes the ID that the first one frees. The judge
+// expects only one event with each ID.
+func (w *world) reusesID(first, second *timeline.Item) bool {
+	if first.Cancel == nil || second.Publish == nil || second.Publish.MessageID == "" {
+		return false
+	}
+	published := name{partition: second.Partition.Partition, id: second.Publish.MessageID}
+	return w.nameOf(first.Partition, first.Cancel) == published
 }
 
 // group cuts items where another range begins.
@@ -399,6 +421,7 @@ func (w *world) notFound(p base.PartitionID, ref *timeline.Ref, by string, start
 	if ref.MessageID != "" && w.chance(2) { // the event comes a moment later
 		w.publish(p, &timeline.NewEvent{
 			MessageID: ref.MessageID, Payload: []byte("late for " + by), DueMS: w.now.Millis() + 40,
+			OrderingKey: keyOfID[ref.MessageID], Headers: oneSeed,
 		})
 	}
 	for _, q := range w.requests {

@@ -44,6 +44,11 @@ var fixedScenarios = map[string]func(*fixture){
 	"RestartAfterCancelEnds":     restartAfterCancelEnds,
 	"RewindStaysInLastRun":       rewindStaysInLastRun,
 	"RewindRepairsMismatch":      rewindRepairsMismatch,
+	"UnreadSignalsRestart":       unreadSignalsRestart,
+	"SignalThatNoRunReadsIsDead": signalThatNoRunReadsIsDead,
+	"LosingBranchReadsItsSignal": losingBranchReadsItsSignal,
+	"CancelledLoserTakesNothing": cancelledLoserTakesNothing,
+	"ReceiveLoopBesideSleep":     receiveLoopBesideSleepIsNoMisuse,
 }
 
 func TestWorkflowsInFixedScenarios(t *testing.T) {

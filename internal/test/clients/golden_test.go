@@ -123,6 +123,9 @@ func (f *fixture) finishGolden(g golden) (result []byte) {
 func (f *fixture) isTaken() bool {
 	o := client.EnqueueOptions{ID: f.job.Path, Unique: client.UniqueWhileUnfinished, Delay: 30 * day}
 	handle, err := f.workflow(o).Enqueue(f.context(), f.client, f.job)
+	if client.ReasonOf(err) == client.ReasonInvalid { // A workflow that is cancelling refuses it instead.
+		return true
+	}
 	f.must(err)
 	return handle.Duplicate()
 }
@@ -154,19 +157,29 @@ func (f *fixture) install(g golden) {
 	for _, signal := range f.startGolden(g) {
 		f.signal(signal.Name, signal.Value)
 	}
+	f.storeEntries(g.Entries, func(ctx context.Context) error {
+		_, err := f.handle.Cancel(ctx) // The history has a cancel, so the record needs its flag.
+		return err
+	})
+}
+
+// storeEntries writes the history of the queue's only ready job, runs an optional action, and
+// snoozes the job for a day.
+func (f *fixture) storeEntries(entries []json.RawMessage, action func(context.Context) error) {
 	ctx, stop := context.WithCancel(f.context())
 	options := client.WorkOptions{SubscribeOptions: client.SubscribeOptions{Topic: f.Name, Group: group}}
 	f.must(f.client.Events.Work(ctx, options, func(ctx context.Context, _ *client.Event) error {
 		defer stop()
-		for i, entry := range g.Entries {
+		for i, entry := range entries {
 			value := func(context.Context) (json.RawMessage, error) { return entry, nil }
 			if _, err := client.Step(ctx, history.EntryName(i), value); err != nil {
 				return err
 			}
 		}
-		// The history has a cancel, so the record needs its flag.
-		if _, err := f.handle.Cancel(ctx); err != nil {
-			return err
+		if action != nil {
+			if err := action(ctx); err != nil {
+				return err
+			}
 		}
 		return client.Snooze(day)
 	}))

@@ -140,7 +140,8 @@ func (t *topic) check(e *almanacv1.NewEvent, partition uint32, expects bool) *al
 	if cause := t.validate(e); cause != nil {
 		return rejected(cause)
 	}
-	if taken := t.byMessageID(partition, e.GetMessageId()); taken != nil && !e.GetReplace() {
+	taken := t.byMessageID(partition, e.GetMessageId())
+	if taken != nil && !taken.cancelled && !e.GetReplace() {
 		return publishResult(taken, almanacv1.PublishOutcome_PUBLISH_OUTCOME_DUPLICATE)
 	}
 	if cause := t.overQuota(e, partition); cause != nil {

@@ -20,7 +20,8 @@ func UpgradeSection() string { return "Upgrading from " + strings.TrimSpace(vers
 // with the last release accept a removal or a change only if its name is one of them:
 //
 //   - for Go and protobuf, `Name` or `Type.Member`, without a package;
-//   - for a command, `almanac topic list`, and for a flag, `--limit`;
+//   - for a command, `almanac topic list`, and for a flag, `--limit`, which also covers the lines
+//     of session.txt that were deleted with it;
 //   - for a field of a JSON response, its path, as in `policy.mode`;
 //   - for an exit code, a status or a reason, the line of session.txt that has another one.
 type NamedBreaks map[string]bool
@@ -92,13 +93,20 @@ func (n NamedBreaks) Unbroken(released, now List) (rest List) {
 	for _, line := range released {
 		name, words, _ := strings.Cut(line, "\t")
 		exists := slices.ContainsFunc(now, func(l string) bool { return strings.HasPrefix(l, name+"\t") })
-		if n[name] && !exists {
+		if !exists && (n[name] || n.namesFlagOf(name)) {
 			continue
 		}
 		kept := slices.DeleteFunc(strings.Fields(words), func(word string) bool { return n[wordName(name, word)] })
 		rest = append(rest, name+"\t"+strings.Join(kept, " "))
 	}
 	return rest
+}
+
+// namesFlagOf reports whether a line of session.txt passes a flag that the changelog names.
+func (n NamedBreaks) namesFlagOf(line string) bool {
+	return slices.ContainsFunc(strings.Fields(line), func(word string) bool {
+		return strings.HasPrefix(word, "--") && n[word]
+	})
 }
 
 // wordName returns the name by which the changelog refers to a word in a line of a [List].

@@ -63,6 +63,7 @@ func TestNamedBreaksAcceptOnlyTheirOwnChangesOfTheCommandLine(t *testing.T) {
 		{"--yes", "almanac init", "almanac init\t--yes=() -y=--yes", "almanac init\t"},
 		{"--limit", "--limits", "almanac top\t--limit=int(5)", "almanac top\t--limit=int()"},
 		{"policy.mode", "mode", "group list a\texit=0 policy.mode:string", "group list a\texit=0"},
+		{"--old", "--older", "top --old\texit=0", "top\texit=0"},
 		{"kv get none", "almanac kv get", "kv get none\texit=1", "kv get none\texit=2"},
 	} {
 		released, now := List{test.released}, List{test.now}

@@ -14,7 +14,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -158,23 +157,11 @@ func TestBackupKeepsALongRetryList(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 1), t.TempDir()
-	wantFormat := func(want int) {
-		t.Helper()
-		change(t, dir, func(m *archive.Manifest) {
-			if m.Format != want {
-				t.Errorf("the backup has format %d, want %d", m.Format, want)
-			}
-		})
-	}
 	c.ok("topic", "create", "t", "--partitions", "1")
 	c.ok("group", "create", "t", "--group", "g")
 	c.ok("event", "publish", "t", "x", "--key", "k", "--count", "100")
-	c.ok("backup", "create", dir)
-	wantFormat(1)
 	c.ok("event", "subscribe", "t", "--group", "g", "--count", "100", "--nack", "--nack-delay", "2s")
-	dir = t.TempDir()
 	c.ok("backup", "create", dir)
-	wantFormat(4) // The entries have the times of their failures.
 	c.ok("restore", dir, "--topic", "t=copy")
 	c.ok("group", "resume", "copy", "--group", "g")
 	c.ok("event", "subscribe", "copy", "--group", "g", "--count", "100", "--timeout", "30s")

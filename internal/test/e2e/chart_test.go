@@ -222,8 +222,7 @@ func TestChartGivesRelayItsOwnUser(t *testing.T) {
 	} {
 		a := run(t, time.Minute, "", needHelm(t), "template", "db", chartDir,
 			"--show-only", "templates/"+template+".yaml", "--set", "image.repository=almanac,tls.source=cert-manager",
-			"--set", "serviceMonitor.enabled=true,outbox.enabled=true,outbox.envSecret=database,outbox.args={--keyspace=shop}",
-			"--set", "outbox.keepApplied=1d")
+			"--set", "serviceMonitor.enabled=true,outbox.enabled=true,outbox.envSecret=database,outbox.args={--keyspace=shop}")
 		for _, want := range wants {
 			if !strings.Contains(a.out, want) {
 				t.Errorf("%s lacks %s: %+v", template, want, a)

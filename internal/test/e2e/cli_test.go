@@ -411,7 +411,7 @@ func shellFailures(s shell) {
 	}
 	for _, flag := range []string{"--dry-run", "--yes"} {
 		r := s.wants(s.do(0, "group", "reset", "d", "--group", "g", "--to", "earliest", flag), 1,
-			"topic group reset again skipped dropped_waiting woken")[0]
+			"topic group reset again skipped woken")[0]
 		if r.num("again") != 1 || r.num("skipped") != 0 || r["reset"] != (flag == "--yes") {
 			s.t.Errorf("reset %s: %v", flag, r)
 		}
@@ -559,7 +559,7 @@ func shellKeyspaces(s shell) {
 		"history_ms") != 2*24*3600*1000 {
 		s.t.Errorf("a history of 2 days: %v", altered)
 	}
-	s.fails("invalid_argument", "keyspace", "alter", "orders", "--history", "9m")
+	s.fails("invalid_argument", "keyspace", "alter", "orders", "--history", "9min")
 	s.doErr(2, "keyspace", "alter", "orders", "--history", "long")
 	s.fails("invalid_argument", "keyspace", "create", "a/b")
 	s.fails("invalid_argument", "keyspace", "create", "even", "--replicas", "2")

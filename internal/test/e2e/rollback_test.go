@@ -37,17 +37,28 @@ import (
 // that TestUpgradeCanBeRolledBack expects to fail until then.
 type upgrading struct {
 	*cluster
-	old     string // the binary of the last release
-	keys    *keyLoad
-	events  *eventLoad
-	bank    *bank.Bank
-	runs    *runReceiver
-	etcd    *clientv3.Client
-	lease   clientv3.LeaseID
-	leased  int                     // the number of keys that carry the lease
-	waiting []client.Handle[string] // the jobs that the last call of passJobsOn has left
+	old       string // the binary of the last release
+	keys      *keyLoad
+	events    *eventLoad
+	bank      *bank.Bank
+	runs      *runReceiver
+	etcd      *clientv3.Client
+	lease     clientv3.LeaseID
+	leased    int                     // the number of keys that carry the lease
+	waiting   []client.Handle[string] // the jobs that the last call of passJobsOn has left
+	rounds    int                     // the calls of followsRulesOfItsLevel
+	finalized bool
 	// check stops the load, and fails if anything that was acknowledged is missing.
 	check func()
+}
+
+// backUpAtTheNewLevel returns the location of a backup with the topic "t", from a new cluster.
+func backUpAtTheNewLevel(t *testing.T) string {
+	source, location := start(t, 1), t.TempDir()
+	source.mustRun("topic", "create", "t")
+	source.mustRun("backup", "create", location, "--no-throttle")
+	source.Terminate(source.Nodes[0])
+	return location
 }
 
 // useReleasedFeatures runs the commands of the last release that its other users here omit.
@@ -144,6 +155,7 @@ func (u *upgrading) works(when string) {
 	u.Healthy(len(u.Nodes))
 	committed := u.bank.Committed()
 	u.useChangedFeatures()
+	u.followsRulesOfItsLevel()
 	u.passJobsOn(when)
 	u.awaitResults(when)
 	u.progress(u.keys, 100)
@@ -308,9 +320,14 @@ func (u *upgrading) wantFailure(a answer, texts ...string) {
 // TestUpgradeCanBeRolledBack follows docs/operating/upgrades.md in both directions, under load.
 func TestUpgradeCanBeRolledBack(t *testing.T) {
 	t.Parallel()
-	// These commands must fail until the upgrade is finalized, and then succeed.
-	var gated [][]string
 	u := startOldCluster(t, 3)
+	newer := backUpAtTheNewLevel(t)
+	// These commands must fail until the upgrade is finalized, and then succeed.
+	gated := [][]string{
+		{"restore", newer, "--topic", "t=from-a-new-cluster", "--no-throttle"},
+		{"dlq", "redrive", "other", "--group", "snoozed", "--blocking"},
+	}
+	u.wantFailure(run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", newer), "format 6")
 	u.startLoad()
 	u.useReleasedFeatures()
 	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
@@ -372,6 +389,7 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	for _, command := range gated {
 		u.mustRun(command...)
 	}
+	u.finalized = true
 	u.works("after the finalization")
 	u.check()
 }

@@ -126,7 +126,7 @@ func TestRestoreReadsBackupsOfEveryRelease(t *testing.T) {
 				a.backedUp(ctx, r)
 				compare(t, withoutSeeds(readResults(t, filepath.Join(dir, content))), a.lines)
 				if r.hasUnique {
-					a.uniqueJobs(ctx)
+					a.uniqueJobs(ctx, "unfinished") // A new cluster lets a dead task go.
 				}
 				if kind == "incremental" {
 					r.useRestored(&scenario{t: t, c: a.c})

@@ -390,17 +390,17 @@ func (a *inspector) format13(ctx context.Context) {
 
 func (a *inspector) format15(ctx context.Context) {
 	a.format13(ctx)
-	a.uniqueJobs(ctx)
+	a.uniqueJobs(ctx, "dead", "unfinished")
 }
 
-// uniqueJobs publishes the unique jobs again. Only the finished one has released its ID.
-func (a *inspector) uniqueJobs(ctx context.Context) {
+// uniqueJobs publishes the unique jobs again. Only those in `held` still have their IDs.
+func (a *inspector) uniqueJobs(ctx context.Context, held ...string) {
 	for _, id := range uniqueIDs {
 		published, err := a.c.Events.Publish(ctx, "unique", uniqueEvent(id))
 		if err != nil {
 			a.t.Fatal(err)
 		}
-		if want := id != "finished"; published[0].Duplicate != want {
+		if want := slices.Contains(held, id); published[0].Duplicate != want {
 			a.t.Errorf("the unique job %q is a duplicate: %t, want %t", id, published[0].Duplicate, want)
 		}
 	}

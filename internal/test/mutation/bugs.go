@@ -722,5 +722,21 @@ const (
 	// E15: a resent rewind discards the steps that have followed its first attempt.
 	ResentRewindRepeats
 
+	// E4: jobs with one ID and different keys are duplicates of each other.
+	NameIgnoresKey
+	// E8: the retry of a step enqueues a cancelled job again.
+	RetryUndoesCancel
+	// E14: an ID finds the record of the job that had it before.
+	RecordKeepsPassedName
+
+	// E16: a replacement starts while its predecessor is unfinished.
+	SuccessorStartsEarly
+	// E16: a replaced job that is not running starts another attempt.
+	ObsoleteJobDelivered
+	// E16: a job starts while a cancelled one with its ID is running.
+	CancelFreesRunningID
+	// E16: the end of a cancelled job's attempt does not release the next job with its ID.
+	CancelledRunKeepsID
+
 	bugCount // the number of bugs; must be last
 )

@@ -41,7 +41,7 @@ func (c *changer) next() {
 	if running >= 0 && w.chance(0.2) {
 		e = known[running]
 	}
-	ref := timeline.Ref{MessageID: e.id}
+	ref := refTo(e.id)
 	if w.chance(0.5) {
 		ref = timeline.Ref{Position: e.handle}
 	}

@@ -42,7 +42,8 @@ func (f *found) enough(t *testing.T) {
 		"events published":          {c.Published, 50}, "events delivered": {c.Delivered, 100},
 		"events redelivered": {c.Repeated, 2}, "acks": {c.Acked, 100}, "events cancelled": {c.Cancelled, 10},
 		"events moved": {c.Rescheduled, 10}, "events cancelled in dead letters": {c.Withdrawn, 5},
-		"leaders": {c.Leaders, 5}, "log truncations": {c.Truncations, 5},
+		"keys unblocked": {c.Unblocked, 1},
+		"leaders":        {c.Leaders, 5}, "log truncations": {c.Truncations, 5},
 	} {
 		least := n[1] * f.Seeds / 2 // n is usual: a few seeds may have less
 		if *under == base.ProtocolChain.String() {
@@ -64,7 +65,7 @@ func (f *found) enough(t *testing.T) {
 			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions", "Merges", "Watched", "Fragments", "Progress",
 			"WatchesCompacted", "Leases", "Attached", "AttachedApart", "Jobs", "JobsKept", "Extensions",
 			"JobsCancelled", "JobsAtLimit", "Orphans", "Stops", "Drains", "Workflows", "Suspensions", "Cleanups",
-			"Corruptions", "Damaged", "WorkflowRestarts", "Rewinds",
+			"Corruptions", "Damaged", "WorkflowRestarts", "Rewinds", "SignalRestarts", "JobsSuperseded",
 		}
 		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
 			name == "Moves" && *under == base.ProtocolChain.String()

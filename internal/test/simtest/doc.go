@@ -73,7 +73,8 @@
 //   - 4: No group receives an event whose cancellation returned "cancelled" or "withdrawn".
 //   - 5: A group's cursor never decreases as the applied index increases.
 //   - 6: When a group in ordered mode first receives an event, it has finished all earlier events
-//     with the same ordering key, as shown by the acks of their latest deliveries.
+//     with the same ordering key, as shown by the acks of their latest deliveries. A dead letter
+//     counts as finished only if its member gave up, or if it was cancelled or purged.
 //   - 7: Replicas apply the same entries at the same indexes, a term has at most one leader, and at
 //     the end all replicas have byte-for-byte the same state.
 //   - S6: A node stops if its disk fails.

@@ -47,6 +47,17 @@ type knownEvent struct {
 	handle    base.Position
 }
 
+// headersOf returns the headers of an event of the random workload. The seed makes a second publish
+// count as the retry of a step, which stays a duplicate after a cancel.
+func (w *World) headersOf(id string) []timeline.Header {
+	return append(w.chatHeaders(id), timeline.Header{Name: timeline.HeaderSeed, Value: []byte(id)})
+}
+
+// refTo names an event of the random workload by its ID and its key.
+func refTo(id string) timeline.Ref {
+	return timeline.Ref{MessageID: id, KeyDigest: timeline.KeyDigest(orderingKey(id))}
+}
+
 type eventFor struct {
 	id    string
 	group base.GroupID
@@ -182,7 +193,7 @@ func (p *publisher) next() {
 		w.load.events.nextID++
 		e := timeline.NewEvent{MessageID: fmt.Sprintf("e%d", w.load.events.nextID), Payload: []byte("x")}
 		e.OrderingKey = orderingKey(e.MessageID)
-		e.Headers = w.chatHeaders(e.MessageID)
+		e.Headers = w.headersOf(e.MessageID)
 		switch w.rng.IntN(4) {
 		case 0: // due now
 		case 1:
@@ -196,7 +207,9 @@ func (p *publisher) next() {
 		events = append(events, e)
 	}
 	if old := w.load.events.lately(part); old != nil && w.chance(0.1) {
-		events = append(events, timeline.NewEvent{MessageID: old.id, Payload: []byte("again")})
+		events = append(events, timeline.NewEvent{
+			MessageID: old.id, OrderingKey: orderingKey(old.id), Headers: w.headersOf(old.id), Payload: []byte("again"),
+		})
 	}
 	p.busy = true
 	asked, begun := w.trueMS(), w.load.latest
@@ -274,6 +287,10 @@ const slackMS = 20
 // delivered checks a delivery that has reached the member's client.
 func (m *member) delivered(d *wire.Delivery) {
 	w := m.w
+	if isReplaceable(d) {
+		w.load.replacer.delivered(m.group, d)
+		return
+	}
 	id, pos := d.Event.MessageID, d.Event.Position
 	w.count.Delivered++
 	w.load.events.got[eventFor{id, m.group}]++
@@ -316,8 +333,12 @@ func (m *member) answer(d *wire.Delivery) {
 	w, id := m.w, d.Event.MessageID
 	w.load.events.answered[eventFor{id, m.group}] = true
 	switch {
+	case isReplaceable(d):
+		w.load.replacer.answer(m, d)
 	case w.manual:
 		m.ack(id, d, false)
+	case poisonous(id, m.group) && m.exhausts(d):
+		m.exhaust(d)
 	case poisonous(id, m.group):
 		m.refuse(id, d, timeline.FailureGiveUp, false)
 	case w.chance(0.05):

@@ -72,7 +72,7 @@ func (b *guardBook) look(n *node, clockMS int64, p base.PartitionID) {
 		e, ok, err := timeline.ReadEvent(n.state, p, g.at)
 		if !ok && err == nil { // it may have moved
 			var f timeline.Found
-			if f, ok, err = timeline.Find(n.state, p, clockMS, &timeline.Ref{MessageID: g.id}); ok {
+			if f, ok, err = timeline.Find(n.state, p, clockMS, new(refTo(g.id))); ok {
 				e, g.at = f.Event, f.Position
 			}
 		}

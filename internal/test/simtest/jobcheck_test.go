@@ -113,7 +113,8 @@ func (b *jobBook) guaranteed(j *job) bool {
 		recorded := j.worker.group == orderedGroup || j.extendedAt != 0 && !b.repeated(j)
 		return recorded && (j.holder.Polls() || b.heard(j) || (j.holder.Roams() && j.heardAtStart))
 	}
-	if j.worker.group == orderedGroup || b.w.cfg.Limited { // groupSlots allows no spare permits.
+	// groupSlots allows no spare permits.
+	if j.worker.group == orderedGroup || b.w.cfg.Limited || isReplaceable(j.Delivery) {
 		return true // The leader has recorded the delivery before sending it.
 	}
 	// After a crash, two deliveries can have the same number, and a nack of one ends the other.
@@ -229,7 +230,7 @@ func (b *jobBook) extended(j *job, outcome timeline.Outcome, deadline clock.Mono
 		}
 	case !b.guaranteed(j):
 		j.deadline = 0
-	case outcome == timeline.Already && changed && j.blocksKey():
+	case outcome == timeline.Already && changed && (j.blocksKey() || isReplaceable(j.Delivery)):
 		w.count.JobsCancelled++
 		j.deadline = deadline
 	case changed && !j.blocksKey(), w.load.events.answered[j.event()] && j.worker.group != orderedGroup:
@@ -264,6 +265,9 @@ func (b *jobBook) died(k *jobWorker, released bool) {
 		return
 	}
 	for _, j := range k.running {
+		if isReplaceable(j.Delivery) {
+			continue // It does not come back if it is replaced.
+		}
 		if all := b.history[j.event()]; b.guaranteed(j) && all[len(all)-1] == j {
 			// A real gateway repeats its release until a leader confirms it. This one sends it
 			// once.

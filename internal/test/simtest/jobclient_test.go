@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/session"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -90,6 +91,9 @@ func (l *load) startWorkers() {
 		for kind := range timeline.RoamingMember + 1 {
 			w.startWorker(g, kind)
 		}
+	}
+	if w.cfg.Level == command.Level {
+		l.startReplacer()
 	}
 	l.events.started = true
 	l.jobs.watchRanges()
@@ -266,6 +270,9 @@ func (k *jobWorker) start(j *job, takenAt clock.Mono) {
 	w := k.w
 	k.running = append(k.running, j)
 	w.load.jobs.started(j, takenAt.Add(jobDeadline))
+	if isReplaceable(j.Delivery) {
+		w.load.replacer.started(j)
+	}
 	length := w.between(time.Millisecond, 100*time.Millisecond)
 	switch n := w.rng.IntN(20); {
 	case w.load.stopping || n < 11:

@@ -66,7 +66,7 @@ func (c *letterClient) next() {
 }
 
 func (c *letterClient) cancel(k eventFor, e knownEvent) {
-	w, id, ref := c.w, partition(e.partition), timeline.Ref{MessageID: e.id}
+	w, id, ref := c.w, partition(e.partition), refTo(e.id)
 	if w.chance(0.5) {
 		ref = timeline.Ref{Position: e.handle}
 	}

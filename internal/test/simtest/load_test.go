@@ -54,6 +54,7 @@ type load struct {
 	letters    letterBook
 	guards     guardBook
 	jobs       jobBook
+	replacer   *replacer            // nil unless workers run jobs at the newest feature level
 	versions   *versionLog          // nil unless clients watch keys
 	workflows  map[string]*workflow // by message ID
 	shop       *shopClient          // nil: there is none
@@ -167,6 +168,7 @@ func (l *load) startEvents() {
 	c := &changer{w: w, leader: make(leaders)}
 	l.clients = append(l.clients, c)
 	w.after(w.between(0, 200*time.Millisecond), c.next)
+	l.startTenants()
 	if w.cfg.Jobs != 0 {
 		l.startWorkers()
 		return
@@ -180,6 +182,7 @@ func (l *load) startEvents() {
 		w.after(w.between(0, time.Second), r.create)
 	}
 	l.startLetters(w)
+	l.startUnblocker(w)
 	l.events.started = true
 }
 

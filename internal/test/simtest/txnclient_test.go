@@ -30,6 +30,8 @@ type wanted struct {
 	finds []lincheck.Read          // what it read at its snapshot
 	moved func(done, unknown bool) // set if it moves an event
 	done  func(at base.Timestamp, err error)
+	// ownChecks keeps the items from the checkers of events, which know each ID as one event.
+	ownChecks bool
 
 	by    base.RequestAttempt
 	call  time.Duration

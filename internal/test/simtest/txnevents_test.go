@@ -34,7 +34,7 @@ func (w *World) addEvents(t *wanted) {
 		e := known[len(known)-1-w.rng.IntN(min(len(known), 20))]
 		w.load.events.order.changes(e)
 		w.load.restless.changes(e.id)
-		it, ref := timeline.Item{Partition: partition(e.partition)}, timeline.Ref{MessageID: e.id}
+		it, ref := timeline.Item{Partition: partition(e.partition)}, refTo(e.id)
 		if w.chance(0.5) {
 			it.Cancel = &ref
 			w.load.events.cancelling[e.id]++
@@ -51,6 +51,9 @@ func (w *World) addEvents(t *wanted) {
 // recordItems records what became of a transaction's events. If it was refused, nobody may get
 // those that it would have published.
 func (w *World) recordItems(t *wanted, err error) {
+	if t.ownChecks {
+		return
+	}
 	unknown := fault.KindOf(err) == fault.UnknownOutcome
 	if t.moved != nil {
 		t.moved(err == nil, unknown)

@@ -42,6 +42,9 @@ func TestWorkflowsUnderFaults(t *testing.T) {
 	if sum.WorkflowRestarts == 0 || sum.Rewinds == 0 {
 		t.Error("no workflow has restarted, or none was rewound")
 	}
+	if sum.SignalRestarts == 0 {
+		t.Error("no unread signal has restarted its workflow")
+	}
 }
 
 const chargePrefix = "way/charge of "
@@ -51,8 +54,9 @@ type workflow struct {
 	seen     map[string]string // the value or the decision of each name
 	finished bool
 
-	awaitsCancel bool  // for a chat
-	loop         *loop // nil unless the job is a loop
+	awaitsCancel bool    // for a chat
+	loop         *loop   // nil unless the job is a loop
+	digest       *digest // nil unless the job is a digest
 }
 
 // workflowAttempt runs the handler of one delivery from its top, as a client library does.
@@ -248,6 +252,7 @@ func (w *World) checkWorkflows() {
 		commits[strings.TrimPrefix(v.Key, chargePrefix)] = int(kvs[i].Version)
 	}
 	for id, job := range w.load.workflows {
+		w.checkDigest(id, job.digest)
 		if commits[id] > 1 || (job.finished && commits[id] == 0) {
 			w.violated("the transactional step of %s has committed %d times", id, commits[id])
 		}

@@ -16,10 +16,13 @@ import (
 
 const chatMessages = 3
 
-// chatHeaders returns the headers of an event, which make some events chats, and others loops.
+// chatHeaders returns the headers of an event, which make some events chats, loops or digests.
 func (w *World) chatHeaders(id string) []timeline.Header {
 	if w.isLoop(id) {
 		return []timeline.Header{{Name: "task", Value: []byte("almanac.workflow/loop")}}
+	}
+	if w.isDigest(id) {
+		return []timeline.Header{{Name: "task", Value: []byte("almanac.workflow/digest")}}
 	}
 	if !w.cfg.Workflows || crc32.ChecksumIEEE([]byte(id))%8 != 1 {
 		return nil
@@ -31,6 +34,10 @@ func (m *member) runChat(d *wire.Delivery) {
 	w := m.w
 	if w.isLoop(d.Event.MessageID) {
 		m.runLoop(d)
+		return
+	}
+	if w.isDigest(d.Event.MessageID) {
+		m.runDigest(d)
 		return
 	}
 	a, first := m.newAttempt(d)

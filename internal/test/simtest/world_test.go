@@ -158,6 +158,8 @@ type Counts struct {
 	Records, Amid, Clean, Alone int
 	// events that were cancelled in dead letters
 	Withdrawn int
+	// Unblocked counts the dead letters that blocked their keys, and were retried or purged.
+	Unblocked int
 	Late      int // workers
 	// reads that allowed that something is missing
 	Lax       int
@@ -184,9 +186,10 @@ type Counts struct {
 	// jobs that workers started; those that ran through a change of leader or a split; confirmed
 	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
+	JobsSuperseded                                     int // replaced jobs that failed, and were not retried
 	JobsAtLimit                                        int // jobs that took the last slot of a limited group
 	Workflows, Suspensions, Cleanups                   int
-	WorkflowRestarts, Rewinds                          int // those that took effect
+	WorkflowRestarts, Rewinds, SignalRestarts          int // those that took effect
 	Stops, Drains                                      int // of nodes, both planned
 }
 

@@ -99,8 +99,8 @@ outbox:
   replicas: 1
   # Required: a secret whose keys become environment variables, such as DATABASE_URL or PGPASSWORD.
   envSecret: ""
-  # How long PostgreSQL keeps applied rows for a replay after a restore, such as 1d. By default, it keeps none.
-  keepApplied: ""
+  # How long PostgreSQL keeps applied rows for a replay after a restore. With 0s, it keeps none.
+  keepApplied: 1d
   # Further flags of `almanac outbox relay`, such as [--keyspace=outbox]. Use a keyspace with --history auto.
   args: []
   resources:

@@ -665,7 +665,8 @@ class Nack(Message):
     give_up: b.bool
     error: b.str
     snooze: b.bool
-    def __init__(self, *, ack_id: b.int | None = ..., partition: b.int | None = ..., generation: b.int | None = ..., positions: Iterable[Position] | None = ..., attempts: Iterable[b.int] | None = ..., delay_ms: b.int | None = ..., give_up: b.bool | None = ..., error: b.str | None = ..., snooze: b.bool | None = ...) -> None: ...
+    exhausted: b.bool
+    def __init__(self, *, ack_id: b.int | None = ..., partition: b.int | None = ..., generation: b.int | None = ..., positions: Iterable[Position] | None = ..., attempts: Iterable[b.int] | None = ..., delay_ms: b.int | None = ..., give_up: b.bool | None = ..., error: b.str | None = ..., snooze: b.bool | None = ..., exhausted: b.bool | None = ...) -> None: ...
 
 class SubscribeExtend(Message):
     partition: b.int
@@ -768,7 +769,8 @@ class DeliveryUpdate(Message):
     duration_ms: b.int
     error: b.str
     sequence: b.int
-    def __init__(self, *, id: b.str | None = ..., action: b.int | None = ..., duration_ms: b.int | None = ..., error: b.str | None = ..., sequence: b.int | None = ...) -> None: ...
+    exhausted: b.bool
+    def __init__(self, *, id: b.str | None = ..., action: b.int | None = ..., duration_ms: b.int | None = ..., error: b.str | None = ..., sequence: b.int | None = ..., exhausted: b.bool | None = ...) -> None: ...
 
 class UpdateDeliveriesResponse(Message):
     results: MutableSequence[Settled]
@@ -788,7 +790,9 @@ class EventRef(Message):
     handle: Position
     message_id: b.str
     ordering_key: b.bytes
-    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ...) -> None: ...
+    search: b.bool
+    repeatable: b.bool
+    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ..., repeatable: b.bool | None = ...) -> None: ...
 
 class StoredEvent(Message):
     partition: b.int
@@ -1044,7 +1048,8 @@ class GroupPartition(Message):
     state: b.int
     in_flight: b.int
     dropped: b.int
-    def __init__(self, *, partition: b.int | None = ..., cursor: Position | None = ..., lag: b.int | None = ..., lag_more: b.bool | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., in_flight: b.int | None = ..., dropped: b.int | None = ...) -> None: ...
+    blocked_keys: b.int
+    def __init__(self, *, partition: b.int | None = ..., cursor: Position | None = ..., lag: b.int | None = ..., lag_more: b.bool | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., in_flight: b.int | None = ..., dropped: b.int | None = ..., blocked_keys: b.int | None = ...) -> None: ...
 
 class GroupsLastHourRequest(Message):
     topic: b.str
@@ -1189,7 +1194,8 @@ class Problem(Message):
     range_ids: MutableSequence[b.int]
     topic: b.str
     group: b.str
-    def __init__(self, *, text: b.str | None = ..., node_ids: Iterable[b.int] | None = ..., range_ids: Iterable[b.int] | None = ..., topic: b.str | None = ..., group: b.str | None = ...) -> None: ...
+    blocked_keys: b.int
+    def __init__(self, *, text: b.str | None = ..., node_ids: Iterable[b.int] | None = ..., range_ids: Iterable[b.int] | None = ..., topic: b.str | None = ..., group: b.str | None = ..., blocked_keys: b.int | None = ...) -> None: ...
 
 class NodeOverview(Message):
     node: Node
@@ -1607,7 +1613,8 @@ class DeadLetter(Message):
     reason: b.int
     error: b.str
     died_ms: b.int
-    def __init__(self, *, partition: b.int | None = ..., number: b.int | None = ..., event: StoredEvent | None = ..., deliveries: b.int | None = ..., failures: b.int | None = ..., reason: b.int | None = ..., error: b.str | None = ..., died_ms: b.int | None = ...) -> None: ...
+    blocks_key: b.bool
+    def __init__(self, *, partition: b.int | None = ..., number: b.int | None = ..., event: StoredEvent | None = ..., deliveries: b.int | None = ..., failures: b.int | None = ..., reason: b.int | None = ..., error: b.str | None = ..., died_ms: b.int | None = ..., blocks_key: b.bool | None = ...) -> None: ...
 
 class DeadLetterSelection(Message):
     topic: b.str
@@ -1712,7 +1719,8 @@ class JobSelector(Message):
     failed_before_ms: b.int
     partition: b.int
     number: b.int
-    def __init__(self, *, states: Iterable[b.int] | None = ..., id_prefix: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., from_ms: b.int | None = ..., to_ms: b.int | None = ..., error_contains: b.str | None = ..., error_pattern: b.str | None = ..., failed_after_ms: b.int | None = ..., failed_before_ms: b.int | None = ..., partition: b.int | None = ..., number: b.int | None = ...) -> None: ...
+    blocks_key: b.bool
+    def __init__(self, *, states: Iterable[b.int] | None = ..., id_prefix: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., from_ms: b.int | None = ..., to_ms: b.int | None = ..., error_contains: b.str | None = ..., error_pattern: b.str | None = ..., failed_after_ms: b.int | None = ..., failed_before_ms: b.int | None = ..., partition: b.int | None = ..., number: b.int | None = ..., blocks_key: b.bool | None = ...) -> None: ...
 
 class Job(Message):
     event: StoredEvent
@@ -1729,7 +1737,8 @@ class Job(Message):
     failed_ms: b.int
     cancelling: b.bool
     ended_ms: b.int
-    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ..., failed_ms: b.int | None = ..., cancelling: b.bool | None = ..., ended_ms: b.int | None = ...) -> None: ...
+    blocks_key: b.bool
+    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ..., failed_ms: b.int | None = ..., cancelling: b.bool | None = ..., ended_ms: b.int | None = ..., blocks_key: b.bool | None = ...) -> None: ...
 
 class JobsListRequest(Message):
     topic: b.str
@@ -1942,6 +1951,7 @@ RECORD_OUTCOME_WAITING: Final = 3
 RECORD_OUTCOME_ELAPSED: Final = 4
 RECORD_OUTCOME_SIGNALLED: Final = 5
 RECORD_OUTCOME_LATE: Final = 6
+RECORD_OUTCOME_RESTARTED: Final = 7
 JOB_STATUS_UNSPECIFIED: Final = 0
 JOB_STATUS_PENDING: Final = 1
 JOB_STATUS_READY: Final = 2
@@ -1970,7 +1980,13 @@ class RecordWrite(Message):
     awaited: MutableSequence[b.str]
     suspension: WorkflowSuspension
     restart: WorkflowRestart
-    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ...) -> None: ...
+    finish: WorkflowFinish
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ..., suspension: WorkflowSuspension | None = ..., restart: WorkflowRestart | None = ..., finish: WorkflowFinish | None = ...) -> None: ...
+
+class WorkflowFinish(Message):
+    run: b.int
+    signals: MutableSequence[b.int]
+    def __init__(self, *, run: b.int | None = ..., signals: Iterable[b.int] | None = ...) -> None: ...
 
 class WorkflowRestart(Message):
     steps: b.int
@@ -2075,7 +2091,8 @@ class RecordsSignalRequest(Message):
     value: b.bytes
     request_id: RequestId
     sent_ms: b.int
-    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ..., sent_ms: b.int | None = ...) -> None: ...
+    start: b.bytes
+    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ..., sent_ms: b.int | None = ..., start: b.bytes | None = ...) -> None: ...
 
 class RecordsSignalResponse(Message):
     outcome: b.int

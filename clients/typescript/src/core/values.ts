@@ -12,7 +12,10 @@ export type Key = string | Uint8Array;
  */
 export type Value = string | Uint8Array | number | boolean | object | null;
 
-/** Milliseconds, or text such as "90s", "1.5h" or "1d12h". The units are ms, s, m, h, d and w. */
+/**
+ * Milliseconds, or text such as "90s", "1.5h" or "1d12h". The units are ms, s, m or min, h, d and
+ * w. An option that says how long data is kept rejects "6m", which may be meant as months.
+ */
 export type Duration = number | string;
 
 /** An object of options, each of which may be absent or undefined. */
@@ -54,11 +57,11 @@ export function decodeText(bytes: Uint8Array): string {
   return utf8.decode(bytes);
 }
 
-const units: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, h: 3600e3, d: 86_400e3, w: 604_800e3 };
+const units: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, min: 60e3, h: 3600e3, d: 86_400e3, w: 604_800e3 };
 
 export function millis(duration: Duration): number {
   let ms = typeof duration === "number" ? duration : Number.NaN;
-  if (typeof duration === "string" && /^(\d+(\.\d+)?(ms|[smhdw]) ?)+$/.test(duration)) {
+  if (typeof duration === "string" && /^(\d+(\.\d+)?(ms|min|[smhdw]) ?)+$/.test(duration)) {
     ms = 0;
     for (const [, count, unit = ""] of duration.matchAll(/([\d.]+)([a-z]+)/g)) {
       ms += Math.round(Number(count) * (units[unit] ?? 0));
@@ -76,6 +79,19 @@ export function delayMillis(delay: Duration): number {
 /** Converts a duration for a field of a request. */
 export function durationField(duration: Duration | undefined): bigint | undefined {
   return duration === undefined ? undefined : BigInt(millis(duration));
+}
+
+/** Is like `durationField`, for a duration after which data is deleted. */
+export function retentionField(duration: Duration | undefined): bigint | undefined {
+  const field = durationField(duration);
+  const [, count, rest = ""] = /^([\d.]+)m ?([\d.]+[dw].*)?$/.exec(String(duration)) ?? [];
+  if (!Number(count)) return field;
+  // The longest month ensures that the suggestion never deletes data early.
+  const days = Math.ceil(31 * Number(count));
+  throw invalid(
+    `${inspect(duration)} is ambiguous, because m can mean minutes or months`,
+    `write "${count}min${rest}" for minutes, or "${days}d${rest}" for months`,
+  );
 }
 
 /** Converts a time for a field of a request, in which 0 means that no time is set. */

@@ -18,7 +18,10 @@ export class Snooze extends Error {
 }
 shareAcrossCopies(Snooze, "Snooze");
 
-/** Throw this from a handler to move the job to the dead-letter queue, without further attempts. */
+/**
+ * Throw this from a handler to move the job to the dead-letter queue, without further attempts. Unlike
+ * any other dead job of an ordered group, that one does not block its key.
+ */
 export class GiveUp extends Error {
   override name = "GiveUp";
 }

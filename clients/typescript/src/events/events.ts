@@ -18,6 +18,7 @@ import {
 } from "../core/values.js";
 import * as api from "../gen/almanac/v1/events_pb.js";
 import { conditionText, type InKeyspace } from "../keys/keys.js";
+import { isInStep } from "./origin.js";
 
 /** When an event is due. Set at most one of the two; the default is now, as is a negative delay. */
 export type Timing = Optional<{ delay: Duration; at: Date }>;
@@ -37,10 +38,10 @@ export type EventOptions = Timing &
     /** The ordering key. An ordered group runs the events of a key one at a time. */
     key: Key;
     headers: EventHeaders;
-    /** Replaces the pending event with the same ID. */
+    /** Replaces the unfinished event with the same ID, after the attempt that may be running. */
     replace: boolean;
     /**
-     * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished or dead,
+     * Makes this event a duplicate exactly if the newest one with its ID and key is unfinished,
      * however old that is. It needs `id`, and excludes `replace`.
      */
     unique: "unfinished";
@@ -59,7 +60,11 @@ export interface Handle {
   readonly handle: string;
 }
 
-/** An event's ID and ordering key, a job, or a result of `publish` or `listEvents`. */
+/**
+ * An event's ID and ordering key, a job, a task's handle, or a result of `publish` or `listEvents`.
+ * If `key` is absent, and no event without a key has the ID, the cluster looks under all keys. It
+ * refuses several matches. An empty `key` names only the event without a key.
+ */
 export type EventRef = { readonly id: string; readonly key?: Key | undefined } | Handle;
 
 export type PublishOutcome = "published" | "duplicate" | "replaced";
@@ -202,12 +207,25 @@ export function decodeHeaders(headers: readonly { name: string; value: Uint8Arra
   return Object.fromEntries(headers.map(({ name, value }) => [name, value]));
 }
 
+/** Marks a task's handle, for which an absent key means that the job has none. */
+export const knowsKey: unique symbol = Symbol.for("almanac.knowsKey");
+
 export function encodeRef(ref: EventRef): MessageInitShape<typeof api.EventRefSchema> {
   if (typeof ref !== "object") throw invalid("an event must be identified by an object", 'use { id: "…" }');
-  if (!("handle" in ref)) return { messageId: checkText("id", ref.id), orderingKey: encodeKey(ref.key ?? "") };
+  if (!("handle" in ref)) {
+    const search = ref.key == null && !(knowsKey in ref);
+    return { messageId: checkText("id", ref.id), orderingKey: encodeKey(ref.key ?? ""), search };
+  }
   const [, dueMs, sequence] = /^(\d+)-(\d+)$/.exec(ref.handle) ?? [];
   if (!dueMs || !sequence) throw invalid(`"${ref.handle}" is not the handle of an event`);
   return { partition: ref.partition, handle: { dueMs: BigInt(dueMs), sequence: BigInt(sequence) } };
+}
+
+/** A step's cancel is repeatable, so that a later run cannot move on to the job of another key. */
+export function encodeCancelRef(ref: EventRef): MessageInitShape<typeof api.EventRefSchema> {
+  const encoded = encodeRef(ref);
+  if (encoded.search && isInStep()) encoded.repeatable = true;
+  return encoded;
 }
 
 export function formatHandle(position: api.Position | undefined): string {

@@ -1,6 +1,6 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { shareAcrossCopies } from "../core/copies.js";
-import { AlmanacError } from "../core/errors.js";
+import { AlmanacError, invalid } from "../core/errors.js";
 import { checkName, decodeStored, encodeStored } from "../core/stored.js";
 import { enumName, toDate } from "../core/values.js";
 import * as api from "../gen/almanac/v1/records_pb.js";
@@ -15,8 +15,8 @@ export type FailedStatus = "dead" | "cancelled" | "finished" | "unknown";
 /** A job that sleeps or waits for a signal is "snoozed". */
 export type JobStatus = "pending" | "ready" | "running" | "backoff" | "snoozed" | "succeeded" | FailedStatus;
 
-/** A signal is "late" if its event is cancelled, or all groups have finished it. */
-export type SignalOutcome = "sent" | "duplicate" | "late";
+/** Only a job that is not a workflow can have a "duplicate", whose name keeps its first value. */
+export type SignalOutcome = "sent" | "duplicate";
 
 export interface JobState<Result = unknown> {
   readonly status: JobStatus;
@@ -40,7 +40,7 @@ const failures: Record<FailedStatus, [message: string, remedy: string]> = {
     "the job has no stored outcome: its worker stores no results, or it was skipped, purged or expired",
     "start its worker with { results: true }, or raise the topic's retention",
   ],
-  unknown: ["the job does not exist, or has expired", "if it has an ordering key, pass { id, key }"],
+  unknown: ["the job does not exist, or has expired", "check its ID and its ordering key"],
 };
 
 /** A job has ended without a result. The reason is "job_failed". */
@@ -94,6 +94,11 @@ export function encodeSignal(
   return { topic, event: encodeRef(event), name: checkName(name), value: encodeStored(`signal "${name}"`, value) };
 }
 
+/** It throws if the signal is late. */
 export function decodeSignalOutcome(outcome: api.RecordOutcome): SignalOutcome {
+  if (outcome === api.RecordOutcome.LATE) {
+    const remedy = "handle this error as a signal that has come too late, or use signalOrStart";
+    throw invalid("the signal was not stored, because its job has ended", remedy);
+  }
   return outcome === api.RecordOutcome.DONE ? "sent" : enumName(api.RecordOutcome, outcome);
 }

@@ -1,6 +1,6 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "../core/errors.js";
-import { type Duration, durationField, type Optional, timeField } from "../core/values.js";
+import { type Duration, durationField, type Optional, retentionField, timeField } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
 import { type CreateTopicRequestSchema, Events, StartRule, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { type GroupStartSchema, Groups, type GroupsCreateRequestSchema } from "../gen/almanac/v1/groups_pb.js";
@@ -78,7 +78,7 @@ export async function updateTopic(
 }
 
 function topicSettings(options: TopicOptions) {
-  return { retentionMs: durationField(options.retention), dedupWindowMs: durationField(options.dedupWindow) };
+  return { retentionMs: retentionField(options.retention), dedupWindowMs: retentionField(options.dedupWindow) };
 }
 
 export async function createGroup(
@@ -132,7 +132,7 @@ export function groupSettings(options: GroupOptions) {
     maxInFlight: countField("maxInFlight", options.maxInFlight),
     rateEvents: options.rateEvents,
     keyInFlight: countField("keyInFlight", options.keyInFlight),
-    deadRetentionMs: durationField(options.deadRetention),
+    deadRetentionMs: retentionField(options.deadRetention),
   };
 }
 

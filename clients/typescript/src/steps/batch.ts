@@ -21,9 +21,8 @@ export interface Children {
   readonly prepare: () => Promise<void>;
 }
 
-/** Identifies published children. Each attempt names the topic and group, which a restore may rename. */
+/** Identifies published children. */
 export interface Batch extends Pick<Children, "topic" | "group"> {
-  readonly originalTopic: string;
   readonly idPrefix: string;
   /** The ordering key of each child, in base64. */
   readonly keys: string[];
@@ -71,7 +70,7 @@ export async function readBatch(
   batch: Batch,
   indexes: number[],
 ): Promise<{ ended: JobRecord[]; unfinished: number[] }> {
-  const { topic, originalTopic, group } = batch;
+  const { topic, group } = batch;
   const policy = { kind: "read", patient: true, signal: job.abort.signal } as const;
   const ended: JobRecord[] = [];
   let unfinished = indexes;
@@ -80,12 +79,7 @@ export async function readBatch(
     const { records, incomplete } = await job.whileHeld(({ connection }) =>
       connection.call(Records.method.await, { topic, group, events, waitMs: 0n }, policy),
     );
-    for (const record of records) {
-      if (endStatus(record) === "unknown" && topic !== originalTopic) {
-        throw invalid(`the children were published to topic "${originalTopic}", and one is unknown in "${topic}"`);
-      }
-      ended[unfinished[record.index] as number] = record;
-    }
+    for (const record of records) ended[unfinished[record.index] as number] = record;
     unfinished = unfinished.filter((i) => !ended[i]);
     if (!incomplete) break;
   }

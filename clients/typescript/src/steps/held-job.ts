@@ -9,6 +9,7 @@ export interface RecordChange {
   readonly value?: Uint8Array | undefined;
   readonly suspension?: { steps: number; signals: number; cancelling: boolean; untilMs: bigint };
   readonly restart?: { steps: number; signals: number[] };
+  readonly finish?: { run: number; signals: number[] };
 }
 
 /** What steps need from the worker that holds their job. The worker's Lease implements it. */

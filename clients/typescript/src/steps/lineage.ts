@@ -1,9 +1,10 @@
 import { decodeHeaders, type EventHeaders, encodeHeaders } from "../events/events.js";
+import { stepKeyFor } from "../events/origin.js";
 import type { Child } from "./batch.js";
 import type { HeldJob } from "./held-job.js";
-import { currentStepKey } from "./nesting.js";
 
 const seedHeader = "almanac-seed";
+const originHeader = "almanac-origin";
 /** An event may have 1,024 headers, and the client may add its trace context. */
 const maxHeaders = 1023;
 
@@ -27,12 +28,15 @@ export function withLineage(parent: HeldJob, callKey: string, children: Child[],
 }
 
 /**
- * Seeds the idempotency keys of a job that a workflow's step enqueues, so that they are the same if a
- * restored workflow repeats the step. The ID must be the caller's own: only then are two equal
- * enqueues one job, which may have one key.
+ * Seeds the idempotency keys of a job that a step enqueues, so that they are the same if the step is
+ * repeated after a restore. The ID must be the caller's own: only then are two equal enqueues one
+ * job, which may have one key. Successive jobs that reuse an ID must not share their keys, so they
+ * get only an origin, which keeps a repeated step from undoing a cancel.
  */
-export function withSeed(headers: EventHeaders, orderingKey: string, id: string): EventHeaders {
-  const stepKey = currentStepKey();
-  if (stepKey === undefined || seedHeader in headers || Object.keys(headers).length >= maxHeaders) return headers;
-  return { ...headers, [seedHeader]: `${stepKey}/${orderingKey}/${id}` };
+export function withSeed(headers: EventHeaders, orderingKey: string, id: string, reusesId: boolean): EventHeaders {
+  const stepKey = stepKeyFor(id);
+  const name = reusesId ? originHeader : seedHeader;
+  const hasOwn = seedHeader in headers || name in headers;
+  if (stepKey === undefined || hasOwn || Object.keys(headers).length >= maxHeaders) return headers;
+  return { ...headers, [name]: `${stepKey}/${orderingKey}/${id}` };
 }

@@ -2,12 +2,13 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
+import { withOrigin } from "../events/origin.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
 // A call inside a step is an error: a replay would skip it, and a workflow's sleep would wait for
 // that step. The owner is the attempt, because a step may run the jobs of another worker.
 
-/** What a workflow's step offers to the code that runs inside it. */
+/** What a step offers to the code that runs inside it. */
 export interface StepContext {
   readonly idempotencyKey: string;
   /** Only a step with a time limit of its own has one. */
@@ -17,7 +18,7 @@ export interface StepContext {
 interface StepScope {
   readonly owner: object;
   readonly name: string;
-  readonly context: StepContext | undefined;
+  readonly context: StepContext;
   running: boolean;
 }
 
@@ -48,12 +49,12 @@ export function enclose<A>(
   owner: object,
   name: string,
   run: (argument: A) => unknown,
-): (argument: A, context?: StepContext) => Promise<unknown> {
+): (argument: A, context: StepContext) => Promise<unknown> {
   if (typeof run !== "function") throw markMisuse(invalid(`the step "${name}" needs a function`));
   return async (argument, context) => {
     const step = { owner, name, context, running: true };
     try {
-      const result = await scopes.run(step, run, argument);
+      const result = await scopes.run(step, () => withOrigin(context.idempotencyKey, () => run(argument)));
       return checkUsage(() => checkResult(result));
     } finally {
       step.running = false;
@@ -65,12 +66,6 @@ export function enclose<A>(
 export function currentStep(owner: object): string | undefined {
   const step = scopes.getStore();
   return step?.owner === owner && step.running ? step.name : undefined;
-}
-
-/** Returns the idempotency key of the workflow's step that is making the current call, if any is. */
-export function currentStepKey(): string | undefined {
-  const step = scopes.getStore();
-  return step?.running ? step.context?.idempotencyKey : undefined;
 }
 
 const misplacedSignal =

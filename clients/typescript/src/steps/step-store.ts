@@ -6,6 +6,7 @@ import { type JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/r
 import type { Transaction } from "../transactions/transaction.js";
 import { commitStep } from "./commit.js";
 import type { HeldJob } from "./held-job.js";
+import type { StepContext } from "./nesting.js";
 import { markPermanent } from "./permanent.js";
 
 /** The record of a running job. Each operation returns what is stored under its name, or stores it. */
@@ -22,27 +23,32 @@ export class StepStore {
     this.#merge(record);
   }
 
-  async step(name: string, run: (idempotencyKey: string) => unknown): Promise<Uint8Array> {
+  async step(name: string, run: (idempotencyKey: string, context: StepContext) => unknown): Promise<Uint8Array> {
     const stored = this.#values.get(name);
     if (stored) return stored;
-    const value = encodeStep(name, await run(idempotencyKey(this.#key, name)));
+    const context = this.#context(name);
+    const value = encodeStep(name, await run(context.idempotencyKey, context));
     const outcome = await this.#write(name, value);
     if (outcome === RecordOutcome.DONE) return value;
     await this.#reload();
     return this.#values.get(name) ?? missing(name);
   }
 
-  async transaction(name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
+  async transaction(name: string, run: (tx: Transaction, context: StepContext) => unknown): Promise<Uint8Array> {
     const stored = this.#values.get(name);
     if (stored) return stored;
     const outcome = await commitStep(this.#job, {
       keyspace: this.#keyspace,
-      run: async (tx) => ({ name, value: encodeStep(name, await run(tx)) }),
+      run: async (tx) => ({ name, value: encodeStep(name, await run(tx, this.#context(name))) }),
       findStored: () => this.#reload().then(() => this.#values.get(name)),
     });
     if ("error" in outcome) throw outcome.error;
     this.#job.failures = 0;
     return outcome;
+  }
+
+  #context(name: string): StepContext {
+    return { idempotencyKey: idempotencyKey(this.#key, name), signal: undefined };
   }
 
   async #write(name: string, value: Uint8Array): Promise<RecordOutcome> {

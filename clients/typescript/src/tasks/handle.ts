@@ -5,7 +5,7 @@ import { AlmanacError, hasReason, invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
 import { millis } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
-import { type CancelOptions, type CancelOutcome, formatTaskHandle } from "../events/events.js";
+import { type CancelOptions, type CancelOutcome, formatTaskHandle, knowsKey } from "../events/events.js";
 import { JobError, type JobState, type SignalOutcome } from "../events/records.js";
 import type { Transaction } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
@@ -28,14 +28,29 @@ export class TaskHandle<Result = unknown> {
    */
   readonly duplicate: boolean | undefined;
   readonly #client: Backend;
+  /** Whether the ID can still name an earlier job, until the relay has applied the row. */
+  readonly #mayLag: boolean;
 
   /** @internal */
-  constructor(client: Backend, queue: string, id: string, key: string | undefined, duplicate?: boolean) {
+  constructor(
+    client: Backend,
+    queue: string,
+    id: string,
+    key: string | undefined,
+    duplicate?: boolean,
+    mayLag = false,
+  ) {
     this.#client = client;
+    this.#mayLag = mayLag;
     this.queue = queue;
     this.id = id;
     this.key = key;
     this.duplicate = duplicate;
+  }
+
+  /** @internal */
+  get [knowsKey](): true {
+    return true;
   }
 
   /** The status is "unknown" while the job is in the outbox, after a rollback, and once it has expired. */
@@ -56,9 +71,18 @@ export class TaskHandle<Result = unknown> {
     }
   }
 
-  /** Like `almanac.result`, but it also waits for a job that does not exist yet. */
+  /**
+   * Like `almanac.result`, but it also waits for a job that does not exist yet. It fails with
+   * "invalid_argument" if the handle comes from an enqueue with both `id` and `database`.
+   */
   async result(options: CallOptions = {}): Promise<Result> {
     rejectUnknown("result", options);
+    if (this.#mayLag) {
+      throw invalid(
+        `cannot wait for the job ${this}, because its ID may name an earlier job while it is in the outbox`,
+        "enqueue it without an id; or if the ID is new, rebuild the handle with almanac.taskHandle",
+      );
+    }
     const { signal, timeout = this.#client.connection.timeout } = options;
     const deadline = now() + millis(timeout);
     for (let retries = 0; ; retries++) {

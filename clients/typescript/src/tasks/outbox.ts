@@ -3,6 +3,7 @@ import { checkName, encodeStored } from "../core/stored.js";
 import { decodeText, type Optional, toDate } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
 import { encodeEvent, type NewEvent } from "../events/events.js";
+import { noteCancel } from "../events/origin.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { adapt, type DatabaseTransaction, sqlState } from "./database.js";
 
@@ -49,6 +50,7 @@ interface JobAddress {
 }
 
 export async function cancelInDatabase(database: DatabaseTransaction, job: JobAddress): Promise<void> {
+  noteCancel(job);
   const statement = "SELECT count(almanac.cancel($1::text, $2::text, nullif($3::text, '')))";
   await adapt(database).query(statement, [job.queue, job.id, job.key ?? ""]);
 }

@@ -15,9 +15,9 @@ import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
 import { runWorkflow } from "../workflows/runner.js";
 import type { Backend } from "./backend.js";
-import { group } from "./format.js";
+import { cronHeader, group, schedulePrefix } from "./format.js";
 import type { Queue } from "./queue.js";
-import { backoffRange, defaults, maxRetryDelay, type TaskOptions } from "./settings.js";
+import { backoffRange, defaults, isScheduled, maxRetryDelay, type TaskOptions } from "./settings.js";
 import { syncRules, syncSettings } from "./sync.js";
 
 /** The share by which a backoff varies in either direction, as a group's own does. */
@@ -74,6 +74,8 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     return outer(call, () => run.notingError(() => wrap(call, run, attempt, depth + 1)));
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
+  // Only the group limits the retries of these runs, so that a newer worker that has added their rule gets them.
+  const refusedRuns = new WeakSet<Job>();
   return {
     topic: queue.name,
     group,
@@ -81,7 +83,15 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
       const header = taskName(job);
       const workflow = header.startsWith(workflowPrefix);
       const call = { queue: queue.name, task: workflow ? header.slice(workflowPrefix.length) : header, workflow, job };
-      const around = (attempt: Attempt): Promise<unknown> => wrap(call, run, () => invoke(queue, header, job, attempt));
+      const checked = async (attempt: Attempt): Promise<unknown> => {
+        // A run that has stored a step continues, because it may already have had effects.
+        if (isUnstatedRun(queue, call) && (await run.loadRecord()).steps.length === 0) {
+          refusedRuns.add(job);
+          throw unstatedRule(call);
+        }
+        return invoke(queue, header, job, attempt);
+      };
+      const around = (attempt: Attempt): Promise<unknown> => wrap(call, run, () => checked(attempt));
       if (workflow) {
         const options = optionsOf(job);
         const shortestBackoff = (failures: number): number => (1 - maxJitter) * meanBackoff(queue, options, failures);
@@ -97,9 +107,22 @@ function taskSource(queue: Queue, keyspace: string, middleware: readonly Middlew
     },
     applyRules: (stopping) => syncRules(queue, false, stopping),
     timeout: (job) => jobTimeout(optionsOf(job).timeout),
-    attempts: (job) => attemptsOf(queue, optionsOf(job)),
-    retry: (job, failures) => retry(queue, optionsOf(job), failures),
+    attempts: (job) => (refusedRuns.has(job) ? Infinity : attemptsOf(queue, optionsOf(job))),
+    retry: (job, failures) => retry(queue, refusedRuns.has(job) ? {} : optionsOf(job), failures),
   };
+}
+
+/** Reports whether a job comes from a cron rule, although the program serves its task without one. */
+function isUnstatedRun({ tasks }: Queue, { job, task }: TaskCall): boolean {
+  if (job.header(cronHeader) === undefined || !tasks.get(taskName(job))?.handler) return false;
+  // A task and a workflow of the same name share one rule.
+  return ![task, workflowPrefix + task].some((header) => isScheduled(tasks.get(header)?.options ?? {}));
+}
+
+function unstatedRule({ queue, task }: TaskCall): AlmanacError {
+  // The remedy is part of the message, because lists of failed jobs show only that.
+  const problem = `this worker does not state the cron rule "${schedulePrefix}${task}" of queue "${queue}"`;
+  return invalid(`${problem}; if it is obsolete, call sync({ prune: true }) after the deploy`);
 }
 
 /** Finds a job's handler, and passes it to `attempt`. */

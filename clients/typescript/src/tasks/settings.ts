@@ -1,10 +1,11 @@
 import { invalid } from "../core/errors.js";
 import { rejectUnknown } from "../core/options.js";
-import { type Duration, millis, type Optional } from "../core/values.js";
+import { type Duration, millis, type Optional, retentionField } from "../core/values.js";
 import type { ScheduleDefinition } from "../events/schedules.js";
 import type { GroupOptions, TopicOptions } from "../events/topics.js";
 import { jobTimeout } from "../worker/attempt.js";
 import type { Job } from "../worker/job.js";
+import { checkWeekdays } from "./cron.js";
 
 type Retries = Optional<{
   /** The number of failures after which a job is dead. The default of 36 lasts about a day. */
@@ -20,7 +21,7 @@ export type QueueOptions = Retries &
   Optional<{
     /** How long finished jobs and their results are kept. The default is 7 days, and 0 is forever. */
     retention: Duration;
-    /** How long dead jobs are kept. The default is 30 days. */
+    /** How long dead jobs are kept. By default, and with 0, they stay until they are purged. */
     deadRetention: Duration;
   }>;
 
@@ -52,7 +53,7 @@ export interface Definition {
   handler?: TaskHandler<unknown[], unknown, unknown>;
 }
 
-export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d", deadRetention: "30d" };
+export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d" };
 
 export const maxRetryDelay = millis("365d");
 
@@ -60,7 +61,8 @@ export function checkQueueOptions(options: QueueOptions): void {
   rejectUnknown("queue", options);
   checkRetries(options);
   const { retention, deadRetention, dedupWindow, ackDeadline } = options;
-  for (const duration of [retention, deadRetention, dedupWindow, ackDeadline]) millis(duration ?? 0);
+  for (const duration of [retention, deadRetention, dedupWindow]) retentionField(duration);
+  millis(ackDeadline ?? 0);
 }
 
 export function checkTaskOptions(options: TaskOptions): void {
@@ -69,6 +71,7 @@ export function checkTaskOptions(options: TaskOptions): void {
   jobTimeout(options.timeout);
   const { cron, every, timeZone, catchUp, overlap, parse } = options;
   if (cron !== undefined && every !== undefined) throw invalid("cron and every must not both be set");
+  if (cron !== undefined) checkWeekdays(cron);
   if (!isScheduled(options) && (timeZone ?? catchUp ?? overlap) !== undefined) {
     throw invalid("timeZone, catchUp and overlap need a rule");
   }

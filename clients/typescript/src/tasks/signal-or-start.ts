@@ -3,10 +3,15 @@ import { Abort, abortable, onAbort, sleep } from "../core/abort.js";
 import { now, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError, cancelled, hasReason } from "../core/errors.js";
 import { millis } from "../core/values.js";
-import { type EventOptions, encodeRef, formatTaskHandle, type Published } from "../events/events.js";
-import { decodeSignalOutcome, encodeSignal, type SignalOutcome } from "../events/records.js";
+import { type EventOptions, type EventRef, encodeRef, formatTaskHandle, type Published } from "../events/events.js";
+import { encodeSignal } from "../events/records.js";
 import { EventRefSchema } from "../gen/almanac/v1/events_pb.js";
-import { Records, type RecordsSignalRequest, RecordsSignalRequestSchema } from "../gen/almanac/v1/records_pb.js";
+import {
+  RecordOutcome,
+  Records,
+  type RecordsSignalRequest,
+  RecordsSignalRequestSchema,
+} from "../gen/almanac/v1/records_pb.js";
 import { type CallOptions, policyOf } from "../transport/call.js";
 import { backoff } from "../transport/retry.js";
 import type { Backend } from "./backend.js";
@@ -22,6 +27,16 @@ interface Destination {
 
 /** The event that starts the workflow. */
 type Start = EventOptions & { readonly id: string; readonly key?: string | undefined };
+
+const maxStartBytes = 255 * 1024;
+
+/** Returns the arguments with which the node restarts a workflow that has not read the signal. */
+function encodeStart(payload: Uint8Array): Uint8Array {
+  const start = Buffer.concat([Buffer.from('{"args":'), payload, Buffer.from("}")]);
+  if (start.length <= maxStartBytes) return start;
+  const message = `the arguments of signalOrStart need ${start.length} bytes, but the limit is ${maxStartBytes}`;
+  throw new AlmanacError("too_large", message, { remedy: "store the value elsewhere, and pass a reference to it" });
+}
 
 /** One call of `signalOrStart`. */
 export class SignalDelivery {
@@ -44,6 +59,7 @@ export class SignalDelivery {
   /** Returns the job that has stored the signal. */
   async run(payload: Uint8Array): Promise<Published> {
     const { client } = this.#queue;
+    this.#request.start = encodeStart(payload);
     for (let repeats = 0; ; repeats++) {
       const job = await this.#try(payload);
       if (job) return job;
@@ -59,18 +75,31 @@ export class SignalDelivery {
 
   /** Returns undefined only if the signal was certainly not stored, because its job was gone. */
   async #try(payload: Uint8Array): Promise<Published | undefined> {
-    const { client, name } = this.#queue;
     try {
       await this.#createQueue();
-      const job = await client.publish(name, payload, { ...this.#start, unique: "unfinished", ...this.#limits() });
+      const job = await this.#enqueue(payload);
       if (job.outcome === "duplicate" && !(await this.#isListening(job))) return undefined;
       const outcome = await this.#signal(job);
-      if (outcome === "duplicate") throw this.#notStored("already_exists", "has the ID of a task", "use another ID");
-      return outcome === "sent" ? job : undefined;
+      if (outcome === RecordOutcome.DUPLICATE) {
+        throw this.#notStored("already_exists", "has the ID of a task", "use another ID");
+      }
+      return outcome === RecordOutcome.DONE ? job : undefined;
     } catch (error) {
       if (!hasReason(error, "not_found")) throw error;
       this.#queue.noteFailure(error); // The job has expired, or its queue was deleted.
       return undefined;
+    }
+  }
+
+  async #enqueue(payload: Uint8Array): Promise<Published> {
+    const { client, name } = this.#queue;
+    try {
+      return await client.publish(name, payload, { ...this.#start, unique: "unfinished", ...this.#limits() });
+    } catch (error) {
+      // If a dead or cancelling workflow has caused the refusal, this throws the reason for that.
+      if (hasReason(error, "invalid_argument"))
+        await this.#isListening({ id: this.#start.id, key: this.#start.key ?? "" });
+      throw error;
     }
   }
 
@@ -91,7 +120,7 @@ export class SignalDelivery {
   }
 
   /** The cluster would store a signal for a dead or cancelling workflow, which might never read it. */
-  async #isListening(job: Published): Promise<boolean> {
+  async #isListening(job: EventRef): Promise<boolean> {
     const { client, name } = this.#queue;
     const state = await client.getJob(name, group, job, this.#limits()).catch((error) => {
       // The group is missing until a worker starts, if the producer may not create it.
@@ -112,11 +141,11 @@ export class SignalDelivery {
    * Addresses the job by its position. With the ID, the retry after a lost response could reach the
    * job's successor, and store the signal a second time.
    */
-  async #signal(job: Published): Promise<SignalOutcome> {
+  async #signal(job: Published): Promise<RecordOutcome> {
     const request = { ...this.#request, event: create(EventRefSchema, encodeRef(job)) };
     const policy = policyOf("write", this.#limits());
     const { outcome } = await this.#queue.client.connection.call(Records.method.signal, request, policy);
-    return decodeSignalOutcome(outcome);
+    return outcome;
   }
 
   #limits(): CallOptions {

@@ -28,6 +28,9 @@ const extraDeliveries = 15;
 /** The most that a group allows. */
 const deliveryLimit = 1_000_000;
 
+/** The retention of dead jobs, 30 days, that the clients up to 0.5.0 gave to a new queue. */
+const oldDeadRetentionMs = 2_592_000_000n;
+
 /** Creates what is missing, and alters nothing. */
 export async function createQueue(queue: Declaration): Promise<void> {
   await ensureTopic(queue);
@@ -63,6 +66,7 @@ async function syncGroup(queue: Declaration, signal?: AbortSignal): Promise<void
   });
   if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
   if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
+  if (existing.deadRetentionMs === oldDeadRetentionMs) policy.deadRetentionMs ??= 0n;
   if (differences(policy, existing).length === 0) return;
   await client.connection.call(Groups.method.alter, { topic, group, policy }, { kind: "idempotent", signal });
 }
@@ -86,7 +90,6 @@ async function ensureGroup(queue: Declaration, signal?: AbortSignal): Promise<Gr
   const request = groupRequest(name, group, {
     ...options,
     ...backoffRange(options, defaults),
-    deadRetention: options.deadRetention ?? defaults.deadRetention,
     maxAttempts,
     maxDeliveries: deliveriesFor(maxAttempts),
   });

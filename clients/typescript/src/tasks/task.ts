@@ -120,7 +120,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   /**
    * Sends a signal to the workflow with the ID from `using`. If none is unfinished, it first starts one
    * with `args`. It fails with "workflow_dead" or "workflow_cancelling" if such a workflow has the ID.
-   * A signal that arrives just as the function returns stays unread, which the worker usually reports.
+   * If the function returns before it has received the signal, the job restarts with `args`.
    */
   async signalOrStart(
     this: Workflow<Args, Result>,
@@ -184,9 +184,8 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #headers(): EventHeaders {
     const { id, replace, unique, key = "", headers = {} } = this.#event;
-    // Successive jobs with one ID must not share their idempotency keys.
     const reusesId = replace || unique !== undefined;
-    return id === undefined || reusesId ? headers : withSeed(headers, key, id);
+    return id === undefined ? headers : withSeed(headers, key, id, reusesId);
   }
 
   #nextId(): string {
@@ -197,6 +196,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
 
   #handle(id: string, published: Published | undefined): TaskHandle<Stored<Result>> {
     const duplicate = published && published.outcome === "duplicate";
-    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate);
+    const mayLag = Boolean(this.#transaction.database) && this.#event.id !== undefined;
+    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key, duplicate, mayLag);
   }
 }

@@ -5,7 +5,7 @@ import { type Duration, millis } from "../core/values.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
-import { describeFailure, givesUp } from "./failures.js";
+import { describeFailure, endsWorkflow, givesUp } from "./failures.js";
 import { isWorkflow, type Job } from "./job.js";
 import type { Lease } from "./lease.js";
 import { reportNotice } from "./notices.js";
@@ -16,6 +16,10 @@ import { holdsWait, postponeWait } from "./stored-waits.js";
 import type { Answer, Update } from "./updater.js";
 
 export const release: Update = { action: DeliveryAction.RELEASE };
+
+function giveUp(error: string, exhausted: boolean): Update {
+  return { action: DeliveryAction.GIVE_UP, error, exhausted };
+}
 
 const maxJobTimeout = millis("24d"); // Node's timers cannot wait longer.
 /** How long a handler or a step may take to end after its time limit. */
@@ -193,7 +197,7 @@ export class JobAttempt<T> implements Run {
     // A workflow first gives that time to a hung step, and must then store its failure.
     const patience = isWorkflow(this.job) ? 2 * abandonDelay : abandonDelay;
     if (!(await settlesWithin(handler, patience))) this.abandon(handler);
-    const answer = this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text, false);
+    const answer = this.timeoutExcused ? this.#answerTo(new Snooze(0)) : this.#fail(text);
     if (mayBeFinal) this.#report(error, answer);
     return answer;
   }
@@ -206,13 +210,14 @@ export class JobAttempt<T> implements Run {
     }
     const permanent = givesUp(job, error);
     if (this.#interrupted && !permanent) return release; // The job itself has not failed.
-    const answer = this.#fail(describeFailure(error, job.steps?.originOf(error)), permanent);
+    const text = describeFailure(error, job.steps?.originOf(error));
+    const answer = permanent ? giveUp(text, endsWorkflow(error)) : this.#fail(text);
     this.#report(error, answer);
     return answer;
   }
 
-  #fail(error: string, permanent: boolean): Update {
-    if (permanent || this.job.outOfAttempts) return { action: DeliveryAction.GIVE_UP, error };
+  #fail(error: string): Update {
+    if (this.job.outOfAttempts) return giveUp(error, true);
     return { action: DeliveryAction.NACK, ...this.source.retry?.(this.job, this.lease.failures + 1), error };
   }
 

@@ -22,6 +22,17 @@ export function givesUp(job: Job, error: unknown): boolean {
   return causedByMisuse(error) && !isWorkflow(job);
 }
 
+const workflowEnds = new WeakSet<GiveUp>();
+
+/** Marks a GiveUp that the worker has made from another error of a workflow, which a later retry may cure. */
+export function markWorkflowEnd(verdict: GiveUp): void {
+  workflowEnds.add(verdict);
+}
+
+export function endsWorkflow(error: unknown): boolean {
+  return error instanceof GiveUp && workflowEnds.has(error);
+}
+
 /** Returns the text that the cluster stores. It omits the job's ID, so that equal failures stay equal. */
 export function describeFailure(error: unknown, step: string | undefined): string {
   const text = withoutClientFrames(print(error)); // They would leave no room for those of the application.

@@ -140,13 +140,15 @@ export class Lease implements HeldJob {
 
   /**
    * Reports the result. It retries while the worker may still hold the job, or until it must stop.
+   * It returns the answer's warning, if that applies.
    */
-  async report(answer: Answer, stopping: AbortSignal): Promise<void> {
+  async report(answer: Answer, stopping: AbortSignal): Promise<Error | undefined> {
     this.#state = "reporting";
     const stopLimit = now() + maxCallTimeout;
     const retryUntil = (): number =>
       Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity);
-    await this.#deliver((updater) => this.#answer(updater, answer), retryUntil, resultBytes(answer));
+    const outcome = await this.#deliver((updater) => this.#answer(updater, answer), retryUntil, resultBytes(answer));
+    return "record" in answer && outcome === RecordOutcome.DONE ? answer.warning : undefined;
   }
 
   /**

@@ -12,10 +12,12 @@ export interface Update {
   readonly action: DeliveryAction;
   readonly durationMs?: bigint;
   readonly error?: string;
+  /** With GIVE_UP: the handler has not given up, so the dead job blocks its key in an ordered group. */
+  readonly exhausted?: boolean;
 }
 
-/** What ends a delivery. */
-export type Answer = Update | { readonly record: RecordChange };
+/** What ends a delivery. The worker reports `warning` if the write has the outcome DONE. */
+export type Answer = Update | { readonly record: RecordChange; readonly warning?: Error | undefined };
 
 type UpdateBatcher = Batcher<Update & { id: string }, Settled>;
 
@@ -84,7 +86,7 @@ export class Updater {
   async write({ id, deadlineMs }: Delivery, change: RecordChange): Promise<RecordOutcome> {
     this.#ackDeadline = Number(deadlineMs);
     const nameBytes = Buffer.byteLength(change.name ?? "");
-    const indexBytes = 2 * (change.restart?.signals.length ?? 0);
+    const indexBytes = 2 * ((change.restart ?? change.finish)?.signals.length ?? 0);
     const bytes = (change.value?.length ?? 0) + nameBytes + indexBytes + id.length + itemOverhead;
     const result = await this.#writes.add({ deliveryId: id, ...change }, bytes);
     if (result?.error) throw itemError(result.error);

@@ -242,8 +242,9 @@ export class PollingWorker<T> implements Worker {
     feed.reporting.set(lease, now());
     feed.unstoredBytes += resultBytes(answer);
     try {
-      await lease.report(answer, stopping);
+      const warning = await lease.report(answer, stopping);
       lease.end();
+      if (warning) onError(warning);
     } catch (error) {
       onError(error);
       if (isOutage(error)) void lease.reportOverdue(answer, stopping).then(() => lease.end());

@@ -46,8 +46,16 @@ export interface Host {
   readonly unanswered: number;
 }
 
+/** The end of a function that has succeeded. The node may restart it for a signal that it has not read. */
+export interface Success {
+  readonly value: unknown;
+  readonly finish: NonNullable<RecordChange["finish"]>;
+  /** It applies only if the job really ends. */
+  readonly warning: Error | undefined;
+}
+
 /** How an attempt has ended. With `record`, the error is no failure, and that write ends the delivery. */
-export type Verdict = { value: unknown } | { error: unknown; record?: RecordChange };
+export type Verdict = Success | { error: unknown; record?: RecordChange };
 
 /** Advances a replayed workflow until its function has ended, or can only wait. */
 export class WorkflowAttempt {
@@ -286,9 +294,10 @@ export class WorkflowAttempt {
       this.#host.onError(new AlmanacError("step_skipped", message, { remedy: "await every step" }));
     }
     if (restart) return this.#restart(restart);
-    const unread = this.#writer.view.signalCount - this.#execution.received.size;
-    if (unread > 0) this.#host.onError(signalsUnread(unread));
-    return { value };
+    const { run, signalCount } = this.#writer.view;
+    const signals = this.#execution.read;
+    const unread = signalCount - signals.length;
+    return { value, finish: { run, signals }, warning: unread > 0 ? signalsUnread(unread) : undefined };
   }
 
   #restart({ entry, signals }: Restart): Verdict {

@@ -5,6 +5,7 @@ import type { StepContext } from "../steps/nesting.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { StepError, setFrames } from "./errors.js";
 import type { ChildResult, Outcome, Published } from "./history.js";
+import type { Interest } from "./interest.js";
 
 interface StepLike<Kind, Argument> {
   readonly kind: Kind;
@@ -58,6 +59,8 @@ export type Open<C extends Call = Call> = C & {
   /** The call's name in the history. */
   readonly id: string;
   readonly at: number;
+  /** Only a receive has it. */
+  readonly interest: Interest | undefined;
   resolve(value: unknown): void;
   reject(error: unknown): void;
 };

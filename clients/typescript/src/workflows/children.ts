@@ -1,5 +1,6 @@
-import { AlmanacError } from "../core/errors.js";
+import { AlmanacError, hasReason } from "../core/errors.js";
 import { countFitting, jsonBytes } from "../core/stored.js";
+import { endStatus } from "../events/records.js";
 import { EventAnswer, Events } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import { type Batch, checkDelay, childOutcome, childRef, publishBatch, readBatch } from "../steps/batch.js";
@@ -97,11 +98,11 @@ export class ChildRunner {
 
   /** Copies the results into the history, because the children may expire before their parent ends. */
   async collect(call: OpenChildren, outcome?: Outcome): Promise<void> {
-    const { ended } = this.#statuses.get(call) as Status;
+    const { batch, ended } = this.#statuses.get(call) as Status;
     const outcomes = outcome ? [outcome] : [];
     const rest = ended.flatMap((record, index) => (call.results[index] ? [] : toResult(record, index)));
     if (rest.some(({ status }) => status === "finished" || status === "unknown")) {
-      const remedy = `raise the retention of the queue "${call.list.topic}"`;
+      const remedy = `raise the retention of the queue "${batch.topic}"`;
       this.#warn(
         new AlmanacError("result_lost", `a result of "${call.id}" is missing, so its child counts as failed`, {
           remedy,
@@ -130,14 +131,34 @@ export class ChildRunner {
     const batch = batchOf(call);
     if (!batch) return;
     const uncopied = [...batch.keys.keys()].filter((index) => !call.results[index]);
-    this.#statuses.set(call, { batch, ...(await readBatch(this.#writer.job, batch, uncopied)) });
+    const { topic } = call.list;
+    const restored = topic === batch.topic ? undefined : await this.#readRestored({ ...batch, topic }, uncopied);
+    this.#statuses.set(call, restored ?? (await this.#read(batch, uncopied)));
+  }
+
+  async #read(batch: Batch, indexes: number[]): Promise<Status> {
+    return { batch, ...(await readBatch(this.#writer.job, batch, indexes)) };
+  }
+
+  /**
+   * Reads children from the queue that the code now names, if a restore has put them there. That comes
+   * first, because the originals may still exist, and belong to the original parent.
+   */
+  async #readRestored(batch: Batch, indexes: number[]): Promise<Status | undefined> {
+    try {
+      const status = await this.#read(batch, indexes);
+      return status.ended.some((record) => endStatus(record) === "unknown") ? undefined : status;
+    } catch (error) {
+      if (hasReason(error, "not_found")) return undefined;
+      throw error;
+    }
   }
 }
 
 function batchOf({ published, hashes, list }: ChildrenCall): Batch | undefined {
   if (!published) return undefined;
   const { queue, idPrefix, keys = hashes.map(() => "") } = published;
-  return { topic: list.topic, group: list.group, originalTopic: queue, idPrefix, keys };
+  return { topic: queue, group: list.group, idPrefix, keys };
 }
 
 function toResult(record: JobRecord, index: number): ChildResult {

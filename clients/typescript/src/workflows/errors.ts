@@ -2,7 +2,7 @@ import { shareAcrossCopies } from "../core/copies.js";
 import { AlmanacError } from "../core/errors.js";
 import { withoutClientFrames } from "../core/frames.js";
 import { GiveUp } from "../core/verdicts.js";
-import { print, withRemedy } from "../worker/failures.js";
+import { markWorkflowEnd, print, withRemedy } from "../worker/failures.js";
 
 /**
  * The final failure of a workflow's step. It has only the type and the message of the original
@@ -97,7 +97,7 @@ export function historyLarge(entries: number, bytes: number): AlmanacError {
 
 export function signalsUnread(count: number): AlmanacError {
   const message = `the workflow has returned with ${count} unread ${count === 1 ? "signal" : "signals"}`;
-  const remedy = "receive them before the end, or continue with flow.restart, which keeps them";
+  const remedy = "receive them before the end, or send them with signalOrStart, which restarts the workflow";
   return new AlmanacError("signal_unread", message, { remedy });
 }
 
@@ -129,6 +129,7 @@ export function fatal(cause: unknown, note = cause instanceof AlmanacError ? cau
   // The cause follows with all frames. Node would elide more than three, because they repeat those.
   const firstFrames = frames.split("\n").slice(1, 4);
   verdict.stack = [`${type}: ${verdict.message}`, ...firstFrames].join("\n");
+  if (!(cause instanceof GiveUp)) markWorkflowEnd(verdict);
   return verdict;
 }
 

@@ -6,6 +6,7 @@ import { markHandled } from "../steps/rejections.js";
 import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
 import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
+import { Interest } from "./interest.js";
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -24,8 +25,6 @@ export class Execution {
   readonly open = new Map<string, Open>();
   /** The calls that no entry has yet. */
   readonly unstored: Began[] = [];
-  /** The indexes of the signals that the function has received. */
-  readonly received = new Set<number>();
   /** The stored failures on which the function has not acted, and which a retry may therefore forget. */
   readonly forgettable = new Set<string>();
   /** The errors of the steps that are not cancellable, as the function has seen them. */
@@ -49,6 +48,8 @@ export class Execution {
   readonly #stored: Map<string, Began>;
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
+  /** The signals that receives have taken. An index repeats if the loser of a race has taken it first. */
+  readonly #receipts: { signal: number; interest: Interest | undefined }[] = [];
   #fault: Error | undefined;
   /** It is unset after its first use. */
   #warnOnce: ((warning: Error) => void) | undefined;
@@ -79,6 +80,18 @@ export class Execution {
     return ![...this.open.values()].every(isCancellable);
   }
 
+  /** The indexes of the signals that have reached the function's code. */
+  get read(): number[] {
+    const used = this.#receipts.filter(({ interest }) => interest?.used);
+    return [...new Set(used.map(({ signal }) => signal))];
+  }
+
+  /** The indexes of the signals that no further receive can take. The loser of a race gives its signal back. */
+  get taken(): Set<number> {
+    const kept = this.#receipts.filter(({ interest }) => !interest?.abandoned);
+    return new Set(kept.map(({ signal }) => signal));
+  }
+
   /** Opens a call. It throws for misuse. */
   begin(call: Call, at: number): Promise<unknown> {
     if (this.end || this.#fault) return new Promise(() => {});
@@ -97,13 +110,14 @@ export class Execution {
       this.unstored.push(began);
     }
     const { at: beganAt, until } = began;
+    const interest = call.kind === "receive" ? new Interest() : undefined;
     const promise = new Promise((resolve, reject) => {
       // Spreading the call into a copy would be one of the largest costs of a step.
-      this.open.set(id, Object.assign(call, { id, at: beganAt, until, resolve, reject }));
+      this.open.set(id, Object.assign(call, { id, at: beganAt, until, interest, resolve, reject }));
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
-    return promise;
+    return interest?.watch(promise) ?? promise;
   }
 
   changed(name: string, at: number): boolean {
@@ -118,7 +132,7 @@ export class Execution {
   requestRestart(entry: Uint8Array): Restart {
     if (this.restart) throw invalid("restart was called twice", "write return flow.restart(...)");
     if (this.#made.size === 0) throw invalid("a run must make a call before it restarts, or no cancel could end it");
-    this.restart = { entry, signals: [...this.received] };
+    this.restart = { entry, signals: this.read };
     return this.restart;
   }
 
@@ -219,7 +233,7 @@ export class Execution {
     const call = this.open.get(outcome.call ?? "");
     if (!call) return;
     this.open.delete(call.id);
-    if (outcome.signal !== undefined) this.received.add(outcome.signal);
+    if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, interest: call.interest });
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
     if (hasDeadChild) this.callWithDeadChild = call.id;
     try {

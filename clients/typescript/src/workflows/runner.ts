@@ -5,7 +5,7 @@ import { snoozeUnsupported } from "../worker/failures.js";
 import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
 import type { Answer } from "../worker/updater.js";
-import { type Verdict, WorkflowAttempt } from "./attempt.js";
+import { type Success, type Verdict, WorkflowAttempt } from "./attempt.js";
 import { argumentMismatch } from "./errors.js";
 import { Execution } from "./execution.js";
 import { Flow } from "./flow.js";
@@ -36,6 +36,7 @@ export interface WorkflowJob {
 /** Runs one attempt as the handler of a task, which stores the progress and the result. */
 export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answer | undefined> {
   let unfinished: Extract<Verdict, { error: unknown }> | undefined;
+  let success: Success | undefined;
   const next = async (bind: Bind): Promise<unknown> => {
     const verdict = await attempt(workflow, run, bind).catch((error) => ({
       error: hasReason(error, "unimplemented") ? snoozeUnsupported(workflow.job, error) : error,
@@ -43,13 +44,14 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
     unfinished = "error" in verdict ? verdict : undefined;
     run.workflowError = unfinished && { error: unfinished.error, excused: unfinished.record !== undefined };
     if ("error" in verdict) throw verdict.error;
+    success = verdict;
     return verdict.value;
   };
 
   // A middleware that swallows or wraps an error must not end a workflow halfway, or revive a dead one.
   try {
     const answer = await runHandler(workflow.job, run, workflow.keyspace, () => workflow.around(next), true);
-    if (!unfinished) return answer;
+    if (!unfinished) return success ? finishOf(answer, success) : answer;
   } catch (error) {
     if (!unfinished) throw error;
     const deliberate = error instanceof Snooze || error instanceof GiveUp;
@@ -61,6 +63,11 @@ export async function runWorkflow(workflow: WorkflowJob, run: Run): Promise<Answ
   if (!record.restart) return { record };
   await writeRestart(run.lease, record);
   return undefined;
+}
+
+/** Adds the received signals to the write that stores a workflow's result. */
+function finishOf(answer: Answer, { finish, warning }: Success): Answer {
+  return "record" in answer ? { record: { ...answer.record, finish }, warning } : answer;
 }
 
 /** Binds the function to the arguments of its current run. */

@@ -26,10 +26,10 @@ export function firstTimer(execution: Execution): number {
   return Math.min(...execution.calls("sleep", "receive").map(({ until }) => until ?? Infinity));
 }
 
-function signalled(call: Open<WaitCall>, { received }: Execution, { signals }: RecordView): FinishedWait | undefined {
+function signalled(call: Open<WaitCall>, { taken }: Execution, { signals }: RecordView): FinishedWait | undefined {
   const { id, at, names, until = Infinity } = call;
   // A late signal does not end the search, because a relayed signal can be older than the one before it.
-  const index = signals.findIndex(({ name, atMs }, i) => names?.includes(name) && !received.has(i) && atMs <= until);
+  const index = signals.findIndex(({ name, atMs }, i) => names?.includes(name) && !taken.has(i) && atMs <= until);
   const signal = signals[index];
   if (!signal) return undefined;
   const time = Number(signal.atMs);

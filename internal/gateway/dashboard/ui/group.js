@@ -5,7 +5,7 @@ import { confirmAction } from './ask.js';
 import { backlogOf, countStates, formatCount, readySince } from './backlog.js';
 import { states } from './events.js';
 import { updateJobs } from './jobs.js';
-import { groupOfPage, link, queueGroup, receiverName } from './links.js';
+import { groupOfPage, groupURL, link, queueGroup, receiverName } from './links.js';
 import { lineChart } from './timeline.js';
 import { $, $$, el, render, int, plural, formatClock, formatDuration, formatDate, formatTimestamp, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
 
@@ -43,6 +43,7 @@ const loadPartitions = poll(requireFound(async () => {
     g.pushSigned ? ' with a signature.' : ' without a signature.');
 
   const problems = +described.pushUnavailableSinceMs ? [pushProblem(described)] : [];
+  if (sum('blockedKeys')) problems.push(blockedKeysProblem(sum('blockedKeys')));
   if (stuck.length) {
     const [description, , kind, remedy] = states[worst], colour = worst === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late';
     problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? `The ${isQueue ? 'queue' : 'group'} is paused.` : sentence(description)), ` ${plural(backlog.count, isQueue ? 'job' : 'event')}${backlog.more ? '+' : ''} ${backlog.count === 1 ? 'is' : 'are'} waiting. `, remedy)));
@@ -82,6 +83,14 @@ function describeBacklog({ count, more, since }) {
   if (!count && !more) return 'No backlog: no job could run now.';
   const age = since ? ` The oldest has been waiting for ${formatDuration(now() - since)}.` : '';
   return `Backlog: ${more ? int(count) + '+ jobs' : plural(count, 'job')} could run now.${age}`;
+}
+
+// blockedKeysProblem returns the list item for the ordering keys that dead jobs block.
+function blockedKeysProblem(count) {
+  return el('li', { 'data-id': 'blocked' }, el('span', { class: 'kind fail' }, 'Blocked'), el('p', {},
+    el('b', {}, `${plural(count, 'key')} ${count === 1 ? 'is' : 'are'} blocked.`),
+    ' The later jobs of such a key wait until you retry, cancel or purge its dead job. ',
+    link(groupURL(topic, group, { jobs: 'dead', search: 'blocks:key' }), 'Show these dead jobs')));
 }
 
 // pushProblem returns the list item for an unavailable push target.
@@ -134,8 +143,7 @@ $('#reset').addEventListener('click', () => confirmAction({
     const { partitions = [] } = await call('Groups/Reset', { topic, group, to: { atMs }, dryRun: true }), sum = k => partitions.reduce((n, p) => n + +(p[k] ?? 0), 0);
     return () => confirmAction({
       title: `Reset to ${formatTimestamp(atMs)} UTC?`, verb: 'Reset', danger: true,
-      text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'waiting event')} would be skipped.`
-        + (sum('droppedWaiting') ? ` That includes ${plural(sum('droppedWaiting'), 'job')} snoozed, in backoff or behind a key. To keep those, use almanac group reset --keep-waiting.` : ''),
+      text: `${plural(sum('again'), 'processed event')} would be delivered again, and ${plural(sum('skipped'), 'ready event')} would be skipped. Jobs that sleep or await a retry are kept.`,
       async work() {
         await call('Groups/Reset', { topic, group, to: { atMs } });
         loadPartitions();

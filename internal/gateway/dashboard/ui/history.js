@@ -97,7 +97,7 @@ class HistoryReader {
 
 // childOf returns an element of a row's children. Each character of key is one byte.
 export const childOf = (queue, idPrefix, index, key) => ({
-  queue: String(queue), event: { messageId: `${idPrefix}-${index}`, orderingKey: btoa(key) },
+  queue: String(queue), event: { messageId: `${idPrefix}-${index}`, orderingKey: btoa(key), search: false },
 });
 
 // readHistory returns the fields rows, received and restart of HistoryReader. It returns null unless

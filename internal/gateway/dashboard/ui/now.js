@@ -75,8 +75,14 @@ const states = {
 
 // problemRow returns the list item for a problem: a one-word category, the description and, for a
 // paused group, a button that resumes it.
+const blockedKeysCause = 'The later jobs of such a key wait until you retry, cancel or purge its dead job.';
+
 function problemRow(p) {
   const line = (id, kind, colour, content, ...actions) => el('li', { 'data-id': id }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, ...content), ...actions);
+  if (+p.blockedKeys) {
+    const subject = p.group === queueGroup ? ['Queue ', queueLink(p.topic)] : ['Group ', groupLink(p.topic, p.group), ' of topic ', topicLink(p.topic)];
+    return line(`${p.topic}/${p.group}/blocked`, 'Blocked', 'fail', [el('b', {}, ...subject, ` has ${plural(+p.blockedKeys, 'blocked key')}.`), ' ', blockedKeysCause]);
+  }
   const g = p.group && latest.groups?.find(g => g.topic === p.topic && g.group === p.group);
   if (!g) {
     const [headline, ...rest] = p.text.split('; ').map(sentence);

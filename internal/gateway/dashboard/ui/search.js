@@ -17,10 +17,16 @@ function header(text) {
   return { name: text.slice(0, at), value: toBase64(text.slice(at + 1)) };
 }
 
+function blocks(text) {
+  if (text !== 'key') throw invalid('to find the dead jobs that block their keys, enter blocks:key');
+  return true;
+}
+
 // filters maps the name of each filter to its field in a JobSelector, and the parser of its value.
 const filters = {
   id: ['idPrefix', String],
   key: ['orderingKey', toBase64],
+  blocks: ['blocksKey', blocks],
   task: ['headers', name => header('task=' + name)],
   header: ['headers', header],
   'failed-after': ['failedAfterMs', time],

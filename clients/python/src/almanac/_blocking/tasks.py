@@ -47,7 +47,8 @@ class Handle(Wrapper[AsyncHandle[R]]):
     def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has ended, and return its result, or raise `JobError`.
 
-        It also waits while the job is unknown, because it may still be in an outbox.
+        It also waits while the job is unknown, because it may still be in an outbox. It fails with
+        `invalid_argument` if the handle comes from an enqueue with both `id` and `database`.
         """
         result: R = self._async._converter.load_result(run(within(timeout, self._async._wait)))
         return result
@@ -113,7 +114,7 @@ class Task(BaseTask[P, R, Transaction]):
         else:
             transaction = self._transaction._async if self._transaction else None
             duplicate = run(publish(self._queue, event, transaction))
-        return Handle(AsyncHandle(self._queue.client, job, duplicate, self._converter))
+        return Handle(self._handle(job, duplicate))
 
     def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.

@@ -21,7 +21,10 @@ class Snooze(Exception):
 
 
 class GiveUp(Exception):
-    """Raise it in a handler to move the job to the dead-letter queue at once."""
+    """Raise it in a handler to move the job to the dead-letter queue at once.
+
+    Unlike any other dead job of an ordered group, that one does not block its key.
+    """
 
     _almanac_give_up = True
 

@@ -69,14 +69,14 @@ class NewEvent:
     delay: Duration | None = None
     at: datetime | None = None
     replace: bool = False
-    """Replace the pending event that has the same ID."""
+    """Replace the unfinished event with the same ID, after the attempt that may be running."""
     only_if: str | None = None
     """A guard that must hold at the due time, such as `orders/17 value = open`."""
     keyspace: str | None = None
     """The keyspace of the guard's keys, if it is not the client's."""
     unique: Uniqueness | None = None
     """With "unfinished", the event is a duplicate exactly if the newest one with its ID and key is
-    unfinished or dead, however old that is. It needs `id`, and excludes `replace`."""
+    unfinished, however old that is. It needs `id`, and excludes `replace`."""
 
 
 class HasPayload:
@@ -158,10 +158,12 @@ def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
 
 def encode_ref(ref: EventRef | None, id: MessageId | None, key: Key | None) -> api.EventRef:
     if ref is None and (text := encode_id(id)):
-        return api.EventRef(message_id=text, ordering_key=None if key is None else encode_key(key))
+        if key is None:  # A handle passes an empty key instead, so that it cannot find another job.
+            return api.EventRef(message_id=text, search=True)
+        return api.EventRef(message_id=text, ordering_key=encode_key(key))
     if isinstance(ref, EventRef) and id is None and key is None:
         return api.EventRef(partition=ref.partition, handle=api.Position(due_ms=ref.due_ms, sequence=ref.sequence))
-    raise ValueError("identify the event either by an EventRef, or by id= and, if it has an ordering key, key=")
+    raise ValueError("identify the event either by an EventRef, or by id= and optionally key=")
 
 
 def encode_reschedule(

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
@@ -17,15 +18,38 @@ from almanac._events.limits import NO_LIMITS
 
 WORKFLOW_PREFIX = "almanac.workflow/"  # of the header `task`
 
-# The delivery's ID, the idempotency key of the step whose function is running, and whether that
-# step belongs to a workflow.
-_current_step: ContextVar[tuple[str, str, bool]] = ContextVar("almanac_step", default=("", "", False))
+
+@dataclass(frozen=True, slots=True)
+class _StepRun:
+    """One run of a step's function."""
+
+    delivery_id: str
+    key: str  # the idempotency key
+    cancelled_ids: set[str] = field(default_factory=set)
 
 
-def workflow_step_key() -> str:
-    """Return the idempotency key of the workflow's step that is running, or an empty string."""
-    _, key, is_workflow = _current_step.get()
-    return key if is_workflow else ""
+_current_step: ContextVar[_StepRun | None] = ContextVar("almanac_step", default=None)
+
+
+def note_cancel(id: str) -> None:
+    """Record a cancel of the step that is running, if any is."""
+    if step := _current_step.get():
+        step.cancelled_ids.add(id)
+
+
+def is_in_step() -> bool:
+    """Whether a step is making the current call, and so may repeat it."""
+    return _current_step.get() is not None
+
+
+def step_key_for(id: str) -> str:
+    """Return the idempotency key of the step that enqueues an ID, or else an empty string.
+
+    It is also empty if the step has cancelled that ID. A repeated run cancels the job of the
+    earlier one, so its enqueue must not count as a repetition.
+    """
+    step = _current_step.get()
+    return step.key if step and id not in step.cancelled_ids else ""
 
 
 class Job(HasPayload):
@@ -152,15 +176,15 @@ class Job(HasPayload):
 
     @contextmanager
     def _inside_step(self, key: str) -> Iterator[None]:
-        token = _current_step.set((self._delivery.id, key, self.is_workflow))
+        token = _current_step.set(_StepRun(self._delivery.id, key))
         try:
             yield
         finally:
             _current_step.reset(token)
 
     def _current_step_key(self) -> str:
-        delivery_id, key, _ = _current_step.get()
-        return key if delivery_id == self._delivery.id else ""
+        step = _current_step.get()
+        return step.key if step and step.delivery_id == self._delivery.id else ""
 
     def __repr__(self) -> str:
         name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"

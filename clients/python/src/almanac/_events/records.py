@@ -20,7 +20,7 @@ E = TypeVar("E", bound=Exception)
 JobStatus = Literal[
     "pending", "ready", "running", "backoff", "snoozed", "succeeded", "dead", "cancelled", "finished", "unknown"
 ]
-SignalOutcome = Literal["sent", "duplicate", "late"]
+SignalOutcome = Literal["sent", "duplicate"]
 
 MAX_VALUE_BYTES = 256 * 1024
 _MAX_NAME_BYTES = 256
@@ -28,10 +28,9 @@ _MAX_PROGRESS_BYTES = 4096
 _OVER_LIMIT = "_almanac_over_limit"
 
 STATUSES: dict[int, JobStatus] = enum_names("JOB_STATUS_")
-SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
+_SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
     api.RECORD_OUTCOME_DONE: "sent",
     api.RECORD_OUTCOME_DUPLICATE: "duplicate",
-    api.RECORD_OUTCOME_LATE: "late",
 }
 _EXPLANATIONS = {
     "dead": "the job is dead",
@@ -129,6 +128,14 @@ def encode_progress(value: object) -> bytes:
 
 def decode(value: bytes) -> Any:
     return json.loads(value) if value else None
+
+
+def decode_signal_outcome(response: api.RecordsSignalResponse) -> SignalOutcome:
+    """Raise an error if the signal is late."""
+    if response.outcome == api.RECORD_OUTCOME_LATE:
+        remedy = "handle this error as a signal that has come too late, or use signal_or_start"
+        raise AlmanacError("invalid_argument", "the signal was not stored, because its job has ended", remedy)
+    return _SIGNAL_OUTCOMES[response.outcome]
 
 
 def encode_signal(topic: str, event: api.EventRef, name: str, value: object) -> api.RecordsSignalRequest:

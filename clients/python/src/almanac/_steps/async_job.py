@@ -170,6 +170,11 @@ class AsyncJob(Job):
         if is_redelivery and not self.is_workflow:
             await self._ensure_attempt().preload(self._is_stopping)
 
+    async def _has_steps(self) -> bool:
+        """Report whether the job has stored a step, or a workflow an entry of its history."""
+        record = await self._ensure_attempt().persist(self._lease.load)
+        return len(record.steps) > 0
+
     def _abandon(self, work: asyncio.Future[Any]) -> None:
         """Stop waiting for work that has ignored its time limit. The worker keeps count of it."""
         self._abandoned.append(work)

@@ -6,11 +6,12 @@ import hashlib
 import json
 import secrets
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from almanac import api
+from almanac._core.errors import AlmanacError
 from almanac._core.values import encode_key, encode_value
 from almanac._events import records
 from almanac._events.address import Address
@@ -102,10 +103,17 @@ async def read_ended(
     return ended
 
 
-def check_topic(original: str, topic: str, ended: Iterable[api.JobRecord]) -> None:
-    """A restore can move children to another topic, but a mere change of the code does not."""
-    if topic != original and any(record.status == api.JOB_STATUS_UNKNOWN for record in ended):
-        raise ValueError(f"the children were published to topic {original!r}, and one is unknown in {topic!r}")
+async def read_restored(
+    session: Session, topic: str, group: str, refs: dict[int, api.EventRef]
+) -> dict[int, api.JobRecord] | None:
+    """Like `read_ended`, but return None unless a restore has put the children into this topic."""
+    try:
+        ended = await read_ended(session, topic, group, refs)
+    except AlmanacError as error:
+        if error.reason == "not_found":
+            return None
+        raise
+    return None if any(record.status == api.JOB_STATUS_UNKNOWN for record in ended.values()) else ended
 
 
 def _address_of(job: Job) -> str:

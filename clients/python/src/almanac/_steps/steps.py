@@ -39,6 +39,9 @@ class Attempt:
         """The number of a workflow's restarts."""
         self.suspension: api.RecordWrite | api.DeliveryUpdate | None = None
         """Once it is set, it is the worker's answer."""
+        self.finish: api.WorkflowFinish | None = None
+        """What a workflow's function has read, once it has succeeded."""
+        self.unread_signals = 0
         self.refusal: Exception | None = None
         """Why the job must not succeed: a failure has refused a call, or one was not awaited."""
         self.failure: Exception | None = None

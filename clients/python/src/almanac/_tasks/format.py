@@ -10,6 +10,7 @@ from almanac._core.json import warn_about_losses
 from almanac._core.values import encode_json
 
 GROUP = "workers"
+CRON_HEADER = "task-cron"
 
 
 def new_id() -> str:

@@ -36,7 +36,12 @@ class AsyncHandle(Generic[R]):
     """Refers to a job. In any process, `almanac.handle(str(handle))` rebuilds it."""
 
     def __init__(
-        self, client: Backend, job: Address, duplicate: bool | None = None, converter: Converter = PLAIN
+        self,
+        client: Backend,
+        job: Address,
+        duplicate: bool | None = None,
+        converter: Converter = PLAIN,
+        may_lag: bool = False,
     ) -> None:
         self.id = job.id
         self.duplicate = duplicate
@@ -45,11 +50,13 @@ class AsyncHandle(Generic[R]):
         self._client = client
         self._job = job
         self._converter = converter
+        self._may_lag = may_lag  # The ID can name an earlier job until the relay has applied the row.
 
     async def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has ended, and return its result, or raise `JobError`.
 
-        It also waits while the job is unknown, because it may still be in an outbox.
+        It also waits while the job is unknown, because it may still be in an outbox. It fails with
+        `invalid_argument` if the handle comes from an enqueue with both `id` and `database`.
         """
         result: R = self._converter.load_result(await within(timeout, self._wait))
         return result
@@ -114,6 +121,12 @@ class AsyncHandle(Generic[R]):
             return await self._client.send_signal(self._job.queue, name, value, id=self.id, key=self._job.key)
 
     async def _wait(self) -> object:
+        if self._may_lag:
+            raise AlmanacError(
+                "invalid_argument",
+                f"cannot wait for the job {self}, because its ID may name an earlier job while it is in the outbox",
+                "enqueue it without `id`; or if the ID is new, rebuild the handle with `almanac.handle`",
+            )
         misses = 0
         while True:
             try:

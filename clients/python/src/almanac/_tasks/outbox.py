@@ -10,6 +10,7 @@ from almanac._core.values import decode_time
 from almanac._events import records
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, encode_event
+from almanac._events.job import note_cancel
 from almanac._tasks.database import Statement, is_missing_function
 
 MISSING_JOB_REMEDY = "a job that is still in the outbox can only be reached through the outbox, with `database=`"
@@ -41,6 +42,7 @@ def publish(queue: str, new: NewEvent) -> Statement:
 
 
 def cancel(job: Address) -> Statement:
+    note_cancel(job.id)
     return Statement("SELECT almanac.cancel({}, {}, key => {})", [job.queue, job.id, job.key.decode() or None])
 
 

@@ -1,5 +1,6 @@
 """Turns a job of a queue into the call of its task, inside the client's middleware."""
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ from typing import Any, TypeVar
 from almanac._core.callbacks import call_async, call_blocking
 from almanac._core.verdicts import GiveUp, Snooze
 from almanac._events.job import Job
+from almanac._events.limits import NO_LIMITS
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks.codec import Codec
 from almanac._tasks.conversion import Converter
@@ -50,12 +52,31 @@ def source(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]]) -
     return Source(
         queue.name,
         GROUP,
-        handler,
+        partial(_handle, queue, handler),
         queue.limits_of,
         results=True,
         prepare=queue.create if queue.synced_earlier else queue.sync_settings,
         apply_rules=None if queue.synced_earlier else queue.sync_rules,
     )
+
+
+async def _handle(queue: QueueSpec, handler: Callable[[AsyncJob], Awaitable[object]], job: AsyncJob) -> object:
+    rule = queue.unstated_rule_of(job)
+    # A run that has stored a step continues, because it may already have had effects.
+    if rule and await _is_known(queue, job) and not await job._has_steps():
+        # Only the group limits the retries, so that a newer worker with the rule gets the run.
+        job._limits = NO_LIMITS
+        prune = "manage.py almanac_sync --prune" if queue.discover else "python -m almanac sync MODULE --prune"
+        raise RuntimeError(
+            f"this worker does not state the cron rule {rule!r} of the queue {queue.name!r}; "
+            f"if it is obsolete, run `{prune}` after the deploy"
+        )
+    return await handler(job)
+
+
+async def _is_known(queue: QueueSpec, job: Job) -> bool:
+    """Django's search for a task imports modules, which must not happen on an event loop."""
+    return await asyncio.to_thread(queue.find, job._task_header) is not None
 
 
 async def run_async(queue: QueueSpec, job: AsyncJob) -> object:

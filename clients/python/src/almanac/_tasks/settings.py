@@ -19,7 +19,8 @@ from almanac._events.job import WORKFLOW_PREFIX, Job
 from almanac._events.limits import MAX_DELAY_MS, Limits
 from almanac._tasks.backend import Backend
 from almanac._tasks.conversion import PLAIN, Converter
-from almanac._tasks.format import GROUP
+from almanac._tasks.cron import check_weekdays
+from almanac._tasks.format import CRON_HEADER, GROUP
 from almanac._transport.retry import RANGE_PATIENCE, is_outage
 
 logger = logging.getLogger("almanac")
@@ -33,7 +34,8 @@ _RETENTION_MS = 7 * _DAY_MS
 _ATTEMPTS = 36  # With the default backoff, they last about a day.
 _SPARE_DELIVERIES = 15
 _MAX_DELIVERIES = 1_000_000  # the most that a group allows
-_DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000, "dead_retention_ms": 30 * _DAY_MS}
+_DEFAULT_POLICY: dict[str, Any] = {"backoff_ms": 1000, "backoff_max_ms": 3_600_000}
+_OLD_DEAD_RETENTION_MS = 30 * _DAY_MS  # The clients up to 0.5.0 gave it to a new queue.
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
@@ -153,6 +155,13 @@ class QueueSpec:
     def limits_of(self, job: Job) -> Limits:
         task = self.tasks.get(job._task_header)
         return task.limits if task else self._default_limits
+
+    def unstated_rule_of(self, job: Job) -> str | None:
+        """Return the cron rule that has enqueued a job, if the code does not state it."""
+        if CRON_HEADER not in job.headers:
+            return None
+        rule = _rule_name(job._task_header)
+        return None if rule in self._rules() else rule
 
     async def create(self) -> None:
         """Create what is missing, as far as a producer may. Concurrent first uses take turns."""
@@ -282,6 +291,8 @@ class QueueSpec:
     async def _sync_group(self) -> None:
         existing = await self._open_group()
         wanted = _override({"backoff_ms": existing.backoff_ms, "backoff_max_ms": existing.backoff_max_ms}, self._policy)
+        if existing.dead_retention_ms == _OLD_DEAD_RETENTION_MS:
+            wanted.setdefault("dead_retention_ms", 0)
         changes = {field: value for field, value in wanted.items() if value != getattr(existing, field)}
         # They are only raised, because another worker may have a task with more attempts.
         changes |= {field: count for field, count in self._counts(1).items() if count > getattr(existing, field)}
@@ -299,7 +310,7 @@ class QueueSpec:
             if schedule.name in stated or not schedule.name.startswith("task."):
                 continue
             stored = await self._stored_schedule(schedule.name)
-            if not any(header.name == "task-cron" for header in stored.headers):
+            if not any(header.name == CRON_HEADER for header in stored.headers):
                 continue
             if prune:
                 await self.client.delete_schedule(self.name, schedule.name)
@@ -371,7 +382,8 @@ def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
         if stated := options.keys() & CRON_OPTIONS:
             raise ValueError(f"`{min(stated)}` needs `cron`")
         return None
-    headers = encode_headers({"task": task, "task-cron": "1"})
+    check_weekdays(options["cron"])
+    headers = encode_headers({"task": task, CRON_HEADER: "1"})
     return api.ScheduleDefinition(
         cron=options["cron"],
         time_zone=options.get("time_zone", "UTC"),

@@ -14,7 +14,7 @@ from almanac._core.values import Duration, Headers, Key, MessageId, encode_id, e
 from almanac._events import records
 from almanac._events.address import Address
 from almanac._events.events import NewEvent, Uniqueness, check_unique
-from almanac._events.job import WORKFLOW_PREFIX, workflow_step_key
+from almanac._events.job import WORKFLOW_PREFIX, step_key_for
 from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
@@ -22,7 +22,7 @@ from almanac._tasks.database import Connection, DatabaseOption, check_destinatio
 from almanac._tasks.format import encode_arguments, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
-from almanac._tasks.signal_or_start import deliver
+from almanac._tasks.signal_or_start import deliver, encode_start
 from almanac._tasks.unset import add_unset
 from almanac._transactions.transaction import AsyncTransaction
 
@@ -35,6 +35,7 @@ Tx = TypeVar("Tx")
 F = TypeVar("F")
 
 _SEED_HEADER = "almanac-seed"
+_ORIGIN_HEADER = "almanac-origin"
 _MAX_HEADERS = 1024
 _MAX_HEADER_BYTES = 4 * 1024 * 1024
 
@@ -93,8 +94,8 @@ class BaseTask(Generic[P, R, Tx]):
         An asynchronous `database` needs `AsyncAlmanac`. A pool or an engine is refused. The job
         waits in the outbox until a worker or `sync` has created the queue.
 
-        With `unique="unfinished"`, the `id` is taken only while its job is unfinished or dead. A
-        running job can miss the change for which a duplicate was enqueued. The option does not work
+        With `unique="unfinished"`, the `id` is taken only while its job is unfinished. A running
+        job can miss the change for which a duplicate was enqueued. The option does not work
         with `database`, or for children.
         """
         check_options(options, _UsingOptions)
@@ -144,6 +145,10 @@ class BaseTask(Generic[P, R, Tx]):
         event.headers = add_unset(headers, self.name, payload, dumped.unset)
         return event
 
+    def _handle(self, job: Address, duplicate: bool | None) -> AsyncHandle[R]:
+        may_lag = bool(self._database) and self._options.get("id") is not None
+        return AsyncHandle(self._queue.client, job, duplicate, self._converter, may_lag)
+
     def _prepare_signal_or_start(
         self, name: str, value: object, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Coroutine[Any, Any, AsyncHandle[R]]:
@@ -159,12 +164,14 @@ class BaseTask(Generic[P, R, Tx]):
             raise ValueError("`signal_or_start` needs `using(id=...)` without `replace`, to find the running workflow")
         event = self._event(args, kwargs)
         event.unique = "unfinished"
-        job = assign_id(self._queue, event)
+        # The signal needs a reader, so even a repeated step starts a job after a cancel.
+        job = assign_id(self._queue, event, seeded=False)
         signal = records.encode_signal(job.queue, api.EventRef(), name, value)
+        signal.start = encode_start(event)
 
         async def send() -> AsyncHandle[R]:
             duplicate = await deliver(self._queue, job, event, signal)
-            return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+            return self._handle(job, duplicate)
 
         return send()
 
@@ -179,23 +186,25 @@ def check_decorated(function: F) -> F:
     return function
 
 
-def assign_id(queue: QueueSpec, event: NewEvent) -> Address:
+def assign_id(queue: QueueSpec, event: NewEvent, *, seeded: bool = True) -> Address:
     chosen_id = encode_id(event.id)
     event.id = chosen_id or new_id()
     job = Address(queue.name, event.id, b"" if event.key is None else encode_key(event.key))
-    reuses_id = event.replace or event.unique is not None
-    if chosen_id and not reuses_id:  # Otherwise, equal enqueues can be different jobs.
+    if chosen_id and seeded:
         _add_seed(event, job)
     return job
 
 
 def _add_seed(event: NewEvent, job: Address) -> None:
-    """Give a job that a workflow's step enqueues the same idempotency keys after a restore."""
-    step_key = workflow_step_key()
+    """Let the cluster recognize the job if its step runs again after a cancel or a restore."""
+    step_key = step_key_for(job.id)
     own = event.headers or {}
-    if not step_key or _SEED_HEADER in own:
+    # Successive jobs with one ID must not share their idempotency keys, which a seed determines.
+    reuses_id = event.replace or event.unique is not None
+    header = _ORIGIN_HEADER if reuses_id else _SEED_HEADER
+    if not step_key or _SEED_HEADER in own or header in own:
         return
-    headers = {**own, _SEED_HEADER: b"/".join([step_key.encode(), job.key, job.id.encode()])}
+    headers = {**own, header: b"/".join([step_key.encode(), job.key, job.id.encode()])}
     size = sum(len(name.encode()) + len(encode_key(value)) for name, value in headers.items())
     if len(headers) <= _MAX_HEADERS and size <= _MAX_HEADER_BYTES:
         event.headers = headers
@@ -226,15 +235,14 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
             await execute_async(self._database, outbox.publish(job.queue, event))
         else:
             duplicate = await publish(self._queue, event, self._transaction)
-        return AsyncHandle(self._queue.client, job, duplicate, self._converter)
+        return self._handle(job, duplicate)
 
     async def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> AsyncHandle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
 
-        Only a new job gets the arguments, and its handle has `duplicate` false. A workflow that is
-        dead or cancelling gets no signal, and the call fails with `workflow_dead` or
-        `workflow_cancelling`. A signal that arrives after the function's last `receive`, but before
-        the job's end, stays unread.
+        A new job gets the arguments, and its handle has `duplicate` false. If the function returns
+        before it has received the signal, the job restarts with them. A workflow that is dead or
+        cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
         return await self._prepare_signal_or_start(name, value, args, kwargs)
 

@@ -18,7 +18,7 @@ from almanac._core.values import Duration, Key, MessageId, encode_key, encode_va
 from almanac._core.verdicts import JobLost, Snooze
 from almanac._events import records
 from almanac._events.events import PUBLISH_OUTCOMES, EventOptions, NewEvent, encode_event, encode_ref, encode_reschedule
-from almanac._events.job import Job
+from almanac._events.job import Job, is_in_step, note_cancel
 from almanac._keys import keys
 from almanac._keys.keys import Entry
 from almanac._transport.retry import Effect, backoff, is_outage
@@ -136,10 +136,12 @@ class AsyncTransaction:
     ) -> None:
         """Cancel an event. By default, the commit fails if it is not pending.
 
-        With `if_unfinished`, it never fails, and also stops a job that is queued, snoozed or in
-        backoff. With `if_pending`, it never fails, but leaves such a job alone.
+        With `if_unfinished`, it skips a missing event, and stops a job that is queued, snoozed or
+        in backoff. With `if_pending`, it skips both.
         """
         request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)])
+        note_cancel(request.events[0].message_id)
+        request.events[0].repeatable = is_in_step()
         self._add(api.TxnItem(cancel=request, if_pending=if_pending, if_unfinished=if_unfinished))
 
     def reschedule(

@@ -42,8 +42,23 @@ def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     if attempt and attempt.failure is not None:
         logger.warning("%r succeeds although a step has failed", job, exc_info=attempt.failure)
     if job._acked_by == "record":
-        return api.RecordWrite(delivery_id=job._delivery.id, action=api.RECORD_ACTION_FINISH, value=handler.result())
+        return api.RecordWrite(
+            delivery_id=job._delivery.id,
+            action=api.RECORD_ACTION_FINISH,
+            value=handler.result(),
+            finish=attempt.finish if attempt else None,
+        )
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_ACK)
+
+
+def warn_of_unread_signals(job: AsyncJob) -> None:
+    """Call it once a finish has ended the job, instead of restarting it."""
+    if job._attempt and job._attempt.unread_signals > 0:
+        logger.warning(
+            "%r has returned with unread signals (%d), which are lost; receive them first, or use signal_or_start",
+            job,
+            job._attempt.unread_signals,
+        )
 
 
 def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
@@ -121,7 +136,9 @@ def leaves(error: BaseException | None) -> list[BaseException]:
 
 def _failure(job: Job, error: str, *, hopeless: bool) -> api.DeliveryUpdate:
     if hopeless or job._is_out_of_attempts:
-        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
+        return api.DeliveryUpdate(
+            id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error, exhausted=not hopeless
+        )
     delay_ms = job._limits.delay_ms(job.failures + 1)
     return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=error, duration_ms=delay_ms)
 

@@ -17,7 +17,7 @@ from almanac._transport.retry import RANGE_PATIENCE, is_outage
 from almanac._transport.rotation import Rotation
 from almanac._transport.session import Session
 from almanac._worker import executor, suspects
-from almanac._worker.answer import HandlerFailure, answer, answer_error, encode_result
+from almanac._worker.answer import HandlerFailure, answer, answer_error, encode_result, warn_of_unread_signals
 from almanac._worker.failures import in_step
 from almanac._worker.lease import Lease
 from almanac._worker.slots import Slots
@@ -185,6 +185,8 @@ class Consumer:
         self.unstored_bytes += result_bytes
         try:
             outcome = await lease.report(update, partial(self._lose, job), lambda: job.lost or self._stopping.done())
+            if isinstance(update, api.RecordWrite) and outcome == api.RECORD_OUTCOME_DONE:
+                warn_of_unread_signals(job)
             if _is_restart(update) and outcome == api.RECORD_OUTCOME_DUPLICATE:
                 logger.warning("%r is replayed, because another worker has continued its history", job)
                 await self._report(job, lease, answer_error(job, Snooze(0)))

@@ -19,7 +19,7 @@ from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
 from almanac._workflows.history import Outcome
-from almanac._workflows.loop import PrivateLoop
+from almanac._workflows.loop import PrivateLoop, interest_in_task
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -121,7 +121,13 @@ class AsyncFlow(BaseFlow):
 
     async def receive(self, names: str | Iterable[str], *, timeout: Duration | None = None) -> Signal | None:
         """Return the oldest unread signal with one of the names, or None after `timeout`."""
-        return self._signal_of(await self._wait(partial(self._new_receive, names, timeout)))
+
+        def new_call() -> Call:
+            call = self._new_receive(names, timeout)
+            call.interest = interest_in_task(AsyncFlow.receive.__code__)
+            return call
+
+        return self._signal_of(await self._wait(new_call))
 
     async def run_all(self, name: str, calls: Iterable[Child[T]]) -> list[T | JobError]:
         """Run up to 1,000 prepared calls of one queue, and return each result or `JobError`."""

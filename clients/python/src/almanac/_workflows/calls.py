@@ -91,6 +91,23 @@ class Child(Protocol[R_co]):
     def _load(self, outcome: object) -> R_co | JobError: ...
 
 
+@dataclass(slots=True)
+class Interest:
+    """Whether the function uses the result of an asyncio task."""
+
+    uses: int = 0
+    dropped: bool = False
+    """Whether the function has cancelled the task, or has ever stopped waiting for it."""
+
+    @property
+    def used(self) -> bool:
+        return self.uses > 0
+
+    @property
+    def abandoned(self) -> bool:
+        return self.dropped and not self.used
+
+
 @dataclass(eq=False)
 class Call:
     """A call is open from its beginning until it has an outcome, or is withdrawn."""
@@ -100,6 +117,8 @@ class Call:
     until: int = 0
     names: list[str] = field(default_factory=list)
     cancellable: bool = True
+    interest: Interest | None = None
+    """A receive has it if it is a task of its own, whose result the function may ignore."""
     outcome: Outcome | None = None
     on_outcome: Callable[[], object] | None = None
 

@@ -35,6 +35,8 @@ class Children:
         self._replay = replay
         self._job = record.job
         self._ended: defaultdict[str, dict[int, api.JobRecord]] = defaultdict(dict)
+        self._topics: dict[str, str] = {}
+        """The topic in which the last check of each call has found its children."""
 
     def open_calls(self, *, published: bool) -> list[ChildrenCall]:
         calls = [call for call in self._replay.open.values() if isinstance(call, ChildrenCall)]
@@ -62,10 +64,16 @@ class Children:
 
     async def check(self, call: ChildrenCall) -> None:
         """Read which children have ended."""
+        session, group, refs = self._job._session, self._job.group, self._unfinished(call)
+        published = self._replay.published[call.id]["queue"]
         topic = self._topic_of(call)
-        read = partial(children.read_ended, self._job._session, topic, self._job.group, self._unfinished(call))
-        ended = await self._record.io.persist(read)
-        children.check_topic(self._replay.published[call.id]["queue"], topic, ended.values())
+        ended = None
+        if topic != published:  # Restored copies come first, because the originals have their own parent.
+            ended = await self._record.io.persist(partial(children.read_restored, session, topic, group, refs))
+        if ended is None:
+            topic = published
+            ended = await self._record.io.persist(partial(children.read_ended, session, topic, group, refs))
+        self._topics[call.id] = topic
         self._ended[call.id] |= ended
         self._plan_check(call)
 
@@ -82,7 +90,7 @@ class Children:
         if self.finished(call):
             return
         unfinished = self._unfinished(call)
-        request = api.EventsCancelRequest(topic=self._topic_of(call), events=unfinished.values())
+        request = api.EventsCancelRequest(topic=self._topics[call.id], events=unfinished.values())
         send = partial(self._job._session.call, api.Events.Cancel, request, Effect.IDEMPOTENT_WRITE)
         response = await self._record.io.persist(send)
         results = zip(unfinished, response.results, strict=True)

@@ -11,9 +11,11 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context
+from types import CodeType
 from typing import Any, NoReturn
 
 from almanac._core.verdicts import Suspended
+from almanac._workflows.calls import Interest
 
 logger = logging.getLogger("almanac")
 
@@ -81,6 +83,7 @@ class PrivateLoop(_WithoutIO):
         if not asyncio.iscoroutine(coro):
             raise TypeError(f"a task needs a coroutine, but got {coro!r}")
         task = _Task(next(self._numbers), _Watched(coro, self._check_wait), loop=self, **options)
+        task.code = getattr(coro, "cr_code", None)
         self._tasks.append(task)
         return task
 
@@ -134,16 +137,55 @@ class PrivateLoop(_WithoutIO):
         return next(self.create_future().__await__())
 
 
+def interest_in_task(code: CodeType) -> Interest | None:
+    """Return the interest in the current task, if the task was created for a call of that code."""
+    task = asyncio.current_task()
+    return task.interest if isinstance(task, _Task) and task.code is code else None
+
+
 class _Task(asyncio.Task[Any]):
-    """`TaskGroup` and `wait` keep tasks in sets, whose order must not depend on addresses."""
+    """A task that observes whether anybody waits for it, or looks at it after its end."""
+
+    code: CodeType | None = None
 
     def __init__(self, number: int, coroutine: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._number = number
+        self.interest = Interest()
         super().__init__(coroutine, **options)
         asyncio._unregister_task(self)  # In the set of all tasks, the workflows' hashes would collide.
 
     def __hash__(self) -> int:
+        """`TaskGroup` and `wait` keep tasks in sets, whose order must not depend on addresses."""
         return self._number
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.interest.uses += 1
+        return super().__await__()
+
+    def result(self) -> Any:
+        self.interest.uses += 1
+        return super().result()
+
+    def done(self) -> bool:
+        is_done = super().done()
+        if is_done:
+            self.interest.uses += 1
+        return is_done
+
+    def add_done_callback(self, callback: Callable[[Any], object], /, **options: Any) -> None:
+        self.interest.uses += 1
+        super().add_done_callback(callback, **options)
+
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> int:
+        """`wait` calls this for the losers of a race. A finished task has no callback to remove."""
+        removed = super().remove_done_callback(callback)
+        self.interest.uses -= removed
+        self.interest.dropped = True
+        return removed
+
+    def cancel(self, msg: object = None) -> bool:
+        self.interest.dropped = True
+        return super().cancel(msg)
 
 
 class _Watched(Coroutine[Any, Any, Any]):

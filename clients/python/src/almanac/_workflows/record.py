@@ -167,6 +167,12 @@ class Record:
         seen = api.WorkflowRestart(steps=self.length + self._other_steps, signals=next_run.signals)
         self.answer(api.RecordWrite(action=api.RECORD_ACTION_RESTART, value=next_run.entry, restart=seen))
 
+    def note_success(self) -> None:
+        """Let the finish list the received signals, because others may restart the job."""
+        read = self._replay.read_signals
+        self.io.finish = api.WorkflowFinish(run=self.io.run, signals=read)
+        self.io.unread_signals = self.signal_count - len(read)
+
     def answer(self, write: api.RecordWrite) -> NoReturn:
         """End the attempt, and let the worker send this write."""
         write.delivery_id = self.job._delivery.id

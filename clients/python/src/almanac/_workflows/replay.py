@@ -6,7 +6,7 @@ from typing import NoReturn
 
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._workflows import remedies
-from almanac._workflows.calls import Call, ChildrenCall, NextRun
+from almanac._workflows.calls import Call, ChildrenCall, Interest, NextRun
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
 
@@ -21,7 +21,6 @@ class Replay:
         self.open: dict[str, Call] = {}
         self.began: list[Began] = []
         """The calls that no entry has yet."""
-        self.read_signals: set[int] = set()
         self.published: dict[str, Published] = {}
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
@@ -42,6 +41,17 @@ class Replay:
         self._counts: Counter[str] = Counter()
         self._unhandled: list[str] = []  # the failures since the last call or cancel
         self._undelivered: list[str] = []  # the failures of withdrawn calls
+        self._receipts: list[tuple[int, Interest | None]] = []  # the signals that receives have taken
+
+    @property
+    def read_signals(self) -> list[int]:
+        """The indexes of the signals that have reached the function's code."""
+        return sorted({signal for signal, interest in self._receipts if interest is None or interest.used})
+
+    @property
+    def taken_signals(self) -> set[int]:
+        """Those that no further receive can take. The loser of a race gives its signal back."""
+        return {signal for signal, interest in self._receipts if interest is None or not interest.abandoned}
 
     @property
     def caught_up(self) -> bool:
@@ -94,7 +104,8 @@ class Replay:
             )
         for name in call.names:
             if any(name in other.names for other in self.open.values()):
-                self.halt(GiveUp(f"two calls of receive wait for {name!r}; await or cancel the first one"))
+                remedy = "await or cancel the first one, or give it a timeout"
+                self.halt(GiveUp(f"two calls of receive wait for {name!r}; {remedy}"))
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
             stored, _ = self._next_stored()
@@ -116,7 +127,7 @@ class Replay:
             raise RuntimeError("the workflow calls restart twice; write `return flow.restart(...)`")
         if all(call.startswith("changed ") for call in self._made):
             raise RuntimeError("a run must make a call before it restarts, or no cancel could end the workflow")
-        self.next_run = NextRun(entry, sorted(self.read_signals))
+        self.next_run = NextRun(entry, self.read_signals)
         return self.next_run
 
     def reject_value(self, call: Call, error: Exception) -> NoReturn:
@@ -212,7 +223,7 @@ class Replay:
             failures = self._unhandled if call else self._undelivered
             failures.append(outcome["call"])
         if "signal" in outcome:
-            self.read_signals.add(outcome["signal"])
+            self._receipts.append((outcome["signal"], call.interest if call else None))
         if call:
             self._close(call, outcome)
 

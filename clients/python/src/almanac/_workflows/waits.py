@@ -17,9 +17,9 @@ class Finished:
     outcome: Outcome = field(compare=False, kw_only=True)
 
 
-def check(call: Call, record: Record, read_signals: set[int]) -> Finished | None:
+def check(call: Call, record: Record, taken_signals: set[int]) -> Finished | None:
     for index, signal in enumerate(record.signals if call.names else ()):
-        if index in read_signals or signal.name not in call.names:
+        if index in taken_signals or signal.name not in call.names:
             continue
         if call.until and signal.at_ms > call.until:
             continue  # A relayed signal can be older than the one before it.

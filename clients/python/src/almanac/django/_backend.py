@@ -155,9 +155,10 @@ class AlmanacBackend(BaseTaskBackend):
     def _find_in_almanac(self, job: Address) -> TaskResult | None:
         ref = _results.parse_position(job.id)
         id = None if ref else job.id
+        key = None if ref else job.key  # A result's ID is a handle, which must not find another job.
         # The event comes first, because its ID can expire at the moment when the job succeeds.
-        event = _if_found(lambda: self.client.get_event(job.queue, ref, id=id))
-        info = _if_found(lambda: self.client.get_job(job.queue, GROUP, ref, id=id))
+        event = _if_found(lambda: self.client.get_event(job.queue, ref, id=id, key=key))
+        info = _if_found(lambda: self.client.get_job(job.queue, GROUP, ref, id=id, key=key))
         if not info or info.status in ("unknown", "finished"):
             return None
         if event and "task" in event.headers:

@@ -1328,7 +1328,8 @@ export type TxnItem = Message<"almanac.v1.TxnItem"> & {
     case: "step";
   } | {
     /**
-     * Sends a signal. A missing event fails the transaction, but a duplicate or late signal does not.
+     * Sends a signal. A missing event fails the transaction, but a duplicate signal does not. From
+     * feature level 10, a late signal fails it too, with the answer RECORD_OUTCOME_LATE.
      *
      * @generated from field: almanac.v1.RecordsSignalRequest signal = 10;
      */

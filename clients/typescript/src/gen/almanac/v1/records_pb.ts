@@ -17,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/records.proto.
  */
 export const file_almanac_v1_records: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEipQIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAghCCAoGX3ZhbHVlQg4KDF9kdXJhdGlvbl9tcyIxCg9Xb3JrZmxvd1Jlc3RhcnQSDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAMoDSJaChJXb3JrZmxvd1N1c3BlbnNpb24SDQoFc3RlcHMYASABKA0SDwoHc2lnbmFscxgCIAEoDRISCgpjYW5jZWxsaW5nGAMgASgIEhAKCHVudGlsX21zGAQgASgDIlwKE1JlY29yZHNXcml0ZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJwoGd3JpdGVzGAMgAygLMhcuYWxtYW5hYy52MS5SZWNvcmRXcml0ZSJCChRSZWNvcmRzV3JpdGVSZXNwb25zZRIqCgdyZXN1bHRzGAEgAygLMhkuYWxtYW5hYy52MS5SZWNvcmRXcml0dGVuIl0KDVJlY29yZFdyaXR0ZW4SKgoHb3V0Y29tZRgBIAEoDjIZLmFsbWFuYWMudjEuUmVjb3JkT3V0Y29tZRIgCgVlcnJvchgCIAEoCzIRLmFsbWFuYWMudjEuRXJyb3IiWQoHVHhuU3RlcBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRITCgtkZWxpdmVyeV9pZBgDIAEoCRIMCgRuYW1lGAQgASgJEg0KBXZhbHVlGAUgASgMIsgCCglKb2JSZWNvcmQSDQoFaW5kZXgYASABKA0SJQoGc3RhdHVzGAIgASgOMhUuYWxtYW5hYy52MS5Kb2JTdGF0dXMSEwoGcmVzdWx0GAMgASgMSACIAQESEAoIcHJvZ3Jlc3MYBCABKAwSDQoFZXJyb3IYBSABKAkSEAoIZmFpbHVyZXMYBiABKA0SDwoHbmV4dF9tcxgHIAEoAxIQCghlbmRlZF9tcxgIIAEoAxIOCgZub3dfbXMYCSABKAMSCwoDa2V5GAogASgJEiIKBXN0ZXBzGAsgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEiQKB3NpZ25hbHMYDCADKAsyEy5hbG1hbmFjLnYxLkpvYlN0ZXASEgoKY2FuY2VsbGluZxgNIAEoCBIUCgxzaWduYWxfY291bnQYDiABKA1CCQoHX3Jlc3VsdCJtCgdKb2JTdGVwEgwKBG5hbWUYASABKAkSJAoFc3RhdGUYAiABKA4yFS5hbG1hbmFjLnYxLlN0ZXBTdGF0ZRINCgV2YWx1ZRgDIAEoDBINCgVhdF9tcxgEIAEoAxIQCgh1bnRpbF9tcxgFIAEoAyJxChJSZWNvcmRzTG9hZFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIXCgdzdW1tYXJ5GAQgASgIQgbAtqiaAgciPQoTUmVjb3Jkc0xvYWRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQiewoTUmVjb3Jkc0F3YWl0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIkCgZldmVudHMYAyADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEhQKB3dhaXRfbXMYBCABKANIAIgBAUIKCghfd2FpdF9tcyJSChRSZWNvcmRzQXdhaXRSZXNwb25zZRImCgdyZWNvcmRzGAEgAygLMhUuYWxtYW5hYy52MS5Kb2JSZWNvcmQSEgoKaW5jb21wbGV0ZRgCIAEoCCKMAQoWUmVjb3Jkc0Rlc2NyaWJlUmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVldmVudBgDIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDQoFc3RlcHMYBCABKAgSIAoQYW55X29yZGVyaW5nX2tleRgFIAEoCEIGwLaomgIHImcKF1JlY29yZHNEZXNjcmliZVJlc3BvbnNlEiUKBnJlY29yZBgBIAEoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEiUKB21hdGNoZXMYAiADKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIqsBChRSZWNvcmRzU2lnbmFsUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIjCgVldmVudBgCIAEoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSDAoEbmFtZRgDIAEoCRINCgV2YWx1ZRgEIAEoDBIpCgpyZXF1ZXN0X2lkGAUgASgLMhUuYWxtYW5hYy52MS5SZXF1ZXN0SWQSFwoHc2VudF9tcxgGIAEoA0IGwLaomgIIIkMKFVJlY29yZHNTaWduYWxSZXNwb25zZRIqCgdvdXRjb21lGAEgASgOMhkuYWxtYW5hYy52MS5SZWNvcmRPdXRjb21lKvwBCgxSZWNvcmRBY3Rpb24SHQoZUkVDT1JEX0FDVElPTl9VTlNQRUNJRklFRBAAEhYKElJFQ09SRF9BQ1RJT05fU1RFUBABEhcKE1JFQ09SRF9BQ1RJT05fU0xFRVAQAhIWChJSRUNPUkRfQUNUSU9OX1dBSVQQAxIZChVSRUNPUkRfQUNUSU9OX1NVU1BFTkQQBBIaChZSRUNPUkRfQUNUSU9OX1BST0dSRVNTEAUSGAoUUkVDT1JEX0FDVElPTl9GSU5JU0gQBhIYChRSRUNPUkRfQUNUSU9OX0NBTkNFTBAHEhkKFVJFQ09SRF9BQ1RJT05fUkVTVEFSVBAIKtUBCg1SZWNvcmRPdXRjb21lEh4KGlJFQ09SRF9PVVRDT01FX1VOU1BFQ0lGSUVEEAASFwoTUkVDT1JEX09VVENPTUVfRE9ORRABEhwKGFJFQ09SRF9PVVRDT01FX0RVUExJQ0FURRACEhoKFlJFQ09SRF9PVVRDT01FX1dBSVRJTkcQAxIaChZSRUNPUkRfT1VUQ09NRV9FTEFQU0VEEAQSHAoYUkVDT1JEX09VVENPTUVfU0lHTkFMTEVEEAUSFwoTUkVDT1JEX09VVENPTUVfTEFURRAGKpcCCglKb2JTdGF0dXMSGgoWSk9CX1NUQVRVU19VTlNQRUNJRklFRBAAEhYKEkpPQl9TVEFUVVNfUEVORElORxABEhQKEEpPQl9TVEFUVVNfUkVBRFkQAhIWChJKT0JfU1RBVFVTX1JVTk5JTkcQAxIWChJKT0JfU1RBVFVTX0JBQ0tPRkYQBBIWChJKT0JfU1RBVFVTX1NOT09aRUQQBRIYChRKT0JfU1RBVFVTX1NVQ0NFRURFRBAGEhMKD0pPQl9TVEFUVVNfREVBRBAHEhgKFEpPQl9TVEFUVVNfQ0FOQ0VMTEVEEAgSFwoTSk9CX1NUQVRVU19GSU5JU0hFRBAJEhYKEkpPQl9TVEFUVVNfVU5LTk9XThAKKrcBCglTdGVwU3RhdGUSGgoWU1RFUF9TVEFURV9VTlNQRUNJRklFRBAAEhMKD1NURVBfU1RBVEVfRE9ORRABEhcKE1NURVBfU1RBVEVfU0xFRVBJTkcQAhIUChBTVEVQX1NUQVRFX1NMRVBUEAMSFgoSU1RFUF9TVEFURV9XQUlUSU5HEAQSGAoUU1RFUF9TVEFURV9TSUdOQUxMRUQQBRIYChRTVEVQX1NUQVRFX1RJTUVEX09VVBAGMt8DCgdSZWNvcmRzEkoKBVdyaXRlEh8uYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXNwb25zZRJHCgRMb2FkEh4uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlcXVlc3QaHy5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVzcG9uc2USSgoFQXdhaXQSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlEk8KCEF3YWl0QWxsEh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZTABElMKCERlc2NyaWJlEiIuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXF1ZXN0GiMuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXNwb25zZRJNCgZTaWduYWwSIC5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXF1ZXN0GiEuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
+  fileDesc("ChhhbG1hbmFjL3YxL3JlY29yZHMucHJvdG8SCmFsbWFuYWMudjEi2QIKC1JlY29yZFdyaXRlEhMKC2RlbGl2ZXJ5X2lkGAEgASgJEigKBmFjdGlvbhgCIAEoDjIYLmFsbWFuYWMudjEuUmVjb3JkQWN0aW9uEgwKBG5hbWUYAyABKAkSEgoFdmFsdWUYBCABKAxIAIgBARIYCgtkdXJhdGlvbl9tcxgFIAEoA0gBiAEBEg8KB2F3YWl0ZWQYBiADKAkSOgoKc3VzcGVuc2lvbhgHIAEoCzIeLmFsbWFuYWMudjEuV29ya2Zsb3dTdXNwZW5zaW9uQgbAtqiaAgcSNAoHcmVzdGFydBgIIAEoCzIbLmFsbWFuYWMudjEuV29ya2Zsb3dSZXN0YXJ0QgbAtqiaAggSMgoGZmluaXNoGAkgASgLMhouYWxtYW5hYy52MS5Xb3JrZmxvd0ZpbmlzaEIGwLaomgIAQggKBl92YWx1ZUIOCgxfZHVyYXRpb25fbXMiLgoOV29ya2Zsb3dGaW5pc2gSCwoDcnVuGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iMQoPV29ya2Zsb3dSZXN0YXJ0Eg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiADKA0iWgoSV29ya2Zsb3dTdXNwZW5zaW9uEg0KBXN0ZXBzGAEgASgNEg8KB3NpZ25hbHMYAiABKA0SEgoKY2FuY2VsbGluZxgDIAEoCBIQCgh1bnRpbF9tcxgEIAEoAyJcChNSZWNvcmRzV3JpdGVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEicKBndyaXRlcxgDIAMoCzIXLmFsbWFuYWMudjEuUmVjb3JkV3JpdGUiQgoUUmVjb3Jkc1dyaXRlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLmFsbWFuYWMudjEuUmVjb3JkV3JpdHRlbiJdCg1SZWNvcmRXcml0dGVuEioKB291dGNvbWUYASABKA4yGS5hbG1hbmFjLnYxLlJlY29yZE91dGNvbWUSIAoFZXJyb3IYAiABKAsyES5hbG1hbmFjLnYxLkVycm9yIlkKB1R4blN0ZXASDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSEwoLZGVsaXZlcnlfaWQYAyABKAkSDAoEbmFtZRgEIAEoCRINCgV2YWx1ZRgFIAEoDCLIAgoJSm9iUmVjb3JkEg0KBWluZGV4GAEgASgNEiUKBnN0YXR1cxgCIAEoDjIVLmFsbWFuYWMudjEuSm9iU3RhdHVzEhMKBnJlc3VsdBgDIAEoDEgAiAEBEhAKCHByb2dyZXNzGAQgASgMEg0KBWVycm9yGAUgASgJEhAKCGZhaWx1cmVzGAYgASgNEg8KB25leHRfbXMYByABKAMSEAoIZW5kZWRfbXMYCCABKAMSDgoGbm93X21zGAkgASgDEgsKA2tleRgKIAEoCRIiCgVzdGVwcxgLIAMoCzITLmFsbWFuYWMudjEuSm9iU3RlcBIkCgdzaWduYWxzGAwgAygLMhMuYWxtYW5hYy52MS5Kb2JTdGVwEhIKCmNhbmNlbGxpbmcYDSABKAgSFAoMc2lnbmFsX2NvdW50GA4gASgNQgkKB19yZXN1bHQibQoHSm9iU3RlcBIMCgRuYW1lGAEgASgJEiQKBXN0YXRlGAIgASgOMhUuYWxtYW5hYy52MS5TdGVwU3RhdGUSDQoFdmFsdWUYAyABKAwSDQoFYXRfbXMYBCABKAMSEAoIdW50aWxfbXMYBSABKAMicQoSUmVjb3Jkc0xvYWRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiQKBmV2ZW50cxgDIAMoCzIULmFsbWFuYWMudjEuRXZlbnRSZWYSFwoHc3VtbWFyeRgEIAEoCEIGwLaomgIHIj0KE1JlY29yZHNMb2FkUmVzcG9uc2USJgoHcmVjb3JkcxgBIAMoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkInsKE1JlY29yZHNBd2FpdFJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoGZXZlbnRzGAMgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZhIUCgd3YWl0X21zGAQgASgDSACIAQFCCgoIX3dhaXRfbXMiUgoUUmVjb3Jkc0F3YWl0UmVzcG9uc2USJgoHcmVjb3JkcxgBIAMoCzIVLmFsbWFuYWMudjEuSm9iUmVjb3JkEhIKCmluY29tcGxldGUYAiABKAgijAEKFlJlY29yZHNEZXNjcmliZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSIwoFZXZlbnQYAyABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEg0KBXN0ZXBzGAQgASgIEiAKEGFueV9vcmRlcmluZ19rZXkYBSABKAhCBsC2qJoCByJnChdSZWNvcmRzRGVzY3JpYmVSZXNwb25zZRIlCgZyZWNvcmQYASABKAsyFS5hbG1hbmFjLnYxLkpvYlJlY29yZBIlCgdtYXRjaGVzGAIgAygLMhQuYWxtYW5hYy52MS5FdmVudFJlZiLCAQoUUmVjb3Jkc1NpZ25hbFJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoFZXZlbnQYAiABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmEgwKBG5hbWUYAyABKAkSDQoFdmFsdWUYBCABKAwSKQoKcmVxdWVzdF9pZBgFIAEoCzIVLmFsbWFuYWMudjEuUmVxdWVzdElkEhcKB3NlbnRfbXMYBiABKANCBsC2qJoCCBIVCgVzdGFydBgHIAEoDEIGwLaomgIAIkMKFVJlY29yZHNTaWduYWxSZXNwb25zZRIqCgdvdXRjb21lGAEgASgOMhkuYWxtYW5hYy52MS5SZWNvcmRPdXRjb21lKvwBCgxSZWNvcmRBY3Rpb24SHQoZUkVDT1JEX0FDVElPTl9VTlNQRUNJRklFRBAAEhYKElJFQ09SRF9BQ1RJT05fU1RFUBABEhcKE1JFQ09SRF9BQ1RJT05fU0xFRVAQAhIWChJSRUNPUkRfQUNUSU9OX1dBSVQQAxIZChVSRUNPUkRfQUNUSU9OX1NVU1BFTkQQBBIaChZSRUNPUkRfQUNUSU9OX1BST0dSRVNTEAUSGAoUUkVDT1JEX0FDVElPTl9GSU5JU0gQBhIYChRSRUNPUkRfQUNUSU9OX0NBTkNFTBAHEhkKFVJFQ09SRF9BQ1RJT05fUkVTVEFSVBAIKvMBCg1SZWNvcmRPdXRjb21lEh4KGlJFQ09SRF9PVVRDT01FX1VOU1BFQ0lGSUVEEAASFwoTUkVDT1JEX09VVENPTUVfRE9ORRABEhwKGFJFQ09SRF9PVVRDT01FX0RVUExJQ0FURRACEhoKFlJFQ09SRF9PVVRDT01FX1dBSVRJTkcQAxIaChZSRUNPUkRfT1VUQ09NRV9FTEFQU0VEEAQSHAoYUkVDT1JEX09VVENPTUVfU0lHTkFMTEVEEAUSFwoTUkVDT1JEX09VVENPTUVfTEFURRAGEhwKGFJFQ09SRF9PVVRDT01FX1JFU1RBUlRFRBAHKpcCCglKb2JTdGF0dXMSGgoWSk9CX1NUQVRVU19VTlNQRUNJRklFRBAAEhYKEkpPQl9TVEFUVVNfUEVORElORxABEhQKEEpPQl9TVEFUVVNfUkVBRFkQAhIWChJKT0JfU1RBVFVTX1JVTk5JTkcQAxIWChJKT0JfU1RBVFVTX0JBQ0tPRkYQBBIWChJKT0JfU1RBVFVTX1NOT09aRUQQBRIYChRKT0JfU1RBVFVTX1NVQ0NFRURFRBAGEhMKD0pPQl9TVEFUVVNfREVBRBAHEhgKFEpPQl9TVEFUVVNfQ0FOQ0VMTEVEEAgSFwoTSk9CX1NUQVRVU19GSU5JU0hFRBAJEhYKEkpPQl9TVEFUVVNfVU5LTk9XThAKKrcBCglTdGVwU3RhdGUSGgoWU1RFUF9TVEFURV9VTlNQRUNJRklFRBAAEhMKD1NURVBfU1RBVEVfRE9ORRABEhcKE1NURVBfU1RBVEVfU0xFRVBJTkcQAhIUChBTVEVQX1NUQVRFX1NMRVBUEAMSFgoSU1RFUF9TVEFURV9XQUlUSU5HEAQSGAoUU1RFUF9TVEFURV9TSUdOQUxMRUQQBRIYChRTVEVQX1NUQVRFX1RJTUVEX09VVBAGMt8DCgdSZWNvcmRzEkoKBVdyaXRlEh8uYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzV3JpdGVSZXNwb25zZRJHCgRMb2FkEh4uYWxtYW5hYy52MS5SZWNvcmRzTG9hZFJlcXVlc3QaHy5hbG1hbmFjLnYxLlJlY29yZHNMb2FkUmVzcG9uc2USSgoFQXdhaXQSHy5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlcXVlc3QaIC5hbG1hbmFjLnYxLlJlY29yZHNBd2FpdFJlc3BvbnNlEk8KCEF3YWl0QWxsEh8uYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXF1ZXN0GiAuYWxtYW5hYy52MS5SZWNvcmRzQXdhaXRSZXNwb25zZTABElMKCERlc2NyaWJlEiIuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXF1ZXN0GiMuYWxtYW5hYy52MS5SZWNvcmRzRGVzY3JpYmVSZXNwb25zZRJNCgZTaWduYWwSIC5hbG1hbmFjLnYxLlJlY29yZHNTaWduYWxSZXF1ZXN0GiEuYWxtYW5hYy52MS5SZWNvcmRzU2lnbmFsUmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_level, file_almanac_v1_request]);
 
 /**
  * RecordWrite is one change to a job's record. It must set only the fields that its action uses.
@@ -81,6 +81,13 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
    * @generated from field: almanac.v1.WorkflowRestart restart = 8;
    */
   restart?: WorkflowRestart | undefined;
+
+  /**
+   * For the RECORD_ACTION_FINISH of a workflow. It has no effect below feature level 10.
+   *
+   * @generated from field: almanac.v1.WorkflowFinish finish = 9;
+   */
+  finish?: WorkflowFinish | undefined;
 };
 
 /**
@@ -89,6 +96,37 @@ export type RecordWrite = Message<"almanac.v1.RecordWrite"> & {
  */
 export const RecordWriteSchema: GenMessage<RecordWrite> = /*@__PURE__*/
   messageDesc(file_almanac_v1_records, 0);
+
+/**
+ * WorkflowFinish states what the run that returns has read. If a signal with a `start` is unread and
+ * the job is not cancelling, the node restarts the workflow instead of finishing it. If the new run
+ * reads none of the remaining signals, its finish makes the job dead, and fails with
+ * "invalid_argument".
+ *
+ * @generated from message almanac.v1.WorkflowFinish
+ */
+export type WorkflowFinish = Message<"almanac.v1.WorkflowFinish"> & {
+  /**
+   * The number of the run, which is 0 before the first restart.
+   *
+   * @generated from field: uint32 run = 1;
+   */
+  run: number;
+
+  /**
+   * The indexes of the signals that the run has received.
+   *
+   * @generated from field: repeated uint32 signals = 2;
+   */
+  signals: number[];
+};
+
+/**
+ * Describes the message almanac.v1.WorkflowFinish.
+ * Use `create(WorkflowFinishSchema)` to create a new message.
+ */
+export const WorkflowFinishSchema: GenMessage<WorkflowFinish> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_records, 1);
 
 /**
  * WorkflowRestart states what the run that restarts has seen.
@@ -117,7 +155,7 @@ export type WorkflowRestart = Message<"almanac.v1.WorkflowRestart"> & {
  * Use `create(WorkflowRestartSchema)` to create a new message.
  */
 export const WorkflowRestartSchema: GenMessage<WorkflowRestart> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 1);
+  messageDesc(file_almanac_v1_records, 2);
 
 /**
  * WorkflowSuspension states what a workflow's attempt has seen. The suspension ends as soon as the
@@ -160,7 +198,7 @@ export type WorkflowSuspension = Message<"almanac.v1.WorkflowSuspension"> & {
  * Use `create(WorkflowSuspensionSchema)` to create a new message.
  */
 export const WorkflowSuspensionSchema: GenMessage<WorkflowSuspension> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 2);
+  messageDesc(file_almanac_v1_records, 3);
 
 /**
  * RecordsWriteRequest changes the records of one group's jobs.
@@ -195,7 +233,7 @@ export type RecordsWriteRequest = Message<"almanac.v1.RecordsWriteRequest"> & {
  * Use `create(RecordsWriteRequestSchema)` to create a new message.
  */
 export const RecordsWriteRequestSchema: GenMessage<RecordsWriteRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 3);
+  messageDesc(file_almanac_v1_records, 4);
 
 /**
  * RecordsWriteResponse is the response to RecordsWriteRequest.
@@ -216,7 +254,7 @@ export type RecordsWriteResponse = Message<"almanac.v1.RecordsWriteResponse"> & 
  * Use `create(RecordsWriteResponseSchema)` to create a new message.
  */
 export const RecordsWriteResponseSchema: GenMessage<RecordsWriteResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 4);
+  messageDesc(file_almanac_v1_records, 5);
 
 /**
  * RecordWritten is the result of one write.
@@ -244,7 +282,7 @@ export type RecordWritten = Message<"almanac.v1.RecordWritten"> & {
  * Use `create(RecordWrittenSchema)` to create a new message.
  */
 export const RecordWrittenSchema: GenMessage<RecordWritten> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 5);
+  messageDesc(file_almanac_v1_records, 6);
 
 /**
  * TxnStep stores a step in a transaction. If the name is taken or the job has ended, the whole
@@ -294,7 +332,7 @@ export type TxnStep = Message<"almanac.v1.TxnStep"> & {
  * Use `create(TxnStepSchema)` to create a new message.
  */
 export const TxnStepSchema: GenMessage<TxnStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 6);
+  messageDesc(file_almanac_v1_records, 7);
 
 /**
  * JobRecord is what the cluster knows about one job.
@@ -408,7 +446,7 @@ export type JobRecord = Message<"almanac.v1.JobRecord"> & {
  * Use `create(JobRecordSchema)` to create a new message.
  */
 export const JobRecordSchema: GenMessage<JobRecord> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 7);
+  messageDesc(file_almanac_v1_records, 8);
 
 /**
  * JobStep is a step, sleep, wait or signal.
@@ -457,7 +495,7 @@ export type JobStep = Message<"almanac.v1.JobStep"> & {
  * Use `create(JobStepSchema)` to create a new message.
  */
 export const JobStepSchema: GenMessage<JobStep> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 8);
+  messageDesc(file_almanac_v1_records, 9);
 
 /**
  * RecordsLoadRequest asks for whole records.
@@ -499,7 +537,7 @@ export type RecordsLoadRequest = Message<"almanac.v1.RecordsLoadRequest"> & {
  * Use `create(RecordsLoadRequestSchema)` to create a new message.
  */
 export const RecordsLoadRequestSchema: GenMessage<RecordsLoadRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 9);
+  messageDesc(file_almanac_v1_records, 10);
 
 /**
  * RecordsLoadResponse is the response to RecordsLoadRequest.
@@ -521,7 +559,7 @@ export type RecordsLoadResponse = Message<"almanac.v1.RecordsLoadResponse"> & {
  * Use `create(RecordsLoadResponseSchema)` to create a new message.
  */
 export const RecordsLoadResponseSchema: GenMessage<RecordsLoadResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 10);
+  messageDesc(file_almanac_v1_records, 11);
 
 /**
  * RecordsAwaitRequest waits for the ends of jobs.
@@ -563,7 +601,7 @@ export type RecordsAwaitRequest = Message<"almanac.v1.RecordsAwaitRequest"> & {
  * Use `create(RecordsAwaitRequestSchema)` to create a new message.
  */
 export const RecordsAwaitRequestSchema: GenMessage<RecordsAwaitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 11);
+  messageDesc(file_almanac_v1_records, 12);
 
 /**
  * RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -591,7 +629,7 @@ export type RecordsAwaitResponse = Message<"almanac.v1.RecordsAwaitResponse"> & 
  * Use `create(RecordsAwaitResponseSchema)` to create a new message.
  */
 export const RecordsAwaitResponseSchema: GenMessage<RecordsAwaitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 12);
+  messageDesc(file_almanac_v1_records, 13);
 
 /**
  * RecordsDescribeRequest asks for one job.
@@ -641,7 +679,7 @@ export type RecordsDescribeRequest = Message<"almanac.v1.RecordsDescribeRequest"
  * Use `create(RecordsDescribeRequestSchema)` to create a new message.
  */
 export const RecordsDescribeRequestSchema: GenMessage<RecordsDescribeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 13);
+  messageDesc(file_almanac_v1_records, 14);
 
 /**
  * RecordsDescribeResponse is the response to RecordsDescribeRequest.
@@ -669,7 +707,7 @@ export type RecordsDescribeResponse = Message<"almanac.v1.RecordsDescribeRespons
  * Use `create(RecordsDescribeResponseSchema)` to create a new message.
  */
 export const RecordsDescribeResponseSchema: GenMessage<RecordsDescribeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 14);
+  messageDesc(file_almanac_v1_records, 15);
 
 /**
  * RecordsSignalRequest sends a signal.
@@ -719,6 +757,15 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
    * @generated from field: int64 sent_ms = 6;
    */
   sentMs: bigint;
+
+  /**
+   * The arguments with which a workflow starts again if it returns before it has read the signal:
+   * a JSON object of at most 255 KiB, with the job's payload in "args". It counts against the 4 MiB
+   * of the event's signals. It has no effect below feature level 10. Leave it unset in a transaction.
+   *
+   * @generated from field: bytes start = 7;
+   */
+  start: Uint8Array;
 };
 
 /**
@@ -726,7 +773,7 @@ export type RecordsSignalRequest = Message<"almanac.v1.RecordsSignalRequest"> & 
  * Use `create(RecordsSignalRequestSchema)` to create a new message.
  */
 export const RecordsSignalRequestSchema: GenMessage<RecordsSignalRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 15);
+  messageDesc(file_almanac_v1_records, 16);
 
 /**
  * RecordsSignalResponse is the response to RecordsSignalRequest.
@@ -747,7 +794,7 @@ export type RecordsSignalResponse = Message<"almanac.v1.RecordsSignalResponse"> 
  * Use `create(RecordsSignalResponseSchema)` to create a new message.
  */
 export const RecordsSignalResponseSchema: GenMessage<RecordsSignalResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_records, 16);
+  messageDesc(file_almanac_v1_records, 17);
 
 /**
  * RecordAction is the kind of a write.
@@ -883,6 +930,13 @@ export enum RecordOutcome {
    * @generated from enum value: RECORD_OUTCOME_LATE = 6;
    */
   LATE = 6,
+
+  /**
+   * A write with `finish` has ended the delivery and restarted the workflow. No result was stored.
+   *
+   * @generated from enum value: RECORD_OUTCOME_RESTARTED = 7;
+   */
+  RESTARTED = 7,
 }
 
 /**

@@ -1,0 +1,46 @@
+package client
+
+import (
+	"context"
+	"sync"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+type originKey struct{}
+
+// stepOrigin is one run of a step's function. The jobs that it enqueues get seeds, by which the
+// cluster recognizes a later run, and so does not revive a job that was cancelled in between.
+type stepOrigin struct {
+	key       string   // the step's idempotency key
+	cancelled sync.Map // the message IDs that this run has cancelled
+}
+
+func withOrigin(ctx context.Context, stepKey string) context.Context {
+	return context.WithValue(ctx, originKey{}, &stepOrigin{key: stepKey})
+}
+
+// noteCancels records the cancels of the step that ctx belongs to, if any. It marks them as
+// repeatable, so that a later run cannot move on to the job of another key.
+func noteCancels(ctx context.Context, refs ...*almanacv1.EventRef) {
+	origin, ok := ctx.Value(originKey{}).(*stepOrigin)
+	if !ok {
+		return
+	}
+	for _, ref := range refs {
+		origin.cancelled.Store(ref.MessageId, true)
+		ref.Repeatable = ref.GetSearch()
+	}
+}
+
+// seedFromStep seeds an event if ctx belongs to a step. It skips an ID that the step has cancelled.
+// A repeated run cancels the job of the earlier one, so its enqueue must not count as a repetition.
+func seedFromStep(ctx context.Context, e *NewEvent) {
+	origin, ok := ctx.Value(originKey{}).(*stepOrigin)
+	if !ok {
+		return
+	}
+	if _, cancelled := origin.cancelled.Load(e.MessageID); !cancelled {
+		addSeed(e, origin.key)
+	}
+}
