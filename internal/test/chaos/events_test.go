@@ -225,20 +225,27 @@ func (l *eventLoad) membership(
 
 // settle nacks and acks events, and returns those that it acked.
 func (l *eventLoad) settle(s *client.Subscription, group int, batch []*client.Event) (acked []*client.Event) {
-	var refused []*client.Event
+	var refused, givenUp []*client.Event
 	for _, e := range batch {
-		done := !l.unacked
-		if refuses(e) {
-			refused = append(refused, e)
-			done = e.Failures+1 >= maxAttempts
-		} else {
+		done := false
+		switch {
+		case !refuses(e):
 			acked = append(acked, e)
+			done = !l.unacked
+		case group == ordered && e.Failures+1 >= maxAttempts:
+			givenUp = append(givenUp, e) // Its dead letter would otherwise block its key.
+			done = true
+		default:
+			refused = append(refused, e)
 		}
 		if group == ordered && done {
 			l.recorder.Settling(lincheck.Settling{EventID: l.id(e), Group: groups[group], At: l.recorder.Now()})
 		}
 	}
 	if err := s.Nack(client.NackOptions{Error: "chaos"}, refused...); err != nil {
+		_ = l.because("nack", err)
+	}
+	if err := s.Nack(client.NackOptions{Error: "chaos", GiveUp: true}, givenUp...); err != nil {
 		_ = l.because("nack", err)
 	}
 	if l.unacked {
