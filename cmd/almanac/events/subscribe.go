@@ -198,7 +198,7 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	closeErr := s.Close(closing)
-	// A group that nobody uses would keep the queue's events forever. Workers may have joined
+	// A group without members would keep the queue's events forever. Workers may have joined
 	// theirs meanwhile.
 	if looksAsNewGroup && f.refusedJob && f.group != client.QueueGroup {
 		return errors.Join(err, c.Groups.Delete(closing, topic, f.group))
