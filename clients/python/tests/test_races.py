@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from workflows import TIMEOUT
 
-from almanac import AsyncAlmanac
+from almanac import AsyncAlmanac, JobError
 
 
 @pytest.fixture
@@ -133,3 +133,57 @@ def test_loser_has_read_its_signal_after_a_later_use(result_of, use):
         return [await next_value(flow)]
 
     assert result_of(body) == [None]
+
+
+async def lose_wrapped(flow):
+    async def get_value():
+        return (await flow.receive("m")).value
+
+    reply = asyncio.create_task(get_value())
+    await race(reply, asyncio.create_task(flow.sleep("patience", 0.001)))
+    return reply
+
+
+def test_receive_is_misuse_after_a_wrapped_loser_has_taken_a_signal(result_of):
+    async def body(flow, send):
+        await lose_wrapped(flow)
+        await send("a")
+        return await next_value(flow)
+
+    with pytest.raises(JobError, match=r"lost a race.*timeout"):
+        result_of(body)
+
+
+def test_signal_that_only_a_wrapped_loser_has_taken_restarts_the_workflow(result_of):
+    async def body(flow, send):
+        await lose_wrapped(flow)
+        await send("a")
+
+    assert result_of(body) == ["restarted", "a"]
+
+
+def test_wrapped_loser_has_read_its_signal_once_it_is_awaited(result_of):
+    async def body(flow, send):
+        reply = await lose_wrapped(flow)
+        await send("a")
+        return await reply, await next_value(flow)
+
+    assert result_of(body) == ["a", None]
+
+
+def test_loop_that_has_lost_a_race_still_reads_its_signals(result_of):
+    async def body(flow, send):
+        seen = []
+
+        async def inbox():
+            while True:
+                seen.append((await flow.receive("m")).value)
+
+        loop = asyncio.create_task(inbox())
+        await race(loop, asyncio.create_task(flow.sleep("patience", 0.001)))
+        await send("a")
+        await send("b")
+        loop.cancel()
+        return seen
+
+    assert result_of(body) == ["a", "b"]

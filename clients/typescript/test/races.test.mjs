@@ -126,3 +126,55 @@ test("a receive beside a loser that still waits is misuse", async (t) => {
   const result = resultOf(t, (flow) => races.race(flow).then(() => next(flow)));
   await assert.rejects(result, { status: "dead", message: /still open.*timeout/s });
 });
+
+const wrappedRaces = {
+  callbacks: (flow) =>
+    Promise.race([flow.receive("m").then(() => "signal"), flow.sleep("patience", 1).then(() => "timeout")]),
+  function: (flow) => Promise.race([(async () => (await flow.receive("m")).value)(), flow.sleep("patience", 1)]),
+};
+
+for (const [name, lose] of Object.entries(wrappedRaces)) {
+  test(`a receive is misuse after a wrapped loser has taken a signal: ${name}`, async (t) => {
+    const result = resultOf(t, async (flow, send) => {
+      await lose(flow);
+      await send("a");
+      return next(flow);
+    });
+    await assert.rejects(result, { status: "dead", message: /lost a race.*timeout/s });
+  });
+
+  test(`a signal that only a wrapped loser has taken restarts the workflow: ${name}`, async (t) => {
+    const result = await resultOf(t, async (flow, send, run) => {
+      if (run === "restarted") return next(flow);
+      await lose(flow);
+      await send("a");
+      return "lost";
+    });
+    assert.equal(result, "a");
+  });
+}
+
+test("a callback beside a sleep without a race has read its signal", async (t) => {
+  const result = await resultOf(t, async (flow, send) => {
+    const seen = [];
+    void flow.receive("m").then(({ value }) => seen.push(value));
+    await flow.sleep("pause", 1);
+    await send("a");
+    return [...seen, await next(flow)];
+  });
+  assert.deepEqual(result, ["a", "none"]);
+});
+
+test("a loop that has lost a race still reads its signals", async (t) => {
+  const result = await resultOf(t, async (flow, send) => {
+    const seen = [];
+    const inbox = async () => {
+      for (;;) seen.push((await flow.receive("m")).value);
+    };
+    await Promise.race([inbox(), flow.sleep("patience", 1)]);
+    await send("a");
+    await send("b");
+    return seen;
+  });
+  assert.deepEqual(result, ["a", "b"]);
+});

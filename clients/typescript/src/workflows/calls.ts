@@ -83,3 +83,8 @@ export function unwrap(call: Call, outcome: Outcome, signals: readonly JobStep[]
   const results = call.results.map(({ status, value, error = "" }) => settle({ status, result: value, error }));
   return call.published?.order.map((index) => results[index]);
 }
+
+/** Whether a call is a receive that waits for one of the names. */
+export function hasName(call: Call, names: readonly string[]): boolean {
+  return call.kind === "receive" && names.some((name) => call.names?.includes(name));
+}

@@ -3,10 +3,10 @@ import { invalid } from "../core/errors.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
-import { type Call, isCancellable, type Open, unwrap } from "./calls.js";
+import { type Call, hasName, isCancellable, type Open, unwrap } from "./calls.js";
 import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
-import { Interest } from "./interest.js";
+import { Interest, onRace } from "./interest.js";
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -14,6 +14,14 @@ type Result = { value: unknown } | { error: unknown };
 export interface Restart {
   readonly entry: Uint8Array;
   readonly signals: number[];
+}
+
+/** A signal that a receive has taken. */
+interface Receipt {
+  readonly signal: number;
+  readonly call: Open;
+  /** Only a callback or a function that had lost a race has seen the signal, and it has made no call. */
+  stranded: boolean;
 }
 
 /**
@@ -49,7 +57,10 @@ export class Execution {
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
   /** The signals that receives have taken. An index repeats if the loser of a race has taken it first. */
-  readonly #receipts: { signal: number; interest: Interest | undefined }[] = [];
+  readonly #receipts: Receipt[] = [];
+  readonly #racedSleeps = new Set<string>();
+  /** The receives whose callback or calling function was still waiting when a sleep won a race. */
+  readonly #overtaken = new Set<string>();
   #fault: Error | undefined;
   /** It is unset after its first use. */
   #warnOnce: ((warning: Error) => void) | undefined;
@@ -82,13 +93,13 @@ export class Execution {
 
   /** The indexes of the signals that have reached the function's code. */
   get read(): number[] {
-    const used = this.#receipts.filter(({ interest }) => interest?.used);
+    const used = this.#receipts.filter(({ call, stranded }) => call.interest?.used && !stranded);
     return [...new Set(used.map(({ signal }) => signal))];
   }
 
   /** The indexes of the signals that no further receive can take. The loser of a race gives its signal back. */
   get taken(): Set<number> {
-    const kept = this.#receipts.filter(({ interest }) => !interest?.abandoned);
+    const kept = this.#receipts.filter(({ call }) => !call.interest?.abandoned);
     return new Set(kept.map(({ signal }) => signal));
   }
 
@@ -106,6 +117,7 @@ export class Execution {
     let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.#failAsNew(id);
+      if (call.kind === "receive") this.#rejectAfterStranded(call.names ?? []);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
     }
@@ -117,6 +129,7 @@ export class Execution {
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
+    if (call.kind === "sleep") return onRace(promise, () => this.#racedSleeps.add(id));
     return interest?.watch(promise) ?? promise;
   }
 
@@ -212,7 +225,10 @@ export class Execution {
       if (this.end) continue;
       if (outcome.cancel) this.#cancel();
       else this.#deliver(outcome, signals);
+      const callsBefore = this.#made.size;
       await this.settle();
+      const reacted = this.#made.size > callsBefore || this.result !== undefined;
+      if (!reacted) this.#noteIgnored(outcome);
     }
     // None of these calls has started. If they were stored, they would put the rest of this entry
     // into the past, where a retry of the dead job could make no new call.
@@ -233,7 +249,8 @@ export class Execution {
     const call = this.open.get(outcome.call ?? "");
     if (!call) return;
     this.open.delete(call.id);
-    if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, interest: call.interest });
+    if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, call, stranded: false });
+    if (this.#racedSleeps.has(call.id)) this.#noteOvertaken(call);
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
     if (hasDeadChild) this.callWithDeadChild = call.id;
     try {
@@ -244,6 +261,25 @@ export class Execution {
       if (this.#threwCancelled && !isCancellable(call)) this.result = { error };
       call.reject(markHandled(error));
     }
+  }
+
+  #noteOvertaken(sleep: Open): void {
+    for (const { id, at, interest } of this.calls("receive")) {
+      if (at === sleep.at && interest?.used) this.#overtaken.add(id);
+    }
+  }
+
+  #noteIgnored(outcome: Outcome): void {
+    const receipt = this.#receipts.at(-1);
+    if (receipt && receipt.call.id === outcome.call) receipt.stranded = this.#overtaken.has(receipt.call.id);
+  }
+
+  /** The function's own code has seen a stranded signal, so it can be neither repeated nor skipped. */
+  #rejectAfterStranded(names: readonly string[]): void {
+    const loser = this.#receipts.find(({ call, stranded }) => stranded && hasName(call, names))?.call;
+    if (!loser) return;
+    const remedy = "instead of a race, use one receive with all names and a timeout";
+    throw invalid(`"${loser.id}" has lost a race against a sleep, and has then taken a signal`, remedy);
   }
 
   get #threwCancelled(): boolean {

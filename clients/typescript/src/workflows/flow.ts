@@ -12,7 +12,7 @@ import { markHandled } from "../steps/rejections.js";
 import type { Transaction } from "../transactions/transaction.js";
 import { jobTimeout } from "../worker/attempt.js";
 import type { Job } from "../worker/job.js";
-import type { Call, ChildList, StepCall } from "./calls.js";
+import { type Call, type ChildList, hasName, type StepCall } from "./calls.js";
 import { fatal } from "./errors.js";
 import type { Execution } from "./execution.js";
 import { encodeRestart } from "./history.js";
@@ -155,7 +155,7 @@ export class Flow {
         .map(checkName)
         .sort((a, b) => Buffer.compare(encodeKey(a), encodeKey(b)));
       if (names.length === 0) throw invalid("receive needs the name of a signal");
-      const rival = this.#execution.calls("receive").find((call) => call.names?.some((name) => names.includes(name)));
+      const rival = this.#execution.calls("receive").find((call) => hasName(call, names));
       if (rival) {
         const remedy = "instead of a race, use one receive with all names and a timeout";
         throw invalid(`"${rival.id}" is still open, so no other call can receive its signals`, remedy);

@@ -5,6 +5,20 @@ type Callback = ((value: unknown) => unknown) | null | undefined;
 /** V8 prints the receiver of a static method either by its name or by its type. */
 const raceFrame = /^.*\n\s*at (Promise|Function)\.(race|any) /;
 
+function isCalledByRace(then: (...args: never[]) => unknown): boolean {
+  return raceFrame.test(`${(captureCaller(then) as Error).stack}`);
+}
+
+/** Calls `note` when a promise, or one that derives from it, enters a race. */
+export function onRace(promise: Promise<unknown>, note: () => void): Promise<unknown> {
+  const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
+    if (isCalledByRace(then)) note();
+    return onRace(Promise.prototype.then.call(promise, onValue, onError), note);
+  };
+  // biome-ignore lint/suspicious/noThenProperty: this is a promise
+  return Object.defineProperty(promise, "then", { value: then });
+}
+
 /**
  * Observes whether the function uses the promise of a receive. Whatever is not evidently a lost race
  * counts as a use, because a signal must not reach the function twice.
@@ -26,7 +40,7 @@ export class Interest {
   /** Changes a native promise in place. A subclass would add microtasks, and so reorder a replay. */
   watch(promise: Promise<unknown>): Promise<unknown> {
     const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
-      const isRace = raceFrame.test(`${(captureCaller(then) as Error).stack}`);
+      const isRace = isCalledByRace(then);
       const uses = this.#uses;
       const next = Promise.prototype.then.call(promise, isRace ? this.#enter(onValue) : onValue, onError);
       // These reads of `constructor` are no uses: that of the native method, and a race's before it.

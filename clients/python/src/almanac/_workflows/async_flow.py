@@ -19,7 +19,7 @@ from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
 from almanac._workflows.history import Outcome
-from almanac._workflows.loop import PrivateLoop, interest_in_task
+from almanac._workflows.loop import PrivateLoop, note_task
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -124,7 +124,7 @@ class AsyncFlow(BaseFlow):
 
         def new_call() -> Call:
             call = self._new_receive(names, timeout)
-            call.interest = interest_in_task(AsyncFlow.receive.__code__)
+            note_task(call, AsyncFlow.receive.__code__)
             return call
 
         return self._signal_of(await self._wait(new_call))

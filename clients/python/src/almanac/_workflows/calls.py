@@ -118,7 +118,9 @@ class Call:
     names: list[str] = field(default_factory=list)
     cancellable: bool = True
     interest: Interest | None = None
-    """A receive has it if it is a task of its own, whose result the function may ignore."""
+    """An asynchronous receive has that of its task, whose result the function may ignore."""
+    is_wrapped: bool = False
+    """Whether the receive's task runs other code around it, which sees the signal in any case."""
     outcome: Outcome | None = None
     on_outcome: Callable[[], object] | None = None
 

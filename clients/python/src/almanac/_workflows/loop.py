@@ -15,7 +15,7 @@ from types import CodeType
 from typing import Any, NoReturn
 
 from almanac._core.verdicts import Suspended
-from almanac._workflows.calls import Interest
+from almanac._workflows.calls import Call, Interest
 
 logger = logging.getLogger("almanac")
 
@@ -137,10 +137,12 @@ class PrivateLoop(_WithoutIO):
         return next(self.create_future().__await__())
 
 
-def interest_in_task(code: CodeType) -> Interest | None:
-    """Return the interest in the current task, if the task was created for a call of that code."""
+def note_task(call: Call, method: CodeType) -> None:
+    """Describe the current task in a call that the given method of a flow has made."""
     task = asyncio.current_task()
-    return task.interest if isinstance(task, _Task) and task.code is code else None
+    if isinstance(task, _Task):
+        call.interest = task.interest
+        call.is_wrapped = task.code is not method
 
 
 class _Task(asyncio.Task[Any]):

@@ -14,6 +14,30 @@ def _is_guard(began: Began) -> bool:
     return began["call"].startswith("changed ")
 
 
+class _Receipt:
+    """A signal that a receive has taken. `call` is None if the function had withdrawn that."""
+
+    def __init__(self, signal: int, call: Call | None) -> None:
+        self.signal = signal
+        self.names = call.names if call else []
+        self._is_wrapped = call is not None and call.is_wrapped
+        self._interest = call.interest if call and call.interest else Interest(uses=1)
+        self.in_loser = self._is_wrapped and self._interest.abandoned
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether only the code around a receive has seen the signal, after it had lost a race."""
+        return self.in_loser and self._interest.abandoned
+
+    @property
+    def is_read(self) -> bool:
+        return not self.is_stranded if self._is_wrapped else self._interest.used
+
+    @property
+    def is_returned(self) -> bool:
+        return not self._is_wrapped and self._interest.abandoned
+
+
 class Replay:
     """The state of one attempt's function. New entries take the same path as loaded ones."""
 
@@ -41,17 +65,18 @@ class Replay:
         self._counts: Counter[str] = Counter()
         self._unhandled: list[str] = []  # the failures since the last call or cancel
         self._undelivered: list[str] = []  # the failures of withdrawn calls
-        self._receipts: list[tuple[int, Interest | None]] = []  # the signals that receives have taken
+        self._receipts: list[_Receipt] = []
+        self._last_receipt: _Receipt | None = None  # set until the next call or outcome
 
     @property
     def read_signals(self) -> list[int]:
         """The indexes of the signals that have reached the function's code."""
-        return sorted({signal for signal, interest in self._receipts if interest is None or interest.used})
+        return sorted({receipt.signal for receipt in self._receipts if receipt.is_read})
 
     @property
     def taken_signals(self) -> set[int]:
         """Those that no further receive can take. The loser of a race gives its signal back."""
-        return {signal for signal, interest in self._receipts if interest is None or not interest.abandoned}
+        return {receipt.signal for receipt in self._receipts if not receipt.is_returned}
 
     @property
     def caught_up(self) -> bool:
@@ -106,6 +131,11 @@ class Replay:
             if any(name in other.names for other in self.open.values()):
                 remedy = "await or cancel the first one, or give it a timeout"
                 self.halt(GiveUp(f"two calls of receive wait for {name!r}; {remedy}"))
+        if self._last_receipt:
+            self._last_receipt.in_loser = False  # Its branch has acted on the signal.
+            self._last_receipt = None
+        if call.names and call.id not in self._stored:
+            self._reject_after_stranded(call)
         if self._is_new_in_past(call):
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
             stored, _ = self._next_stored()
@@ -115,6 +145,13 @@ class Replay:
         self._record(call)
         self.keep_failures()
         self.open[call.id] = call
+
+    def _reject_after_stranded(self, call: Call) -> None:
+        """Code of the function has seen a stranded signal, so it can be neither repeated nor skipped."""
+        for receipt in self._receipts:
+            if receipt.is_stranded and not set(receipt.names).isdisjoint(call.names):
+                problem = f"a receive of {receipt.names[0]!r} has lost a race, and has then taken a signal"
+                self.halt(GiveUp(f"{problem}; cancel the loser, or use a timeout instead of the race"))
 
     def changed(self, call: Call) -> bool:
         if self._is_new_in_past(call):
@@ -212,6 +249,7 @@ class Replay:
         self._entered += 1
 
     def _deliver(self, outcome: Outcome) -> None:
+        self._last_receipt = None
         if outcome.get("cancel"):
             self.cancelled = True
             self.keep_failures()
@@ -223,7 +261,8 @@ class Replay:
             failures = self._unhandled if call else self._undelivered
             failures.append(outcome["call"])
         if "signal" in outcome:
-            self._receipts.append((outcome["signal"], call.interest if call else None))
+            self._last_receipt = _Receipt(outcome["signal"], call)
+            self._receipts.append(self._last_receipt)
         if call:
             self._close(call, outcome)
 
