@@ -59,6 +59,8 @@ export type Open<C extends Call = Call> = C & {
   /** The call's name in the history. */
   readonly id: string;
   readonly at: number;
+  /** The number of outcomes that the function had seen at the call. */
+  readonly turn: number;
   /** Only a receive has it. */
   readonly interest: Interest | undefined;
   resolve(value: unknown): void;

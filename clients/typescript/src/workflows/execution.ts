@@ -61,6 +61,7 @@ export class Execution {
   readonly #racedSleeps = new Set<string>();
   /** The receives whose callback or calling function was still waiting when a sleep won a race. */
   readonly #overtaken = new Set<string>();
+  #turn = 0;
   #fault: Error | undefined;
   /** It is unset after its first use. */
   #warnOnce: ((warning: Error) => void) | undefined;
@@ -125,7 +126,7 @@ export class Execution {
     const interest = call.kind === "receive" ? new Interest() : undefined;
     const promise = new Promise((resolve, reject) => {
       // Spreading the call into a copy would be one of the largest costs of a step.
-      this.open.set(id, Object.assign(call, { id, at: beganAt, until, interest, resolve, reject }));
+      this.open.set(id, Object.assign(call, { id, at: beganAt, turn: this.#turn, until, interest, resolve, reject }));
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
@@ -223,6 +224,7 @@ export class Execution {
       this.throwIfFailed();
       if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
       if (this.end) continue;
+      this.#turn++;
       if (outcome.cancel) this.#cancel();
       else this.#deliver(outcome, signals);
       const callsBefore = this.#made.size;
@@ -264,8 +266,8 @@ export class Execution {
   }
 
   #noteOvertaken(sleep: Open): void {
-    for (const { id, at, interest } of this.calls("receive")) {
-      if (at === sleep.at && interest?.used) this.#overtaken.add(id);
+    for (const { id, turn, interest } of this.calls("receive")) {
+      if (turn === sleep.turn && interest?.used) this.#overtaken.add(id);
     }
   }
 

@@ -147,7 +147,7 @@ class Replay:
         self.open[call.id] = call
 
     def _reject_after_stranded(self, call: Call) -> None:
-        """Code of the function has seen a stranded signal, so it can be neither repeated nor skipped."""
+        """The function has seen a stranded signal, so it can be neither repeated nor skipped."""
         for receipt in self._receipts:
             if receipt.is_stranded and not set(receipt.names).isdisjoint(call.names):
                 problem = f"a receive of {receipt.names[0]!r} has lost a race, and has then taken a signal"
