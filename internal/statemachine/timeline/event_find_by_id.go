@@ -197,9 +197,12 @@ func (p *partition) match(r storage.Reader, clockMS int64, ref Ref) (*Match, err
 	if e != nil {
 		m.OrderingKey = bytes.Clone(e.OrderingKey)
 	}
-	freed := taken && entry.cancelled
+	if taken && entry.in.keyed() {
+		m.Cancelled = entry.cancelled // A cancel can also flag a finished job, which keeps its ID.
+		return m, nil
+	}
 	flagged := e != nil && e.Flags&FlagCancelled != 0
 	removedEarly := e == nil && pos.Compare(meta.Floor) > 0 // Retention has not come this far.
-	m.Cancelled = freed || flagged || removedEarly
+	m.Cancelled = flagged || removedEarly
 	return m, nil
 }

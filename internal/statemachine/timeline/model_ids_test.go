@@ -296,6 +296,11 @@ func (m *idsModel) checkLookups(t *rapid.T) {
 	var got []base.Position
 	for _, match := range matches {
 		got = append(got, match.At)
+		for _, j := range m.jobs {
+			if j.at == match.At && j.freeMS > m.nowMS && match.Cancelled != j.cancelled {
+				t.Fatalf("the search finds %+v for %+v", match, j)
+			}
+		}
 	}
 	slices.SortFunc(got, base.Position.Compare)
 	slices.SortFunc(want, base.Position.Compare)
