@@ -84,8 +84,13 @@ func (c *unblocker) next() {
 		}
 		c.busy = true
 		c.handled[blockingLetter{id, d.Number}] = true
-		// The pause lets faults, retention and later events meet the block.
-		c.w.after(c.w.between(0, 2*time.Second), func() { c.unblock(id, &d, c.w.chance(0.7)) })
+		// The pause lets faults, retention and later events meet the block. At the end, it would only
+		// use up the time that the cluster has to work off its backlog.
+		var pause time.Duration
+		if !c.w.load.stopping {
+			pause = c.w.between(0, 2*time.Second)
+		}
+		c.w.after(pause, func() { c.unblock(id, &d, c.w.chance(0.7)) })
 		return
 	}
 	c.w.after(200*time.Millisecond, c.next)
