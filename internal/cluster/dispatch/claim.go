@@ -53,6 +53,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return nil
 	}
 	l := it.owner
+	it.name = a.NameHash // Retention may have deleted a cancelled event.
 	if err := l.resumeName(r, it); err != nil {
 		return err
 	}
@@ -174,7 +175,7 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, a 
 	if err != nil {
 		return nil, err
 	}
-	blocksID := a.Attempt != 0 && ev.MessageID != ""
+	blocksID := a.NameHash != 0 || (a.Attempt != 0 && ev.MessageID != "")
 	if cancelled && a.KeyHash == 0 && !blocksID {
 		return nil, nil
 	}

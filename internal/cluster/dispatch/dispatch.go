@@ -60,6 +60,9 @@ type Dispatcher struct {
 	// LongLists is set if the range's feature level lets retry lists grow without bound. The
 	// replica updates it like Marked.
 	LongLists bool
+	// RecordsNames is set if the range's feature level allows Assignment.NameHash. The replica
+	// updates it like Marked.
+	RecordsNames bool
 
 	opts             Options
 	sessions         []*session        // the open ones, in the order in which they were opened

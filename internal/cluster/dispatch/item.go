@@ -22,7 +22,7 @@ type item struct {
 	state       itemState
 	cursor      cursorRole
 	key         uint64 // hash of the ordering key; 0 if the event has none
-	id          uint64 // hash of the message ID; 0 if the event has none, or has not been read
+	name        uint64 // hash of the message ID and the key; 0 if the event has no ID, or has not been read
 	deliveries  uint32 // number of deliveries so far, which is also the attempt number of the last one
 	untaken     uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
 	recorded    uint32 // how many of the deliveries are recorded in the log

@@ -248,7 +248,7 @@ func (l *partitionDispatcher) reslot() {
 // keepForHolder is called for an event that the group need not process any more. It reports whether
 // the item must stay, because a member is still processing the event and so blocks its key or ID.
 func (l *partitionDispatcher) keepForHolder(it *item) bool {
-	it.cancelled = it.flight != nil && (it.hasSlot || it.id != 0)
+	it.cancelled = it.flight != nil && (it.hasSlot || it.name != 0)
 	l.blockID(it)
 	return it.cancelled
 }

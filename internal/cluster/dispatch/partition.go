@@ -47,8 +47,8 @@ type partitionDispatcher struct {
 	// successors maps a replaced or cancelled event to the items that wait for its end. Items that
 	// are no longer tracked are removed lazily.
 	successors map[base.Position][]*item
-	// cancelledRuns holds the cancelled events with an ID whose deliveries have yet to end.
-	cancelledRuns map[jobName][]*item
+	// cancelledRuns holds the cancelled events whose deliveries have yet to end, by item.name.
+	cancelledRuns map[uint64][]*item
 
 	nowMS      int64              // the timestamp oracle's time at the last Pump
 	loaded     timeline.RetryTurn // loadDue has read an indexed retry list up to here

@@ -165,6 +165,9 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		if it.hasSlot {
 			a.KeyHash = it.key
 		}
+		if d.RecordsNames {
+			a.NameHash = it.name
+		}
 		del := it.flight
 		if del == nil {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number

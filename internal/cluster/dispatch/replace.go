@@ -2,6 +2,7 @@ package dispatch
 
 import (
 	"maps"
+	"math/bits"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -12,14 +13,11 @@ import (
 // The events that replace each other share one slot, and a cancelled event keeps the slot of its ID
 // while it is in flight. "Replacements" in DESIGN.md explains this file.
 
-// jobName holds the hashes of an event's ID and ordering key. A collision only causes a wait.
-type jobName struct{ id, key uint64 }
-
-func (it *item) name() jobName { return jobName{it.id, it.key} }
-
 // noteName keeps what the dispatcher must know of an event's ID while the event is in flight.
 func (it *item) noteName(ev *timeline.Event) {
-	it.id = timeline.KeyHash([]byte(ev.MessageID))
+	if ev.MessageID != "" { // A collision of two names only causes a wait.
+		it.name = timeline.KeyHash([]byte(ev.MessageID)) ^ bits.RotateLeft64(it.key, 1)
+	}
 	it.exclusive = ev.Flags.InReplacement()
 }
 
@@ -55,7 +53,7 @@ func (l *partitionDispatcher) yieldToReplacement(r storage.Reader, it *item, ev 
 // yieldToCancelledRun makes an item wait if a member still holds a cancelled event with its name,
 // and reports whether it did so.
 func (l *partitionDispatcher) yieldToCancelledRun(it *item) bool {
-	runs := l.cancelledRuns[it.name()]
+	runs := l.cancelledRuns[it.name]
 	if len(runs) == 0 {
 		return false
 	}
@@ -65,17 +63,17 @@ func (l *partitionDispatcher) yieldToCancelledRun(it *item) bool {
 
 // blockID makes later events with the name of an item wait until it is dropped, if it is cancelled.
 func (l *partitionDispatcher) blockID(it *item) {
-	if !it.cancelled || it.id == 0 {
+	if !it.cancelled || it.name == 0 {
 		return
 	}
-	runs := l.cancelledRuns[it.name()]
+	runs := l.cancelledRuns[it.name]
 	if slices.Contains(runs, it) {
 		return
 	}
 	if l.cancelledRuns == nil {
-		l.cancelledRuns = make(map[jobName][]*item)
+		l.cancelledRuns = make(map[uint64][]*item)
 	}
-	l.cancelledRuns[it.name()] = append(runs, it)
+	l.cancelledRuns[it.name] = append(runs, it)
 	if it.blocksOnlyID() {
 		l.setCursorRole(it, beyondScan) // It must take no room in the window from other IDs.
 	}
@@ -83,15 +81,15 @@ func (l *partitionDispatcher) blockID(it *item) {
 
 // unblockID undoes blockID for an item that was dropped.
 func (l *partitionDispatcher) unblockID(it *item) {
-	runs := l.cancelledRuns[it.name()]
+	runs := l.cancelledRuns[it.name]
 	i := slices.Index(runs, it)
 	if i < 0 {
 		return
 	}
 	if len(runs) == 1 {
-		delete(l.cancelledRuns, it.name())
+		delete(l.cancelledRuns, it.name)
 	} else {
-		l.cancelledRuns[it.name()] = slices.Delete(runs, i, i+1)
+		l.cancelledRuns[it.name] = slices.Delete(runs, i, i+1)
 	}
 	l.releaseSuccessors([]base.Position{it.pos})
 }

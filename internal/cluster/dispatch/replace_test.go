@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -289,6 +290,7 @@ func (m *replaceModel) times() Times { return Times{Mono: m.now, OracleMS: m.now
 func (m *replaceModel) ChangeLeader(t *rapid.T) {
 	m.d = New(Options{BatchEvents: rapid.IntRange(1, 4).Draw(t, "batch")})
 	m.d.LongLists = true
+	m.d.RecordsNames = true
 	must(t, m.d.Resume(m.times(), m.e, modelParts[:1]))
 	other := SessionID{Gateway: 2, ID: 1}
 	must(t, m.d.Open(m.now, m.e, other, modelParts[:1], 1))
@@ -423,6 +425,18 @@ func TestWaitingSuccessorsHoldUpNoOtherJob(t *testing.T) {
 	})
 }
 
+// deleteEvent removes an event as retention does.
+func (m *replaceModel) deleteEvent(pos base.Position) {
+	key := keys.AppendPosition(keys.AppendPrefix(nil, keys.FamilyTimeline, keys.Partition(modelParts[0])), pos)
+	b := m.e.NewBatch(true)
+	must(m.t, b.Delete(key))
+	must(m.t, b.Commit(false))
+	_, exists, err := timeline.ReadEvent(m.e, modelParts[0], pos)
+	if exists || err != nil {
+		m.t.Fatalf("the event at %v is not deleted: %v", pos, err)
+	}
+}
+
 // However the attempt of a cancelled job ends, the next job with its ID starts then, and no sooner.
 func TestCancelledJobKeepsItsIDUntilItsAttemptEnds(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
@@ -437,6 +451,9 @@ func TestCancelledJobKeepsItsIDUntilItsAttemptEnds(t *testing.T) {
 		m.publish(id, timeline.NewEvent{Replace: rapid.Bool().Draw(t, "replace")})
 		m.PumpAll(t)
 		if rapid.Bool().Draw(t, "failover") {
+			if rapid.Bool().Draw(t, "retention") {
+				m.deleteEvent(id.running.Event.Position)
+			}
 			m.ChangeLeader(t)
 			m.PumpAll(t)
 		}

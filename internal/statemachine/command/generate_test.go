@@ -302,6 +302,7 @@ func drawBody(t *rapid.T, k Kind) any {
 				a.LeftMS = rapid.Int64().Draw(t, "left")
 				a.Terms = rapid.Make[timeline.Terms]().Draw(t, "terms")
 				a.Custody = rapid.Make[timeline.Custody]().Draw(t, "custody")
+				a.NameHash = rapid.Uint64().Draw(t, "name hash")
 			}
 			return a
 		})}

@@ -41,7 +41,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
-				"Assignment.Terms", "Assignment.Custody", "Cancel.Force", "RecordWrite.Suspension",
+				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
+				"Cancel.Force", "RecordWrite.Suspension",
 				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Policy.HoldsIDs",
 				"RecordWrite.Start", "RecordWrite.Finish")...)
 		}
@@ -93,6 +94,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		&timeline.Assignment{Attempt: 1, Terms: timeline.Terms{AllowedMS: 2, Sequence: 300}})
 	encodings["assignment with custody"] = timeline.AppendAssignment(nil,
 		&timeline.Assignment{Attempt: 1, Custody: timeline.Custody{Reconnects: 300, Presumed: true}})
+	encodings["assignment with a name"] = timeline.AppendAssignment(nil, &timeline.Assignment{Attempt: 1, NameHash: 300})
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put, "Definition.NoOverlap")
 	put.Op = timeline.PutSchedule

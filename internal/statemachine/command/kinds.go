@@ -118,8 +118,9 @@ var kinds = [...]kind{
 			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
-	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
-		encodeAssign, decodeAssign, applyAssign),
+	KindAssign: withBody(kind{
+		name: "assignment of events", level: AssignLevel, internal: true, changedAt: levels{timeline.ReplaceLevel},
+	}, encodeAssign, decodeAssign, applyAssign),
 	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel, timeline.WaitingLevel}},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{

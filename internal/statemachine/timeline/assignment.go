@@ -19,6 +19,7 @@ type Assignment struct {
 	Generation uint64
 	Attempt    uint32 // attempt number of the delivery; in a command, 0 deletes the assignment
 	KeyHash    uint64 // hash of the ordering key; 0 unless the group limits its keys
+	NameHash   uint64 // hash of the message ID and the key; 0 without an ID, and below ReplaceLevel
 	Member     uint64 // ID of the member
 	Kind       MemberKind
 	Name       string // name or address of the member
@@ -67,6 +68,7 @@ const (
 	// These are flags in the byte of an assignment's MemberKind.
 	termsFollow    = 0x80
 	custodyFollows = 0x40
+	nameFollows    = 0x20
 )
 
 func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
@@ -178,6 +180,10 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		b = codec.AppendNumbers(b, uint64(a.Reconnects))
 		b = codec.AppendBool(b, a.Presumed)
 	}
+	if a.NameHash != 0 {
+		b[kindAt] |= nameFollows
+		b = codec.AppendNumbers(b, a.NameHash)
+	}
 	return codec.AppendBytes(b, a.Name)
 }
 
@@ -194,7 +200,7 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	a.AtMS = int64(r.Uvarint())
 	a.LeftMS = int64(r.Uvarint())
 	kind := r.Byte()
-	a.Kind = MemberKind(kind &^ (termsFollow | custodyFollows))
+	a.Kind = MemberKind(kind &^ (termsFollow | custodyFollows | nameFollows))
 	if kind&termsFollow != 0 {
 		a.Terms = Terms{AllowedMS: int64(r.Uvarint()), Sequence: r.Uvarint()}
 		if a.Terms == (Terms{}) {
@@ -207,6 +213,7 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 			r.Fail("the custody of an assignment is empty")
 		}
 	}
+	a.NameHash = readOptionalSize(r, kind&nameFollows != 0)
 	a.Name = r.Text()
 }
 

@@ -146,13 +146,9 @@ func (r *replacer) started(j *job) {
 	b := &r.w.load.jobs
 	// A job that has missed a deadline may have been acked by its earlier holder.
 	sole := func(o *job) bool { return b.guaranteed(o) && len(b.history[o.event()]) == 1 }
-	// A new leader cannot learn the ID of a cancelled event that retention has deleted.
-	mayBeNameless := func(o *job) bool {
-		return b.changed[o.Event.MessageID] && o.Event.Position.DueMS < r.w.trueMS()-topicPolicy.RetentionMS/2
-	}
 	overlaps := func(o *job) bool {
 		sameID := isReplaceable(o.Delivery) && o.Partition == j.Partition && o.worker.group == j.worker.group
-		return sameID && o.Event.Position.Compare(j.Event.Position) < 0 && !o.ended && sole(o) && !mayBeNameless(o)
+		return sameID && o.Event.Position.Compare(j.Event.Position) < 0 && !o.ended && sole(o)
 	}
 	if i := slices.IndexFunc(b.jobs, overlaps); i >= 0 {
 		r.w.violated("replacements: %v starts while %v is running", j, b.jobs[i])
