@@ -55,7 +55,10 @@ func SplitCall(call string) (_ Kind, name string) {
 
 // Entry is one write to a history.
 type Entry struct {
-	Version   int               `json:"version"`
+	Version int `json:"version"`
+	// Strict accompanies the first calls of a run, unless a worker of 0.5.0 or earlier has stored
+	// them. A run without it keeps the decoding with which its function has seen its values.
+	Strict    bool              `json:"strict,omitempty"`
 	Began     []Began           `json:"began,omitempty"`
 	Outcomes  []Outcome         `json:"outcomes,omitempty"`
 	Retrying  map[string]uint32 `json:"retrying,omitempty"` // the failures of open steps, by call
