@@ -1262,7 +1262,10 @@ type RecordsAwaitRequest struct {
 	// The jobs' events, at most 1,000.
 	Events []*EventRef `protobuf:"bytes,3,rep,name=events,proto3" json:"events,omitempty"`
 	// How long to wait, in milliseconds, up to 60,000. If absent, it is 20,000.
-	WaitMs        *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
+	WaitMs *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
+	// Count a cancelled job as unfinished while a member still holds its delivery, so that a parent
+	// does not clean up before its child has stopped. It needs a wait_ms of 0, and AwaitAll rejects it.
+	AwaitAttempts bool `protobuf:"varint,5,opt,name=await_attempts,json=awaitAttempts,proto3" json:"await_attempts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1323,6 +1326,13 @@ func (x *RecordsAwaitRequest) GetWaitMs() int64 {
 		return *x.WaitMs
 	}
 	return 0
+}
+
+func (x *RecordsAwaitRequest) GetAwaitAttempts() bool {
+	if x != nil {
+		return x.AwaitAttempts
+	}
+	return false
 }
 
 // RecordsAwaitResponse is the response to RecordsAwaitRequest.
@@ -1749,12 +1759,13 @@ const file_almanac_v1_records_proto_rawDesc = "" +
 	"\x06events\x18\x03 \x03(\v2\x14.almanac.v1.EventRefR\x06events\x12 \n" +
 	"\asummary\x18\x04 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\aR\asummary\"F\n" +
 	"\x13RecordsLoadResponse\x12/\n" +
-	"\arecords\x18\x01 \x03(\v2\x15.almanac.v1.JobRecordR\arecords\"\x99\x01\n" +
+	"\arecords\x18\x01 \x03(\v2\x15.almanac.v1.JobRecordR\arecords\"\xc8\x01\n" +
 	"\x13RecordsAwaitRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12,\n" +
 	"\x06events\x18\x03 \x03(\v2\x14.almanac.v1.EventRefR\x06events\x12\x1c\n" +
-	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01B\n" +
+	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12-\n" +
+	"\x0eawait_attempts\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\rawaitAttemptsB\n" +
 	"\n" +
 	"\b_wait_ms\"g\n" +
 	"\x14RecordsAwaitResponse\x12/\n" +

@@ -2064,7 +2064,8 @@ class RecordsAwaitRequest(Message):
     group: b.str
     events: MutableSequence[EventRef]
     wait_ms: b.int
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ..., wait_ms: b.int | None = ...) -> None: ...
+    await_attempts: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ..., wait_ms: b.int | None = ..., await_attempts: b.bool | None = ...) -> None: ...
 
 class RecordsAwaitResponse(Message):
     records: MutableSequence[JobRecord]
