@@ -41,8 +41,7 @@ async function newProducer(): Promise<Almanac> {
 }
 
 for (const [name, library] of Object.entries(libraries)) {
-  test(`${name}: jobs, signals and cancels commit and roll back, and only the pool causes a warning`, async (t) => {
-    const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  test(`${name}: jobs, signals and cancels commit and roll back, and the pool is refused`, async () => {
     const producer = await newProducer();
     const order = producer.queue("orders").workflow<[string]>("order").using({ key: "k" });
     const handle = (id: string, client = producer) => client.taskHandle(`orders/${name} ${id}/k`);
@@ -67,9 +66,7 @@ for (const [name, library] of Object.entries(libraries)) {
     assert.deepEqual(await handle("paid", node.client).result(), [item, { item }, "undefined"]);
     await assert.rejects(handle("cancelled", node.client).result(), { status: "cancelled" });
     assert.equal((await handle("undone", node.client).state()).status, "unknown");
-    assert.equal(warnings.callCount(), 0);
-    await order.using({ database: library.pool }).enqueue(item);
-    assert.match(`${warnings.calls[0].arguments[0]}`, /database is a pool/);
+    assert.throws(() => order.using({ database: library.pool }), /database is a pool/);
   });
 }
 

@@ -9,7 +9,8 @@ import { create } from "@bufbuild/protobuf";
 import { checkResult } from "./core/callbacks.js";
 import { shareAcrossCopies } from "./core/copies.js";
 import { AlmanacError, closedError, invalid, UnknownOutcomeError } from "./core/errors.js";
-import { checkOptions, rejectUnknown } from "./core/options.js";
+import { isAsyncIterable, mapList } from "./core/lists.js";
+import { checkOptions } from "./core/options.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./core/values.js";
 import type {
   CancelOptions,
@@ -215,7 +216,7 @@ export class Almanac implements AsyncDisposable {
   }
 
   /** Returns a revision that includes every acknowledged write, for reads from one snapshot. */
-  revision(options?: CallOptions): Promise<bigint> {
+  async revision(options?: CallOptions): Promise<bigint> {
     checkOptions("revision", options);
     return currentRevision(this.#connection, read(options));
   }
@@ -225,20 +226,20 @@ export class Almanac implements AsyncDisposable {
    * function runs again, so it must have no effects other than through `tx`. The timeout limits
    * each read, the commit and the time spent on conflicts, but not the function itself.
    */
-  transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
+  async transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
     checkOptions("transaction", options);
     return transact(this.#connection, this.#keyspaceOf(options), async (tx) => checkResult(await body(tx)), options);
   }
 
   // Events
 
-  /** Creates a topic. If it exists with other settings, it warns unless `update` is set. */
+  /** Creates a topic, or applies the stated settings to it. Its number of partitions cannot change. */
   async createTopic(name: string, options: TopicOptions & CallOptions = {}): Promise<void> {
     checkOptions("createTopic", options);
     await createTopic(this.#connection, name, options);
   }
 
-  /** Creates a group. If it exists with other settings, it warns unless `update` is set. */
+  /** Creates a group, or applies the stated settings to it. `start` applies only to a new group. */
   async createGroup(topic: string, group: string, options: GroupOptions & CallOptions = {}): Promise<void> {
     checkOptions("createGroup", options);
     await createGroup(this.#connection, topic, group, options);
@@ -255,18 +256,20 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Publishes events, each of which succeeds or fails on its own. For all or none, use a
-   * transaction. The options are the defaults for all events.
+   * transaction. The options are the defaults for all events. It reads the whole list before it
+   * publishes anything.
    */
   async publishMany(
     topic: string,
-    list: Iterable<NewEvent>,
+    list: Iterable<NewEvent> | AsyncIterable<NewEvent>,
     options: Omit<EventOptions, "id"> & CallOptions = {},
   ): Promise<Published[]> {
     checkOptions("publishMany", options);
-    const encoded = Array.from(list, (event) => {
+    const encode = (event: NewEvent) => {
       checkOptions("an event of publishMany", event);
       return events.encodeEvent(event.payload, events.withDefaults(event, options), this.#keyspace);
-    });
+    };
+    const encoded = isAsyncIterable(list) ? await Array.fromAsync(list, encode) : mapList("publishMany", list, encode);
     const publishes = encoded.map((event) => this.#publisher.publish(topic, event, options));
     const results = await Promise.all(publishes.map((publish) => publish.catch((error: AlmanacError) => error)));
     const errors = results.filter((result) => result instanceof AlmanacError);
@@ -353,7 +356,7 @@ export class Almanac implements AsyncDisposable {
    * option `results`. It throws a JobError if the job has not succeeded.
    */
   async result<T = unknown>(topic: string, group: string, event: EventRef, options: CallOptions = {}): Promise<T> {
-    rejectUnknown("result", options);
+    checkOptions("result", options);
     const name = JSON.stringify([topic, group]);
     const poller = this.#resultPollers.get(name) ?? new ResultPoller(this.#connection, topic, group);
     this.#resultPollers.set(name, poller);
@@ -367,7 +370,7 @@ export class Almanac implements AsyncDisposable {
     event: EventRef,
     options: CallOptions = {},
   ): Promise<JobState<T>> {
-    rejectUnknown("getJob", options);
+    checkOptions("getJob", options);
     const request = { topic, group, event: events.encodeRef(event) };
     return records.decodeState((await this.#connection.call(Records.method.describe, request, read(options))).record);
   }
@@ -383,7 +386,7 @@ export class Almanac implements AsyncDisposable {
     value?: unknown,
     options: CallOptions = {},
   ): Promise<SignalOutcome> {
-    rejectUnknown("sendSignal", options);
+    checkOptions("sendSignal", options);
     const request = records.encodeSignal(topic, event, name, value);
     const { outcome } = await this.#connection.call(Records.method.signal, request, write(options));
     return records.decodeSignalOutcome(outcome);
@@ -440,7 +443,7 @@ export class Almanac implements AsyncDisposable {
    * Calls a method from `@almanacdb/client/api/*`. If its request has no request ID, an attempt
    * with an unknown outcome is retried only if you declare the call `idempotent`.
    */
-  call<I extends DescMessage, O extends DescMessage>(
+  async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     options: CallOptions & Optional<{ idempotent: boolean }> = {},

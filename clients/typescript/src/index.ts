@@ -1,7 +1,7 @@
 export { Almanac, type AlmanacOptions, PublishManyError } from "./client.js";
 export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./core/errors.js";
 export type { Stored } from "./core/stored.js";
-export type { Duration, Key, Value } from "./core/values.js";
+export type { Duration, Key, Time, Value } from "./core/values.js";
 export { GiveUp, Snooze } from "./core/verdicts.js";
 export type {
   CancelOptions,

@@ -5,7 +5,16 @@ import { sleep } from "./core/abort.js";
 import { now, startTimer, stopTimer } from "./core/clock.js";
 import { AlmanacError, hasReason } from "./core/errors.js";
 import { checkOptions } from "./core/options.js";
-import { type Duration, millis, type Optional, timeField, toDate } from "./core/values.js";
+import {
+  type Duration,
+  epochMillis,
+  millis,
+  type Optional,
+  type Time,
+  temporalType,
+  timeField,
+  toDate,
+} from "./core/values.js";
 import type { EventRef } from "./events/events.js";
 import type { JobState } from "./events/records.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
@@ -14,7 +23,7 @@ import type { TaskHandle } from "./tasks/handle.js";
 
 export type DevNodeOptions = Optional<{
   /** The cluster's first time. The default is now. */
-  at: Date;
+  at: Time;
   /**
    * The path of the program `almanac`. The default is $ALMANAC_BIN, or else the one on the PATH.
    */
@@ -29,7 +38,7 @@ export interface DevNode extends AsyncDisposable {
   /** Returns the cluster's time. Between advances, it passes normally. */
   now(): Promise<Date>;
   /** Moves the cluster's time forward by a duration or to a time, and returns the new time. */
-  advance(target: Duration | Date): Promise<Date>;
+  advance(target: Duration | Time): Promise<Date>;
   /** Advances to the due time of the next pending event. */
   next(): Promise<Date>;
   /**
@@ -54,7 +63,8 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
   checkOptions("startDevNode", options);
   const { at, binary } = options;
   const program = binary ?? (process.env.ALMANAC_BIN || "almanac");
-  const args = ["dev", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", ...(at ? [`--at=${at.toISOString()}`] : [])];
+  const args = ["dev", "--listen=127.0.0.1:0", "--http=127.0.0.1:0"];
+  if (at) args.push(`--at=${new Date(epochMillis(at)).toISOString()}`);
   const child = spawn("sh", ["-c", endWithStdin, "sh", program, ...args], { stdio: ["pipe", "ignore", "pipe"] });
   const closed = new Promise((resolve) => child.on("close", resolve));
   const kill = (): void => void child.stdin.destroy();
@@ -91,7 +101,7 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
     endpoint,
     now: async () => toDate((await client.call(Dev.method.now, {}, { idempotent: true })).nowMs),
     advance: async (target) =>
-      typeof target === "object"
+      isTime(target)
         ? advance({ case: "toMs", value: timeField(target) })
         : advance({ case: "byMs", value: BigInt(millis(target)) }),
     next: () => advance({ case: "next", value: true }),
@@ -103,6 +113,10 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
     [Symbol.asyncDispose]: stop,
   };
   return node;
+}
+
+function isTime(target: Duration | Time): target is Time {
+  return typeof target === "object" && temporalType(target) !== "Duration";
 }
 
 async function advanceJob(node: DevNode, getJob: () => Promise<JobState>): Promise<JobState> {

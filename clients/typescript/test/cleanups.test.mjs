@@ -5,7 +5,6 @@ import { awaitStatus, fixture, raise, retryDeadJob } from "./workflow-support.mj
 
 const node = sharedNode();
 const cleanup = { cancellable: false, attempts: 1 };
-const reasons = (errors) => errors.map(({ reason }) => reason);
 
 /** Returns a step's function that logs its runs, and fails the first ones. */
 function failing(log, name, failures) {
@@ -46,23 +45,20 @@ describe("a cleanup", { concurrency: true }, () => {
     "joined indirectly": (cause, failure) => new AggregateError([new Error("no car", { cause }), failure]),
   };
   for (const [how, join] of Object.entries(joins)) {
-    for (const cancellable of [false, true]) {
-      const status = cancellable ? "cancelled" : "dead";
-      test(`with cancellable: ${cancellable} whose failure is ${how} with the cancel ends as ${status}`, async (t) => {
-        const { start, log } = fixture(t, node.client);
-        const handle = await start(async (flow) => {
-          const cancel = await flow.receive("never").catch((error) => error);
-          const refund = flow.step("refund", failing(log, "refund", 1), { attempts: 1, cancellable });
-          await refund.catch((failure) => raise(join(cancel, failure)));
-          throw new AggregateError([cancel]);
-        });
-        await awaitStatus(handle, "snoozed");
-        await handle.cancel();
-        if (!cancellable) await retryDeadJob(node.client, handle, /refund is down \(in step "refund"\)/);
-        await assert.rejects(handle.result(), { status: "cancelled" });
-        assert.equal(log.length, cancellable ? 1 : 2);
+    test(`whose failure is ${how} with the cancel makes the job dead`, async (t) => {
+      const { start, log } = fixture(t, node.client);
+      const handle = await start(async (flow) => {
+        const cancel = await flow.receive("never").catch((error) => error);
+        const refund = flow.step("refund", failing(log, "refund", 1), cleanup);
+        await refund.catch((failure) => raise(join(cancel, failure)));
+        throw new AggregateError([cancel]);
       });
-    }
+      await awaitStatus(handle, "snoozed");
+      await handle.cancel();
+      await retryDeadJob(node.client, handle, /refund is down \(in step "refund"\)/);
+      await assert.rejects(handle.result(), { status: "cancelled" });
+      assert.equal(log.length, 2);
+    });
   }
 
   test("repeats all of its parallel steps that have failed when the job is retried", async (t) => {
@@ -96,30 +92,66 @@ describe("a cleanup", { concurrency: true }, () => {
   });
 
   for (const [kind, argument] of Object.entries({ step: () => {}, sleep: "1s" })) {
-    test(`is reported as skipped if its branch starts with a plain ${kind}`, async (t) => {
-      const { start, errors } = fixture(t, node.client);
+    test(`makes the job dead if its branch starts with a plain ${kind}`, async (t) => {
+      const { start } = fixture(t, node.client);
       const handle = await cancelBranch(start, (flow) => flow[kind]("first", argument));
-      await assert.rejects(handle.result(), { status: "cancelled" });
-      assert.deepEqual(reasons(errors), ["step_skipped"]);
-      assert.ok(errors[0].message.includes(`"${kind} first"`));
+      const message = new RegExp(`continues with "${kind} first".*cancellable: false`);
+      await assert.rejects(handle.result(), { status: "dead", message });
     });
   }
 
-  for (const kind of ["task", "workflow"]) {
-    test(`${kind === "task" ? "warns" : "does not warn"} of a child ${kind} that has started`, async (t) => {
-      const { queue, start, log, errors, logStep } = fixture(t, node.client);
-      const release = deferred();
-      t.after(() => release.resolve());
-      const handlers = {
-        task: () => log.push("start") && release.promise,
-        workflow: (flow) => logStep(flow, "start").then(() => flow.receive("never")),
-      };
-      const child = queue[kind]("child", handlers[kind]);
-      const handle = await start((flow) => flow.runAll("all", child, [[]]));
-      await until(() => log.length > 0);
-      await handle.cancel();
-      await assert.rejects(handle.result(), { status: "cancelled" });
-      assert.equal(reasons(errors).includes("child_running"), kind === "task");
+  test("that a cancel skips after a failure makes the job dead, until a forced cancel", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const ship = async () => {
+      await (await enqueued).cancel();
+      raise("out of stock");
+    };
+    const enqueued = start((flow) =>
+      flow
+        .step("ship", ship, { attempts: 1 })
+        .catch(() => logStep(flow, "refund"))
+        .finally(() => logStep(flow, "notify", cleanup)),
+    );
+    const handle = await enqueued;
+    const message = /the cancel has skipped "step refund"/;
+    await retryDeadJob(node.client, handle, message);
+    await assert.rejects(handle.result(), { status: "dead", message });
+    assert.deepEqual(log, ["notify"]);
+    await handle.cancel({ force: true });
+    await awaitStatus(handle, "cancelled");
+  });
+
+  test("is not suspected once a wait has ended after the failure", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    const enqueued = start(async (flow) => {
+      await flow.step("charge", () => raise("declined"), { attempts: 1 }).catch(() => {});
+      await flow.sleep("month", 1);
+      await flow.step("cancel", async () => (await enqueued).cancel());
+      await logStep(flow, "charge again");
     });
-  }
+    await assert.rejects((await enqueued).result(), { status: "cancelled" });
+    assert.deepEqual(log, []);
+  });
+
+  test("waits for the handler of a cancelled child task", async (t) => {
+    const { queue, start, log, logStep } = fixture(t, node.client, { ackDeadline: "1h" });
+    const release = deferred();
+    t.after(() => release.resolve());
+    let child;
+    const ship = queue.task("ship", async (job) => {
+      child = node.client.taskHandle(`${queue.name}/${job.id}`);
+      await release.promise;
+      log.push("ship");
+    });
+    const handle = await start((flow) =>
+      flow.runAll("all", ship, [[]]).finally(() => logStep(flow, "recall", cleanup)),
+    );
+    await until(() => child);
+    await handle.cancel();
+    await awaitStatus(child, "cancelled");
+    await awaitStatus(handle, "snoozed");
+    release.resolve();
+    await assert.rejects(handle.result(), { status: "cancelled" });
+    assert.deepEqual(log, ["ship", "recall"]);
+  });
 });

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { Snooze } from "@almanacdb/client";
 import { aborted, clientThrough, deferred, sharedNode, until } from "./support.mjs";
-import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
+import { awaitStatus, fixture, raise, retryDeadJob } from "./workflow-support.mjs";
 
 const node = sharedNode();
 const cleanup = { cancellable: false };
@@ -48,17 +48,21 @@ describe("an interrupted workflow", { concurrency: true }, () => {
     await lost.stop({ timeout: 0 });
   });
 
-  test("warns once if it swallows a cancel", async (t) => {
-    const { start, errors, logStep } = fixture(t, node.client);
+  test("dies if it swallows a cancel, and runs the step once that is marked as a cleanup", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    let options = {};
     const handle = await start(async (flow) => {
       await flow.receive("never").catch(() => {});
-      await logStep(flow, "charge");
-      await flow.sleep("month", 50);
+      await logStep(flow, "charge", options).catch(() => log.push("caught"));
     });
     await awaitStatus(handle, "snoozed");
     await handle.cancel();
+    await awaitStatus(handle, "dead");
+    assert.deepEqual(log, []);
+    options = cleanup;
+    await retryDeadJob(node.client, handle, /continues with "step charge".*cancellable: false/);
     await handle.result();
-    assert.deepEqual(reasons(errors), ["cancel_ignored"]);
+    assert.deepEqual(log, ["charge"]);
   });
 
   for (const kind of ["step", "transaction"]) {
@@ -156,8 +160,8 @@ test("a snooze neither delays a timer, nor ends with it", async (t) => {
 });
 
 for (const early of [true, false]) {
-  test(`a parent ${early ? "copies a result before it expires" : "warns of an expired result"}`, async (t) => {
-    const { queue, serve, errors, history } = fixture(t, node.client);
+  test(`a parent ${early ? "copies a result before it expires" : "dies of an expired result"}`, async (t) => {
+    const { queue, serve, history } = fixture(t, node.client);
     const children = {};
     const child = queue.workflow("child", async (flow, name) => {
       children[name] = node.client.taskHandle(`${queue.name}/${flow.id}`);
@@ -185,7 +189,7 @@ for (const early of [true, false]) {
     await children.slow.sendSignal("go");
     await children.slow.result();
     await node.advanceJob(handle);
-    assert.deepEqual(await handle.result(), ["slow", early ? "quick" : "lost"]);
-    assert.equal(reasons(errors).includes("result_lost"), !early);
+    if (early) assert.deepEqual(await handle.result(), ["slow", "quick"]);
+    else await assert.rejects(handle.result(), { status: "dead", message: /child 1 of "children all" is missing/ });
   });
 }

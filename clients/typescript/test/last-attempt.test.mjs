@@ -29,19 +29,17 @@ test("the handler, the middleware and the error hook see the last attempt", asyn
   for (const seen of [inHandler, inMiddleware, inHook]) assert.deepEqual(seen, [false, false, true]);
 });
 
-test("a stored step makes the last attempt a first one again", async (t) => {
-  const context = fixture(t, node.client, { attempts: 2 });
-  const seen = [];
-  const task = context.queue.task("t", async (job) => {
-    if (job.attempt === 1) fail();
-    seen.push(job.lastAttempt);
-    await job.step("s", () => {});
-    seen.push(job.lastAttempt);
-    fail();
+for (const asks of [true, false]) {
+  test(`a stored step ${asks ? "does not revoke a lastAttempt that was true" : "restores the attempts"}`, async (t) => {
+    const context = fixture(t, node.client, { attempts: 2 });
+    const task = context.queue.task("t", async (job) => {
+      if (job.attempt === 1) fail();
+      if (!asks || job.lastAttempt) await job.step("mark", () => {});
+      fail();
+    });
+    assert.deepEqual(await reportsOf(context, task, "dead"), asks ? [false, true] : [false, false, true]);
   });
-  assert.deepEqual(await reportsOf(context, task, "dead"), [false, false, true]);
-  assert.deepEqual(seen, [true, false, true, true]);
-});
+}
 
 test("an error that is never retried is final in the error hook", async (t) => {
   for (const handler of [() => raise(new GiveUp("no")), (job) => job.step("misuse")]) {
@@ -68,6 +66,24 @@ test("middleware sees that a GiveUp or an uncaught error of a workflow is final"
     const seen = [];
     await reportsOf(context, declare(context.queue), "dead", { middleware: [catching(seen), catching(seen)] });
     assert.deepEqual(seen, [true, true]);
+  }
+});
+
+test("middleware sees the error of a late return, and of a result that cannot be stored", async (t) => {
+  for (const [declare, message] of [
+    [
+      (queue) => queue.task("t", (job) => aborted(job.signal).then(() => 1), { timeout: 20, attempts: 1 }),
+      /time limit/,
+    ],
+    [(queue) => queue.task("t", () => 1n), /unusable/],
+    [(queue) => queue.workflow("w", () => 1n), /unusable/],
+  ]) {
+    const context = fixture(t, node.client);
+    const seen = [];
+    const expecting = (_call, next) =>
+      next().catch((error) => raise(message.test(error.message) ? error : new Snooze("1h")));
+    await reportsOf(context, declare(context.queue), "dead", { middleware: [catching(seen), expecting] });
+    assert.deepEqual(seen, [true]);
   }
 });
 

@@ -1,7 +1,8 @@
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { aborted, captureWarnings, clientThrough, deferred, sharedNode, until } from "./support.mjs";
+import { aborted, clientThrough, deferred, sharedNode, until } from "./support.mjs";
 import { awaitStatus, fixture, raise } from "./workflow-support.mjs";
 
 const node = sharedNode();
@@ -127,16 +128,36 @@ describe("the time limit", { concurrency: true }, () => {
   });
 });
 
-test("a signal that is read in another job's step causes a warning", async (t) => {
-  const warnings = captureWarnings(t);
-  const { queue, serve } = fixture(t, node.client);
-  const queued = deferred();
-  // Like p-queue, this limiter calls the waiting function when the previous one ends.
-  const first = queue.workflow("first", (flow) => flow.step("call", () => queued.promise.then((next) => next())));
-  const second = queue.workflow("second", (flow) =>
-    flow.step("call", () => new Promise((resolve) => queued.resolve(() => resolve(flow.signal.aborted)))),
+/** Runs a function in the context of another job's step, as a limiter such as p-queue does. */
+async function foreignContext(t) {
+  const context = deferred();
+  const handle = await fixture(t, node.client).start((flow) =>
+    flow.step("call", () => context.resolve(AsyncLocalStorage.snapshot())),
   );
-  serve();
-  await Promise.all([first, second].map(async (workflow) => (await workflow.enqueue()).result()));
-  assert.match(warnings(), /const { signal } = flow/);
+  await handle.result();
+  return context.promise;
+}
+
+test("a signal that is read in another job's step is that of the only running step", async (t) => {
+  const limit = await foreignContext(t);
+  const run = (flow) => limit(() => aborted(flow.signal).then(() => "aborted"));
+  const handle = await fixture(t, node.client).start((flow) => flow.step("call", () => run(flow), { timeout: 10 }));
+  assert.equal(await handle.result(), "aborted");
 });
+
+for (const timeout of [undefined, "1h"]) {
+  test(`a signal that is read in another job's step ${timeout ? "is refused if steps differ" : "is the job's"}`, async (t) => {
+    const limit = await foreignContext(t);
+    const { start, log } = fixture(t, node.client);
+    const run = async (flow) => {
+      await sleep(1);
+      log.push(limit(() => flow.signal.aborted));
+    };
+    const handle = await start((flow) =>
+      Promise.all(["a", "b"].map((name) => flow.step(name, () => run(flow), { timeout }))),
+    );
+    if (timeout) await assert.rejects(handle.result(), { status: "dead", message: /const { signal } = flow/ });
+    else await handle.result();
+    assert.equal(log[0], Boolean(timeout));
+  });
+}

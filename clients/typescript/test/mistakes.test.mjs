@@ -1,53 +1,109 @@
 import assert from "node:assert/strict";
+import { Readable } from "node:stream";
 import { test } from "node:test";
 import { Snooze } from "@almanacdb/client";
-import { captureWarnings, collect, sharedNode } from "./support.mjs";
+import { Events } from "@almanacdb/client/api/events";
+import { Groups } from "@almanacdb/client/api/groups";
+import { GroupMode } from "@almanacdb/client/api/policy";
+import { clientThrough, collect, rejection, sharedNode } from "./support.mjs";
+import { fixture } from "./workflow-support.mjs";
 
 const node = sharedNode();
 
-test("other settings for an existing topic or group cause a warning or an update", async (t) => {
-  const [{ client }, warnings] = [node, captureWarnings(t)];
-  const cases = [
-    [
-      (o) => client.createTopic("t", o),
-      { retention: "1h", dedupWindow: 0 },
-      { partitions: 3 },
-      /retention 0 ms instead of 3600000 ms/,
-    ],
-    [
-      (o) => client.createGroup("t", "g", o),
-      { maxInFlight: 1, rateEvents: 1 / 60 },
-      { ordered: true },
-      /maxInFlight 0 instead of 1/,
-    ],
-  ];
-  for (const [create, changeable, fixed, difference] of cases) {
-    await create();
-    await create(changeable);
-    assert.match(warnings(), difference);
-    await create({ ...changeable, update: true });
-    await create();
-    for (const [name, value] of Object.entries(changeable)) await create({ [name]: value });
-    assert.equal(warnings(), "");
-    await create(fixed);
-    assert.match(warnings(), /cannot change/);
-    await assert.rejects(create({ ...fixed, update: true }), { reason: "invalid_argument" });
-  }
+const reason = "invalid_argument";
+
+test("createTopic applies its settings to an existing topic, and refuses other partitions", async () => {
+  const { client } = node;
+  await client.createTopic("t", { partitions: 2, dedupWindow: "1h" });
+  await client.createTopic("t", { retention: "2h" });
+  await client.createTopic("t");
+  await assert.rejects(client.createTopic("t", { partitions: 3, retention: "1s" }), {
+    reason,
+    message: /cannot change/,
+  });
+  const { topic } = await client.call(Events.method.describeTopic, { name: "t" });
+  assert.deepEqual([topic.partitions, topic.retentionMs, topic.dedupWindowMs], [2, 7_200_000n, 3_600_000n]);
 });
 
-test("an option without an effect causes one warning", async (t) => {
-  const [{ client }, warnings] = [node, captureWarnings(t)];
+test("createGroup applies its settings to an existing group, but not its start", async (t) => {
+  const { client } = node;
+  await client.createTopic("books");
+  await client.createGroup("books", "g", { keyInFlight: 3, maxAttempts: 7 });
+  const event = await client.publish("books", "");
+  const settings = { ordered: true, maxInFlight: 1, rateEvents: 1 / 60, start: "latest" };
+  await client.createGroup("books", "g", settings);
+  await client.createGroup("books", "g");
+  const { policy } = (await client.call(Groups.method.describe, { topic: "books", group: "g" })).group;
+  assert.deepEqual([policy.mode, policy.maxInFlight, policy.maxAttempts], [GroupMode.ORDERED, 1, 7]);
+  assert.equal((await client.getEvent("books", event)).groups.g, "unsettled");
+
+  const denyChanges = ({ method, forward }) => (method === "Alter" ? rejection("permission_denied") : forward());
+  const consumer = await clientThrough(t, node, denyChanges);
+  await consumer.createGroup("books", "g", settings);
+  await assert.rejects(consumer.createGroup("books", "g", { ordered: false }), { reason: "permission_denied" });
+});
+
+test("an unknown option fails its call before any effect", async () => {
+  const { client } = node;
   await client.createTopic("options");
-  for (const expected of ['publish ignores the option "jobId"; use "id"', ""]) {
-    await client.publish("options", "", { jobId: "j", runAt: undefined, timeout: "1m" });
-    assert.equal(warnings(), expected);
+  await client.put("k", "theirs", { ttl: undefined, timeout: "1m" });
+  for (const [mistake, message] of [
+    [() => client.put("k", "mine", { ifNotExists: true }), 'put has no option "ifNotExists"; use "ifAbsent"'],
+    [() => client.delete("k", { keySpace: "staging" }), /use "keyspace"/],
+    [() => client.publish("options", "", { runAt: new Date() }), /use "at"/],
+    [() => client.publishMany("options", [{ payload: 1 }, { payload: 2, jobId: "j" }]), /use "id"/],
+    [() => client.transaction((tx) => tx.put("k", "", { ttl: 1 })), /tx.put has no option "ttl"; it takes keyspace/],
+    [() => client.transaction(() => {}, { retries: 1 }), /no option "retries"/],
+    [() => client.createTopic("options", { update: true }), /no option "update"/],
+    [async () => client.work("options", "g", () => {}, { rateEvents: 1 }), /pass "rateEvents" to createGroup/],
+  ]) {
+    await assert.rejects(mistake(), { reason, message });
   }
-  await client.publish("options", "", new Date());
-  assert.match(warnings(), /not an object/);
-  await client.transaction((tx) => tx.put("k", "", { ttl: 1 }));
-  assert.match(warnings(), /tx.put ignores the option "ttl"/);
-  await client.work("options", "g", () => {}, { rateEvents: 1 }).stop();
-  assert.match(warnings(), /pass "rateEvents" to createGroup/);
+  assert.equal((await client.get("k")).text(), "theirs");
+  assert.deepEqual(await collect(client.listEvents("options", { state: "all" })), []);
+});
+
+test("a value in place of the options is refused", async () => {
+  const task = node.client.queue("misplaced").task("a");
+  const error = { reason, message: /must be an object/ };
+  const values = ["1h", 5, [], new Date(), Temporal.Duration.from("PT1H"), Promise.resolve({}), AbortSignal.abort()];
+  for (const value of values) {
+    await assert.rejects(node.client.publish("misplaced", "", value), error);
+    assert.throws(() => task.using(value), error);
+  }
+  const worker = node.client.serve([task.queue]);
+  await assert.rejects(worker.stop("20s"), error);
+  await worker.stop("SIGTERM");
+});
+
+test("a task's step refuses the options of a workflow's step", async (t) => {
+  const { queue, serve, log } = fixture(t, node.client);
+  const task = queue.task("t", (job) => job.step("s", () => log.push("run"), { attempts: 1 }));
+  serve();
+  await assert.rejects((await task.enqueue()).result(), { status: "dead", message: /takes no options/ });
+  assert.deepEqual(log, []);
+});
+
+test("enqueueMany and publishMany read an async iterable, and refuse what is no list", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const task = queue.task("double", (_job, n) => 2 * n);
+  const publishMany = (list) => node.client.publishMany("lists", list);
+  await node.client.createTopic("lists");
+  serve();
+  const handles = await task.enqueueMany(Readable.from([[1], [2]]));
+  assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [2, 4]);
+  assert.equal((await publishMany(Readable.from([{ payload: "a" }]))).length, 1);
+
+  async function* broken() {
+    yield { payload: "b" };
+    throw new Error("cursor closed");
+  }
+  await assert.rejects(publishMany(broken()), /cursor closed/);
+  for (const list of [Promise.resolve([[1]]), { payload: 1 }, 3, undefined]) {
+    await assert.rejects(task.enqueueMany(list), { reason, message: /needs a list/ });
+    await assert.rejects(publishMany(list), { reason, message: /needs a list/ });
+  }
+  assert.deepEqual(await collect(node.client.listEvents("lists", { state: "all" }), (event) => event.text()), ["a"]);
 });
 
 test("the options of publishMany are defaults, and a negative delay means now", async () => {
@@ -60,39 +116,3 @@ test("the options of publishMany are defaults, and a negative delay means now", 
 
 test("a watch ends at its timeout", () =>
   assert.rejects(collect(node.client.watch({ key: "never" }, { timeout: 200 })), { reason: "deadline_exceeded" }));
-
-test("a value keeps its contents, or causes a warning", async (t) => {
-  const [{ client }, warnings] = [node, captureWarnings(t)];
-  await client.put("v", { to: new Set(["kim"]), by: new Map([["1", new Set()]]), empty: {}, none: null });
-  assert.deepEqual((await client.get("v")).json(), { to: ["kim"], by: { 1: [] }, empty: {}, none: null });
-  assert.equal(warnings(), "");
-  const lossy = [Promise.resolve(), Number.NaN, new Error(), new Date(""), new Map([[{}, 1]]), new Set([1n]), /a/];
-  lossy.push(new Set([1]).values(), Object.assign(new TypeError(), { code: 1 }), () => 1);
-  for (const value of lossy) {
-    await client.put("v", { value });
-    assert.match(warnings(), /is stored as/);
-  }
-});
-
-test("a type that loses data causes one warning", async (t) => {
-  const warnings = captureWarnings(t);
-  class Order {
-    id = 17;
-  }
-  class Payment extends Order {
-    #cents = 4200;
-    get cents() {
-      return this.#cents;
-    }
-  }
-  class Refund extends Payment {}
-  const task = node.client.queue("types").task("a");
-  await task.enqueue(new Order(), new URL("https://example.com"));
-  assert.equal(warnings(), "");
-  for (const value of [new Refund(), new Uint8Array(1), Buffer.from("a"), new Map([[1, 2]])]) {
-    await task.enqueue(value, value);
-    assert.match(warnings(), new RegExp(`^.*${value.constructor.name}.*$`));
-  }
-  await node.client.put("numbered", new Map([[1, 2]]));
-  assert.deepEqual((await node.client.get("numbered")).json(), { 1: 2 });
-});

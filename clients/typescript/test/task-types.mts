@@ -28,6 +28,38 @@ export async function checkTypes(queue: Queue, job: Job): Promise<string[]> {
   return [at, await job.step("date", async () => new Date())];
 }
 
+export async function checkParsedTypes(queue: Queue): Promise<number> {
+  const parse = ([text]: unknown[]): [Date] => [new Date(text as string)];
+  const task = queue.task("a", (_job, when) => when.getTime(), { parse });
+  await task.using({ delay: 1 }).enqueueMany([[new Date()], [new Date().toISOString()]]);
+  // @ts-expect-error: the argument has the wrong type
+  await task.enqueue(1);
+  await queue.task<[Date], number>("b", { parse }).enqueue(new Date());
+  await queue.task("c", (_job, when: Date) => when, { parse: ([text]) => [new Date(`${text}`)] }).enqueue(new Date());
+  const workflow = queue.workflow("d", (flow, when) => flow.runAll("all", task, [[when]]), { parse });
+  await workflow.using({ id: "d" }).signalOrStart("go", 1, [new Date()]);
+  return (await task.enqueue(new Date())).result();
+}
+
+export async function checkListTypes(queue: Queue, rows: AsyncIterable<[number]>): Promise<void> {
+  const task = queue.task("a", (_job, id: number) => id);
+  await task.enqueueMany(rows);
+  // @ts-expect-error: a replay could read other rows
+  queue.workflow("b", (flow) => flow.runAll("all", task, rows));
+}
+
+export async function checkTemporalTypes(queue: Queue, hour: Temporal.Duration, at: Temporal.Instant): Promise<void> {
+  const workflow = queue.workflow("a", async (flow) => {
+    await flow.sleep("hour", hour);
+    await flow.sleepUntil("instant", await flow.step("time", () => at, { timeout: hour }));
+  });
+  await workflow.using({ at: at.toZonedDateTimeISO("UTC") }).enqueue();
+  // @ts-expect-error: a plain time has no time zone
+  workflow.using({ at: Temporal.Now.plainDateTimeISO() });
+  // @ts-expect-error: an instant is no duration
+  workflow.using({ delay: at });
+}
+
 export async function checkJobsTypes({ jobs }: Queue): Promise<number> {
   for await (const job of jobs.list({ state: "succeeded" })) job.args() satisfies unknown[];
   // @ts-expect-error: the state is required

@@ -289,8 +289,7 @@ test("undefined does not silently become null", async () => {
   const task = node.client.queue("gaps").task("a");
   await assert.rejects(task.enqueue(undefined, "x"), /only the last arguments/);
   await assert.rejects(task.enqueueMany([[undefined, "x"]]), /only the last arguments/);
-  const [[warning]] = await Promise.all([once(process, "warning"), task.enqueue([undefined])]);
-  assert.match(warning.message, /undefined in an array/);
+  await assert.rejects(task.enqueue([undefined]), /at index 0 undefined/);
 });
 
 test("queues share one pool, and a job without a slot goes to another worker", async () => {
@@ -318,16 +317,15 @@ test("a queue that cannot be served ends the worker", async () => {
   await assert.rejects(serve([node.client.queue("good"), queue]).done, { reason: "invalid_argument" });
 });
 
-test("an undefined transaction causes a warning", async (t) => {
-  const warnings = captureWarnings(t);
+test("an undefined transaction or a pool is refused", async () => {
   const task = node.client.queue("undefined").task("a");
   const handle = await task.using({ delay: 1 }).using({ key: "k" }).enqueue();
   await node.client.transaction((tx) => task.using({ tx, database: undefined }).using({ delay: 1 }).enqueue());
-  assert.equal(warnings(), "");
-  await task.using({ database: undefined }).enqueue();
-  assert.match(warnings(), /^database is undefined/);
-  await handle.cancel({ tx: undefined });
-  assert.match(warnings(), /^tx is undefined/);
+  assert.throws(() => task.using({ database: undefined }), { message: /^database is undefined/ });
+  await assert.rejects(handle.cancel({ tx: undefined }), { message: /^tx is undefined/ });
+  const database = { idleCount: 0, query: assert.fail };
+  assert.throws(() => task.using({ database }), /database is a pool/);
+  await assert.rejects(handle.sendSignal("go", 1, { database }), /database is a pool/);
 });
 
 test("a signal or cancel that finds no job names the outbox", async (t) => {

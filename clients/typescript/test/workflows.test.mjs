@@ -98,17 +98,25 @@ describe("a workflow", { concurrency: true }, () => {
     await assert.rejects(vague.result(), /new Date/);
   });
 
-  for (const method of ["enqueue", "enqueueMany"]) {
-    test(`warns once of ${method} outside a step`, async (t) => {
-      const { queue, start, errors } = fixture(t, node.client);
-      const [inside, outside] = ["inside", "outside"].map((name) => queue.task(name, () => {}));
-      const handle = await start(async (flow) => {
-        await flow.step("mail", () => inside[method]([[]]));
-        await Promise.all([outside[method]([[]]), outside[method]([[]])]);
-      });
+  const enqueues = {
+    enqueue: (task) => task.enqueue(),
+    enqueueMany: (task) => task.enqueueMany([[]]),
+    signalOrStart: (task) => task.using({ id: "x" }).signalOrStart("go", 1, []),
+  };
+  for (const [method, enqueue] of Object.entries(enqueues)) {
+    test(`dies of ${method} outside a step, and continues with corrected code`, async (t) => {
+      const { start } = fixture(t, node.client);
+      const other = fixture(t, node.client).queue;
+      const task = other.workflow("mail");
+      await other.sync();
+      let mail = () => enqueue(task).catch(() => {});
+      const handle = await start((flow) => flow.step("first", () => {}).then(() => mail(flow)));
+      await awaitStatus(handle, "dead");
+      assert.equal(await other.jobs.count({ state: "ready" }), 0);
+      mail = (flow) => flow.step("mail", () => enqueue(task));
+      await retryDead(handle, /enqueues "mail" outside a step.*flow.step/);
       await handle.result();
-      assert.equal(errors.length, 1);
-      assert.match(errors[0].message, /enqueues "outside" outside a step/);
+      assert.equal(await other.jobs.count({ state: "ready" }), 1);
     });
   }
 
@@ -238,18 +246,22 @@ describe("a workflow", { concurrency: true }, () => {
     assert.deepEqual(await node.client.taskHandle(await handle.result()).result(), [1, 2]);
   });
 
-  test("may await other things between its calls, and reports a step that it has not awaited", async (t) => {
-    const { start, log, errors, logStep } = fixture(t, node.client);
+  test("may await other things between its calls, but dies of a step that it has not awaited", async (t) => {
+    const { start, log, logStep } = fixture(t, node.client);
+    let finish = (flow) => ["a", "b"].forEach(async (name) => await logStep(flow, name));
     const handle = await start(async (flow) => {
       await sleep(10);
       await flow.sleep("pause", 1);
       await sleep(10);
       await logStep(flow, "awaited");
-      void logStep(flow, "forgotten");
+      await finish(flow);
     });
-    await handle.result();
+    await awaitStatus(handle, "dead");
     assert.deepEqual(log, ["awaited"]);
-    assert.match(errors.join(), /"step forgotten" has not run/);
+    finish = (flow) => Promise.all(["a", "b"].map((name) => logStep(flow, name)));
+    await retryDead(handle, /without awaiting "step a"/);
+    await handle.result();
+    assert.deepEqual(log, ["awaited", "a", "b"]);
   });
 
   test("sees timers and signals while a step runs", async (t) => {
@@ -317,7 +329,7 @@ describe("a workflow", { concurrency: true }, () => {
   test("cleans up after its children, and shows that it is cancelling", async (t) => {
     const { queue, start, log, logStep } = fixture(t, node.client);
     const cleanUp = (flow, name) => logStep(flow, name, { cancellable: false });
-    const started = deferred();
+    const [started, done] = [deferred(), deferred()];
     const child = queue.workflow("child", async (flow) => {
       await flow.step("start", started.resolve);
       await flow.receive("never").finally(() => cleanUp(flow, "child"));
@@ -327,14 +339,14 @@ describe("a workflow", { concurrency: true }, () => {
         await Promise.any([flow.runAll("all", child, [[]])]);
       } finally {
         await cleanUp(flow, "parent");
-        await flow.receive("done");
+        await flow.step("finish", () => done.promise, { cancellable: false });
       }
     });
     await started.promise;
     await handle.cancel();
     await until(() => log.length === 2);
     assert.equal((await handle.state()).cancelling, true);
-    await handle.sendSignal("done");
+    done.resolve();
     await assert.rejects(handle.result(), { status: "cancelled" });
     assert.deepEqual(log, ["child", "parent"]);
   });
@@ -357,6 +369,10 @@ describe("a workflow", { concurrency: true }, () => {
     [/not a duration/, (flow) => flow.sleep("1d")],
     [/"step a" cannot be stored/, (flow) => flow.step("a", () => 1n)],
     [/"transaction a" needs \d+ bytes/, (flow) => flow.transaction("a", () => "x".repeat(256 * 1024 - 2))],
+    [/options of receive must be an object/, (flow) => flow.receive("a", Temporal.Duration.from("PT1S"))],
+    [/sleep takes no options/, (flow) => flow.sleep("a", 1, { cancellable: false })],
+    [/runAll needs a list.*await/, (flow, task) => flow.runAll("a", task, Promise.resolve([[]]))],
+    [/runAll needs a list.*fromAsync/, (flow, task) => flow.runAll("a", task, ReadableStream.from([[]]))],
     [/must have no id/, (flow, task) => flow.runAll("a", task.using({ id: "x" }), [[]])],
     [/parent's ordering key/, (flow, task) => flow.runAll("a", task.using({ key: flow.key }), [[]])],
   ];

@@ -1,15 +1,18 @@
 import { invalid } from "./errors.js";
-import { decodeStored, encodeStored } from "./stored.js";
+import { toJson, toJsonAgain } from "./json.js";
+import { decodeStored } from "./stored.js";
 
 // The payload of a task or a workflow, which all clients share. docs/reference/jobs.md specifies it.
 
-export function encodeArgs(args: readonly unknown[]): Uint8Array {
+/** With `stored`, it reproduces a published payload, and so must not refuse its values. */
+export function encodeArgs(args: readonly unknown[], stored = false): Uint8Array {
   // JSON would turn an omitted argument into null, which defeats a parameter's default.
   const stated = args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1);
   if (stated.includes(undefined)) {
     throw invalid("only the last arguments may be undefined, because JSON would make it null; pass a value instead");
   }
-  return encodeStored("the arguments", { args: stated }, Infinity);
+  const call = { args: stated };
+  return Buffer.from(stored ? toJsonAgain(call) : toJson("the arguments", call));
 }
 
 /** Keyword arguments become one more argument. */

@@ -7,7 +7,6 @@ export type Reason =
   | "busy"
   | "cancel_ignored"
   | "cancelled"
-  | "child_running"
   | "closed"
   | "compacted"
   | "compare_failed"

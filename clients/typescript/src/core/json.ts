@@ -1,60 +1,102 @@
-import { types } from "node:util";
-import { warnOnce } from "./warnings.js";
+import { inspect, types } from "node:util";
+import { AlmanacError, invalid } from "./errors.js";
 
-/** Like JSON.stringify, but it keeps the contents of a Set or a Map, and warns about other losses. */
-export function toJson(value: unknown): string | undefined {
+/** A part of a value that JSON would damage, and what to pass instead. */
+type Loss = readonly [part: string, remedy: string];
+
+const plainData = "pass only the fields that you need, or give the class a method toJSON; an unused result can be void";
+
+/**
+ * Is like JSON.stringify, but it keeps the contents of a Set or a Map, and rejects whatever JSON would
+ * damage. `what` names the value in errors. With `allowVoid`, undefined in an array becomes null.
+ */
+export function toJson(what: string, value: unknown, allowVoid = false): string {
+  function replace(this: Record<string, unknown>, name: string, part: unknown): unknown {
+    if (typeof part === "string" || typeof part === "boolean" || Number.isFinite(part)) return part;
+    if (part === undefined && allowVoid) return part;
+    const loss = findLoss(this, name, part);
+    if (!loss) return keepContents(name, part);
+    const place = Array.isArray(this) ? `an array has at index ${name}` : `its member ${JSON.stringify(name)} is`;
+    throw invalid(`${what} cannot be stored as JSON: ${name === "" ? "it is" : place} ${loss[0]}; ${loss[1]}`);
+  }
+  let json: string | undefined;
+  try {
+    json = JSON.stringify(value, replace);
+  } catch (cause) {
+    if (cause instanceof AlmanacError) throw cause;
+    throw new AlmanacError("invalid_argument", `${what} cannot be stored as JSON: ${cause}`, { cause });
+  }
+  if (json === undefined) throw invalid(`${what} cannot be stored as JSON: it is ${inspect(value, { depth: -1 })}`);
+  return json;
+}
+
+/** Repeats the encoding of a stored value, which an earlier release may have accepted with losses. */
+export function toJsonAgain(value: object): string {
   try {
     return JSON.stringify(value, keepContents);
   } catch {
-    const json = JSON.stringify(value); // It throws again if the cause lies elsewhere.
-    warnLost("a Set or Map with a BigInt or a cycle", "{}");
-    return json;
+    return JSON.stringify(value); // A Set or a Map has a BigInt or a cycle.
   }
 }
 
-function keepContents(this: Record<string, unknown>, name: string, value: unknown): unknown {
-  if (typeof value === "string" || typeof value === "boolean" || Number.isFinite(value)) return value;
+function keepContents(_name: string, value: unknown): unknown {
+  if (typeof value !== "object" || value === null || isPlain(value)) return value;
   if (types.isSet(value)) return [...value];
-  if (types.isMap(value)) {
-    const entries = [...(value as Map<string, unknown>)];
-    const object = Object.fromEntries(entries.filter(([key]) => typeof key !== "object"));
-    if (Object.keys(object).length === entries.length) {
-      if (entries.some(([key]) => typeof key !== "string")) warnLost("a Map with a key that is no string", "text");
-      return object;
-    }
-    warnLost("a Map whose keys are not distinct texts or numbers", "{}");
-  } else if (typeof value === "number") {
-    warnLost(`${value}`, "null");
-  } else if (value === undefined && Array.isArray(this)) {
-    warnLost("undefined in an array", "null");
-  } else if (value === null && types.isDate(this[name])) {
-    warnLost("an invalid Date", "null");
-  } else if ((typeof value === "function" || typeof value === "symbol") && name !== "") {
-    warnLost(`a ${typeof value}`, "nothing");
-  } else if (Object(value).type === "Buffer" && Buffer.isBuffer(this[name])) {
-    warnLost("a Buffer", "an object with an array of numbers");
-  } else if (types.isTypedArray(value)) {
-    warnLost(`a ${value.constructor.name}`, "an object with a property for each element");
-  } else if (hidesContents(value)) {
-    const what = Symbol.iterator in value ? "an iterator" : `an instance of ${value.constructor.name}`;
-    warnLost(what, "only its enumerable properties");
-  }
-  return value;
+  if (!types.isMap(value)) return value;
+  const entries = [...(value as Map<string, unknown>)];
+  const object = Object.fromEntries(entries.filter(([key]) => typeof key !== "object"));
+  return Object.keys(object).length === entries.length ? object : value;
 }
 
-/** Recognizes iterators, promises, errors, regular expressions and classes with private fields. */
-function hidesContents(value: unknown): value is object {
-  if (typeof value !== "object" || value === null || Array.isArray(value) || types.isBoxedPrimitive(value))
-    return false;
-  if (value.constructor === undefined) return false;
-  if (Symbol.iterator in value) return true;
-  if (value.constructor.name === "Object") return false;
-  return (
-    types.isNativeError(value) ||
-    "then" in value ||
-    Object.keys(value).length === 0 ||
-    hasPrivateFields(value.constructor)
-  );
+function isPlain(value: object): boolean {
+  return Array.isArray(value) || Object.getPrototypeOf(value) === Object.prototype;
+}
+
+/** `value` is `holder[name]` after its method `toJSON`, if it has one. */
+function findLoss(holder: Record<string, unknown>, name: string, value: unknown): Loss | undefined {
+  switch (typeof value) {
+    case "number":
+      return [`${value}`, "check the calculation, or pass null"];
+    case "bigint":
+      return ["a BigInt", "pass String(value), and read it with BigInt(text)"];
+    case "function":
+    case "symbol":
+      return [`a ${typeof value}`, plainData];
+    case "undefined":
+      return Array.isArray(holder) ? ["undefined", "pass null, or remove the element"] : undefined;
+  }
+  if (value === null)
+    return types.isDate(holder[name]) ? ["an invalid Date", "check its text, or pass null"] : undefined;
+  const object = value as Record<string, unknown>;
+  if (object.type === "Buffer" && Buffer.isBuffer(holder[name])) return lostBytes;
+  return isPlain(object) ? undefined : findInstanceLoss(object);
+}
+
+const lostBytes: Loss = ["binary data", "pass bytes.toBase64(), and read it with Uint8Array.fromBase64(text)"];
+
+function findInstanceLoss(value: Record<string, unknown>): Loss | undefined {
+  if (types.isSet(value) || types.isBoxedPrimitive(value)) return undefined;
+  if (types.isMap(value)) {
+    const hasTextKeys = value.keys().every((key) => typeof key === "string");
+    return hasTextKeys ? undefined : ["a Map with a key that is no string", "pass [...map], or use strings as keys"];
+  }
+  if (types.isUint8Array(value) || types.isAnyArrayBuffer(value)) return lostBytes;
+  if (types.isTypedArray(value)) return [`a ${value.constructor.name}`, "pass [...array]"];
+  if (typeof value.then === "function") return ["a promise", "await it"];
+  if (types.isNativeError(value)) return ["an error", "pass its message"];
+  const isOpaque = Object.keys(value).length === 0;
+  if (isOpaque && Symbol.iterator in value) return ["an iterable", "pass [...items]"];
+  const hidesState = (isOpaque && hasInternalState(value)) || hasPrivateFields(value.constructor);
+  return hidesState ? [`an instance of ${value.constructor?.name} with hidden contents`, plainData] : undefined;
+}
+
+/** Tells an object such as a RegExp or a Response from the instance of a class whose fields are all unset. */
+function hasInternalState(value: object): boolean {
+  const prototype = Object.getPrototypeOf(value);
+  if (prototype === null) return false;
+  if (Object.prototype.toString.call(value) !== "[object Object]") return true;
+  const members = Object.entries(Object.getOwnPropertyDescriptors(prototype));
+  return members.some(([name, { get }]) => get !== undefined && name !== "__proto__");
 }
 
 const privateFields = new WeakMap<object, boolean>();
@@ -64,13 +106,14 @@ function hasPrivateFields(type: unknown): boolean {
   if (typeof type !== "function") return false;
   let found = privateFields.get(type);
   if (found === undefined) {
-    const source = Function.prototype.toString.call(type);
-    found = /\bthis\.#\w+\b(?!\()/.test(source) || hasPrivateFields(Object.getPrototypeOf(type));
+    found = usesPrivateField(Function.prototype.toString.call(type)) || hasPrivateFields(Object.getPrototypeOf(type));
     privateFields.set(type, found);
   }
   return found;
 }
 
-function warnLost(what: string, stored: string): void {
-  warnOnce(`a value contains ${what}, which is stored as ${stored}; await it, or convert it to plain data`);
+/** A private method, accessor or static member holds no data of an instance. */
+function usesPrivateField(source: string): boolean {
+  const used = new Set(source.match(/(?<=\bthis\.)#\w+/g));
+  return used.values().some((name) => !new RegExp(`${name}\\s*\\(|\\bstatic\\s*${name}\\b`).test(source));
 }

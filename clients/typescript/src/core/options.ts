@@ -1,5 +1,5 @@
+import { inspect } from "node:util";
 import { invalid } from "./errors.js";
-import { warnOnce } from "./warnings.js";
 
 // Plain JavaScript has no compiler that would reject a misspelled or misplaced option.
 
@@ -19,8 +19,8 @@ const optionNames = {
   watch: `fromRevision keyspace ${call}`,
   "a span": "key prefix start end",
   transaction: `keyspace ${call}`,
-  createTopic: `partitions retention dedupWindow update ${call}`,
-  createGroup: `${group} update ${call}`,
+  createTopic: `partitions retention dedupWindow ${call}`,
+  createGroup: `${group} ${call}`,
   publish: `id ${event} ${call}`,
   publishMany: `${event} ${call}`,
   "an event of publishMany": `payload id ${event}`,
@@ -60,37 +60,41 @@ const optionNames = {
 };
 const known = new Map(Object.entries(optionNames).map(([place, names]) => [place, names.split(" ")]));
 
-/** The names that other job queues use. */
-const synonyms = new Map(Object.entries({ jobId: "id", runAt: "at", startAfter: "at", attempts: "maxAttempts" }));
+/** The names that other libraries use. */
+const synonyms = new Map(
+  Object.entries({ jobId: "id", runAt: "at", startAfter: "at", attempts: "maxAttempts", ifNotExists: "ifAbsent" }),
+);
 
-/** Warns about each option that has no effect in its place. */
+/** Rejects an option that would have no effect in its place, and a value in place of the options. */
 export function checkOptions(place: keyof typeof optionNames, options: unknown): void {
   if (options === undefined || options === null) return;
   const names = known.get(place) ?? [];
-  if (typeof options !== "object" || "getTime" in options) {
-    warnOnce(`${place} ignores options that are not an object with some of: ${names.join(", ")}`);
-    return;
+  if (!isRecord(options)) {
+    const problem = `the options of ${place} must be an object, but are ${inspect(options, { depth: -1 })}`;
+    throw invalid(`${problem}; write { name: value } with some of: ${names.join(", ")}`);
   }
   for (const [name, value] of Object.entries(options)) {
     if (value === undefined || names.includes(name)) continue;
-    warnOnce(`${place} ignores the option "${name}"; ${advice(synonyms.get(name) ?? name, names)}`);
+    throw invalid(`${place} has no option "${name}"; ${advice(name, names)}`);
   }
 }
 
-/** Like checkOptions, but it throws. It is for calls that no release has accepted with mistakes. */
-export function rejectUnknown(place: keyof typeof optionNames, options: unknown): void {
-  const names = known.get(place) ?? [];
-  if (typeof options !== "object" || options === null || "getTime" in options) {
-    throw invalid(`the options of ${place} must be an object with some of: ${names.join(", ")}`);
-  }
-  for (const [name, value] of Object.entries(options)) {
-    if (value === undefined || names.includes(name)) continue;
-    throw invalid(`${place} has no option "${name}"; it takes ${names.join(", ")}`);
-  }
+/** Rejects the options that a similar call would take, such as `cancellable` for a sleep. */
+export function checkNoOptions(call: string, options: unknown): void {
+  if (options === undefined) return;
+  throw invalid(`${call} takes no options, but got ${inspect(options, { depth: 0 })}`);
+}
+
+/** A Date, a Temporal value, a promise or an AbortSignal has no properties that would give it away. */
+function isRecord(options: unknown): options is object {
+  const tag = Object.prototype.toString.call(options);
+  return tag === "[object Object]" || tag === "[object Module]";
 }
 
 function advice(name: string, names: string[]): string {
-  if (names.includes(name)) return `use "${name}"`;
-  if (group.split(" ").includes(name)) return `pass "${name}" to createGroup`;
-  return `it takes ${names.join(", ")}`;
+  const meant = synonyms.get(name) ?? name;
+  const match = names.find((other) => other.toLowerCase() === meant.toLowerCase());
+  if (match) return `use "${match}"`;
+  const belongsToGroup = names.includes("results") && group.split(" ").includes(meant);
+  return belongsToGroup ? `pass "${meant}" to createGroup` : `it takes ${names.join(", ")}`;
 }

@@ -1,4 +1,3 @@
-import { inspect, types } from "node:util";
 import { AlmanacError, invalid } from "./errors.js";
 import { toJson } from "./json.js";
 import { checkText, decodeText, noBytes } from "./values.js";
@@ -32,14 +31,16 @@ export function checkName(name: string): string {
 /** Encodes undefined as no bytes. `what` names the value in errors. */
 export function encodeStored(what: string, value: unknown, maxBytes = maxValueBytes): Uint8Array {
   if (value === undefined) return noBytes;
-  let json: string | undefined;
-  try {
-    json = types.isPromise(value) ? undefined : toJson(value);
-  } catch (cause) {
-    throw new AlmanacError("invalid_argument", `${what} cannot be stored as JSON: ${cause}`, { cause });
-  }
-  if (json === undefined) throw invalid(`${what} cannot be stored as JSON: it is ${inspect(value, { depth: -1 })}`);
-  const bytes = Buffer.from(json);
+  return checkSize(what, Buffer.from(toJson(what, value)), maxBytes);
+}
+
+/** Encodes what a handler or a step has returned. That is often a Promise.all of calls without results. */
+export function encodeReturned(what: string, value: unknown): Uint8Array {
+  if (value === undefined) return noBytes;
+  return checkSize(what, Buffer.from(toJson(what, value, true)), maxValueBytes);
+}
+
+function checkSize(what: string, bytes: Uint8Array, maxBytes: number): Uint8Array {
   if (bytes.length <= maxBytes) return bytes;
   const remedy = "store the data elsewhere, and use a reference to it";
   throw new AlmanacError("too_large", `${what} has ${bytes.length} bytes, but the limit is ${maxBytes}`, { remedy });

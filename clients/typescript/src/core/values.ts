@@ -7,16 +7,27 @@ export type Key = string | Uint8Array;
 
 /**
  * A value or a payload. Text and bytes are stored as they are, and everything else as JSON. A Set
- * becomes an array, and a Map an object. The client emits one AlmanacWarning for each kind of value
- * that JSON loses, such as bytes inside an object, or a class with private fields.
+ * becomes an array, and a Map with text keys an object. The client rejects a value that JSON would
+ * damage, such as NaN, bytes inside an object, or a class with private fields.
  */
 export type Value = string | Uint8Array | number | boolean | object | null;
 
+/** Describes a Temporal type by its tag, so that a program compiles without Temporal's declarations. */
+interface TemporalValue<Name extends string> {
+  readonly [Symbol.toStringTag]: `Temporal.${Name}`;
+  toString(): string;
+  valueOf(): unknown;
+}
+
 /**
- * Milliseconds, or text such as "90s", "1.5h" or "1d12h". The units are ms, s, m or min, h, d and
- * w. An option that says how long data is kept rejects "6m", which may be meant as months.
+ * Milliseconds, a Temporal.Duration, or text such as "90s", "1.5h", "1d12h" or "PT90S". The units are
+ * ms, s, m or min, h, d and w. A day has 24 hours, and months and years are rejected. An option that
+ * says how long data is kept also rejects "6m", which may be meant as months.
  */
-export type Duration = number | string;
+export type Duration = number | string | TemporalValue<"Duration">;
+
+/** A Date, a Temporal.Instant or a Temporal.ZonedDateTime. */
+export type Time = Date | TemporalValue<"Instant" | "ZonedDateTime">;
 
 /** An object of options, each of which may be absent or undefined. */
 export type Optional<T> = { readonly [Name in keyof T]?: T[Name] | undefined };
@@ -33,15 +44,7 @@ export function encodeValue(value: Value): Uint8Array {
   if (typeof value === "string") return Buffer.from(checkText("a value", value));
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
   if (types.isAnyArrayBuffer(value)) return new Uint8Array(value).slice();
-  if (types.isPromise(value) || value instanceof Blob) {
-    throw invalid(`${inspect(value, { depth: -1 })} would be stored as {}`, "await it, or convert it to plain data");
-  }
-  const json = toJson(value);
-  if (json === "{}" && (types.isMap(value) || types.isSet(value)) && value.size > 0) {
-    throw invalid(`${inspect(value, { depth: -1 })} would be stored as {}`, "convert it to plain data");
-  }
-  if (json === undefined) throw invalid(`${inspect(value)} cannot be stored as JSON`);
-  return Buffer.from(json);
+  return Buffer.from(toJson("the value", value));
 }
 
 /** Rejects unpaired surrogates, because encoding them would give different texts the same bytes. */
@@ -60,20 +63,60 @@ export function decodeText(bytes: Uint8Array): string {
 const units: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, min: 60e3, h: 3600e3, d: 86_400e3, w: 604_800e3 };
 
 export function millis(duration: Duration): number {
-  let ms = typeof duration === "number" ? duration : Number.NaN;
-  if (typeof duration === "string" && /^(\d+(\.\d+)?(ms|min|[smhdw]) ?)+$/.test(duration)) {
-    ms = 0;
-    for (const [, count, unit = ""] of duration.matchAll(/([\d.]+)([a-z]+)/g)) {
-      ms += Math.round(Number(count) * (units[unit] ?? 0));
-    }
-  }
-  if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
-  throw invalid(`${inspect(duration)} is not a duration`, 'use milliseconds from 0, or text such as "90s" or "1d12h"');
+  return checkMillis(duration, signedMillis(duration));
 }
 
 /** A delay is often computed from a time that has just passed, so a negative one means now. */
 export function delayMillis(delay: Duration): number {
-  return millis(typeof delay === "number" && Number.isFinite(delay) ? Math.max(delay, 0) : delay);
+  const ms = signedMillis(delay);
+  return checkMillis(delay, Number.isFinite(ms) ? Math.max(ms, 0) : ms);
+}
+
+function checkMillis(duration: Duration, ms: number): number {
+  if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
+  const remedy = 'use milliseconds from 0, a Temporal.Duration, or text such as "90s" or "1d12h"';
+  throw invalid(`${printTime(duration)} is not a duration`, remedy);
+}
+
+/** Returns NaN for anything but a duration. */
+function signedMillis(duration: Duration): number {
+  if (typeof duration === "number") return duration;
+  if (typeof duration !== "string") {
+    return temporalType(duration) === "Duration" ? isoMillis(String(duration)) : Number.NaN;
+  }
+  if (!/^(\d+(\.\d+)?(ms|min|[smhdw]) ?)+$/.test(duration)) return isoMillis(duration);
+  let ms = 0;
+  for (const [, count, unit = ""] of duration.matchAll(/([\d.]+)([a-z]+)/g)) {
+    ms += Math.round(Number(count) * (units[unit] ?? 0));
+  }
+  return ms;
+}
+
+/** Converts ISO 8601 text, which a Temporal.Duration also becomes when it is stored. */
+function isoMillis(text: string): number {
+  let duration: Temporal.Duration;
+  try {
+    duration = Temporal.Duration.from(text);
+  } catch {
+    return Number.NaN;
+  }
+  const { years, months, weeks, days } = duration;
+  if (years !== 0 || months !== 0) {
+    const remedy = "use days, or pass the time start.add(duration), where start is a Temporal.ZonedDateTime";
+    throw invalid(`the duration ${text} has no fixed length, because months and years differ`, remedy);
+  }
+  return duration.with({ weeks: 0, days: 7 * weeks + days }).total("milliseconds");
+}
+
+/** Returns a name such as "Instant". Unlike `instanceof`, this also recognizes the values of a polyfill. */
+export function temporalType(value: unknown): string | undefined {
+  return /^\[object Temporal\.(\w+)]$/.exec(Object.prototype.toString.call(value))?.[1];
+}
+
+/** Node's `inspect` omits the contents of a Temporal value. */
+function printTime(value: unknown): string {
+  const type = temporalType(value);
+  return type ? `the Temporal.${type} ${value}` : inspect(value);
 }
 
 /** Converts a duration for a field of a request. */
@@ -95,12 +138,18 @@ export function retentionField(duration: Duration | undefined): bigint | undefin
 }
 
 /** Converts a time for a field of a request, in which 0 means that no time is set. */
-export function timeField(time: Date | undefined): bigint {
-  if (time === undefined) return 0n;
-  if (typeof time?.getTime !== "function" || Number.isNaN(time.getTime())) {
-    throw invalid(`${inspect(time)} is not a valid Date`);
-  }
-  return BigInt(Math.max(time.getTime(), 1));
+export function timeField(time: Time | undefined): bigint {
+  return time === undefined ? 0n : BigInt(Math.max(epochMillis(time), 1));
+}
+
+/** Rounds up, so that nothing happens before its time. */
+export function epochMillis(time: Time): number {
+  const { epochMilliseconds, epochNanoseconds } = Object(time);
+  if (typeof epochNanoseconds === "bigint") return epochMilliseconds + (epochNanoseconds % 1_000_000n === 0n ? 0 : 1);
+  const ms = Object(time).getTime?.();
+  if (Number.isFinite(ms)) return ms;
+  const remedy = "use a Date, a Temporal.Instant, or a Temporal.ZonedDateTime such as plain.toZonedDateTime(zone)";
+  throw invalid(`${printTime(time)} is not a valid Date or instant`, remedy);
 }
 
 export function toDate(ms: bigint | undefined): Date {

@@ -12,6 +12,7 @@ import {
   type Key,
   noBytes,
   type Optional,
+  type Time,
   timeField,
   toDate,
   type Value,
@@ -21,7 +22,7 @@ import { conditionText, type InKeyspace } from "../keys/keys.js";
 import { isInStep } from "./origin.js";
 
 /** When an event is due. Set at most one of the two; the default is now, as is a negative delay. */
-export type Timing = Optional<{ delay: Duration; at: Date }>;
+export type Timing = Optional<{ delay: Duration; at: Time }>;
 
 export type EventHeaders = Readonly<Record<string, string | Uint8Array>>;
 
@@ -76,13 +77,14 @@ export interface Published extends Handle {
 }
 
 export type CancelOptions = Optional<{
-  /** Ends a started workflow at once. It then neither cleans up nor cancels its children. */
+  /** Ends a started or dead workflow at once. It then neither cleans up nor cancels its children. */
   force: boolean;
 }>;
 
 /**
  * After "handed_out", a worker may already be running the event. It is not delivered again, unless
- * it is a started workflow, which continues until it has cleaned up.
+ * it is a started workflow, which continues until it has cleaned up. A dead workflow stays dead, and
+ * cleans up when it is retried.
  */
 export type CancelOutcome = "cancelled" | "withdrawn" | "handed_out" | "already_cancelled" | "not_found";
 export type RescheduleOutcome = "moved" | "already_due" | "already_cancelled" | "not_found";
@@ -92,8 +94,8 @@ export type EventFilter = Optional<{
   /** The default is "pending". */
   state: "pending" | "due" | "all";
   /** Selects the events that are due from this time, and before the time `to`. */
-  from: Date;
-  to: Date;
+  from: Time;
+  to: Time;
   idPrefix: string;
   key: Key;
   headers: EventHeaders;

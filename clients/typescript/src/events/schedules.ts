@@ -36,7 +36,7 @@ export interface Schedule {
   /** The number of runs that were skipped after outages, or to avoid an overlap. */
   readonly skipped: number;
   /** Only `getSchedule` fills in the payload and the headers. */
-  readonly definition: ScheduleDefinition & { readonly payload: Uint8Array };
+  readonly definition: ScheduleDefinition & Optional<{ every: number }> & { readonly payload: Uint8Array };
 }
 
 export function encodeDefinition(

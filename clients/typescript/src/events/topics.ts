@@ -1,10 +1,9 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "../core/errors.js";
-import { type Duration, durationField, type Optional, retentionField, timeField } from "../core/values.js";
-import { warnOnce } from "../core/warnings.js";
+import { type Duration, durationField, type Optional, retentionField, type Time, timeField } from "../core/values.js";
 import { type CreateTopicRequestSchema, Events, StartRule, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { type GroupStartSchema, Groups, type GroupsCreateRequestSchema } from "../gen/almanac/v1/groups_pb.js";
-import { GroupMode, type GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
+import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
 import { type CallOptions, policyOf } from "../transport/call.js";
 import type { Connection } from "../transport/connection.js";
 
@@ -15,8 +14,6 @@ export type TopicOptions = Optional<{
   retention: Duration;
   /** How long the topic remembers a message ID. The default is 7 days. */
   dedupWindow: Duration;
-  /** Applies the stated settings if the topic exists with others. */
-  update: boolean;
 }>;
 
 export type GroupOptions = Optional<{
@@ -42,10 +39,8 @@ export type GroupOptions = Optional<{
   keyInFlight: number;
   /** How long dead letters are kept. The default is until they are purged. */
   deadRetention: Duration;
-  /** The group's first event. The default is "earliest". */
-  start: "earliest" | "latest" | Date;
-  /** Applies the stated settings if the group exists with others. */
-  update: boolean;
+  /** The first event of a new group. The default is "earliest". An existing group keeps its position. */
+  start: "earliest" | "latest" | Time;
 }>;
 
 export async function createTopic(
@@ -63,18 +58,22 @@ export function topicRequest(name: string, options: TopicOptions): MessageInitSh
   return { name, partitions: options.partitions ?? 0, ifNotExists: true, retentionMs, dedupWindowMs };
 }
 
-/** Applies the stated settings that differ, or warns about them unless `update` is set. */
+/** Applies the stated settings that differ. If none does, it needs no permission to manage. */
 export async function updateTopic(
   connection: Connection,
   topic: Topic,
   options: TopicOptions & CallOptions,
 ): Promise<void> {
-  const { name } = topic;
-  const settings = topicSettings(options);
-  const fixed = differences({ partitions: options.partitions || undefined }, topic);
-  if (needsUpdate(`topic "${name}"`, fixed, differences(settings, topic), options.update)) {
-    await connection.call(Events.method.alterTopic, { name, ...settings }, policyOf("idempotent", options));
+  const { name, partitions } = topic;
+  if (options.partitions && options.partitions !== partitions) {
+    throw invalid(
+      `topic "${name}" exists with partitions ${partitions} instead of ${options.partitions}, which cannot change`,
+      "state the existing value, or use another name",
+    );
   }
+  const settings = topicSettings(options);
+  if (!differs(settings, topic)) return;
+  await connection.call(Events.method.alterTopic, { name, ...settings }, policyOf("idempotent", options));
 }
 
 function topicSettings(options: TopicOptions) {
@@ -91,9 +90,6 @@ export async function createGroup(
   const response = await connection.call(Groups.method.create, groupRequest(topic, group, options), call);
   const existing = response.group?.policy;
   if (response.created || !existing) return;
-  if (options.start !== undefined && response.otherStart) {
-    warnOnce(`group "${group}" of topic "${topic}" exists with another start, and continues from its position`);
-  }
   await updateGroup(connection, topic, group, existing, options);
 }
 
@@ -107,22 +103,22 @@ export function groupRequest(
   return { topic, group, ifNotExists: true, start: encodeStart(start), policy };
 }
 
-/** Applies the stated settings that differ, or warns about them unless `update` is set. */
-async function updateGroup(
+/** Sends all settings in one request if any differs, because some are only valid together. */
+export async function updateGroup(
   connection: Connection,
   topic: string,
   group: string,
   existing: GroupPolicy,
   options: GroupOptions & CallOptions,
 ): Promise<void> {
-  const settings = groupSettings(options);
-  const fixed = differences({ ordered: options.ordered }, { ordered: existing.mode === GroupMode.ORDERED });
-  if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
-    await connection.call(Groups.method.alter, { topic, group, policy: settings }, policyOf("idempotent", options));
-  }
+  const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings(options);
+  if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
+  if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
+  if (!differs(policy, existing)) return;
+  await connection.call(Groups.method.alter, { topic, group, policy }, policyOf("idempotent", options));
 }
 
-export function groupSettings(options: GroupOptions) {
+function groupSettings(options: GroupOptions) {
   return {
     ackDeadlineMs: durationField(options.ackDeadline),
     maxAttempts: options.maxAttempts,
@@ -136,36 +132,18 @@ export function groupSettings(options: GroupOptions) {
   };
 }
 
-function encodeStart(start: "earliest" | "latest" | Date): MessageInitShape<typeof GroupStartSchema> {
+function encodeStart(start: "earliest" | "latest" | Time): MessageInitShape<typeof GroupStartSchema> {
   if (typeof start !== "string") return { atMs: timeField(start) };
   const rule = { earliest: StartRule.EARLIEST, latest: StartRule.LATEST }[start];
   if (rule === undefined) throw invalid(`the start "${start}" is unknown`, 'use "earliest", "latest" or a Date');
   return { rule };
 }
 
-/** Describes each stated field that the existing object has with another value. */
-export function differences(stated: Record<string, unknown>, existing: Record<string, unknown>): string[] {
-  return Object.entries(stated).flatMap(([field, wanted]) => {
-    const actual = existing[field] ?? 0;
-    if (Number(wanted ?? actual) === Number(actual)) return [];
-    const option = field.replace(/Ms$/, "").replace("backoffMax", "maxBackoff");
-    const unit = field.endsWith("Ms") ? " ms" : "";
-    return `${option} ${actual}${unit} instead of ${wanted}${unit}`;
-  });
-}
-
-/** Reports whether to alter an existing object. It warns about the settings that stay different. */
-function needsUpdate(object: string, fixed: string[], changeable: string[], update = false): boolean {
-  if (fixed.length > 0) {
-    const message = `${object} exists with ${fixed.join(", ")}, which cannot change`;
-    const remedy = "state the existing value, or use another name";
-    if (update) throw invalid(message, remedy);
-    warnOnce(`${message}; ${remedy}`);
-  }
-  if (changeable.length > 0 && !update) {
-    warnOnce(`${object} exists with ${changeable.join(", ")}; to apply the new settings, pass { update: true }`);
-  }
-  return changeable.length > 0 && update;
+/** Reports whether the existing object has another value for any stated field. */
+function differs(stated: Record<string, unknown>, existing: Record<string, unknown>): boolean {
+  return Object.entries(stated).some(
+    ([field, wanted]) => wanted !== undefined && Number(wanted) !== Number(existing[field] ?? 0),
+  );
 }
 
 function countField(name: string, count: number | undefined): number | undefined {

@@ -64,7 +64,10 @@ export function childRef({ idPrefix, keys }: Batch, index: number): { messageId:
   return { messageId: `${idPrefix}-${index}`, orderingKey: Buffer.from(keys[index] ?? "", "base64") };
 }
 
-/** Returns the records of the children that have ended, at their indexes, and the indexes of the others. */
+/**
+ * Returns the records of the children that have ended, at their indexes, and the indexes of the others.
+ * A cancelled child has not ended while its handler may still be running.
+ */
 export async function readBatch(
   job: HeldJob,
   batch: Batch,
@@ -77,7 +80,7 @@ export async function readBatch(
   while (unfinished.length > 0) {
     const events = unfinished.map((i) => childRef(batch, i));
     const { records, incomplete } = await job.whileHeld(({ connection }) =>
-      connection.call(Records.method.await, { topic, group, events, waitMs: 0n }, policy),
+      connection.call(Records.method.await, { topic, group, events, waitMs: 0n, awaitAttempts: true }, policy),
     );
     for (const record of records) ended[unfinished[record.index] as number] = record;
     unfinished = unfinished.filter((i) => !ended[i]);

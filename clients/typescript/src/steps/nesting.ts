@@ -1,7 +1,6 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
-import { warnOnce } from "../core/warnings.js";
 import { withOrigin } from "../events/origin.js";
 import { checkUsage, markMisuse } from "./permanent.js";
 
@@ -23,25 +22,33 @@ interface StepScope {
 }
 
 /** A workflow's function outside its steps. */
-interface WorkflowScope {
-  warnOnce: ((warning: Error) => void) | undefined;
+interface FunctionScope {
+  readonly owner: object;
+  /** Stops the workflow, and throws. It returns only if the function has ended. */
+  readonly reject: (misuse: Error) => void;
 }
 
-const scopes = new AsyncLocalStorage<Partial<StepScope & WorkflowScope>>();
+const scopes = new AsyncLocalStorage<Partial<StepScope & FunctionScope>>();
+/** The steps of each owner whose functions have not returned. */
+const runningSteps = new WeakMap<object, Set<StepScope>>();
 
 /** Runs a workflow's function, so that an enqueue outside its steps can be detected. */
-export function watchEnqueues(body: () => unknown, warn: (warning: Error) => void): unknown {
-  return scopes.run({ warnOnce: warn }, body);
+export function encloseFunction(scope: FunctionScope, body: () => unknown): unknown {
+  return scopes.run(scope, body);
 }
 
-/** Warns if a workflow's function is enqueuing a task outside a step. */
-export function noteEnqueue(task: string): void {
-  const scope = scopes.getStore();
-  const warn = scope?.warnOnce;
-  if (!warn) return;
-  scope.warnOnce = undefined; // The listener may itself enqueue a job.
-  const message = `the workflow enqueues "${task}" outside a step, so every replay does it again`;
-  warn(new AlmanacError("enqueue_outside_step", message, { remedy: "move the call into flow.step" }));
+/** Runs the client's own work for a function. The hooks that it may call are no part of that function. */
+export function outsideFunction(run: () => void): void {
+  scopes.run({}, run);
+}
+
+/** Throws if a workflow's function is enqueuing a task outside a step. */
+export function checkEnqueue(task: string): void {
+  const reject = scopes.getStore()?.reject;
+  if (!reject) return;
+  const message = `the workflow enqueues "${task}" outside a step, so every replay would do it again`;
+  const remedy = "write await flow.step(name, () => task.enqueue(...))";
+  reject(new AlmanacError("enqueue_outside_step", message, { remedy }));
 }
 
 /** Wraps a step's function, so that the calls inside it can be detected. */
@@ -53,11 +60,14 @@ export function enclose<A>(
   if (typeof run !== "function") throw markMisuse(invalid(`the step "${name}" needs a function`));
   return async (argument, context) => {
     const step = { owner, name, context, running: true };
+    const siblings = runningSteps.getOrInsertComputed(owner, () => new Set());
+    siblings.add(step);
     try {
       const result = await scopes.run(step, () => withOrigin(context.idempotencyKey, () => run(argument)));
       return checkUsage(() => checkResult(result));
     } finally {
       step.running = false;
+      siblings.delete(step);
     }
   };
 }
@@ -68,18 +78,22 @@ export function currentStep(owner: object): string | undefined {
   return step?.owner === owner && step.running ? step.name : undefined;
 }
 
-const misplacedSignal =
-  "flow.signal was read in the context of another step or job, as in the callback of a shared limiter, so it misses " +
-  "the timeout of its own step; begin the step with `const { signal } = flow`, and use that signal";
-
-/** Returns the signal of the owner's step that is making the current call, if it has one. */
+/**
+ * Returns the signal of the owner's step that is making the current call, if it has one. It throws if
+ * it cannot tell the step, and the answer depends on that.
+ */
 export function stepSignal(owner: object): AbortSignal | undefined {
-  const step = scopes.getStore();
+  const scope = scopes.getStore();
+  if (scope?.owner === owner && scope.running !== false) return scope.context?.signal;
   // Limiters such as p-queue run a callback in the context of the caller that has preceded it.
-  const inOwnStep = step?.owner === owner && step.running;
-  const inFunction = step !== undefined && step.owner === undefined;
-  if (!inOwnStep && !inFunction) warnOnce(misplacedSignal);
-  return step?.owner === owner ? step.context?.signal : undefined;
+  const candidates = new Set(Array.from(runningSteps.get(owner) ?? [], ({ context }) => context.signal));
+  if (candidates.size > 1) {
+    throw invalid(
+      "flow.signal was read in the context of another step or job, as in the callback of a shared limiter",
+      "begin the step with `const { signal } = flow`, and use that signal",
+    );
+  }
+  return candidates.values().next().value;
 }
 
 export function checkNotNested(owner: object, name: string): void {

@@ -1,6 +1,6 @@
 import { createHash } from "node:crypto";
 import { AlmanacError, underlyingReason } from "../core/errors.js";
-import { encodeStored } from "../core/stored.js";
+import { encodeReturned } from "../core/stored.js";
 import { GiveUp } from "../core/verdicts.js";
 import { type JobRecord, RecordAction, RecordOutcome } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -81,7 +81,7 @@ function missing(name: string): never {
 /** Gives up on an error, because a retry would repeat the step's effects only to fail again. */
 function encodeStep(name: string, value: unknown): Uint8Array {
   try {
-    return encodeStored(`the value of step "${name}"`, value);
+    return encodeReturned(`the value of step "${name}"`, value);
   } catch (cause) {
     throw markPermanent(Object.assign(new GiveUp(`${cause}`), { cause }));
   }

@@ -1,5 +1,6 @@
 import { onAbort } from "../core/abort.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
+import { checkNoOptions } from "../core/options.js";
 import { checkName, decodeStored } from "../core/stored.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -53,12 +54,12 @@ export class Steps {
     return this.#record !== undefined || this.#progress !== undefined;
   }
 
-  step<T>(name: string, run: (idempotencyKey: string) => unknown): Promise<T> {
-    return this.#call(name, (record) => record.step(name, enclose(this, name, run)));
+  step<T>(name: string, run: (idempotencyKey: string) => unknown, options: unknown): Promise<T> {
+    return this.#call(name, options, (record) => record.step(name, enclose(this, name, run)));
   }
 
-  transaction<T>(name: string, run: (tx: Transaction) => unknown): Promise<T> {
-    return this.#call(name, (record) => record.transaction(name, enclose(this, name, run)));
+  transaction<T>(name: string, run: (tx: Transaction) => unknown, options: unknown): Promise<T> {
+    return this.#call(name, options, (record) => record.transaction(name, enclose(this, name, run)));
   }
 
   progress(value: unknown): void {
@@ -108,11 +109,12 @@ export class Steps {
     return this.#errors.get(withCauses(error).find((cause) => this.#errors.has(cause)));
   }
 
-  async #call<T>(name: string, run: (record: StepStore) => Promise<Uint8Array>): Promise<T> {
+  async #call<T>(name: string, options: unknown, run: (record: StepStore) => Promise<Uint8Array>): Promise<T> {
     if (this.#halt) throw this.#refuse(name, this.#halt);
     this.#unsettled++;
     try {
       this.#claim(name);
+      checkUsage(() => checkNoOptions(`the step "${name}" of a task`, options));
       this.#record ??= this.#load().then((record) => new StepStore(this.#job, this.#keyspace, record));
       const value = await this.#track(name, this.#record.then(run));
       return decodeStored<T>(value);

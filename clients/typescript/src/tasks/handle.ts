@@ -2,7 +2,7 @@ import { inspect } from "node:util";
 import { sleep } from "../core/abort.js";
 import { now } from "../core/clock.js";
 import { AlmanacError, hasReason, invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkOptions } from "../core/options.js";
 import { millis } from "../core/values.js";
 import { warnOnce } from "../core/warnings.js";
 import { type CancelOptions, type CancelOutcome, formatTaskHandle, knowsKey } from "../events/events.js";
@@ -76,7 +76,7 @@ export class TaskHandle<Result = unknown> {
    * "invalid_argument" if the handle comes from an enqueue with both `id` and `database`.
    */
   async result(options: CallOptions = {}): Promise<Result> {
-    rejectUnknown("result", options);
+    checkOptions("result", options);
     if (this.#mayLag) {
       throw invalid(
         `cannot wait for the job ${this}, because its ID may name an earlier job while it is in the outbox`,
@@ -106,7 +106,7 @@ export class TaskHandle<Result = unknown> {
    */
   async cancel(options: InTransaction | (CancelOptions & CallOptions) = {}): Promise<CancelOutcome | undefined> {
     const { tx, database, ...call } = options as CancelOptions & InTransaction & CallOptions;
-    rejectUnknown(tx || database ? "a cancel in a transaction" : "cancel", options);
+    checkOptions(tx || database ? "a cancel in a transaction" : "cancel", options);
     checkTransaction(options as InTransaction);
     if (tx) tx.cancel(this.queue, this, { ifUnfinished: true });
     else if (database) await cancelInDatabase(database, this);
@@ -127,7 +127,7 @@ export class TaskHandle<Result = unknown> {
     options: InTransaction & CallOptions = {},
   ): Promise<SignalOutcome | undefined> {
     const { tx, database, ...call } = options;
-    rejectUnknown(tx || database ? "a signal in a transaction" : "sendSignal", options);
+    checkOptions(tx || database ? "a signal in a transaction" : "sendSignal", options);
     checkTransaction(options);
     if (tx) tx.sendSignal(this.queue, this, name, value);
     else if (database) await signalInDatabase(database, this, name, value);

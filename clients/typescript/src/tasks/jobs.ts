@@ -3,7 +3,7 @@ import { create } from "@bufbuild/protobuf";
 import { decodeArgs } from "../core/arguments.js";
 import { shareAcrossCopies } from "../core/copies.js";
 import { AlmanacError, invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkOptions } from "../core/options.js";
 import { checkText, enumName, type Optional } from "../core/values.js";
 import { EventData, encodeHeaders, formatHandle, type Handle, taskHeader, workflowPrefix } from "../events/events.js";
 import { StoredEventSchema } from "../gen/almanac/v1/events_pb.js";
@@ -160,8 +160,8 @@ export class Jobs {
     allowed: readonly ListableState[],
     options: JobSelector<ListableState> & CallOptions,
   ): Request {
-    rejectUnknown("a call on jobs", options);
-    const states = encodeStates(method, allowed, options.state);
+    checkOptions("a call on jobs", options);
+    const states = encodeStates(method, allowed, options?.state);
     const selector = create(api.JobSelectorSchema, { states, headers: encodeTask(method, options) });
     return { topic: this.#topic, group, selector, token: new Uint8Array() };
   }

@@ -1,7 +1,6 @@
 import { AlmanacError, invalid } from "../core/errors.js";
 import { checkName, encodeStored } from "../core/stored.js";
 import { decodeText, type Optional, toDate } from "../core/values.js";
-import { warnOnce } from "../core/warnings.js";
 import { encodeEvent, type NewEvent } from "../events/events.js";
 import { noteCancel } from "../events/origin.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -18,12 +17,18 @@ export function checkTransaction(options: InTransaction): void {
     throw invalid("tx must be a transaction of Almanac", "for PostgreSQL, use the option database");
   }
   if (database !== undefined && adapt(database).isPool) {
-    warnOnce("database is a pool, so no rollback can undo the call; pass a transaction, or its own connection");
+    throw invalid(
+      "database is a pool, so no rollback could undo the call",
+      "pass the transaction, or the connection that has run BEGIN; without a transaction, omit the option",
+    );
   }
   if (tx || database) return;
-  for (const name of ["tx", "database"].filter((name) => name in options)) {
-    warnOnce(`${name} is undefined, so no rollback can undo the call; pass a transaction, or omit the option`);
-  }
+  const lost = ["tx", "database"].find((name) => name in options);
+  if (!lost) return;
+  throw invalid(
+    `${lost} is undefined, so no rollback could undo the call`,
+    `pass a transaction; if it is optional, write ${lost} ? { ${lost} } : {}`,
+  );
 }
 
 const undefinedFunction = "42883";

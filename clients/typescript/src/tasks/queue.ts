@@ -1,8 +1,9 @@
 import { hasReason, invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkOptions } from "../core/options.js";
 import { checkName } from "../core/stored.js";
 import type { Optional } from "../core/values.js";
 import { workflowPrefix } from "../events/events.js";
+import type { Job } from "../worker/job.js";
 import type { Flow } from "../workflows/flow.js";
 import type { Backend } from "./backend.js";
 import { Jobs } from "./jobs.js";
@@ -11,13 +12,14 @@ import {
   checkTaskOptions,
   type Definition,
   isScheduled,
+  type ParsingOptions,
   type QueueOptions,
   type TaskHandler,
   type TaskOptions,
 } from "./settings.js";
 import { createQueue, syncRules, syncSettings } from "./sync.js";
 // biome-ignore lint/suspicious/noImportCycles: the public types Queue and Task refer to each other
-import { Task, type Workflow } from "./task.js";
+import { type Parsable, Task, type Workflow } from "./task.js";
 
 /** A topic with the group "workers", and the tasks and workflows that this program has declared for it. */
 export class Queue {
@@ -43,6 +45,16 @@ export class Queue {
     this.options = { ...options };
   }
 
+  /** Declares a task whose `parse` restores its arguments, so that `enqueue` also takes values such as a Date. */
+  task<Args extends unknown[], Result>(
+    name: string,
+    handler: TaskHandler<Args, Result>,
+    options: ParsingOptions<Args>,
+  ): Task<Args, Result, Job, Parsable<Args>>;
+  task<Args extends unknown[] = [], Result = unknown>(
+    name: string,
+    options: ParsingOptions<Args>,
+  ): Task<Args, Result, Job, Parsable<Args>>;
   /** Declares a task. Its handler receives the job, and then the arguments of `enqueue`. */
   task<Args extends unknown[], Result>(
     name: string,
@@ -55,6 +67,16 @@ export class Queue {
     return this.#declare("task", name, second, third);
   }
 
+  /** Declares a workflow whose `parse` restores its arguments, as that of a task does. */
+  workflow<Args extends unknown[], Result>(
+    name: string,
+    run: (flow: Flow, ...args: Args) => Result | PromiseLike<Result>,
+    options: ParsingOptions<Args>,
+  ): Workflow<Args, Result, Parsable<Args>>;
+  workflow<Args extends unknown[] = [], Result = unknown>(
+    name: string,
+    options: ParsingOptions<Args>,
+  ): Workflow<Args, Result, Parsable<Args>>;
   /**
    * Declares a workflow. Its function receives a Flow, and then the arguments of `enqueue`. The retry
    * options apply to each step, and so does `timeout`, unless the step has its own. A task may have the
@@ -111,7 +133,7 @@ export class Queue {
    * rules of tasks that no longer state one, or deletes them if `prune` is set.
    */
   async sync(options: Optional<{ prune: boolean }> = {}): Promise<void> {
-    rejectUnknown("sync", options);
+    checkOptions("sync", options);
     await syncSettings(this);
     await syncRules(this, options.prune === true);
   }

@@ -1,7 +1,7 @@
 import { decodeArgs } from "../core/arguments.js";
 import { checkResult } from "../core/callbacks.js";
 import { AlmanacError, invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkOptions } from "../core/options.js";
 import type { Optional } from "../core/values.js";
 import { GiveUp } from "../core/verdicts.js";
 import { taskHeader, workflowPrefix } from "../events/events.js";
@@ -9,7 +9,7 @@ import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { jobTimeout } from "../worker/attempt.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import { type Job, taskName } from "../worker/job.js";
-import { type Run, runHandler } from "../worker/runners.js";
+import { checkReturn, type Run, runHandler } from "../worker/runners.js";
 import type { Source } from "../worker/source.js";
 import type { Update } from "../worker/updater.js";
 import type { WorkerOptions } from "../worker/worker.js";
@@ -53,7 +53,7 @@ export function taskSources(
   queues: readonly Queue[],
   options: ServeOptions,
 ): Source<unknown>[] {
-  rejectUnknown("serve", options);
+  checkOptions("serve", options);
   const { middleware = [] } = options;
   if (!Array.isArray(middleware) || middleware.some((wrap) => typeof wrap !== "function")) {
     throw invalid("middleware must be an array of functions");
@@ -70,8 +70,12 @@ export function taskSources(
 function taskSource(queue: Queue, keyspace: string, middleware: readonly Middleware[]): Source<unknown> {
   const wrap = async (call: TaskCall, run: Run, attempt: () => Promise<unknown>, depth = 0): Promise<unknown> => {
     const outer = middleware[depth];
-    if (!outer) return attempt();
-    return outer(call, () => run.notingError(() => wrap(call, run, attempt, depth + 1)));
+    if (outer) return outer(call, () => run.notingError(() => wrap(call, run, attempt, depth + 1)));
+    if (depth === 0) return attempt();
+    // Middleware must not record a success for a job that the worker then fails.
+    const result = await attempt();
+    checkReturn(run, result);
+    return result;
   };
   const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
   // Only the group limits the retries of these runs, so that a newer worker that has added their rule gets them.

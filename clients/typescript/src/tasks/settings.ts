@@ -1,5 +1,5 @@
 import { invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkOptions } from "../core/options.js";
 import { type Duration, millis, type Optional, retentionField } from "../core/values.js";
 import type { ScheduleDefinition } from "../events/schedules.js";
 import type { GroupOptions, TopicOptions } from "../events/topics.js";
@@ -35,9 +35,13 @@ export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
      * Validates the arguments in the worker. If it throws, the job becomes a dead letter. A workflow
      * that has already started is retried instead, so that a deploy can mend it.
      */
-    parse: (args: unknown[]) => Args | PromiseLike<Args>;
+    parse: (args: unknown[]) => [...Args] | PromiseLike<[...Args]>;
   }> &
   ([] extends Args ? unknown : { cron?: undefined; every?: undefined });
+
+export type ParsingOptions<Args extends unknown[]> = TaskOptions<Args> & {
+  readonly parse: (args: unknown[]) => [...Args] | PromiseLike<[...Args]>;
+};
 
 export type TaskHandler<Args extends unknown[], Result, Context = Job> = (
   job: Context,
@@ -58,7 +62,7 @@ export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retenti
 export const maxRetryDelay = millis("365d");
 
 export function checkQueueOptions(options: QueueOptions): void {
-  rejectUnknown("queue", options);
+  checkOptions("queue", options);
   checkRetries(options);
   const { retention, deadRetention, dedupWindow, ackDeadline } = options;
   for (const duration of [retention, deadRetention, dedupWindow]) retentionField(duration);
@@ -66,7 +70,7 @@ export function checkQueueOptions(options: QueueOptions): void {
 }
 
 export function checkTaskOptions(options: TaskOptions): void {
-  rejectUnknown("task", options);
+  checkOptions("task", options);
   checkRetries(options);
   jobTimeout(options.timeout);
   const { cron, every, timeZone, catchUp, overlap, parse } = options;

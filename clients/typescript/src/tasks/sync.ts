@@ -1,12 +1,12 @@
-import { create, equals, type MessageInitShape } from "@bufbuild/protobuf";
+import { create, equals } from "@bufbuild/protobuf";
 import { hasReason } from "../core/errors.js";
 import { warnOnce } from "../core/warnings.js";
 import { taskHeader } from "../events/events.js";
 import { encodeDefinition, type ScheduleDefinition } from "../events/schedules.js";
-import { differences, groupRequest, groupSettings, topicRequest, updateTopic } from "../events/topics.js";
+import { groupRequest, topicRequest, updateGroup, updateTopic } from "../events/topics.js";
 import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
 import { Groups } from "../gen/almanac/v1/groups_pb.js";
-import { GroupMode, type GroupPolicy, type GroupPolicySchema } from "../gen/almanac/v1/policy_pb.js";
+import type { GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
 import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
 import type { Backend } from "./backend.js";
 import { cronHeader, group, schedulePrefix } from "./format.js";
@@ -43,7 +43,7 @@ export async function createQueue(queue: Declaration): Promise<void> {
 
 export async function syncSettings(queue: Declaration, signal?: AbortSignal): Promise<void> {
   const topic = await ensureTopic(queue, signal);
-  await updateTopic(queue.client.connection, topic, { ...queue.options, update: true, signal });
+  await updateTopic(queue.client.connection, topic, { ...queue.options, signal });
   const keepsEverything = topic.retentionMs === 0n && topic.retentionBytes === 0n;
   if (keepsEverything && queue.options.retention === undefined) {
     const remedy = 'give the queue an option such as { retention: "7d" }, or { retention: 0 } if you intend that';
@@ -52,23 +52,20 @@ export async function syncSettings(queue: Declaration, signal?: AbortSignal): Pr
   await syncGroup(queue, signal);
 }
 
-/** Sends all changes in one request, because some settings are only valid together. */
 async function syncGroup(queue: Declaration, signal?: AbortSignal): Promise<void> {
   const { client, name: topic, options } = queue;
   const existing = await ensureGroup(queue, signal);
   const attempts = mostAttempts(queue);
-  const policy: MessageInitShape<typeof GroupPolicySchema> = groupSettings({
+  const hasOldDeadRetention = existing.deadRetentionMs === oldDeadRetentionMs;
+  await updateGroup(client.connection, topic, group, existing, {
     ...options,
     ...backoffRange(options, { backoff: Number(existing.backoffMs), maxBackoff: Number(existing.backoffMaxMs) }),
     // The limits only rise, because other programs may have tasks with more attempts.
     maxAttempts: Math.max(existing.maxAttempts ?? 0, attempts),
     maxDeliveries: Math.max(existing.maxDeliveries ?? 0, deliveriesFor(attempts)),
+    deadRetention: options.deadRetention ?? (hasOldDeadRetention ? 0 : undefined),
+    signal,
   });
-  if (options.ordered !== undefined) policy.mode = options.ordered ? GroupMode.ORDERED : GroupMode.SHARED;
-  if (options.ordered) policy.keyInFlight ??= 0; // An earlier limit could contradict the order.
-  if (existing.deadRetentionMs === oldDeadRetentionMs) policy.deadRetentionMs ??= 0n;
-  if (differences(policy, existing).length === 0) return;
-  await client.connection.call(Groups.method.alter, { topic, group, policy }, { kind: "idempotent", signal });
 }
 
 async function ensureTopic({ client, name, options }: Declaration, signal?: AbortSignal): Promise<Topic> {

@@ -1,7 +1,8 @@
 import { encodeArgs } from "../core/arguments.js";
 import { checkHandler } from "../core/callbacks.js";
 import { invalid } from "../core/errors.js";
-import { rejectUnknown } from "../core/options.js";
+import { isAsyncIterable, mapList } from "../core/lists.js";
+import { checkOptions } from "../core/options.js";
 import type { Stored } from "../core/stored.js";
 import { checkText, type Optional } from "../core/values.js";
 import {
@@ -16,7 +17,7 @@ import {
 } from "../events/events.js";
 import type { Child } from "../steps/batch.js";
 import { withSeed } from "../steps/lineage.js";
-import { noteEnqueue } from "../steps/nesting.js";
+import { checkEnqueue } from "../steps/nesting.js";
 import { TransactionRun } from "../transactions/transaction.js";
 import type { CallOptions } from "../transport/call.js";
 import type { Job } from "../worker/job.js";
@@ -35,11 +36,24 @@ export type EnqueueOptions = Omit<EventOptions, "key"> & Optional<{ key: string 
 /** Rejects arguments that would reach the handler with another type, such as a Date. */
 type Sendable<Args extends unknown[]> = { [I in keyof Args]: Args[I] & Stored<Args[I]> };
 
-/** A task whose function can wait, and continues where it has left off. */
-export type Workflow<Args extends unknown[] = [], Result = unknown> = Task<Args, Result, Flow>;
+/** A task with `parse` restores its arguments, so it takes them in their parsed or their stored form. */
+export type Parsable<Args extends unknown[]> = { [I in keyof Args]: Args[I] | Stored<Args[I]> };
 
-/** A kind of job, with the types of its arguments and of its result. */
-export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> {
+/** A task whose function can wait, and continues where it has left off. */
+export type Workflow<Args extends unknown[] = [], Result = unknown, Input extends unknown[] = Sendable<Args>> = Task<
+  Args,
+  Result,
+  Flow,
+  Input
+>;
+
+/** A kind of job, with the types of its arguments and of its result. `Input` is what an enqueue takes. */
+export class Task<
+  Args extends unknown[] = [],
+  Result = unknown,
+  Context = Job,
+  Input extends unknown[] = Sendable<Args>,
+> {
   readonly queue: Queue;
   readonly name: string;
   readonly #definition: Definition;
@@ -51,7 +65,7 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     this.queue = queue;
     this.name = definition.name;
     this.#definition = definition;
-    // `using` warns about a property that is present but undefined.
+    // `using` rejects a property that is present but undefined.
     this.#transaction = tx || database ? { tx, database } : {};
     // V8 copies an object much faster if the copy gains no property, so `id` is always present.
     this.#event = { id: undefined, ...event, headers: { ...event.headers, [taskHeader]: definition.header } };
@@ -66,8 +80,8 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   }
 
   /** Returns a copy of the task that enqueues with these options. */
-  using(options: EnqueueOptions): Task<Args, Result, Context> {
-    rejectUnknown("using", options);
+  using(options: EnqueueOptions): Task<Args, Result, Context, Input> {
+    checkOptions("using", options);
     const headers: EventHeaders = decodeHeaders(encodeHeaders(options.headers));
     if (taskHeader in headers) throw invalid(`the header "${taskHeader}" is reserved for the task's name`);
     if (options.id === "") throw invalid("id must not be empty", "omit it to generate one");
@@ -83,10 +97,10 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   }
 
   /** Enqueues one job. Only its last arguments may be undefined, because they are stored as JSON. */
-  async enqueue(...args: Sendable<Args>): Promise<TaskHandle<Stored<Result>>> {
+  async enqueue(...args: Input): Promise<TaskHandle<Stored<Result>>> {
     const { tx, database } = this.#transaction;
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
-    noteEnqueue(this.name);
+    checkEnqueue(this.name);
     const payload = encodeArgs(args);
     const id = this.#nextId();
     const headers = this.#headers();
@@ -95,13 +109,18 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     return this.#handle(id, published);
   }
 
-  /** Enqueues one job for each array of arguments. Outside a transaction, it fails like `publishMany`. */
-  async enqueueMany(calls: Iterable<Sendable<Args>>): Promise<TaskHandle<Stored<Result>>[]> {
-    noteEnqueue(this.name);
+  /**
+   * Enqueues one job for each array of arguments, once it has read the whole list. Outside a transaction,
+   * it fails like `publishMany`.
+   */
+  async enqueueMany(calls: Iterable<Input> | AsyncIterable<Input>): Promise<TaskHandle<Stored<Result>>[]> {
+    checkEnqueue(this.name);
     const { queue } = this;
     const { tx, database } = this.#transaction;
     const headers = this.#headers();
-    const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId(), headers }));
+    const encode = (args: unknown): Child => this.#encode(args);
+    const jobs = isAsyncIterable(calls) ? await Array.fromAsync(calls, encode) : mapList("enqueueMany", calls, encode);
+    const events = jobs.map((event) => ({ ...event, id: this.#nextId(), headers }));
     if (events.length > 1 && this.#event.id !== undefined) throw invalid("several jobs cannot share one id");
     let published: Published[] = [];
     if (database) {
@@ -123,16 +142,16 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
    * If the function returns before it has received the signal, the job restarts with `args`.
    */
   async signalOrStart(
-    this: Workflow<Args, Result>,
+    this: Workflow<Args, Result, Input>,
     name: string,
     value: unknown,
-    args: Sendable<Args>,
+    args: Input,
     options: CallOptions = {},
   ): Promise<TaskHandle<Stored<Result>>> {
-    rejectUnknown("signalOrStart", options);
+    checkOptions("signalOrStart", options);
     const id = this.#checkSignalOrStart();
     if (!Array.isArray(args)) throw invalid("signalOrStart needs an array of arguments", "pass [] if there are none");
-    noteEnqueue(this.name);
+    checkEnqueue(this.name);
     const delivery = new SignalDelivery(this.queue, { ...this.#event, id }, name, value, options);
     return this.#handle(id, await delivery.run(encodeArgs(args)));
   }
@@ -161,13 +180,13 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
   }
 
   /** @internal */
-  children(calls: Iterable<unknown>): ChildList {
+  children(calls: Iterable<unknown>, published: boolean): ChildList {
     if (this.#transaction.tx || this.#transaction.database) throw invalid("runAll uses a transaction of its own");
     const { queue } = this;
     return {
       topic: queue.name,
       group,
-      events: this.#encode(calls),
+      events: mapList("runAll", calls, (args) => this.#encode(args, published)),
       ordered: queue.options.ordered ?? false,
       areWorkflows: this.#isWorkflow,
       prepare: () => queue.create(),
@@ -175,11 +194,9 @@ export class Task<Args extends unknown[] = [], Result = unknown, Context = Job> 
     };
   }
 
-  #encode(calls: Iterable<unknown>): Child[] {
-    return Array.from(calls, (args) => {
-      if (!Array.isArray(args)) throw invalid("each job needs an array of arguments", "pass [[1], [2]], not [1, 2]");
-      return { ...this.#event, payload: encodeArgs(args) };
-    });
+  #encode(args: unknown, stored = false): Child {
+    if (!Array.isArray(args)) throw invalid("each job needs an array of arguments", "pass [[1], [2]], not [1, 2]");
+    return { ...this.#event, payload: encodeArgs(args, stored) };
   }
 
   #headers(): EventHeaders {

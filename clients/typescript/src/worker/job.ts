@@ -26,6 +26,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   readonly #attemptsOf: ((job: Job) => number) | undefined;
   /** It is undefined until this delivery has failed. */
   #failureWasFinal: boolean | undefined;
+  /** Whether the application has read that this attempt is the last, and may have acted on it. */
+  #announcedLast = false;
   #steps: Steps | undefined;
 
   /** @internal */
@@ -45,21 +47,24 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   }
 
   /**
-   * Whether a failure now would make the job dead. A new step restores the attempts, and so can make it
-   * false again. In `onError`, or where middleware catches an error, it tells whether that error makes
-   * the job dead, as a GiveUp always does.
+   * Whether a failure now would make the job dead. Once a task has read true, its failure is final,
+   * even after a new step. In `onError`, or where middleware catches an error, it tells whether that
+   * error makes the job dead, as a GiveUp always does.
    *
    * Only tasks and workflows know their attempts. With `work`, the group counts them, so this is true
    * only after an error that is never retried.
    */
   get lastAttempt(): boolean {
     if (inNoticeAbout(this)) return false;
-    return this.#failureWasFinal ?? this.outOfAttempts;
+    const isLast = this.#failureWasFinal ?? this.outOfAttempts;
+    // A workflow must continue, so that the failure of its step reaches its function.
+    if (isLast && !isWorkflow(this)) this.#announcedLast = true;
+    return isLast;
   }
 
   /** @internal Whether a failure now would use up the job's attempts. */
   get outOfAttempts(): boolean {
-    return this.failures + 1 >= (this.#attemptsOf?.(this) ?? Infinity);
+    return this.#announcedLast || this.failures + 1 >= (this.#attemptsOf?.(this) ?? Infinity);
   }
 
   /** @internal Fixes `lastAttempt`, so that middleware and error hooks see the worker's decision. */
@@ -92,16 +97,16 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
    * The error of a step is no unhandled rejection, except under --unhandled-rejections=strict. To
    * achieve that, the first such error wraps `process.emit`. Other rejections are not affected.
    */
-  step<Value>(name: string, run: (idempotencyKey: string) => Value): Promise<Stored<Awaited<Value>>> {
-    return this.#requireSteps().step(name, run);
+  step<Value>(name: string, run: (idempotencyKey: string) => Value, ...none: never[]): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().step(name, run, none[0]);
   }
 
   /**
    * A step whose changes through `tx` commit with its value, so they happen exactly once. It waits
    * through an outage of the cluster. Any other error, including a full quota, fails the step.
    */
-  transaction<Value>(name: string, run: (tx: Transaction) => Value): Promise<Stored<Awaited<Value>>> {
-    return this.#requireSteps().transaction(name, run);
+  transaction<Value>(name: string, run: (tx: Transaction) => Value, ...none: never[]): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().transaction(name, run, none[0]);
   }
 
   /** Sets a value of up to 4 KiB for `getJob`. The worker writes the latest four times a second. */

@@ -1,6 +1,6 @@
 import { checkHandler, checkResult } from "../core/callbacks.js";
 import { AlmanacError } from "../core/errors.js";
-import { encodeStored } from "../core/stored.js";
+import { encodeReturned } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
 import { type JobRecord, RecordAction } from "../gen/almanac/v1/records_pb.js";
@@ -82,10 +82,16 @@ export async function runHandler<T>(
   return { record: { action: RecordAction.FINISH, value } };
 }
 
+/** Throws the error with which the worker would fail a handler that returns this result now. */
+export function checkReturn(run: Run, result: unknown): void {
+  if (run.timeoutError) throw run.timeoutError;
+  encodeResult(result);
+}
+
 /** Gives up on an error, because a retry would repeat finished work only to fail again. */
 function encodeResult(result: unknown): Uint8Array {
   try {
-    return encodeStored("the job's result", result);
+    return encodeReturned("the job's result", result);
   } catch (cause) {
     throw Object.assign(new GiveUp(`the handler has finished, but its result is unusable: ${cause}`), { cause });
   }

@@ -1,4 +1,4 @@
-import { hostname } from "node:os";
+import { constants, hostname } from "node:os";
 import { nextTurn, now, settlesWithin, startTimer, stopTimer } from "../core/clock.js";
 import { AlmanacError, invalid } from "../core/errors.js";
 import { checkOptions } from "../core/options.js";
@@ -101,7 +101,8 @@ export class PollingWorker<T> implements Worker {
 
   async stop(options: Optional<{ timeout: Duration }> = {}): Promise<void> {
     // `stop` is often the listener of a signal, whose name it then receives.
-    if (typeof options !== "string") checkOptions("stop", options);
+    const isSignalName = typeof options === "string" && Object.hasOwn(constants.signals, options);
+    if (!isSignalName) checkOptions("stop", options);
     const { timeout } = options;
     if (timeout !== undefined) {
       const timer = startTimer(millis(timeout), () => this.#interrupt());

@@ -7,6 +7,7 @@ import { Suspension } from "../steps/suspension.js";
 import type { Open } from "./calls.js";
 import { ChildRunner } from "./children.js";
 import {
+  branchSkipped,
   Cancelled,
   cleanupSkipped,
   fatal,
@@ -15,6 +16,8 @@ import {
   rewindCommand,
   StepError,
   signalsUnread,
+  stepNotAwaited,
+  stepOvertaken,
 } from "./errors.js";
 import type { Execution, Restart } from "./execution.js";
 import { isInterrupted } from "./failures.js";
@@ -72,7 +75,7 @@ export class WorkflowAttempt {
     this.#writer = writer;
     this.#execution = writer.execution;
     this.#steps = new StepRunner(writer, host.limits, (error, step) => this.#report(error, step));
-    this.#children = new ChildRunner(writer, host.onError);
+    this.#children = new ChildRunner(writer);
   }
 
   async run(): Promise<Verdict> {
@@ -288,11 +291,10 @@ export class WorkflowAttempt {
   #succeed(value: unknown): Verdict | Promise<Verdict> {
     const { restart } = this.#execution;
     if (restart && value !== restart) return this.#die(invalid("the function must return the value of flow.restart"));
-    const [skipped] = this.#unstarted();
-    if (skipped) {
-      const message = `"${skipped.id}" has not run, because the workflow had returned`;
-      this.#host.onError(new AlmanacError("step_skipped", message, { remedy: "await every step" }));
-    }
+    const skipped = this.#unstarted();
+    const forgotten = skipped.find((call) => this.#execution.endedDirectlyAfter(call));
+    if (forgotten) return this.#die(stepNotAwaited(forgotten.id));
+    if (skipped[0]) this.#host.onError(stepOvertaken(skipped[0].id));
     if (restart) return this.#restart(restart);
     const { run, signalCount } = this.#writer.view;
     const signals = this.#execution.read;
@@ -300,16 +302,19 @@ export class WorkflowAttempt {
     return { value, finish: { run, signals }, warning: unread > 0 ? signalsUnread(unread) : undefined };
   }
 
-  #restart({ entry, signals }: Restart): Verdict {
+  #restart({ entry, signals }: Restart): Verdict | Promise<Verdict> {
     // The next run would see the cancel again, and could swallow it forever.
     if (this.#execution.cancelled) return this.#acceptCancel(new Cancelled());
     const record = { action: RecordAction.RESTART, value: entry, restart: { steps: this.#writer.steps, signals } };
     return { error: new Suspension("the workflow restarts"), record };
   }
 
-  #acceptCancel(error: unknown): Verdict {
-    const [abandoned] = this.#execution.open.keys();
-    if (abandoned) this.#host.onError(cleanupSkipped(abandoned));
+  /** A job whose cleanup may be incomplete must leave a dead letter, so that an operator completes it. */
+  #acceptCancel(error: unknown): Verdict | Promise<Verdict> {
+    const { skippedCleanup, open } = this.#execution;
+    if (skippedCleanup) return this.#die(cleanupSkipped(skippedCleanup));
+    const [abandoned] = open.keys();
+    if (abandoned) return this.#die(branchSkipped(abandoned));
     return { error, record: { action: RecordAction.CANCEL } };
   }
 

@@ -61,6 +61,8 @@ export type Open<C extends Call = Call> = C & {
   readonly at: number;
   /** The number of outcomes that the function had seen at the call. */
   readonly turn: number;
+  /** Whether the function had seen a step fail, and no wait end since then. A cleanup looks like that. */
+  readonly afterFailure: boolean;
   /** Only a receive has it. */
   readonly interest: Interest | undefined;
   resolve(value: unknown): void;
@@ -69,8 +71,12 @@ export type Open<C extends Call = Call> = C & {
 
 export type OpenStep = Open<StepCall | TransactionCall>;
 
+export function isStep(call: Call): call is StepCall | TransactionCall {
+  return call.kind === "step" || call.kind === "transaction";
+}
+
 export function isCancellable(call: Call): boolean {
-  return !("cancellable" in call) || call.cancellable;
+  return !isStep(call) || call.cancellable;
 }
 
 /** Returns or throws what the function sees of an outcome. */

@@ -1,13 +1,13 @@
-import { AlmanacError, hasReason } from "../core/errors.js";
+import { hasReason } from "../core/errors.js";
 import { countFitting, jsonBytes } from "../core/stored.js";
 import { endStatus } from "../events/records.js";
-import { EventAnswer, Events } from "../gen/almanac/v1/events_pb.js";
+import { Events } from "../gen/almanac/v1/events_pb.js";
 import type { JobRecord } from "../gen/almanac/v1/records_pb.js";
 import { type Batch, checkDelay, childOutcome, childRef, publishBatch, readBatch } from "../steps/batch.js";
 import { withLineage } from "../steps/lineage.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { ChildrenCall, Open } from "./calls.js";
-import { childRunning } from "./errors.js";
+import { fatal, resultLost } from "./errors.js";
 import type { ChildResult, Outcome } from "./history.js";
 import type { HistoryWriter } from "./writer.js";
 
@@ -28,10 +28,8 @@ export class ChildRunner {
   readonly #writer: HistoryWriter;
   readonly #statuses = new Map<OpenChildren, Status>();
   readonly #cancelled = new Set<OpenChildren>();
-  readonly #warn: (warning: Error) => void;
 
-  constructor(writer: HistoryWriter, warn: (warning: Error) => void) {
-    this.#warn = warn;
+  constructor(writer: HistoryWriter) {
     this.#writer = writer;
   }
 
@@ -87,11 +85,9 @@ export class ChildRunner {
     const { batch, unfinished } = this.#statuses.get(call) as Status;
     const events = unfinished.map((index) => childRef(batch, index));
     const policy = { kind: "write", signal: job.abort.signal } as const;
-    const { results } = await job.whileHeld(({ connection }) =>
+    await job.whileHeld(({ connection }) =>
       connection.call(Events.method.cancel, { topic: batch.topic, events }, policy),
     );
-    const handedOut = results.some(({ answer }) => answer === EventAnswer.HANDED_OUT);
-    if (handedOut && !call.list.areWorkflows) this.#warn(childRunning(call.id));
     this.#cancelled.add(call);
     await this.#check(call);
   }
@@ -101,14 +97,8 @@ export class ChildRunner {
     const { batch, ended } = this.#statuses.get(call) as Status;
     const outcomes = outcome ? [outcome] : [];
     const rest = ended.flatMap((record, index) => (call.results[index] ? [] : toResult(record, index)));
-    if (rest.some(({ status }) => status === "finished" || status === "unknown")) {
-      const remedy = `raise the retention of the queue "${batch.topic}"`;
-      this.#warn(
-        new AlmanacError("result_lost", `a result of "${call.id}" is missing, so its child counts as failed`, {
-          remedy,
-        }),
-      );
-    }
+    const lost = rest.find(({ status }) => status === "finished" || status === "unknown");
+    if (lost) throw this.#writer.execution.fail(fatal(resultLost(call.id, lost.index ?? 0, batch.topic)));
     do {
       const room = this.#writer.room({ collected: { call: call.id }, outcomes });
       if (jsonBytes(rest.slice(0, 1)) > room) rest[0] = { index: rest[0]?.index, status: "too_large" };

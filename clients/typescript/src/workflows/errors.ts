@@ -23,7 +23,10 @@ export class StepError extends Error {
 }
 shareAcrossCopies(StepError, "StepError");
 
-/** The open calls of a cancelled workflow throw this once. If it escapes, the job ends as "cancelled". */
+/**
+ * The open calls of a cancelled workflow throw this once. Afterwards, it may only run steps with
+ * `cancellable: false`. If the error escapes, the job ends as "cancelled".
+ */
 export class Cancelled extends Error {
   override name = "Cancelled";
 
@@ -106,19 +109,44 @@ export function stepStalled(call: string, how: string): AlmanacError {
   return new AlmanacError("step_stalled", `"${call}" has no time limit, and ${how}`, { remedy });
 }
 
-export function cancelIgnored(call: string): AlmanacError {
-  const remedy = "throw Cancelled again after catching it, and give cleanup steps the option cancellable: false";
+export function stepNotAwaited(call: string): AlmanacError {
+  const remedy = "await every step, and replace forEach(async ...) with for...of or await Promise.all(items.map(...))";
+  return new AlmanacError("step_skipped", `the workflow has returned without awaiting "${call}"`, { remedy });
+}
+
+/** It is only a warning, because the call may belong to the loser of a race. */
+export function stepOvertaken(call: string): AlmanacError {
+  const remedy = "await every step, unless it has lost a race";
+  return new AlmanacError("step_skipped", `"${call}" has not run, because the workflow had returned`, { remedy });
+}
+
+export function cancelIgnored(call: string, isStep: boolean): AlmanacError {
+  const cleanup = isStep
+    ? "if this step cleans up, give it cancellable: false, and retry the job; move any limiter into the step"
+    : "a cleanup can only run steps with cancellable: false, so let one enqueue a job that waits";
+  const remedy = `throw Cancelled again after catching it; ${cleanup}`;
   return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });
 }
 
+const forceCancel = "then end the job with a forced cancel";
+
 export function cleanupSkipped(call: string): AlmanacError {
-  const message = `the cancelled workflow has ended without waiting for "${call}", so the rest of that branch is skipped`;
-  return new AlmanacError("step_skipped", message, { remedy: "wait for all branches with Promise.allSettled" });
+  const message = `the cancel has skipped "${call}", which may be the cleanup after a failed step`;
+  const repair = "if it is, do its work and the rest of the cleanup by hand, and give such steps cancellable: false";
+  return new AlmanacError("step_skipped", message, { remedy: `${repair}; ${forceCancel}` });
 }
 
-export function childRunning(call: string): AlmanacError {
-  const message = `a cancelled task of "${call}" may still be running while the workflow cleans up`;
-  return new AlmanacError("child_running", message, { remedy: "make the children workflows, which a parent awaits" });
+export function branchSkipped(call: string): AlmanacError {
+  const message = `the cancel has skipped the rest of the branch at "${call}"`;
+  const repair = "do the rest of its cleanup by hand, and wait for all branches with Promise.allSettled";
+  return new AlmanacError("step_skipped", message, { remedy: `${repair}; ${forceCancel}` });
+}
+
+export function resultLost(call: string, index: number, queue: string): AlmanacError {
+  const problem = `the result of child ${index} of "${call}" is missing`;
+  const message = `${problem}, so the workflow cannot tell whether that child has succeeded`;
+  const rewind = `to run all these children again, rewind: ${rewindCommand(call)}`;
+  return new AlmanacError("result_lost", message, { remedy: `raise the retention of the queue "${queue}"; ${rewind}` });
 }
 
 /** Returns the verdict that makes a job dead because of an error. It prints with that error's type and frames. */

@@ -3,7 +3,7 @@ import { invalid } from "../core/errors.js";
 import type { JobStep } from "../gen/almanac/v1/records_pb.js";
 import { pairChildren } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
-import { type Call, hasName, isCancellable, type Open, unwrap } from "./calls.js";
+import { type Call, hasName, isCancellable, isStep, type Open, unwrap } from "./calls.js";
 import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
 import { Interest, onRace } from "./interest.js";
@@ -45,6 +45,8 @@ export class Execution {
   inPast: boolean;
   /** Whether the function has seen a cancel. */
   cancelled = false;
+  /** The first step that the cancel has ended, although it may have been cleaning up after a failure. */
+  skippedCleanup: string | undefined;
   /** What the function has returned or thrown. Its other branches may still be cleaning up. */
   result: Result | undefined;
   /** The result, once no cleanup is open. From then on, no call begins. */
@@ -54,6 +56,8 @@ export class Execution {
   /** Called after each call of the function, at its end, and when a step ends. It has one listener. */
   notify = (): void => {};
   readonly #stored: Map<string, Began>;
+  /** The calls whose children an earlier attempt has published. */
+  readonly #published: Set<string | undefined>;
   readonly #made = new Set<string>();
   readonly #counts = new Map<string, number>();
   /** The signals that receives have taken. An index repeats if the loser of a race has taken it first. */
@@ -63,12 +67,11 @@ export class Execution {
   readonly #overtaken = new Set<string>();
   #turn = 0;
   #fault: Error | undefined;
-  /** It is unset after its first use. */
-  #warnOnce: ((warning: Error) => void) | undefined;
+  #afterFailure = false;
 
-  constructor(history: readonly Entry[], warn: (warning: Error) => void) {
-    this.#warnOnce = warn;
+  constructor(history: readonly Entry[]) {
     this.#stored = new Map(history.flatMap(({ began = [] }) => began).map((began) => [began.call, began]));
+    this.#published = new Set(history.map(({ published }) => published?.call));
     this.inPast = history.some((entry) => requiredCalls(entry).length > 0);
     for (const { outcomes = [], retrying = {} } of history) {
       const failures = outcomes.filter(({ error }) => error).map(({ call }) => call);
@@ -118,6 +121,7 @@ export class Execution {
     let began = this.#stored.get(id);
     if (!began) {
       if (this.inPast) this.#failAsNew(id);
+      if (this.cancelled && isCancellable(call)) throw cancelIgnored(id, isStep(call));
       if (call.kind === "receive") this.#rejectAfterStranded(call.names ?? []);
       began = "until" in call ? { call: id, at, until: call.until, names: call.names } : { call: id, at };
       this.unstored.push(began);
@@ -126,7 +130,17 @@ export class Execution {
     const interest = call.kind === "receive" ? new Interest() : undefined;
     const promise = new Promise((resolve, reject) => {
       // Spreading the call into a copy would be one of the largest costs of a step.
-      this.open.set(id, Object.assign(call, { id, at: beganAt, turn: this.#turn, until, interest, resolve, reject }));
+      const state = {
+        id,
+        at: beganAt,
+        turn: this.#turn,
+        afterFailure: this.#afterFailure,
+        until,
+        interest,
+        resolve,
+        reject,
+      };
+      this.open.set(id, Object.assign(call, state));
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
@@ -148,6 +162,18 @@ export class Execution {
     if (this.#made.size === 0) throw invalid("a run must make a call before it restarts, or no cancel could end it");
     this.restart = { entry, signals: this.read };
     return this.restart;
+  }
+
+  hasPublished(id: string): boolean {
+    return this.#published.has(id);
+  }
+
+  /**
+   * Whether the function has ended without seeing any outcome since it made a call. Unlike the loser of
+   * a race, such a call has never had a chance.
+   */
+  endedDirectlyAfter(call: Open): boolean {
+    return call.turn === this.#turn;
   }
 
   hasMade(id: string): boolean {
@@ -198,14 +224,6 @@ export class Execution {
   /** Decides on the end only between turns, when each branch has been able to begin its next cleanup. */
   #finishTurn(): void {
     if (this.result && !this.cleaningUp) this.end = this.result;
-    if (this.cancelled && !this.end) this.#warnIfCancelIgnored();
-  }
-
-  #warnIfCancelIgnored(): void {
-    const call = this.unstored.flatMap((began) => this.open.get(began.call) ?? []).find(isCancellable);
-    if (!call) return;
-    this.#warnOnce?.(cancelIgnored(call.id));
-    this.#warnOnce = undefined;
   }
 
   /** Resolves at the next `notify`. */
@@ -251,6 +269,8 @@ export class Execution {
     const call = this.open.get(outcome.call ?? "");
     if (!call) return;
     this.open.delete(call.id);
+    if (!isStep(call)) this.#afterFailure = false;
+    else if (outcome.error) this.#afterFailure = true;
     if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, call, stranded: false });
     if (this.#racedSleeps.has(call.id)) this.#noteOvertaken(call);
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
@@ -290,6 +310,7 @@ export class Execution {
 
   #cancel(): void {
     this.cancelled = true;
+    this.skippedCleanup = this.calls("step", "transaction").find(({ afterFailure }) => afterFailure)?.id;
     this.forgettable.clear();
     const error = markHandled(new Cancelled());
     for (const call of this.open.values()) call.reject(error);

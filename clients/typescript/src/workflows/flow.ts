@@ -2,11 +2,18 @@ import { AsyncResource } from "node:async_hooks";
 import { encodeArgs } from "../core/arguments.js";
 import { invalid } from "../core/errors.js";
 import { captureCaller } from "../core/frames.js";
-import { rejectUnknown } from "../core/options.js";
+import { checkNoOptions, checkOptions } from "../core/options.js";
 import { checkName, type Stored } from "../core/stored.js";
-import { type Duration, delayMillis, encodeKey, type Optional, timeField } from "../core/values.js";
+import { type Duration, delayMillis, encodeKey, type Optional, type Time, timeField } from "../core/values.js";
 import { checkBatch } from "../steps/batch.js";
-import { checkNotNested, currentStep, enclose, stepSignal } from "../steps/nesting.js";
+import {
+  checkNotNested,
+  currentStep,
+  enclose,
+  encloseFunction,
+  outsideFunction,
+  stepSignal,
+} from "../steps/nesting.js";
 import { hashChild } from "../steps/pairing.js";
 import { markHandled } from "../steps/rejections.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -21,7 +28,7 @@ import type { HistoryWriter } from "./writer.js";
 export type StepOptions = Optional<{
   /** The number of failures after which the step throws a StepError. The default and the maximum are the workflow's. */
   attempts: number;
-  /** If false, a cancel and the workflow's end wait for the step. Every step that cleans up needs that. */
+  /** If false, a cancel and the workflow's end wait for the step. After a cancel, no other call may begin. */
   cancellable: boolean;
   /**
    * The time limit of each attempt, which replaces the workflow's. At the limit, `flow.signal` aborts
@@ -41,7 +48,7 @@ export interface Signal<Value = unknown, Name extends string = string> {
 interface ChildTask {
   enqueueMany(calls: never): Promise<{ result(): Promise<unknown> }[]>;
   /** @internal */
-  children(calls: Iterable<unknown>): ChildList;
+  children(calls: Iterable<unknown>, published: boolean): ChildList;
 }
 
 type ResultOf<T extends ChildTask> = Awaited<ReturnType<Awaited<ReturnType<T["enqueueMany"]>>[number]["result"]>>;
@@ -65,6 +72,16 @@ export class Flow {
     this.#attempts = attempts;
   }
 
+  /** @internal Calls the workflow's function. */
+  run(body: (flow: Flow) => unknown): unknown {
+    const reject = (misuse: Error): void => {
+      if (this.#execution.end) return; // No replay follows, and nothing could report the error.
+      this.#execution.fail(fatal(misuse));
+      throw markHandled(misuse);
+    };
+    return encloseFunction({ owner: this, reject }, () => body(this));
+  }
+
   /** The job's ID. It is empty if a cron rule has started the job. */
   get id(): string {
     return this.#job.id;
@@ -82,11 +99,18 @@ export class Flow {
 
   /**
    * Aborts when running steps should stop, like `job.signal`. A step with a `timeout` has its own, so
-   * begin the step with `const { signal } = flow`. A callback of a shared limiter could get another. A cancel without `force` does not abort it.
+   * begin the step with `const { signal } = flow`. In the callback of a shared limiter, reading this
+   * property can make the job dead. A cancel without `force` does not abort it.
    */
   get signal(): AbortSignal {
     const jobSignal = this.#job.signal; // Reading it checks the job's deadline.
-    return stepSignal(this) ?? jobSignal;
+    try {
+      return stepSignal(this) ?? jobSignal;
+    } catch (error) {
+      // The reader may be a listener, whose exception would end the process.
+      this.#execution.fail(fatal(error));
+      return AbortSignal.abort(error);
+    }
   }
 
   header(name: string): string | undefined {
@@ -127,15 +151,19 @@ export class Flow {
   }
 
   /** Waits for any length of time. A workflow that only waits occupies no worker. */
-  sleep(name: string, duration: Duration): Promise<void> {
-    return this.#begin((now) => ({ kind: "sleep", name: checkName(name), until: after(now, duration) }));
+  sleep(name: string, duration: Duration, ...none: never[]): Promise<void> {
+    return this.#begin((now) => {
+      checkNoOptions("sleep", none[0]);
+      return { kind: "sleep", name: checkName(name), until: after(now, duration) };
+    });
   }
 
-  /** Also accepts the text that a Date becomes when a step returns it. */
-  sleepUntil(name: string, time: Date | string): Promise<void> {
+  /** Also accepts the text that a time becomes when a step returns it. */
+  sleepUntil(name: string, time: Time | string, ...none: never[]): Promise<void> {
     return this.#begin((now) => {
-      if (time === undefined) throw invalid("sleepUntil needs a name and a Date");
-      return { kind: "sleep", name: checkName(name), until: Math.max(Number(timeField(reviveDate(time))), now) };
+      checkNoOptions("sleepUntil", none[0]);
+      if (time === undefined) throw invalid("sleepUntil needs a name and a time");
+      return { kind: "sleep", name: checkName(name), until: Math.max(Number(timeField(reviveTime(time))), now) };
     });
   }
 
@@ -150,7 +178,7 @@ export class Flow {
   ): Promise<Signal<Value, Name> | undefined>;
   receive(wanted: string | readonly string[], options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
     return this.#begin((now) => {
-      rejectUnknown("receive", options);
+      checkOptions("receive", options);
       const names = [...new Set([wanted].flat())]
         .map(checkName)
         .sort((a, b) => Buffer.compare(encodeKey(a), encodeKey(b)));
@@ -172,11 +200,13 @@ export class Flow {
   runAll<T extends ChildTask>(
     name: string,
     task: T,
-    calls: Parameters<T["enqueueMany"]>[0],
+    calls: Extract<Parameters<T["enqueueMany"]>[0], Iterable<unknown>>,
+    ...none: never[]
   ): Promise<PromiseSettledResult<ResultOf<T>>[]> {
     return this.#begin(() => {
+      checkNoOptions("runAll", none[0]);
       if (typeof task?.children !== "function") throw invalid("runAll takes a name, a task, and then the arguments");
-      const list = task.children(calls);
+      const list = task.children(calls, this.#execution.hasPublished(`children ${name}`));
       checkBatch(list.events);
       if (this.#blocks(list)) {
         throw invalid(
@@ -215,7 +245,7 @@ export class Flow {
   /** Sets a value of up to 4 KiB for the handle's `state`. It may also be called inside a step. */
   progress(value: unknown): void {
     if (this.#execution.inPast) return; // A replay must not move the progress back.
-    this.#guard(() => this.#job.progress(value));
+    this.#guard(() => outsideFunction(() => this.#job.progress(value)));
   }
 
   #begin<T>(describe: (now: number) => Call): Promise<T> {
@@ -245,7 +275,7 @@ export class Flow {
   }
 
   #settings(name: string, options: StepOptions): Pick<StepCall, "attempts" | "cancellable" | "timeout"> {
-    rejectUnknown("step", options);
+    checkOptions("step", options);
     const { attempts = this.#attempts, cancellable = true } = options;
     if (!Number.isInteger(attempts) || attempts < 1 || attempts > this.#attempts) {
       throw invalid(
@@ -268,12 +298,14 @@ function inCallerContext<Args extends unknown[], Result>(run: (...args: Args) =>
   return (...args) => caller.runInAsyncScope(run, undefined, ...args);
 }
 
-/** Rejects other text, which `Date` would interpret by guessing. */
-function reviveDate(time: Date | string): Date {
+/** Rejects text without an offset, which `Date` would interpret by guessing. */
+function reviveTime(time: Time | string): Time {
   if (typeof time !== "string") return time;
-  const date = new Date(time);
-  if (date.toJSON() !== time) throw invalid(`"${time}" is not a Date`, "convert it with new Date(value)");
-  return date;
+  try {
+    return Temporal.Instant.from(time);
+  } catch {
+    throw invalid(`"${time}" is not a time with an offset`, "convert it with new Date(value)");
+  }
 }
 
 function after(now: number, duration: Duration): number {

@@ -17,6 +17,8 @@ type Fields<T> = { [Name in keyof T]?: T[Name] | undefined };
 
 export type Entry = Fields<{
   version: number;
+  /** Marks the first calls of a run, which the typed clients then decode by their stricter rules. */
+  strict: true;
   /** The calls that the function has made since the previous entry. */
   began: Began[];
   /** What the function sees next, in order. */

@@ -1,6 +1,5 @@
 import { hasReason } from "../core/errors.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
-import { watchEnqueues } from "../steps/nesting.js";
 import { snoozeUnsupported } from "../worker/failures.js";
 import type { Job } from "../worker/job.js";
 import { type Run, runHandler } from "../worker/runners.js";
@@ -88,11 +87,11 @@ async function attempt(workflow: WorkflowJob, run: Run, bind: Bind): Promise<Ver
   const view = await RecordView.load(lease);
   const { history } = view;
   const body = await bindArguments(job, history, bind);
-  const execution = new Execution(history, onError);
+  const execution = new Execution(history);
   const writer = new HistoryWriter(lease, execution, view, keyspace, onError);
 
   const flow = new Flow(job, writer, attempts);
-  void execution.run(() => watchEnqueues(() => body(flow), onError));
+  void execution.run(() => flow.run(body));
   try {
     await replay(writer, history, run);
   } catch (error) {

@@ -1,5 +1,5 @@
 import { hasReason } from "../core/errors.js";
-import { countFitting, decodeStored, encodeStored, maxNameBytes } from "../core/stored.js";
+import { countFitting, decodeStored, encodeReturned, maxNameBytes } from "../core/stored.js";
 import { GiveUp, Snooze } from "../core/verdicts.js";
 import { idempotencyKey } from "../steps/step-store.js";
 import type { Transaction } from "../transactions/transaction.js";
@@ -84,7 +84,7 @@ export class StepRunner {
   #success(call: OpenStep, start: number, value: unknown): Outcome {
     try {
       const outcome = this.#outcome(call, start);
-      outcome.value = decodeStored(encodeStored(`the value of "${call.id}"`, value));
+      outcome.value = decodeStored(encodeReturned(`the value of "${call.id}"`, value));
       return outcome;
     } catch (error) {
       throw this.#writer.execution.fail(fatal(error));

@@ -12,8 +12,8 @@ import { FailureCounts } from "./failures.js";
 import { type Began, type Entry, encodeEntry, entryName, maxEntries } from "./history.js";
 import type { RecordView } from "./record.js";
 
-/** Covers the name of the field that a caller of `room` adds. */
-const fieldOverhead = 16;
+/** Covers `strict`, and the name of the field that a caller of `room` adds. */
+const fieldOverhead = 32;
 /** The worker warns when a history grows beyond one of these sizes. */
 const largeEntries = 800;
 const largeBytes = 3 * 1024 * 1024;
@@ -38,6 +38,8 @@ export class HistoryWriter {
   #length: number;
   #bytes: number;
   #last: Entry | undefined;
+  /** Whether any entry has a call. */
+  #begun: boolean;
 
   constructor(
     readonly job: HeldJob,
@@ -52,6 +54,7 @@ export class HistoryWriter {
     this.#keyspace = keyspace;
     this.#length = history.length;
     this.#last = history.at(-1);
+    this.#begun = history.some(hasCalls);
     this.#otherSteps = view.steps.length - history.length;
     this.failures = new FailureCounts(this.#last, job.failures);
     for (const entry of history) Object.assign(this.notBefore, entry.notBefore);
@@ -146,7 +149,8 @@ export class HistoryWriter {
   }
 
   #draft(fields: Entry, began: Began[]): Draft {
-    const entry = { began, ...fields, retrying: this.failures.retrying(this.execution.open, fields) };
+    const strict = !this.#begun && began.length > 0 ? true : undefined;
+    const entry: Entry = { strict, began, ...fields, retrying: this.failures.retrying(this.execution.open, fields) };
     return { entry, name: entryName(this.#length), value: encodeEntry(entry) };
   }
 
@@ -172,6 +176,7 @@ export class HistoryWriter {
     this.#bytes += own.value.length;
     if (this.#large && !wasLarge) this.#warn(historyLarge(this.#length, this.#bytes));
     this.#last = own.entry;
+    this.#begun ||= hasCalls(own.entry);
     Object.assign(this.notBefore, own.entry.notBefore);
     this.job.failures = 0;
     this.execution.unstored.splice(0, own.entry.began?.length ?? 0);
@@ -185,6 +190,10 @@ export class HistoryWriter {
   #giveUp(cause: unknown): Error {
     return this.execution.fail(fatal(cause));
   }
+}
+
+function hasCalls({ began = [] }: Entry): boolean {
+  return began.length > 0;
 }
 
 function tooLarge({ entry, name, value }: Draft): AlmanacError {
