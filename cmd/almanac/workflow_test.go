@@ -91,12 +91,11 @@ func TestEventCancelSaysThatAFailedCleanupNeedsARetry(t *testing.T) {
 	s.ok("group", "create", "t", "--group", client.QueueGroup)
 	s.ok("event", "publish", "t", "1", "--id", "j", "--header", "task="+history.TaskPrefix+"order")
 	s.attemptIn(client.QueueGroup, append(historyWrites(`{"version":1}`), &almanacv1.RecordWrite{
-		Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{Steps: 1},
+		Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Suspension: &almanacv1.WorkflowSuspension{},
 	})...)
-	s.ok("event", "cancel", "t", "--id", "j")
 	s.ok("event", "subscribe", "t", "--group", client.QueueGroup, "--count", "1", "--nack", "--give-up")
 
-	s.wantOutput("event cancel t --id j", `stays dead; to finish its cleanup`)
+	s.wantOutput("event cancel t --id j", `stays dead, and will see the cancel when you retry it`)
 	s.wantOutput("event cancel t --id j -o json", `"dead":true`)
 	s.wantJob("text", `status +dead`)
 	s.wantOutput("event retry t --group workers --id j", `^1 retried`)

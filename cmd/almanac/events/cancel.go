@@ -52,8 +52,8 @@ To also cancel events that are due, select a consumer group's jobs with --group 
 group only selects: the events are cancelled for all groups. A running job may still finish.
 
 A workflow that has started is asked to cancel, and is "cancelling" until a worker has run its
-cleanup. Its result is handed_out. With --force, it ends at once, and neither cleans up nor cancels
-its children.`,
+cleanup. Its result is handed_out. A dead workflow stays dead, and cleans up when you retry it. With
+--force, a workflow ends at once, and neither cleans up nor cancels its children.`,
 		Example: `almanac event cancel reminders --id order-17/call
 almanac event cancel reminders --id-prefix order-17/ --dry-run
 almanac event cancel reminders --group mail --state pending,ready,backoff --header release=41`,
@@ -134,8 +134,8 @@ func noteCleanup(a *cli.App, result *cli.Record, record *almanacv1.JobRecord) {
 		a.Note("the workflow is cleaning up; " + forceText)
 	case record.GetStatus() == almanacv1.JobStatus_JOB_STATUS_DEAD:
 		result.Flag("dead", true)
-		a.Note("the workflow has died after an earlier cancel, and stays dead; to finish its cleanup, " +
-			"fix the cause and retry it; " + forceText)
+		a.Note("the workflow stays dead, and will see the cancel when you retry it; to finish its cleanup, " +
+			"follow the advice in its error; " + forceText)
 	}
 }
 

@@ -115,7 +115,7 @@ var kinds = [...]kind{
 		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
 		changedAt: levels{
 			timeline.WorkflowLevel, timeline.RewriteLevel, timeline.FailedCleanupLevel, timeline.KeptEventLevel,
-			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.DeadWorkflowLevel,
 		},
 	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{
@@ -151,7 +151,7 @@ var kinds = [...]kind{
 		name: "cancel", gated: true,
 		changedAt: levels{
 			timeline.Level, timeline.WaitingLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
-			timeline.KeyedIDLevel,
+			timeline.KeyedIDLevel, timeline.DeadWorkflowLevel,
 		},
 	}, encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
@@ -165,7 +165,7 @@ var kinds = [...]kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: levels{
 			CancelIfPendingLevel, timeline.GrowthLevel, timeline.WorkflowLevel, timeline.FailedCleanupLevel,
-			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.ReplaceLevel,
+			timeline.KeyedIDLevel, timeline.UnreadSignalsLevel, timeline.ReplaceLevel, timeline.DeadWorkflowLevel,
 		},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,

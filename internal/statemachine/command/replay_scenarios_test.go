@@ -98,6 +98,13 @@ var replayScenarios = map[string]func(scenario){
 		s.fail(job, timeline.FailureGiveUp)
 		s.cancelEvent(job)
 	},
+	"first cancel of a dead workflow": func(s scenario) {
+		s.addGroup(1)
+		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})
+		s.write(1, job, timeline.ActionStep)
+		s.fail(job, timeline.FailureGiveUp)
+		s.cancelEvent(job)
+	},
 	"end of a long job": func(s scenario) {
 		s.addGroup(1)
 		job := s.addEvent(timeline.NewEvent{Headers: replayWorkflow})

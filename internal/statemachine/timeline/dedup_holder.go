@@ -277,5 +277,5 @@ func deadWorkflow(id string) *fault.Error {
 
 func cancellingWorkflow(id string) *fault.Error {
 	return fault.New(fault.Invalid, "the ID %q belongs to a workflow that must first clean up after its cancel", id).
-		WithRemedy("cancel the workflow and wait for its end, or use another ID")
+		WithRemedy("cancel the workflow and wait for its end, purge it if it is dead, or use another ID")
 }

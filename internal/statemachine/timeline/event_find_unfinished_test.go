@@ -24,7 +24,7 @@ type waitingWorld struct {
 	nowMS  int64
 	policy base.TopicPolicy
 
-	workflows bool   // the range has reached FailedCleanupLevel
+	workflows bool   // the range has reached UnreadSignalsLevel
 	level     uint32 // overrides the feature level unless it is 0
 	senders   uint64 // the number of requests that have sent signals
 }

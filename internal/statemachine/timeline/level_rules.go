@@ -36,6 +36,8 @@ const (
 	BlockedKeysLevel = 10
 	// ReplaceLevel is the feature level from which a replacement also reaches a due event.
 	ReplaceLevel = 10
+	// DeadWorkflowLevel is the feature level from which even the first cancel spares a dead workflow.
+	DeadWorkflowLevel = 10
 )
 
 // rules lists the behaviours that depend on a range's feature level. While a rule is off, commands
@@ -69,6 +71,8 @@ type rules struct {
 	newestWins bool // a replacement ends the due events with its name, or waits for their attempts
 
 	deadLettersBlock bool // a dead letter of an ordered group blocks its key, unless its handler gave up
+
+	keepDeadWorkflows bool // a cancel only flags a dead workflow, so that a retry can clean up
 }
 
 // rulesAt is the only function of this package that compares feature levels.
@@ -102,5 +106,7 @@ func rulesAt(level uint32) rules {
 		newestWins: level >= ReplaceLevel,
 
 		deadLettersBlock: level >= BlockedKeysLevel,
+
+		keepDeadWorkflows: level >= DeadWorkflowLevel,
 	}
 }

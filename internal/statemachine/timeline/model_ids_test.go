@@ -32,7 +32,7 @@ func (j *namedJob) workflow() bool { return IsWorkflow(jobHeaders(j.task, "")) }
 
 // cleansUp reports whether a cancel only asks the job to end.
 func (j *namedJob) cleansUp() bool {
-	return j.workflow() && j.started && !j.ended() && (!j.dead || j.cancelling)
+	return j.workflow() && j.started && !j.ended()
 }
 
 // idsModel has jobs that all use the ID "a", in one partition.

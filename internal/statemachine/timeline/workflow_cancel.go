@@ -2,8 +2,8 @@ package timeline
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// askToCancel flags a workflow in the groups that have started it and not ended it. It reports
-// whether there is such a group.
+// askToCancel flags a workflow in the groups that have started it and can still clean up. It
+// reports whether there is such a group.
 func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 	groups, err := e.p.liveGroups(e.v)
 	if err != nil {
@@ -33,7 +33,7 @@ func (e *editor) askToCancel(pos base.Position) (asked bool, err error) {
 }
 
 // startedRecord returns the record of a job that has a step and can still clean up, and otherwise
-// nil. A dead job can if it is already cancelling: a retry then repeats its failed cleanup.
+// nil. A dead job can, because a retry repeats its failed cleanup.
 func (s *settler) startedRecord(pos base.Position) (*jobRecord, error) {
 	r, err := s.records().get(pos)
 	if err != nil {
@@ -46,7 +46,7 @@ func (s *settler) startedRecord(pos base.Position) (*jobRecord, error) {
 	if err != nil {
 		return nil, err
 	}
-	awaitsRetry := r.cancelling && s.rules.keepFailedCleanups
+	awaitsRetry := s.rules.keepDeadWorkflows || (r.cancelling && s.rules.keepFailedCleanups)
 	if state.DeliveryState == Acked || (state.DeliveryState == DeadLettered && !awaitsRetry) {
 		return nil, nil
 	}

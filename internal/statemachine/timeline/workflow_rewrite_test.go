@@ -137,7 +137,7 @@ func TestRewindLeavesAFullOrCancelledJobDead(t *testing.T) {
 	w.answer(p, FailureGiveUp)
 	w.wantApplied(OverLimit, w.rewindOf(p, 1, slices.Repeat([][]byte{{1}}, MaxEntries)...))
 	w.wantApplied(OverLimit, w.rewindOf(p, 1, make([]byte, MaxRecordBytes+1)))
-	w.cancel(Ref{Position: p}, false)
+	w.cancel(Ref{Position: p}, true)
 	w.wantApplied(Already, w.rewindOf(p, 1, []byte{1}))
 	if g := w.group(); g.Dead != 1 || g.Retrying != 0 {
 		t.Errorf("the group is %+v", g)

@@ -95,8 +95,7 @@ func (j *modelRecord) suspendWorkflow(t *rapid.T, w *waitingWorld) {
 // cancel cancels an unfinished or dead job without force.
 func (j *modelRecord) cancel(t *rapid.T, w *waitingWorld) {
 	want := ResultCancelling
-	switch started := j.workflow && j.ended == 0 && len(j.steps) > 0; {
-	case j.ended == StatusDead && j.cancelling: // Its failed cleanup must remain open to a retry.
+	switch started := j.workflow && len(j.steps) > 0; {
 	case !started:
 		want, j.ended = ResultDelivered, StatusCancelled
 	case !j.cancelling:
@@ -233,6 +232,39 @@ func TestRepeatedCancelSparesFailedCleanup(t *testing.T) {
 	earlier := NewEnv(w.v, at(w.nowMS), &w.policy, FailedCleanupLevel-1, true)
 	_, err := ApplyCancel(earlier, &Cancel{Partition: testPartition, Events: []Ref{job}})
 	w.check(err)
+	wantStatus(w, job, StatusCancelled)
+}
+
+func TestFirstCancelSparesDeadWorkflow(t *testing.T) {
+	cancelDead := func(level uint32, force bool) (*waitingWorld, Ref) {
+		w := newWaitingWorld(t, newView(t), Policy{})
+		w.level = level
+		job := Ref{Position: w.startWorkflow()}
+		w.answer(job.Position, FailureGiveUp)
+		w.cancel(job, force)
+		return w, job
+	}
+	wantStatus := func(w *waitingWorld, job Ref, want JobStatus) {
+		t.Helper()
+		if got := w.job(job).Status; got != want {
+			t.Errorf("the job has the status %d, want %d", got, want)
+		}
+	}
+
+	w, job := cancelDead(DeadWorkflowLevel, false)
+	wantStatus(w, job, StatusDead)
+	w.deadLetterOp(DeadLetterOp{Retry: &job.Position})
+	w.want(Done, job.Position, RecordWrite{Action: ActionCancel})
+	wantStatus(w, job, StatusCancelled)
+
+	w, job = cancelDead(DeadWorkflowLevel, false)
+	w.deadLetterOp(DeadLetterOp{Numbers: []uint64{0}})
+	wantStatus(w, job, StatusFinished)
+
+	w, job = cancelDead(DeadWorkflowLevel, true)
+	wantStatus(w, job, StatusCancelled)
+
+	w, job = cancelDead(DeadWorkflowLevel-1, false)
 	wantStatus(w, job, StatusCancelled)
 }
 

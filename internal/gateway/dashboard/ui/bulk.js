@@ -98,7 +98,7 @@ async function apply(request, done, expected) {
     report(`${done} ${int(n)} of ${plural(expected, 'job')}. Keep this page open.`);
   });
   const ending = total.interruption ? ` ${total.interruption} Repeat the change for the remaining jobs.` : '';
-  const cleanup = total.cancelling ? ` ${plural(total.cancelling, 'workflow is', 'workflows are')} cleaning up.` : '';
+  const cleanup = total.cancelling ? ` ${plural(total.cancelling, 'workflow is', 'workflows are')} cleaning up. Dead workflows stay dead, and clean up when you retry them.` : '';
   report(`${done} ${plural(total.changed, 'job')}.${cleanup}${leftText(total)}${ending}`);
 }
 

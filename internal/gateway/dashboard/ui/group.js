@@ -89,7 +89,7 @@ function describeBacklog({ count, more, since }) {
 function blockedKeysProblem(count) {
   return el('li', { 'data-id': 'blocked' }, el('span', { class: 'kind fail' }, 'Blocked'), el('p', {},
     el('b', {}, `${plural(count, 'key')} ${count === 1 ? 'is' : 'are'} blocked.`),
-    ' The later jobs of such a key wait until you retry, cancel or purge its dead job. ',
+    ' The later jobs of such a key wait until you retry or purge its dead job. ',
     link(groupURL(topic, group, { jobs: 'dead', search: 'blocks:key' }), 'Show these dead jobs')));
 }
 

@@ -196,7 +196,7 @@ function showError() {
   $('#error').hidden = !isDead && (!failures || job.status === 'snoozed');
   $('#error').dataset.state = isDead ? 'dead' : 'backoff';
   render($('#error'), heading(isDead ? 'Error' : 'Last error', ...(step ? [' in step ', el('bdi', {}, step)] : [])),
-    block('Error', error || 'no error reported'), attempt.reason ? el('p', { class: 'foot' }, deadReasons[attempt.reason] ?? '', attempt.blocksKey ? ' The later jobs of its key wait until you retry, cancel or purge it.' : '') : '');
+    block('Error', error || 'no error reported'), attempt.reason ? el('p', { class: 'foot' }, deadReasons[attempt.reason] ?? '', attempt.blocksKey ? ' The later jobs of its key wait until you retry or purge it.' : '') : '');
 }
 
 // withRunningStep adds a row for the step that a workflow is running, because the history usually

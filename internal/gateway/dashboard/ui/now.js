@@ -75,7 +75,7 @@ const states = {
 
 // problemRow returns the list item for a problem: a one-word category, the description and, for a
 // paused group, a button that resumes it.
-const blockedKeysCause = 'The later jobs of such a key wait until you retry, cancel or purge its dead job.';
+const blockedKeysCause = 'The later jobs of such a key wait until you retry or purge its dead job.';
 
 function problemRow(p) {
   const line = (id, kind, colour, content, ...actions) => el('li', { 'data-id': id }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, ...content), ...actions);
