@@ -114,6 +114,9 @@ func (s *recordsServer) AwaitAll(r *almanacv1.RecordsAwaitRequest, stream almana
 }
 
 func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almanacv1.Records_AwaitAllServer) error {
+	if r.AwaitAttempts {
+		return fault.New(fault.Invalid, "AwaitAll does not support await_attempts").WithRemedy("call Await")
+	}
 	q, err := awaitQuery(r)
 	if err != nil {
 		return err
@@ -136,7 +139,15 @@ func (s *recordsServer) awaitAll(r *almanacv1.RecordsAwaitRequest, stream almana
 
 func awaitQuery(r *almanacv1.RecordsAwaitRequest) (*events.RecordQuery, error) {
 	wait, err := waitOf(r.WaitMs)
-	return &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: wait}, err
+	if err != nil {
+		return nil, err
+	}
+	if r.AwaitAttempts && wait != 0 {
+		return nil, fault.New(fault.Invalid, "with await_attempts, wait_ms must be 0")
+	}
+	return &events.RecordQuery{
+		Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: wait, AwaitAttempts: r.AwaitAttempts,
+	}, nil
 }
 
 // completeQuery validates a query, and adds its jobs.

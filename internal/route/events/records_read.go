@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -21,6 +23,8 @@ const (
 	recordsLinger = 100 * time.Millisecond
 	// groupLookupInterval is how often a wait for results looks for its missing group.
 	groupLookupInterval = 100 * time.Millisecond
+	// maxParallelFlightChecks limits the concurrent requests that one page sends to its leader.
+	maxParallelFlightChecks = 32
 )
 
 // RecordQuery asks for jobs of one group.
@@ -36,6 +40,9 @@ type RecordQuery struct {
 	// OnlyEnded omits unfinished jobs. The read then waits up to Wait for the first to end.
 	OnlyEnded bool
 	Wait      time.Duration
+	// AwaitAttempts reports a cancelled job as running while a member holds its delivery. No watch
+	// reports the end of such a delivery, so Wait must be 0.
+	AwaitAttempts bool
 }
 
 // Record is one job in the response to a RecordQuery.
@@ -318,24 +325,46 @@ func (x *recordsRead) readRange(
 	if len(views) == 0 {
 		return nil, nil, catalogue.GroupDeleted(x.query.Group)
 	}
+	if err := x.markRunning(ctx, jobs, views); err != nil {
+		return nil, nil, err
+	}
 	for i, view := range views {
 		jobs[i].position = view.Position
-		record := Record{JobView: view, Index: jobs[i].index, Partition: jobs[i].partition}
-		if x.query.Running && view.Status == timeline.StatusReady {
-			if err := x.checkRunning(ctx, &record); err != nil {
-				return nil, nil, err
-			}
-		}
 		if request.Records.Selects(&view) {
-			found = append(found, record)
+			found = append(found, Record{JobView: view, Index: jobs[i].index, Partition: jobs[i].partition})
 		}
 	}
-	return found, jobs[len(views):], nil
+	unread = jobs[len(views):]
+	if x.query.AwaitAttempts && len(found) == 0 && len(unread) > 0 {
+		// Running jobs have filled the page, and would also fill the caller's next one.
+		return x.readRange(ctx, unread, bytes)
+	}
+	return found, unread, nil
 }
 
-func (x *recordsRead) checkRunning(ctx context.Context, j *Record) error {
+// markRunning corrects the statuses of a page's jobs that are in flight, if the query asks for
+// that. Only the leader knows them.
+func (x *recordsRead) markRunning(ctx context.Context, jobs []*queriedJob, views []timeline.JobView) error {
+	if !x.query.Running && !x.query.AwaitAttempts {
+		return nil
+	}
+	checks, ctx := errgroup.WithContext(ctx)
+	checks.SetLimit(maxParallelFlightChecks)
+	for i := range views {
+		if x.query.mayBeRunning(views[i].Status) {
+			checks.Go(func() error { return x.checkRunning(ctx, jobs[i].partition, &views[i]) })
+		}
+	}
+	return checks.Wait()
+}
+
+func (q *RecordQuery) mayBeRunning(stored timeline.JobStatus) bool {
+	return (q.Running && stored == timeline.StatusReady) || (q.AwaitAttempts && stored == timeline.StatusCancelled)
+}
+
+func (x *recordsRead) checkRunning(ctx context.Context, p base.Partition, j *timeline.JobView) error {
 	members, err := x.gateway.router.DeliveryStatuses(ctx, &wire.EventRead{
-		Topic: x.topic.ID, From: j.Partition, To: j.Partition + 1, Find: &timeline.Ref{Position: j.Position},
+		Topic: x.topic.ID, From: p, To: p + 1, Find: &timeline.Ref{Position: j.Position},
 	})
 	if err == nil && slices.ContainsFunc(members.Flights, func(f wire.Flight) bool { return f.Group == x.group }) {
 		j.Status = timeline.StatusRunning

@@ -1,13 +1,16 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 const cancelAction = almanacv1.RecordAction_RECORD_ACTION_CANCEL
@@ -94,6 +97,50 @@ func TestWorkflowIsWokenByEveryChange(t *testing.T) {
 	p.next("a")
 	if r := p.summary("a"); r.NowMs < untilMS || r.SignalCount != 2 || !r.Cancelling || len(r.Steps) > 0 {
 		t.Errorf("after %d, the summary is %v", untilMS, r)
+	}
+}
+
+func TestAwaitCanWaitForTheAttemptOfACancelledJob(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	request := &almanacv1.RecordsAwaitRequest{Topic: "t", Group: "g", WaitMs: new(int64(0))}
+	publish := func(id string) {
+		p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: id}))
+		request.Events = append(request.Events, &almanacv1.EventRef{MessageId: id})
+	}
+	// The gateway can hold the last job for a moment, and a slow range can miss a response.
+	awaitEnded := func(want int) {
+		t.Helper()
+		poll.Until(t, 30*time.Second, "the ends", func(ctx context.Context) string {
+			r, err := p.records().Await(ctx, request)
+			p.check(r, err)
+			if len(r.Records) != want || r.Incomplete {
+				return fmt.Sprintf("%v returns %v, want %d jobs", request, r, want)
+			}
+			return ""
+		})
+	}
+	var held []*almanacv1.Delivery
+	answers := []string{"ACK", "NACK", "RELEASE"}
+	for _, id := range answers {
+		publish(id)
+		held = append(held, p.next(id))
+	}
+	publish("waiting")
+	p.check(p.events.Cancel(p.ctx, &almanacv1.EventsCancelRequest{Topic: "t", Events: request.Events}))
+	awaitEnded(4)
+
+	request.AwaitAttempts = true
+	for i, answer := range answers {
+		p.update(held[i], "EXTEND", 600_000)
+		awaitEnded(1 + i)
+		p.update(held[i], answer, 0)
+	}
+	awaitEnded(4)
+
+	request.WaitMs = nil
+	if _, err := p.records().Await(p.ctx, request); err == nil || !strings.Contains(err.Error(), "wait_ms") {
+		t.Errorf("a long poll returns %v", err)
 	}
 }
 
