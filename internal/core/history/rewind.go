@@ -26,6 +26,8 @@ type Plan struct {
 type Refusal struct {
 	Reason string
 	Calls  []string
+	// Children has the children of those calls, for ReasonOpenChildren.
+	Children []*Published
 }
 
 // These are the reasons of refusals. They are part of the API.
@@ -42,9 +44,10 @@ const (
 // maxNotedCalls is the number of discarded calls that a [Rewound] lists.
 const maxNotedCalls = 100
 
-// Plan returns the history that remains of the stored entries, or else a refusal.
-func (r *Rewind) Plan(stored [][]byte) (*Plan, *Refusal) {
-	c := &cut{rewind: r}
+// Plan returns the history that remains of the stored entries, or else a refusal. The children of
+// the calls in `ended` are known to have ended, although those calls have no outcomes.
+func (r *Rewind) Plan(stored [][]byte, ended ...string) (*Plan, *Refusal) {
+	c := &cut{rewind: r, ended: ended}
 	for _, data := range stored {
 		entry, err := Decode(data)
 		if err != nil {
@@ -71,6 +74,7 @@ func (r *Rewind) Plan(stored [][]byte) (*Plan, *Refusal) {
 type cut struct {
 	rewind  *Rewind
 	entries []*Entry
+	ended   []string
 
 	target  string   // the call from which the workflow continues
 	outcome *Outcome // the target's last outcome, or nil
@@ -179,8 +183,12 @@ func (c *cut) check() *Refusal {
 			return &Refusal{Reason: ReasonPastCancel}
 		}
 	}
-	if calls := c.openChildren(); len(calls) > 0 {
-		return &Refusal{Reason: ReasonOpenChildren, Calls: calls}
+	if open := c.openChildren(); len(open) > 0 {
+		refusal := &Refusal{Reason: ReasonOpenChildren, Children: open}
+		for _, p := range open {
+			refusal.Calls = append(refusal.Calls, p.Call)
+		}
+		return refusal
 	}
 	if c.rewind.DropSignal && (c.outcome == nil || c.outcome.Signal == nil) {
 		return &Refusal{Reason: ReasonNoSignal}
@@ -191,17 +199,17 @@ func (c *cut) check() *Refusal {
 	return nil
 }
 
-// openChildren returns the discarded calls whose children may still be running.
-func (c *cut) openChildren() (calls []string) {
+// openChildren returns the children of discarded calls that may still be running.
+func (c *cut) openChildren() (open []*Published) {
 	for _, entry := range c.entries {
-		if p := entry.Published; p != nil && c.discarded[p.Call] {
-			calls = append(calls, p.Call)
+		if p := entry.Published; p != nil && c.discarded[p.Call] && !slices.Contains(c.ended, p.Call) {
+			open = append(open, p)
 		}
 		for _, o := range entry.Outcomes {
-			calls = slices.DeleteFunc(calls, func(call string) bool { return call == o.Call })
+			open = slices.DeleteFunc(open, func(p *Published) bool { return p.Call == o.Call })
 		}
 	}
-	return calls
+	return open
 }
 
 // unconfirmed returns the effects that the operator has not named. Histories do not mark cleanups,

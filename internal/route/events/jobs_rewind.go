@@ -71,6 +71,15 @@ func (g *Gateway) rewindJob(ctx context.Context, c *JobChange, ref Ref, result *
 			WithRemedy("check the event's message ID and its ordering key")
 	}
 	plan, refusal := planRewind(&job.JobView, c.Rewind)
+	if refusal != nil && refusal.Reason == history.ReasonOpenChildren {
+		lost, err := g.areLost(ctx, c.Group, refusal.Children)
+		if err != nil {
+			return err
+		}
+		if lost {
+			plan, refusal = planRewind(&job.JobView, c.Rewind, refusal.Calls...)
+		}
+	}
 	if refusal != nil {
 		result.Left[refusal.Reason]++
 		result.LeftCalls[refusal.Reason] = mergeCalls(result.LeftCalls[refusal.Reason], refusal.Calls)
@@ -90,6 +99,52 @@ func (g *Gateway) rewindJob(ctx context.Context, c *JobChange, ref Ref, result *
 	result.Discarded = mergeCalls(result.Discarded, plan.Discarded)
 	result.addTimers(plan.Timers, g.store.Timestamps().OracleTime())
 	return nil
+}
+
+// areLost reports whether all children have ended, and the outcome of one is gone. Their parent can
+// then never collect them, so only a rewind can repair it.
+func (g *Gateway) areLost(ctx context.Context, group string, calls []*history.Published) (lost bool, err error) {
+	for _, children := range calls {
+		statuses, err := g.childStatuses(ctx, group, children)
+		if fault.KindOf(err) == fault.NotFound {
+			return false, nil // A restore may have renamed their queue.
+		}
+		if err != nil {
+			return false, err
+		}
+		for _, status := range statuses {
+			if !status.Ended() {
+				return false, nil
+			}
+			lost = lost || status == timeline.StatusFinished || status == timeline.StatusUnknown
+		}
+	}
+	return lost, nil
+}
+
+// childStatuses returns the statuses of a call's children, in any order.
+func (g *Gateway) childStatuses(
+	ctx context.Context, group string, children *history.Published,
+) (statuses []timeline.JobStatus, err error) {
+	var unread []Ref
+	for i := range children.Hashes {
+		unread = append(unread, Ref{Ref: timeline.Ref{MessageID: children.ID(i)}, OrderingKey: children.Key(i)})
+	}
+	for len(unread) > 0 {
+		_, release := admission.Checkpoint(ctx)
+		page, err := g.ReadRecords(ctx, &RecordQuery{Topic: children.Queue, Group: group, Events: unread})
+		release()
+		if err != nil {
+			return nil, err
+		}
+		read := map[string]bool{}
+		for _, child := range page.List {
+			statuses = append(statuses, child.Status)
+			read[unread[child.Index].MessageID] = true
+		}
+		unread = slices.DeleteFunc(unread, func(ref Ref) bool { return read[ref.MessageID] })
+	}
+	return statuses, nil
 }
 
 // DiscardedTimer is a timer that starts again because of a rewind.
@@ -138,7 +193,7 @@ func (g *Gateway) readHistory(ctx context.Context, c *JobChange, ref Ref) (job *
 	return job, err
 }
 
-func planRewind(job *timeline.JobView, rewind *history.Rewind) (*history.Plan, *history.Refusal) {
+func planRewind(job *timeline.JobView, rewind *history.Rewind, ended ...string) (*history.Plan, *history.Refusal) {
 	if reason, left := leftByStatus[job.Status]; left {
 		return nil, &history.Refusal{Reason: reason}
 	}
@@ -152,7 +207,7 @@ func planRewind(job *timeline.JobView, rewind *history.Rewind) (*history.Plan, *
 		}
 		entries[n] = step.Value
 	}
-	return rewind.Plan(entries)
+	return rewind.Plan(entries, ended...)
 }
 
 func (g *Gateway) writeRewind(ctx context.Context, job *jobHistory, plan *history.Plan) (timeline.Outcome, error) {
