@@ -5,16 +5,8 @@ import { sleep } from "./core/abort.js";
 import { now, startTimer, stopTimer } from "./core/clock.js";
 import { AlmanacError, hasReason } from "./core/errors.js";
 import { checkOptions } from "./core/options.js";
-import {
-  type Duration,
-  epochMillis,
-  millis,
-  type Optional,
-  type Time,
-  temporalType,
-  timeField,
-  toDate,
-} from "./core/values.js";
+import { temporalType } from "./core/temporal.js";
+import { type Duration, epochMillis, millis, type Optional, type Time, timeField, toDate } from "./core/values.js";
 import type { EventRef } from "./events/events.js";
 import type { JobState } from "./events/records.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";

@@ -66,6 +66,32 @@ describe("a history", { concurrency: true }, () => {
     });
   }
 
+  for (const awaited of [true, false]) {
+    test(`of 0.5.0 with a plain step after its cancel ${awaited ? "runs it" : "dies if it is abandoned"}`, async (t) => {
+      const { queue, serve, log, logStep } = fixture(t, node.client);
+      const entries = [
+        { version: 1, began: [{ call: "receive never 0", at: 1, names: ["never"] }] },
+        { version: 1, outcomes: [{ cancel: true, end: 2 }] },
+        { version: 1, began: [{ call: "step refund", at: 3 }] },
+      ];
+      const storeEntries = async ({ job }, next) => {
+        for (const [i, entry] of entries.entries()) await job.step(`#${i}`, () => entry);
+        await node.client.cancel(queue.name, job);
+        return next();
+      };
+      const workflow = queue.workflow("w", async (flow) => {
+        const cancel = await flow.receive("never").catch((error) => error);
+        const refund = logStep(flow, "refund");
+        if (awaited) await refund;
+        throw cancel;
+      });
+      serve({ middleware: [storeEntries] });
+      const dead = { status: "dead", message: /skipped the rest of the branch at "step refund"/ };
+      await assert.rejects((await workflow.enqueue()).result(), awaited ? { status: "cancelled" } : dead);
+      assert.deepEqual(log, awaited ? ["refund"] : []);
+    });
+  }
+
   test("with another version is snoozed", async (t) => {
     const { queue, serve, errors } = fixture(t, node.client);
     const workflow = queue.workflow("w", () => {});

@@ -52,3 +52,15 @@ test("a workflow waits for Temporal values, also if a step has returned them", a
   await advance(zoned.add({ hours: 8 }));
   assert.equal(hoursTo(await now()), 8);
 });
+
+test("a Temporal argument needs a task that parses it", async (t) => {
+  const { queue, serve } = fixture(t, node.client);
+  const handler = (_job, { end }) => end.epochMilliseconds;
+  const parse = ([{ end }]) => [{ end: Temporal.Instant.from(end) }];
+  const parsing = queue.task("parsing", handler, { parse });
+  serve();
+  await assert.rejects(queue.task("plain", handler).enqueue({ end: instant }), /as text.*Temporal.Instant.from/);
+  assert.equal(await (await parsing.enqueue({ end: instant })).result(), date.getTime());
+  const reference = node.client.queue(queue.name).task("parsing");
+  assert.equal(await (await reference.enqueue({ end: instant })).result(), date.getTime());
+});

@@ -1,18 +1,18 @@
 import { invalid } from "./errors.js";
-import { toJson, toJsonAgain } from "./json.js";
+import { type JsonRules, toJson, toJsonAgain } from "./json.js";
 import { decodeStored } from "./stored.js";
 
 // The payload of a task or a workflow, which all clients share. docs/reference/jobs.md specifies it.
 
-/** With `stored`, it reproduces a published payload, and so must not refuse its values. */
-export function encodeArgs(args: readonly unknown[], stored = false): Uint8Array {
+/** With "stored", it reproduces a published payload, and so must not refuse its values. */
+export function encodeArgs(args: readonly unknown[], rules: JsonRules | "stored" = {}): Uint8Array {
   // JSON would turn an omitted argument into null, which defeats a parameter's default.
   const stated = args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1);
   if (stated.includes(undefined)) {
     throw invalid("only the last arguments may be undefined, because JSON would make it null; pass a value instead");
   }
   const call = { args: stated };
-  return Buffer.from(stored ? toJsonAgain(call) : toJson("the arguments", call));
+  return Buffer.from(rules === "stored" ? toJsonAgain(call) : toJson("the arguments", call, rules));
 }
 
 /** Keyword arguments become one more argument. */

@@ -1,20 +1,29 @@
 import { inspect, types } from "node:util";
 import { AlmanacError, invalid } from "./errors.js";
+import { temporalType } from "./temporal.js";
 
 /** A part of a value that JSON would damage, and what to pass instead. */
 type Loss = readonly [part: string, remedy: string];
 
 const plainData = "pass only the fields that you need, or give the class a method toJSON; an unused result can be void";
 
+export interface JsonRules {
+  /** Lets undefined in an array become null. */
+  readonly allowVoid?: boolean;
+  /** Is set if the reader would get text in place of a Temporal value, and read undefined from its fields. */
+  readonly rejectTemporal?: boolean;
+}
+
 /**
  * Is like JSON.stringify, but it keeps the contents of a Set or a Map, and rejects whatever JSON would
- * damage. `what` names the value in errors. With `allowVoid`, undefined in an array becomes null.
+ * damage. `what` names the value in errors.
  */
-export function toJson(what: string, value: unknown, allowVoid = false): string {
+export function toJson(what: string, value: unknown, { allowVoid, rejectTemporal }: JsonRules = {}): string {
   function replace(this: Record<string, unknown>, name: string, part: unknown): unknown {
-    if (typeof part === "string" || typeof part === "boolean" || Number.isFinite(part)) return part;
+    if (typeof part === "boolean" || Number.isFinite(part)) return part;
     if (part === undefined && allowVoid) return part;
-    const loss = findLoss(this, name, part);
+    if (typeof part === "string" && !rejectTemporal) return part;
+    const loss = typeof part === "string" ? findTemporal(this[name]) : findLoss(this, name, part);
     if (!loss) return keepContents(name, part);
     const place = Array.isArray(this) ? `an array has at index ${name}` : `its member ${JSON.stringify(name)} is`;
     throw invalid(`${what} cannot be stored as JSON: ${name === "" ? "it is" : place} ${loss[0]}; ${loss[1]}`);
@@ -26,7 +35,7 @@ export function toJson(what: string, value: unknown, allowVoid = false): string 
     if (cause instanceof AlmanacError) throw cause;
     throw new AlmanacError("invalid_argument", `${what} cannot be stored as JSON: ${cause}`, { cause });
   }
-  if (json === undefined) throw invalid(`${what} cannot be stored as JSON: it is ${inspect(value, { depth: -1 })}`);
+  if (json === undefined) throw invalid(`${inspect(value, { depth: -1 })} cannot be stored as JSON (in ${what})`);
   return json;
 }
 
@@ -50,6 +59,13 @@ function keepContents(_name: string, value: unknown): unknown {
 
 function isPlain(value: object): boolean {
   return Array.isArray(value) || Object.getPrototypeOf(value) === Object.prototype;
+}
+
+function findTemporal(value: unknown): Loss | undefined {
+  const type = typeof value === "object" ? temporalType(value) : undefined;
+  if (!type) return undefined;
+  const remedy = `give the task a function parse that calls Temporal.${type}.from, or pass String(value)`;
+  return [`a Temporal.${type}, which its handler would receive as text`, remedy];
 }
 
 /** `value` is `holder[name]` after its method `toJSON`, if it has one. */

@@ -37,7 +37,7 @@ export function encodeStored(what: string, value: unknown, maxBytes = maxValueBy
 /** Encodes what a handler or a step has returned. That is often a Promise.all of calls without results. */
 export function encodeReturned(what: string, value: unknown): Uint8Array {
   if (value === undefined) return noBytes;
-  return checkSize(what, Buffer.from(toJson(what, value, true)), maxValueBytes);
+  return checkSize(what, Buffer.from(toJson(what, value, { allowVoid: true })), maxValueBytes);
 }
 
 function checkSize(what: string, bytes: Uint8Array, maxBytes: number): Uint8Array {

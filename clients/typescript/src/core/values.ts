@@ -1,6 +1,7 @@
 import { inspect, types } from "node:util";
 import { invalid } from "./errors.js";
 import { toJson } from "./json.js";
+import { isoMillis, printTime, type TemporalValue, temporalType } from "./temporal.js";
 
 /** A key: text, which is stored as UTF-8, or bytes. */
 export type Key = string | Uint8Array;
@@ -11,13 +12,6 @@ export type Key = string | Uint8Array;
  * damage, such as NaN, bytes inside an object, or a class with private fields.
  */
 export type Value = string | Uint8Array | number | boolean | object | null;
-
-/** Describes a Temporal type by its tag, so that a program compiles without Temporal's declarations. */
-interface TemporalValue<Name extends string> {
-  readonly [Symbol.toStringTag]: `Temporal.${Name}`;
-  toString(): string;
-  valueOf(): unknown;
-}
 
 /**
  * Milliseconds, a Temporal.Duration, or text such as "90s", "1.5h", "1d12h" or "PT90S". The units are
@@ -90,33 +84,6 @@ function signedMillis(duration: Duration): number {
     ms += Math.round(Number(count) * (units[unit] ?? 0));
   }
   return ms;
-}
-
-/** Converts ISO 8601 text, which a Temporal.Duration also becomes when it is stored. */
-function isoMillis(text: string): number {
-  let duration: Temporal.Duration;
-  try {
-    duration = Temporal.Duration.from(text);
-  } catch {
-    return Number.NaN;
-  }
-  const { years, months, weeks, days } = duration;
-  if (years !== 0 || months !== 0) {
-    const remedy = "use days, or pass the time start.add(duration), where start is a Temporal.ZonedDateTime";
-    throw invalid(`the duration ${text} has no fixed length, because months and years differ`, remedy);
-  }
-  return duration.with({ weeks: 0, days: 7 * weeks + days }).total("milliseconds");
-}
-
-/** Returns a name such as "Instant". Unlike `instanceof`, this also recognizes the values of a polyfill. */
-export function temporalType(value: unknown): string | undefined {
-  return /^\[object Temporal\.(\w+)]$/.exec(Object.prototype.toString.call(value))?.[1];
-}
-
-/** Node's `inspect` omits the contents of a Temporal value. */
-function printTime(value: unknown): string {
-  const type = temporalType(value);
-  return type ? `the Temporal.${type} ${value}` : inspect(value);
 }
 
 /** Converts a duration for a field of a request. */

@@ -101,7 +101,7 @@ export class Task<
     const { tx, database } = this.#transaction;
     if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
     checkEnqueue(this.name);
-    const payload = encodeArgs(args);
+    const payload = this.#encodeArgs(args);
     const id = this.#nextId();
     const headers = this.#headers();
     const { queue } = this;
@@ -153,7 +153,7 @@ export class Task<
     if (!Array.isArray(args)) throw invalid("signalOrStart needs an array of arguments", "pass [] if there are none");
     checkEnqueue(this.name);
     const delivery = new SignalDelivery(this.queue, { ...this.#event, id }, name, value, options);
-    return this.#handle(id, await delivery.run(encodeArgs(args)));
+    return this.#handle(id, await delivery.run(this.#encodeArgs(args)));
   }
 
   /** Returns the workflow's ID. */
@@ -196,7 +196,13 @@ export class Task<
 
   #encode(args: unknown, stored = false): Child {
     if (!Array.isArray(args)) throw invalid("each job needs an array of arguments", "pass [[1], [2]], not [1, 2]");
-    return { ...this.#event, payload: encodeArgs(args, stored) };
+    return { ...this.#event, payload: stored ? encodeArgs(args, "stored") : this.#encodeArgs(args) };
+  }
+
+  /** A task without a handler may run in a program that restores its arguments. */
+  #encodeArgs(args: readonly unknown[]): Uint8Array {
+    const { handler, options } = this.#definition;
+    return encodeArgs(args, { rejectTemporal: handler !== undefined && options.parse === undefined });
   }
 
   #headers(): EventHeaders {

@@ -122,7 +122,7 @@ export function stepOvertaken(call: string): AlmanacError {
 
 export function cancelIgnored(call: string, isStep: boolean): AlmanacError {
   const cleanup = isStep
-    ? "if this step cleans up, give it cancellable: false, and retry the job; move any limiter into the step"
+    ? "if this step cleans up, give it cancellable: false, and retry the job; put a limiter inside its step"
     : "a cleanup can only run steps with cancellable: false, so let one enqueue a job that waits";
   const remedy = `throw Cancelled again after catching it; ${cleanup}`;
   return new AlmanacError("cancel_ignored", `the workflow was cancelled, but continues with "${call}"`, { remedy });
