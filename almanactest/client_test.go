@@ -3,7 +3,7 @@ package almanactest_test
 import (
 	"context"
 	"errors"
-	"slices"
+	"fmt"
 	"testing"
 	"time"
 
@@ -23,23 +23,38 @@ func connect(t *testing.T, s *almanactest.Server, o client.Options) *client.Clie
 	return c
 }
 
-func TestCreateWarnsOnceAboutOtherSettings(t *testing.T) {
-	var got []string
-	c := connect(t, almanactest.Start(t), client.Options{Warn: func(m string) { got = append(got, m) }})
-	for _, n := range []uint32{1, 1, 2, 2} {
-		_, topicErr := c.Events.CreateTopic(t.Context(), "t", client.TopicOptions{Partitions: n, IfNotExists: true})
-		_, groupErr := c.Groups.Create(t.Context(), &almanacv1.GroupsCreateRequest{
-			Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{MaxInFlight: &n}, IfNotExists: true,
-		})
-		if err := errors.Join(topicErr, groupErr); err != nil {
-			t.Fatal(err)
-		}
+func TestCreateAppliesTheStatedSettingsToAnExistingTopic(t *testing.T) {
+	k := startTasks(t)
+	create := func(o client.TopicOptions) (client.Topic, error) {
+		o.IfNotExists = true
+		return k.c.Events.CreateTopic(k.ctx, "t", o)
 	}
-	const rest = " 1 instead of 2; alter it, or state the existing settings"
-	want := []string{`topic "t" exists with partitions` + rest, `group "g" of topic "t" exists with max_in_flight` + rest}
-	if !slices.Equal(got, want) {
-		t.Errorf("the warnings are %q", got)
+	must(create(client.TopicOptions{Partitions: 2, Retention: time.Hour, RateEvents: 5}))(t)
+	must(create(client.TopicOptions{Partitions: 2, Retention: day, DedupWindow: new(time.Duration)}))(t)
+	const rest = ", which cannot change"
+	wantError(t, errorOf(create(client.TopicOptions{Partitions: 3, RateEvents: 6})), "2 partitions instead of 3"+rest)
+	wantError(t, errorOf(create(client.TopicOptions{KeyIndex: true})), "without a key index"+rest)
+	topic := must(create(client.TopicOptions{}))(t)
+	equal(t, fmt.Sprint(topic.Retention, topic.DedupWindow, topic.RateEvents), "24h0m0s 0s 5")
+	k.wantWarnings()
+}
+
+func TestCreateAppliesTheStatedSettingsToAnExistingGroup(t *testing.T) {
+	k := startTasks(t)
+	must(k.c.Events.CreateTopic(k.ctx, "mail", client.TopicOptions{}))(t)
+	ordered := almanacv1.GroupMode_GROUP_MODE_ORDERED
+	for _, policy := range []*almanacv1.GroupPolicy{{MaxInFlight: new(uint32(3))}, {Mode: ordered}, nil} {
+		r := &almanacv1.GroupsCreateRequest{Topic: "mail", Group: "g", Policy: policy, IfNotExists: true}
+		must(k.c.Groups.Create(k.ctx, r))(t)
 	}
+	equal(t, k.policy().GetMode(), ordered)
+	equal(t, k.policy().GetMaxInFlight(), 3)
+	k.wantWarnings()
+}
+
+func TestPublishAcceptsANegativeDelay(t *testing.T) {
+	c := connect(t, almanactest.Start(t), client.Options{})
+	must(c.Events.CreateTopic(t.Context(), "t", client.TopicOptions{}))(t)
 	if _, err := c.Events.Publish(t.Context(), "t", client.NewEvent{Delay: -3 * time.Millisecond}); err != nil {
 		t.Errorf("a negative delay must mean now: %v", err)
 	}

@@ -38,15 +38,28 @@ func TestLastAttemptFollowsTheCountThatAStepResets(t *testing.T) {
 	w := startWorkflows(t)
 	task := client.NewTask[int, int](mail, "task", withAttempts(2))
 	w.serveLoggingLastAttempt(task.Handler(func(ctx context.Context, _ int) (int, error) {
-		w.logLastAttempt(ctx)
 		if client.EventOf(ctx).Failures == 1 { // Only the first such attempt stores the step.
 			equal(t, errorOf(client.Step(ctx, "step", constant(1))), nil)
-			w.logLastAttempt(ctx)
 		}
+		w.logLastAttempt(ctx)
 		return 0, errBroken
 	}))
 	w.await(w.enqueue(task, 0), almanacv1.JobStatus_JOB_STATUS_DEAD)
-	w.wantEffects("false final=false true false final=false true true final=true")
+	w.wantEffects("false final=false false final=false true final=true")
+}
+
+func TestLastAttemptStaysFinalAfterAStep(t *testing.T) {
+	w := startWorkflows(t)
+	task := client.NewTask[int, int](mail, "task", withAttempts(2))
+	w.serveLoggingLastAttempt(task.Handler(func(ctx context.Context, _ int) (int, error) {
+		if client.EventOf(ctx).LastAttempt() {
+			equal(t, errorOf(client.Step(ctx, "mark", constant(1))), nil)
+		}
+		w.logLastAttempt(ctx)
+		return 0, errBroken
+	}))
+	w.await(w.enqueue(task, 0), almanacv1.JobStatus_JOB_STATUS_DEAD)
+	w.wantEffects("false final=false true final=true")
 }
 
 func TestLastAttemptInMiddlewareDependsOnTheError(t *testing.T) {
@@ -68,6 +81,10 @@ func TestLastAttemptInMiddlewareDependsOnTheError(t *testing.T) {
 			<-ctx.Done()
 			return giveUp(ctx) // The timeout overrides this.
 		}, backoff},
+		"late return": {client.TaskOptions{Timeout: time.Millisecond, Attempts: 1}, func(ctx context.Context) error {
+			<-ctx.Done()
+			return nil
+		}, dead},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := startWorkflows(t)

@@ -100,16 +100,13 @@ func TestWorkflowTimeoutDoesNotLimitAStepWithItsOwn(t *testing.T) {
 }
 
 func TestWorkflowIsDeadIfItJoinsACancelWithAFailedCleanup(t *testing.T) {
-	for want, options := range map[almanacv1.JobStatus][]client.StepOption{
-		dead:      {client.NotCancellable()},
-		cancelled: nil,
-	} {
+	for want, refundErr := range map[almanacv1.JobStatus]error{dead: client.GiveUp(errBroken), cancelled: nil} {
 		t.Run(want.String(), func(t *testing.T) {
 			w := startWorkflows(t)
 			h := w.run(func(flow *client.Flow) error {
 				_ = flow.All(w.effect("handled", client.GiveUp(errBroken), client.NotCancellable()))
 				err := flow.Sleep("a", time.Hour)
-				return errors.Join(err, flow.All(w.effect("refund", client.GiveUp(errBroken), options...)))
+				return errors.Join(err, flow.All(w.effect("refund", refundErr, client.NotCancellable())))
 			})
 			w.await(h, snoozed)
 			must(h.Cancel(w.ctx))(t)
@@ -174,7 +171,10 @@ func TestWorkflowSeedsOnlyTheJobsThatItEnqueuesWithAnID(t *testing.T) {
 			enqueue(ctx, client.EnqueueOptions{ID: "tx"})
 			return nil, nil
 		})
-		enqueue(flow.Context(), client.EnqueueOptions{ID: "outside"})
+		_, _ = client.RunStep(flow, "c", func(context.Context) (any, error) {
+			enqueue(flow.Context(), client.EnqueueOptions{ID: "other context"})
+			return nil, nil
+		})
 		return err
 	}))
 	w.wantResult(w.start(), 1)

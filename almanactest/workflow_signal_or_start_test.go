@@ -36,7 +36,7 @@ var chatter = chat.Handler(func(flow *client.Flow, first int) ([]int, error) {
 		signal, received, err := client.Receive[int](flow, time.Hour, "message")
 		switch {
 		case err != nil:
-			_ = flow.Sleep("cleanup", time.Hour)
+			_, _ = client.RunStep(flow, "cleanup", snoozeOnce, client.NotCancellable())
 			return nil, err
 		case !received || signal.Value == goodbye:
 			return messages, nil
@@ -46,6 +46,15 @@ var chatter = chat.Handler(func(flow *client.Flow, first int) ([]int, error) {
 		messages = append(messages, signal.Value)
 	}
 })
+
+var snoozedSteps sync.Map // by idempotency key
+
+func snoozeOnce(ctx context.Context) (int, error) {
+	if _, again := snoozedSteps.LoadOrStore(client.IdempotencyKey(ctx), true); again {
+		return 0, nil
+	}
+	return 0, client.Snooze(time.Hour)
+}
 
 // say sends a message to chat17. If it starts the chat, its argument is 100 times the message.
 func (w *workflows) say(message int) (client.Handle[[]int], error) {
@@ -249,7 +258,9 @@ func TestSignalOrStartRestartsAWorkflowThatReturnsBeforeItsSignal(t *testing.T) 
 				signal, _, err := client.Receive[int](flow, 0, "message")
 				runs.Add(1)
 				if signal.Value == 1 {
-					equal(t, errorOf(w.say(2)), nil)
+					var otherCaller sync.WaitGroup
+					otherCaller.Go(func() { equal(t, errorOf(w.say(2)), nil) })
+					otherCaller.Wait()
 				}
 				return []int{first, signal.Value}, err
 			}))

@@ -193,21 +193,6 @@ func TestWorkflowLogsHandledFailuresAndStacks(t *testing.T) {
 	}
 }
 
-func TestWorkflowWarnsIfItIgnoresACancel(t *testing.T) {
-	w := startWorkflows(t)
-	h := w.run(func(flow *client.Flow) error {
-		_ = flow.Sleep("a", time.Hour)
-		_ = flow.All(w.effect("cleanup", nil, client.NotCancellable()))
-		_ = flow.All(w.effect("charge", nil))
-		return flow.Sleep("b", time.Hour)
-	})
-	w.await(h, snoozed)
-	must(h.Cancel(w.ctx))(t)
-	for w.AdvanceHandle(h).Status == snoozed {
-	}
-	w.wantWarnings(`continues with "step charge" after its cancel`)
-}
-
 func TestWorkflowDefersAStepUntilItsRealEnd(t *testing.T) {
 	for force, want := range map[bool]string{false: "awake release", true: "awake"} {
 		t.Run(want, func(t *testing.T) {

@@ -204,11 +204,10 @@ func TestWorkflowCopiesResultsBeforeTheyExpire(t *testing.T) {
 	const day = 24 * time.Hour
 	for name, c := range map[string]struct {
 		firstCheck time.Duration
-		want       int
-		warnings   []string
+		wantError  string
 	}{
-		"in time":  {2 * day, 7, nil},
-		"too late": {20 * day, 0, []string{"retention"}},
+		"in time":  {2 * day, ""},
+		"too late": {20 * day, `dead: the result of child 1 of "children a" is missing`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := startWorkflows(t)
@@ -238,8 +237,12 @@ func TestWorkflowCopiesResultsBeforeTheyExpire(t *testing.T) {
 			w.Advance(30 * day)
 			for w.AdvanceHandle(h).Status == snoozed {
 			}
-			w.wantResult(h, c.want)
-			w.wantWarnings(c.warnings...)
+			if c.wantError == "" {
+				w.wantResult(h, 7)
+			} else {
+				wantError(t, errorOf(h.Result(w.ctx)), c.wantError)
+			}
+			w.wantWarnings()
 		})
 	}
 }
@@ -263,27 +266,6 @@ func TestWorkflowCleansUpAfterItsCancelledChildren(t *testing.T) {
 	wantJobError(t, errorOf(h.Result(w.ctx)), cancelled)
 	w.wantEffects("child parent")
 	w.wantWarnings()
-}
-
-func TestWorkflowWarnsIfACancelledChildTaskMayBeRunning(t *testing.T) {
-	w := startWorkflows(t)
-	started, release := make(chan bool, 1), make(chan bool)
-	defer close(release)
-	child := client.NewTask[int, int](mail, "child", client.TaskOptions{})
-	parent := w.handler(func(flow *client.Flow) error { return errorOf(child.RunChildren(flow, "a", []int{0})) })
-	blocked := child.Handler(func(context.Context, int) (int, error) {
-		started <- true
-		<-release
-		return 0, nil
-	})
-	background(t, func(ctx context.Context) error {
-		return w.c.Serve(ctx, client.ServeOptions{Concurrency: 2}, parent, blocked)
-	})
-	h := w.start()
-	<-started
-	must(h.Cancel(w.ctx))(t)
-	wantJobError(t, errorOf(h.Result(w.ctx)), cancelled)
-	w.wantWarnings(`a cancelled task of "children a" may still be running`)
 }
 
 func TestWorkflowRejectsAChildThatItWouldBlock(t *testing.T) {

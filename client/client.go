@@ -161,10 +161,9 @@ type Client struct {
 	results *results.Poller
 	queues  sync.Map // the names of the queues that Queue.ensure has handled
 
-	onWarning    func(message string) // may be nil
-	log          *slog.Logger         // may be nil
-	warned       sync.Map             // the causes of the warnings so far
-	checkedTypes sync.Map             // the results of checkType
+	onWarning func(message string) // may be nil
+	log       *slog.Logger         // may be nil
+	warned    sync.Map             // the causes of the warnings so far
 }
 
 // Open returns a client. It does not connect yet, so nodes may start later.

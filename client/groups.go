@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"fmt"
 
 	"google.golang.org/protobuf/proto"
 
@@ -14,8 +13,37 @@ import (
 // the API.
 type Groups struct{ c *Client }
 
-// Create creates a consumer group. If r.IfNotExists is set, it returns an existing group unchanged.
+// Create creates a consumer group. If r.IfNotExists is set, it gives an existing group the policy
+// and the push settings that r states, and leaves the others as they are. The start applies only to
+// a new group.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
+	response, err := g.create(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	group := response.GetGroup()
+	if !r.GetIfNotExists() || response.GetCreated() || hasSettings(group, r) {
+		return group, nil
+	}
+	return g.Alter(ctx, &almanacv1.GroupsAlterRequest{Topic: r.Topic, Group: r.Group, Policy: r.Policy, Push: r.Push})
+}
+
+// hasSettings reports whether a group certainly has the settings that a request states. No response
+// shows a secret.
+func hasSettings(group *almanacv1.Group, r *almanacv1.GroupsCreateRequest) bool {
+	if p := r.GetPush(); p != nil {
+		otherURL := p.Url != nil && p.GetUrl() != group.GetPushUrl()
+		if otherURL || p.Secret != nil {
+			return false
+		}
+	}
+	return len(differences(r.GetPolicy().ProtoReflect(), group.GetPolicy().ProtoReflect())) == 0
+}
+
+// create leaves an existing group unchanged.
+func (g *Groups) create(
+	ctx context.Context, r *almanacv1.GroupsCreateRequest,
+) (*almanacv1.GroupsCreateResponse, error) {
 	response, class := new(almanacv1.GroupsCreateResponse), retry.NonIdempotent
 	if r.GetIfNotExists() {
 		class = retry.Rerunnable
@@ -23,14 +51,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	if err := g.c.pool.Unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
-	if r.GetIfNotExists() && !response.GetCreated() {
-		object := fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic())
-		g.c.warnIfDifferent(object, r, response.GetGroup())
-		if r.GetStart() != nil && response.GetOtherStart() {
-			g.c.warnOnce(object + " exists with another start, and continues from its position")
-		}
-	}
-	return response.GetGroup(), nil
+	return response, nil
 }
 
 // Alter changes the policy or the push settings of a group.

@@ -1,12 +1,14 @@
 package client
 
 import (
-	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 )
 
 // These are the cluster's limits on the records of jobs.
@@ -18,13 +20,10 @@ const (
 
 // encodeValue encodes v as JSON. The argument `what` names the value in errors.
 func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
-	var buffer bytes.Buffer
-	encoder := json.NewEncoder(&buffer)
-	encoder.SetEscapeHTML(false) // Escapes would count against the limit.
-	if err := encoder.Encode(v); err != nil {
-		return nil, rpcerr.Invalid("cannot encode %s as JSON: %v", what, err)
+	data, err := values.Encode(v)
+	if err != nil {
+		return nil, errUnencodable(what, err)
 	}
-	data := bytes.TrimSuffix(buffer.Bytes(), []byte("\n"))
 	if len(data) > maxBytes {
 		return nil, &Error{
 			Reason:  ReasonTooLarge,
@@ -35,8 +34,24 @@ func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
 	return data, nil
 }
 
-func encodeResult[R any](c *Client, result R) ([]byte, error) {
-	c.warnIfLossy(&result)
+// checkType refuses a type of which JSON loses a part, before a function has computed its value.
+func checkType[T any](what string) error {
+	if err := values.CheckType[T](); err != nil {
+		return errUnencodable(what, err)
+	}
+	return nil
+}
+
+func errUnencodable(what string, cause error) error {
+	return rpcerr.Invalid("cannot encode %s as JSON: %v", what, cause)
+}
+
+// compactJSON encodes a value that was decoded from JSON, and so needs no checks.
+func compactJSON(v any) ([]byte, error) {
+	return jsonv2.Marshal(v, json.DefaultOptionsV1(), jsontext.EscapeForHTML(false))
+}
+
+func encodeResult[R any](result R) ([]byte, error) {
 	data, err := encodeValue("the job's result", &result, maxValueBytes)
 	if err != nil {
 		return nil, steps.Unstorable(err)
@@ -45,11 +60,12 @@ func encodeResult[R any](c *Client, result R) ([]byte, error) {
 }
 
 // decodeValue decodes JSON. Empty data stands for no value, and yields the zero value.
-func decodeValue[T any](what string, data []byte) (v T, _ error) {
+func decodeValue[T any](d values.Decoding, what string, data []byte) (v T, _ error) {
 	if len(data) == 0 {
 		return v, nil
 	}
-	if err := json.Unmarshal(data, &v); err != nil {
+	v, err := d.Decode[T](data)
+	if err != nil {
 		return v, rpcerr.Invalid("cannot decode %s: %v", what, err)
 	}
 	return v, nil

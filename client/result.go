@@ -12,6 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client/internal/results"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/transport"
+	"github.com/almanacdb/almanac/client/internal/values"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // JobError says why a job has no result.
@@ -56,8 +58,7 @@ func Result[R any](ctx context.Context, c *Client, topic, group string, event Ev
 	if status := resultStatus(record); status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED {
 		return zero, &JobError{Status: status, Message: record.Error}
 	}
-	c.warnIfLossy(&zero)
-	return decodeValue[R]("the job's result", record.Result)
+	return decodeValue[R](values.Strict, "the job's result", record.Result)
 }
 
 // resultStatus treats a job whose worker stores no results alike, whether or not it has a record.
@@ -81,7 +82,7 @@ func (c *Client) awaitJob(
 			return nil, rpcerr.FromContext(ctx.Err())
 		}
 		// The cause may be another caller's invalid reference in the same poll.
-		if _, err := c.await(ctx, g, []*almanacv1.EventRef{event}, 0); err != nil {
+		if _, err := c.await(ctx, awaitRequest(g, []*almanacv1.EventRef{event}, 0)); err != nil {
 			return nil, err
 		}
 		if e := c.pool.Pause(ctx, n, rpcerr.FromStatus(shared)); e != nil {
@@ -105,7 +106,7 @@ func (c *Client) pollResults(
 	if len(events) > 1 {
 		return c.awaitAll(ctx, g, events, deliver)
 	}
-	response, err := c.await(ctx, g, events, resultPollWait)
+	response, err := c.await(ctx, awaitRequest(g, events, resultPollWait))
 	for _, record := range response.GetRecords() {
 		deliver(record)
 	}
@@ -114,12 +115,12 @@ func (c *Client) pollResults(
 
 // await makes one long poll, which returns as soon as some of the jobs have ended.
 func (c *Client) await(
-	ctx context.Context, g results.Group, events []*almanacv1.EventRef, wait time.Duration,
+	ctx context.Context, request *almanacv1.RecordsAwaitRequest,
 ) (*almanacv1.RecordsAwaitResponse, error) {
-	request, e := awaitRequest(g, events, wait)
-	if e != nil {
+	if e := rpcerr.CheckText(request); e != nil {
 		return nil, e
 	}
+	wait := wire.Duration(request.GetWaitMs())
 	response := new(almanacv1.RecordsAwaitResponse)
 	err := c.pool.Persist(ctx, wait, func(ctx context.Context, s *transport.Server) *Error {
 		return s.Unary(ctx, almanacv1.Records_Await_FullMethodName, request, response)
@@ -127,7 +128,7 @@ func (c *Client) await(
 	if err != nil {
 		return nil, err
 	}
-	if e := checkIndexes(response, len(events)); e != nil {
+	if e := checkIndexes(response, len(request.Events)); e != nil {
 		return nil, e
 	}
 	return response, nil
@@ -137,8 +138,8 @@ func (c *Client) await(
 func (c *Client) awaitAll(
 	ctx context.Context, g results.Group, events []*almanacv1.EventRef, deliver func(*almanacv1.JobRecord),
 ) error {
-	request, e := awaitRequest(g, events, resultStreamWait)
-	if e != nil {
+	request := awaitRequest(g, events, resultStreamWait)
+	if e := rpcerr.CheckText(request); e != nil {
 		return e
 	}
 	delivered := false
@@ -173,11 +174,10 @@ func (c *Client) awaitAll(
 	})
 }
 
-func awaitRequest(
-	g results.Group, events []*almanacv1.EventRef, wait time.Duration,
-) (*almanacv1.RecordsAwaitRequest, *Error) {
-	r := &almanacv1.RecordsAwaitRequest{Topic: g.Topic, Group: g.Name, Events: events, WaitMs: new(wait.Milliseconds())}
-	return r, rpcerr.CheckText(r)
+func awaitRequest(g results.Group, events []*almanacv1.EventRef, wait time.Duration) *almanacv1.RecordsAwaitRequest {
+	return &almanacv1.RecordsAwaitRequest{
+		Topic: g.Topic, Group: g.Name, Events: events, WaitMs: new(wait.Milliseconds()),
+	}
 }
 
 func checkIndexes(response *almanacv1.RecordsAwaitResponse, jobs int) *Error {

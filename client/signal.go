@@ -30,7 +30,7 @@ var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
 func (e *Events) SendSignal(
 	ctx context.Context, topic string, event EventRef, name string, value any,
 ) (SignalOutcome, error) {
-	request, err := e.c.signalRequest(topic, &event, name, value)
+	request, err := signalRequest(topic, &event, name, value)
 	if err != nil {
 		return "", err
 	}
@@ -66,15 +66,12 @@ func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []b
 // not exist or its job has ended, Update fails with ReasonItemRefused. In the second case, the
 // refusal has the answer "late". A duplicate signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
-	r, err := tx.c.signalRequest(topic, &event, name, value)
+	r, err := signalRequest(topic, &event, name, value)
 	return tx.addEventOp(1, cmp.Or(rpcerr.FromStatus(err), rpcerr.CheckText(r)),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
 }
 
-func (c *Client) signalRequest(
-	topic string, event *EventRef, name string, value any,
-) (*almanacv1.RecordsSignalRequest, error) {
-	c.warnIfLossy(value)
+func signalRequest(topic string, event *EventRef, name string, value any) (*almanacv1.RecordsSignalRequest, error) {
 	data, err := encodeValue(fmt.Sprintf("the value of signal %q", name), value, maxValueBytes)
 	return &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: data}, err
 }

@@ -6,7 +6,6 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -88,7 +87,7 @@ func sortObjectKeys(payload []byte) []byte {
 	if !ok {
 		return payload
 	}
-	sorted, _ := encodeValue("the payload", value, math.MaxInt) // A decoded value can always be encoded.
+	sorted, _ := compactJSON(value) // A decoded value can always be encoded.
 	return []byte(unescapeSeparators.Replace(string(sorted)))
 }
 

@@ -13,11 +13,20 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/wire"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
 const headerTask = "task"
+
+// headerBytes states how the enqueuer represents bytes. JSON cannot tell, because a text such as
+// "note" is also valid base64.
+const (
+	headerBytes   = "task-bytes"
+	bytesAsBase64 = "base64"
+	bytesAsText   = "text"
+)
 
 // TaskOptions are the settings of a task or a workflow, which its workers enforce.
 type TaskOptions struct {
@@ -39,8 +48,10 @@ type TaskOptions struct {
 // Task is the declaration of a kind of job with the argument A and the result R, which travel as
 // JSON. Use struct{} for no argument. A Task has no handler, so a producer need not import one.
 //
-// Decoding ignores unknown fields, and leaves missing ones at zero. The client warns about fields
-// that JSON omits, unless they have the tag `json:"-"`.
+// A value arrives unchanged, or is refused. The client refuses a field that JSON would omit, such
+// as an unexported one, unless it has the tag `json:"-"`. It matches names regardless of case and
+// underscores, ignores unknown members, and leaves missing fields at zero. It refuses an object of
+// which no member fits, null for a number, and an integer that a float would round.
 type Task[A, R any] struct {
 	declaration
 	using EnqueueOptions
@@ -70,14 +81,15 @@ func NewTask[A, R any](q *Queue, name string, o TaskOptions) Task[A, R] {
 // TaskHandler is a task or a workflow together with its code, for [Client.Serve].
 type TaskHandler struct {
 	declaration
-	run func(context.Context, *job) (result []byte, err error)
+	run       func(context.Context, *job) (result []byte, err error)
+	resultErr error // why no result could be stored
 }
 
 // Handler binds the task to a function. Its context and its error mean the same as in
 // [Events.Work], so it can use steps, [Snooze] and [GiveUp].
 func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 	return t.bind(func(ctx context.Context, j *job) (zero R, _ error) {
-		argument, err := argumentOf[A](j, j.event.Payload)
+		argument, err := argumentOf[A](values.Strict, j, j.event.Payload)
 		if err != nil {
 			return zero, GiveUp(err)
 		}
@@ -87,23 +99,23 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 
 // bind returns a handler that encodes the result of f.
 func (t Task[A, R]) bind(f func(context.Context, *job) (R, error)) TaskHandler {
-	return TaskHandler{t.declaration, func(ctx context.Context, j *job) ([]byte, error) {
+	run := func(ctx context.Context, j *job) ([]byte, error) {
 		result, err := f(ctx, j)
 		if err != nil {
 			return nil, err
 		}
-		return encodeResult(j.sub.c, result)
-	}}
+		return encodeResult(result)
+	}
+	return TaskHandler{t.declaration, run, checkType[R](fmt.Sprintf("the result of %q", t.name))}
 }
 
 // argumentOf decodes the argument in a payload of the job.
-func argumentOf[A any](j *job, payload []byte) (A, error) {
-	argument, err := decodeArgument[A](payload, headerValue(j.event.Headers, headerCron) == "1")
-	if err != nil {
-		return argument, err
+func argumentOf[A any](d values.Decoding, j *job, payload []byte) (zero A, _ error) {
+	if d == values.Strict && headerValue(j.event.Headers, headerBytes) == bytesAsText && values.HasBytes[A]() {
+		return zero, rpcerr.Invalid("cannot decode the task's arguments: the caller has sent bytes as text, " +
+			"but a []byte needs base64; in Python, send base64.b64encode(data).decode()")
 	}
-	j.sub.c.warnIfLossy(&argument)
-	return argument, nil
+	return decodeArgument[A](d, payload, headerValue(j.event.Headers, headerCron) == "1")
 }
 
 func headerValue(headers []Header, name string) string {
@@ -169,7 +181,7 @@ func encodeArgument[A any](argument A) ([]byte, error) {
 }
 
 // decodeArgument reverses encodeArgument. Only a cron run may omit an argument that the task takes.
-func decodeArgument[A any](payload []byte, cron bool) (zero A, _ error) {
+func decodeArgument[A any](d values.Decoding, payload []byte, cron bool) (zero A, _ error) {
 	const what = "the task's arguments"
 	args, err := decodeArguments(payload)
 	_, takesNone := any(zero).(struct{})
@@ -183,7 +195,7 @@ func decodeArgument[A any](payload []byte, cron bool) (zero A, _ error) {
 	case string(args[0]) == "null" && !nullable[A]():
 		return zero, rpcerr.Invalid("cannot decode %s: null is not a value of type %T", what, zero)
 	}
-	return decodeValue[A](what, args[0])
+	return decodeValue[A](d, what, args[0])
 }
 
 // nullable reports whether null stands for a value of A. The JSON decoder accepts it for any type.

@@ -114,7 +114,7 @@ func (q *servedQueue) isUnstatedRun(e *Event) bool {
 // onlyIfStarted returns a handler for the run of an unstated rule. A run that has stored a step
 // continues, because it may already have had effects.
 func (h TaskHandler) onlyIfStarted() TaskHandler {
-	return TaskHandler{h.declaration, func(ctx context.Context, j *job) ([]byte, error) {
+	return TaskHandler{declaration: h.declaration, run: func(ctx context.Context, j *job) ([]byte, error) {
 		record, err := j.record.Read(ctx, false)
 		if err != nil {
 			return nil, err

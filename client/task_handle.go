@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,12 +150,11 @@ func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (Sign
 // SendSignalIn signals the job when a PostgreSQL transaction commits. Unlike SendSignal, it also
 // reaches a job that is still in the outbox.
 func (h Handle[R]) SendSignalIn(ctx context.Context, db Database, name string, value any) error {
-	c, _ := h.client(ctx) // The outbox needs none.
-	r, err := cmp.Or(c, noClient).signalRequest(h.queue, new(h.Event()), name, value)
+	r, err := signalRequest(h.queue, new(h.Event()), name, value)
 	if err != nil {
 		return err
 	}
-	return db.exec(ctx, c, signalSQL, h.queue, h.id, name, string(r.Value), h.key)
+	return db.exec(ctx, signalSQL, h.queue, h.id, name, string(r.Value), h.key)
 }
 
 // Cancel is [Events.Cancel] for the job.
@@ -183,9 +181,8 @@ func (h Handle[R]) cancel(ctx context.Context, force bool) (EventAnswer, error) 
 // CancelIn cancels the job when a PostgreSQL transaction commits. Unlike Cancel, it also reaches a
 // job that is still in the outbox.
 func (h Handle[R]) CancelIn(ctx context.Context, db Database) error {
-	c, _ := h.client(ctx) // The outbox needs none.
 	noteCancels(ctx, &almanacv1.EventRef{MessageId: h.id})
-	return db.exec(ctx, c, cancelSQL, h.queue, h.id, h.key)
+	return db.exec(ctx, cancelSQL, h.queue, h.id, h.key)
 }
 
 func outboxHint(method string) string {

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -20,15 +19,14 @@ import (
 type Database func(ctx context.Context, query string, args ...any) error
 
 // SQL makes a Database of a driver's method: tx.Exec of pgx, or tx.ExecContext of database/sql.
-// The client warns if the method belongs to a pool, which commits each statement at once. It
-// cannot recognize a pool behind an interface.
+// Each use fails if the method belongs to a pool, which commits each statement at once. SQL cannot
+// recognize a pool behind an interface.
 func SQL[T any](exec func(ctx context.Context, query string, args ...any) (T, error)) Database {
 	pool := poolOf(exec)
 	return func(ctx context.Context, query string, args ...any) error {
-		if c, ok := ctx.Value(clientKey{}).(*Client); ok && pool != "" {
-			c.warnOnce(fmt.Sprintf("the Database is the pool %s, so its jobs, signals and cancels survive a rollback; "+
-				"pass the method of a transaction to client.SQL, "+
-				"or wrap the pool's in a function if that is intended", pool))
+		if pool != "" {
+			return rpcerr.Invalid("the Database is the pool %s, whose statements would survive a rollback; "+
+				"pass the method of a transaction, as in client.SQL(tx.Exec) or client.SQL(tx.ExecContext)", pool)
 		}
 		_, err := exec(ctx, query, args...)
 		return err
@@ -47,9 +45,6 @@ func poolOf(method any) string {
 	return ""
 }
 
-// clientKey passes the client to the function of SQL, which has no other way to warn.
-type clientKey struct{}
-
 // These are PostgreSQL's error codes for a missing function and a missing schema.
 const (
 	undefinedFunction = "42883"
@@ -62,12 +57,12 @@ type sqlError interface {
 	SQLState() string
 }
 
-// exec calls a function of the outbox. The client may be nil.
-func (db Database) exec(ctx context.Context, c *Client, query string, args ...any) error {
+// exec calls a function of the outbox.
+func (db Database) exec(ctx context.Context, query string, args ...any) error {
 	if db == nil {
 		return rpcerr.Invalid("the Database must not be nil")
 	}
-	err := db(context.WithValue(ctx, clientKey{}, cmp.Or(c, noClient)), query, args...)
+	err := db(ctx, query, args...)
 	if e, ok := errors.AsType[sqlError](err); ok {
 		if code := e.SQLState(); code == undefinedFunction || code == invalidSchemaName {
 			return fmt.Errorf("%w; apply `almanac outbox schema` again, as the role that installed it", err)
@@ -88,7 +83,7 @@ const cancelSQL = `SELECT almanac.cancel($1::text, $2::text, key => nullif($3::t
 const signalSQL = `SELECT almanac.signal($1::text, $2::text, $3::text, $4::text::json, key => nullif($5::text, ''))`
 
 // publish adds events that differ only in their IDs and payloads, with one statement.
-func (db Database) publish(ctx context.Context, c *Client, topic string, events []NewEvent) error {
+func (db Database) publish(ctx context.Context, topic string, events []NewEvent) error {
 	first := &events[0]
 	if !utf8.ValidString(first.MessageID) {
 		return rpcerr.Invalid("the ID %q must be valid UTF-8", first.MessageID)
@@ -110,6 +105,6 @@ func (db Database) publish(ctx context.Context, c *Client, topic string, events 
 	}
 	jobsJSON, _ := json.Marshal(jobs) // Strings can always be encoded.
 	headersJSON, _ := json.Marshal(headers)
-	return db.exec(ctx, c, publishSQL, topic, string(jobsJSON), string(first.OrderingKey),
+	return db.exec(ctx, publishSQL, topic, string(jobsJSON), string(first.OrderingKey),
 		due, wire.Millis(max(first.Delay, 0)), first.Replace, string(headersJSON))
 }

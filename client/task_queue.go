@@ -122,13 +122,14 @@ func backoffRange(first, limit, defaultFirst, defaultLimit time.Duration) (_, _ 
 }
 
 // open returns the queue's topic and its group's policy, and creates what is missing. It reads
-// first, because creating needs more permissions.
+// first, because creating needs more permissions. Its defaults never replace the settings of a
+// client that creates the queue at the same time.
 func (q *Queue) open(ctx context.Context, c *Client) (Topic, *almanacv1.GroupPolicy, error) {
 	topic, err := c.Events.DescribeTopic(ctx, q.name)
 	if ReasonOf(err) == ReasonNotFound {
 		ms := statedRetention(cmp.Or(q.options.Retention, defaultQueueRetention))
 		o := TopicOptions{Partitions: q.options.Partitions, Retention: wire.Duration(*ms), IfNotExists: true}
-		topic, err = c.Events.CreateTopic(ctx, q.name, o)
+		topic, _, err = c.Events.createTopic(ctx, q.name, &o)
 	}
 	if err != nil {
 		return topic, nil, err
@@ -140,10 +141,10 @@ func (q *Queue) open(ctx context.Context, c *Client) (Topic, *almanacv1.GroupPol
 	if i := slices.IndexFunc(groups, func(g *almanacv1.Group) bool { return g.Name == QueueGroup }); i >= 0 {
 		return topic, groups[i].Policy, nil
 	}
-	group, err := c.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+	response, err := c.Groups.create(ctx, &almanacv1.GroupsCreateRequest{
 		Topic: q.name, Group: QueueGroup, Policy: q.initialPolicy(), IfNotExists: true,
 	})
-	return topic, group.GetPolicy(), err
+	return topic, response.GetGroup().GetPolicy(), err
 }
 
 // ensure creates the queue before a client's first job, as far as the client has the permissions.

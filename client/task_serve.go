@@ -83,7 +83,7 @@ func servedQueues(c *Client, handlers []TaskHandler) (queues []*servedQueue, _ e
 		return nil, rpcerr.Invalid("at least one handler is required")
 	}
 	for _, h := range handlers {
-		if err := cmp.Or(h.check(), h.checkCronWeekdays()); err != nil {
+		if err := cmp.Or(h.check(), h.checkCronWeekdays(), h.resultErr); err != nil {
 			return nil, err
 		}
 		i := slices.IndexFunc(queues, func(q *servedQueue) bool { return q.name == h.queue.name })
@@ -141,7 +141,7 @@ func (q *servedQueue) handlerOf(e *Event) TaskHandler {
 	h, known := q.handlers[headerValue(e.Headers, headerTask)]
 	switch {
 	case !known:
-		return TaskHandler{declaration{queue: q.Queue}, q.runUnknown}
+		return TaskHandler{declaration: declaration{queue: q.Queue}, run: q.runUnknown}
 	case q.isUnstatedRun(e):
 		return h.onlyIfStarted()
 	}
@@ -172,6 +172,9 @@ func (j *job) snoozeUnsupported(warning string) error {
 func (h *TaskHandler) runWith(middleware []Middleware, j *job) (result []byte, err error) {
 	call := func(ctx context.Context) (err error) {
 		result, err = h.run(ctx, j)
+		if err == nil && j.timedOut() { // Middleware must not take a late return for a success.
+			return j.limit.Err()
+		}
 		return err
 	}
 	for _, m := range slices.Backward(middleware) {

@@ -3,17 +3,19 @@ package client
 import (
 	"errors"
 	"testing"
+
+	"github.com/almanacdb/almanac/client/internal/values"
 )
 
 func FuzzTaskArgument(f *testing.F) {
 	f.Add([]byte(`{"args": ["a\u0000"], "kwargs": {}}`))
 	f.Fuzz(func(t *testing.T, payload []byte) {
-		want, err := decodeArgument[string](payload, false)
+		want, err := decodeArgument[string](values.Strict, payload, false)
 		if _, malformed := decodeArguments(payload); malformed != nil && err == nil {
 			t.Errorf("the malformed payload %q has the argument %q", payload, want)
 		}
 		payload, _ = encodeArgument(want)
-		if got, err := decodeArgument[string](payload, false); got != want || err != nil {
+		if got, err := decodeArgument[string](values.Strict, payload, false); got != want || err != nil {
 			t.Errorf("%q became %q, %v", want, got, err)
 		}
 	})
@@ -38,9 +40,9 @@ func FuzzHandle(f *testing.F) {
 
 func TestNullIsAnArgumentOfTypesThatCanBeNil(t *testing.T) {
 	payload := []byte(`{"args": [ null ]}`)
-	must[*int](t)(decodeArgument[*int](payload, false))
-	must[[]int](t)(decodeArgument[[]int](payload, false))
-	must[any](t)(decodeArgument[any](payload, false))
+	must[*int](t)(decodeArgument[*int](values.Strict, payload, false))
+	must[[]int](t)(decodeArgument[[]int](values.Strict, payload, false))
+	must[any](t)(decodeArgument[any](values.Strict, payload, false))
 }
 
 func TestDelaysStayWithinTheClustersLimit(t *testing.T) {

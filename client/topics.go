@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/wire"
@@ -50,13 +52,15 @@ type Topic struct {
 
 // TopicOptions are the settings of a new topic. For zero values the cluster uses its defaults.
 type TopicOptions struct {
-	Partitions  uint32
-	Protocol    string // the replication protocol: "raft" (the default) or "chain"
-	Replicas    uint32
-	Retention   time.Duration // how long events are kept after their due time; 0 means forever
-	IfNotExists bool          // return an existing topic unchanged, and warn if its settings differ
-	In          string        // keep all replicas on nodes with this locality label, such as region=eu
-	LeadersIn   string        // prefer leaders on nodes with this locality label
+	Partitions uint32
+	Protocol   string // the replication protocol: "raft" (the default) or "chain"
+	Replicas   uint32
+	Retention  time.Duration // how long events are kept after their due time; 0 means forever
+	In         string        // keep all replicas on nodes with this locality label, such as region=eu
+	LeadersIn  string        // prefer leaders on nodes with this locality label
+	// IfNotExists accepts an existing topic, and gives it the settings that are not zero. The call
+	// fails if Partitions or KeyIndex would have to change.
+	IfNotExists bool
 
 	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together
 	MaxHorizon    time.Duration // maximum scheduling delay: how far ahead a due time may be
@@ -83,6 +87,73 @@ type TopicOptions struct {
 
 // CreateTopic creates a topic.
 func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (Topic, error) {
+	t, created, err := e.createTopic(ctx, name, &o)
+	if err != nil || created || !o.IfNotExists {
+		return t, err
+	}
+	if err := o.checkFixed(&t); err != nil {
+		return Topic{}, err
+	}
+	changes := o.changes(&t)
+	if proto.Size(changes) == 0 {
+		return t, nil
+	}
+	changes.Name = name
+	altered, err := e.AlterTopic(ctx, changes)
+	altered.Pending = t.Pending
+	return altered, err
+}
+
+// checkFixed refuses the settings that an existing topic lacks, and that cannot change.
+func (o *TopicOptions) checkFixed(t *Topic) error {
+	var difference string
+	switch {
+	case o.Partitions != 0 && o.Partitions != t.Partitions:
+		difference = fmt.Sprintf("with %d partitions instead of %d", t.Partitions, o.Partitions)
+	case o.KeyIndex && !t.KeyIndex:
+		difference = "without a key index"
+	default:
+		return nil
+	}
+	return &Error{
+		Reason:  ReasonAlreadyExists,
+		Message: fmt.Sprintf("topic %q exists %s, which cannot change", t.Name, difference),
+		Remedy:  "state the existing value, or use another name",
+	}
+}
+
+// changes returns the stated settings that an existing topic lacks.
+func (o *TopicOptions) changes(t *Topic) *almanacv1.AlterTopicRequest {
+	r := &almanacv1.AlterTopicRequest{
+		Protocol:       changed(o.Protocol, t.Protocol),
+		Replicas:       changed(o.Replicas, t.Replicas),
+		RetentionMs:    changed(wire.Millis(o.Retention), wire.Millis(t.Retention)),
+		In:             changed(o.In, t.In),
+		LeadersIn:      changed(o.LeadersIn, t.LeadersIn),
+		MaxEventBytes:  changed(o.MaxEventBytes, t.MaxEventBytes),
+		MaxHorizonMs:   changed(wire.Millis(o.MaxHorizon), wire.Millis(t.MaxHorizon)),
+		RetentionBytes: changed(o.RetentionBytes, t.RetentionBytes),
+		RetentionHard:  changed(o.RetentionHard, t.RetentionHard),
+		QuotaBytes:     changed(o.QuotaBytes, t.QuotaBytes),
+		RateEvents:     changed(o.RateEvents, t.RateEvents),
+		RateBytes:      changed(o.RateBytes, t.RateBytes),
+	}
+	if o.DedupWindow != nil && wire.Millis(*o.DedupWindow) != wire.Millis(t.DedupWindow) {
+		r.DedupWindowMs = new(wire.Millis(*o.DedupWindow))
+	}
+	return r
+}
+
+// changed returns a setting if it is stated, and differs from the current one.
+func changed[T comparable](stated, current T) *T {
+	if stated == current {
+		return nil
+	}
+	return unlessZero(stated)
+}
+
+// createTopic leaves an existing topic unchanged.
+func (e *Events) createTopic(ctx context.Context, name string, o *TopicOptions) (_ Topic, created bool, _ error) {
 	request := &almanacv1.CreateTopicRequest{
 		Name: name, Partitions: o.Partitions, Protocol: o.Protocol, Replicas: o.Replicas,
 		RetentionMs: wire.Millis(o.Retention), IfNotExists: o.IfNotExists, In: o.In, LeadersIn: o.LeadersIn,
@@ -100,14 +171,11 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 	response := new(almanacv1.CreateTopicResponse)
 	err := e.c.pool.Unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
 	if err != nil {
-		return Topic{}, err
-	}
-	if o.IfNotExists && !response.GetCreated() {
-		e.c.warnIfDifferent(fmt.Sprintf("topic %q", name), request, response.GetTopic())
+		return Topic{}, false, err
 	}
 	t := topic(response.GetTopic())
 	t.Pending = response.GetPending()
-	return t, nil
+	return t, response.GetCreated(), nil
 }
 
 // ListTopics returns all topics, sorted by name.

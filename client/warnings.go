@@ -11,9 +11,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// noClient reports the warnings of the calls that work without a client: those for the outbox.
-var noClient = new(Client)
-
 func (c *Client) logger() *slog.Logger { return cmp.Or(c.log, slog.Default()) }
 
 func (c *Client) warn(message string) {

@@ -65,12 +65,15 @@ func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.C
 func WorkWithResults[R any](
 	ctx context.Context, c *Client, o WorkOptions, handler func(context.Context, *Event) (R, error),
 ) error {
+	if err := checkType[R]("the job's result"); err != nil {
+		return err
+	}
 	return c.Events.work(ctx, o, func(j *job) ([]byte, error) {
 		result, err := handler(j, j.event)
 		if err != nil {
 			return nil, err
 		}
-		return encodeResult(c, result)
+		return encodeResult(result)
 	})
 }
 

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
-// LastAttempt reports whether a failure now would make the job dead. A new step restarts the count
-// of attempts, so the answer can change while the handler runs. Any goroutine of the handler may
-// call it.
+// LastAttempt reports whether a failure now would make the job dead. Once it has reported that,
+// any failure of this attempt is final, even after a new step, which otherwise restarts the count
+// of attempts. Any goroutine of the handler may call it.
 //
 // In [Middleware], once `next` has returned an error, it reports whether that error makes the job
 // dead. It is then true for an error of [GiveUp], and false for a snooze or a suspension.
@@ -40,7 +40,11 @@ func (e *Event) LastAttempt() bool {
 		return false
 	}
 	interrupted := j.held.Err() != nil
-	return j.isFinal(j.classify(err, interrupted))
+	last := j.isFinal(j.classify(err, interrupted))
+	if last && !e.IsWorkflow() { // A workflow must still be able to retry the steps that clean up.
+		j.reportedLast.Store(true)
+	}
+	return last
 }
 
 // errPossibleFailure stands for an ordinary error that the handler has not returned yet.

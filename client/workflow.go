@@ -69,7 +69,8 @@ func (w Workflow[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]C
 // a call.
 //
 // Only the function's own goroutine may make calls, and not inside a step. Calls of one kind need
-// different names, of 1 to 256 bytes. Any such misuse makes the job dead.
+// different names, of 1 to 256 bytes. An enqueue belongs in a step, because each replay would
+// repeat it. Any such misuse makes the job dead.
 type Flow struct {
 	ctx     context.Context
 	job     *job
@@ -79,8 +80,11 @@ type Flow struct {
 type flowKey struct{}
 
 // ErrCancelled is the error of the call at which a workflow learns of its cancel. That happens
-// once, so later calls can clean up. If the function returns an error that wraps it, the job ends
-// as cancelled, unless that error also wraps the [*StepError] of a [NotCancellable] step.
+// once, so that [NotCancellable] steps can then clean up. Any other call makes the job dead.
+//
+// If the function returns an error that wraps it, the job ends as cancelled. It is dead instead if
+// that error also wraps the [*StepError] of a NotCancellable step. It is also dead if the cancel
+// has skipped a step that follows a failure with no wait between them, which may be a cleanup.
 var ErrCancelled = workflow.ErrCancelled
 
 // Context returns the context of the current attempt, for logging and for [EventOf]. It has the
@@ -95,7 +99,7 @@ func (f *Flow) Changed(name string) bool { return f.attempt.Changed(name) }
 // SetProgress is like the function [SetProgress], but a replay does not repeat the earlier values.
 // It fails only for a value that cannot be stored. Steps may call it too.
 func (f *Flow) SetProgress(value any) error {
-	data, err := f.job.encodeProgress(value)
+	data, err := encodeProgress(value)
 	if err == nil && !f.attempt.Replaying() {
 		// This fails only once the attempt is over, which the function must not see.
 		_ = f.job.progress.Set(data, f.job.writeProgress)

@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -12,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/client/internal/retry"
 	"github.com/almanacdb/almanac/client/internal/rpcerr"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -26,29 +26,27 @@ type ChildResult[R any] struct {
 // until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
 // last end within a minute. The outcomes count against the workflow's limit of 4 MiB.
 //
-// The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits for
-// those that are workflows, but a cancelled task may still be running.
+// The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits until
+// their workflows have cleaned up, and their running handlers have returned. If a child's result
+// has expired, the job becomes dead.
 //
 // A replay must pass the same arguments, but may do so in another order.
 func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {
-	events, err := t.childEvents(flow.job.sub.c, arguments)
+	events, err := t.childEvents(arguments)
 	if err == nil {
 		err = flow.checkChildren(t.queue, events)
 	}
 	if err != nil {
 		return nil, flow.attempt.Halt(steps.Unstorable(&stepError{err, name}))
 	}
-	children := &flowChildren{
-		flow: flow, queue: t.queue, events: events, hashes: hashChildren(events), areWorkflows: t.workflow,
-	}
+	children := &flowChildren{flow: flow, queue: t.queue, events: events, hashes: hashChildren(events)}
 	call := &workflow.Call{Kind: history.KindChildren, Name: name, Children: children}
 	if err := flow.await(call); err != nil {
 		return nil, err
 	}
-	flow.job.sub.c.warnIfLossy(new(R))
 	outcomes := make([]ChildResult[R], len(call.Results))
 	for i, result := range call.Results {
-		outcomes[i].Value, outcomes[i].Err = childValue[R](result)
+		outcomes[i].Value, outcomes[i].Err = childValue[R](flow.attempt.Decoding(), result)
 	}
 	return outcomes, nil
 }
@@ -71,12 +69,11 @@ func (f *Flow) checkChildren(q *Queue, children []NewEvent) error {
 
 // flowChildren implements workflow.Children.
 type flowChildren struct {
-	flow         *Flow
-	queue        *Queue
-	events       []NewEvent
-	hashes       []string
-	areWorkflows bool
-	topic        string // where the last check has found the children
+	flow   *Flow
+	queue  *Queue
+	events []NewEvent
+	hashes []string
+	topic  string // where the last check has found the children
 }
 
 func (c *flowChildren) Hashes() []string { return c.hashes }
@@ -151,7 +148,9 @@ func (c *flowChildren) endedRecords(ctx context.Context, p *history.Published) (
 				events = append(events, &almanacv1.EventRef{MessageId: p.ID(i), OrderingKey: p.Key(i)})
 			}
 		}
-		response, err := c.flow.job.sub.c.await(ctx, group, events, 0)
+		request := awaitRequest(group, events, 0)
+		request.AwaitAttempts = true // The parent must not clean up while a cancelled child still runs.
+		response, err := c.flow.job.sub.c.await(ctx, request)
 		if err != nil {
 			return nil, err
 		}
@@ -170,14 +169,9 @@ func (c *flowChildren) Cancel(ctx context.Context, p *history.Published, indexes
 	for _, i := range indexes {
 		refs = append(refs, EventRef{MessageID: p.ID(i), OrderingKey: p.Key(i), Exact: true})
 	}
-	changes, err := c.flow.job.sub.c.Events.Cancel(ctx, c.topic, refs...)
+	_, err := c.flow.job.sub.c.Events.Cancel(ctx, c.topic, refs...)
 	if retry.ClusterDown(err) { // The next check cancels them again.
 		return nil
-	}
-	handedOut := func(change EventChange) bool { return change.Answer == AnswerHandedOut }
-	if !c.areWorkflows && slices.ContainsFunc(changes, handedOut) {
-		workflowJob{c.flow.job}.Warn(fmt.Sprintf("cleans up while a cancelled task of %q may still be running; "+
-			"make the children workflows, which a parent awaits", p.Call))
 	}
 	return err
 }
@@ -197,18 +191,21 @@ func childResult(r *almanacv1.JobRecord) history.Result {
 		return history.Result{Status: status}
 	}
 	// The entry will have the compact form, and the function must see the same bytes as a replay.
-	value, err := encodeValue("the child's result", json.RawMessage(r.Result), workflow.MaxValueBytes)
+	value, err := compactJSON(json.RawMessage(r.Result))
 	if err != nil {
-		return history.Result{Status: history.StatusFinished, Error: err.Error()}
+		return history.Result{Status: history.StatusFinished, Error: "the child's result is not JSON: " + err.Error()}
+	}
+	if len(value) > workflow.MaxValueBytes { // The encoder escapes a few characters.
+		return history.Result{Status: history.StatusTooLarge}
 	}
 	return history.Result{Status: status, Value: value}
 }
 
 // childValue returns what [Result] would return for the child.
-func childValue[R any](r history.Result) (zero R, _ error) {
+func childValue[R any](d values.Decoding, r history.Result) (zero R, _ error) {
 	switch r.Status {
 	case history.StatusSucceeded:
-		return decodeValue[R]("the child's result", r.Value)
+		return decodeValue[R](d, "the child's result", r.Value)
 	case history.StatusTooLarge:
 		return zero, &Error{Reason: ReasonTooLarge, Message: "the child's result is too large for its parent"}
 	}

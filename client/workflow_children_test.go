@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
@@ -19,7 +20,7 @@ func FuzzChildResult(f *testing.F) {
 		if len(result.Value) == 0 {
 			return
 		}
-		_, err := decodeValue[json.RawMessage]("the result", result.Value)
+		_, err := decodeValue[json.RawMessage](values.Strict, "the result", result.Value)
 		if err != nil || len(result.Value) > workflow.MaxValueBytes {
 			t.Errorf("the stored result has %d bytes: %v", len(result.Value), err)
 		}

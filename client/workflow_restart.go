@@ -4,6 +4,7 @@ import (
 	"reflect"
 
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 )
 
@@ -22,13 +23,12 @@ func (w Workflow[A, R]) Restart(flow *Flow, argument A) (zero R, _ error) {
 	if running := flow.job.event.Task(); running != w.task.name {
 		return zero, flow.attempt.Halt(workflow.Misuse("the workflow %q cannot restart as %q", running, w.task.name))
 	}
-	flow.job.sub.c.warnIfLossy(&argument)
 	payload, err := encodeArgument(argument)
 	if err != nil {
 		return zero, flow.attempt.Halt(steps.Unstorable(err))
 	}
 	// The restart deletes the history, so nothing could repair an argument that cannot be decoded.
-	if _, err := decodeArgument[A](payload, false); err != nil {
+	if _, err := decodeArgument[A](values.Strict, payload, false); err != nil {
 		return zero, flow.attempt.Halt(steps.Unstorable(err))
 	}
 	return zero, flow.attempt.Restart(payload)
@@ -37,7 +37,7 @@ func (w Workflow[A, R]) Restart(flow *Flow, argument A) (zero R, _ error) {
 // runFunction calls a workflow's function with the argument of the job's current run.
 func runFunction[A, R any](flow *Flow, f func(*Flow, A) (R, error)) (zero R, _ error) {
 	a := flow.attempt
-	argument, err := argumentOf[A](flow.job, a.Payload(flow.job.event.Payload))
+	argument, err := argumentOf[A](a.Decoding(), flow.job, a.Payload(flow.job.event.Payload))
 	if err != nil && a.HasHistory() {
 		return zero, a.Halt(workflow.ArgumentMismatch(err))
 	}

@@ -39,7 +39,7 @@ func (w Workflow[A, R]) SignalOrStart(
 		return Handle[R]{}, err
 	}
 	// A value that cannot be encoded must not leave a job behind that waits for it.
-	signal, err := c.signalRequest("", new(EventRef), name, value)
+	signal, err := signalRequest("", new(EventRef), name, value)
 	if err != nil {
 		return Handle[R]{}, err
 	}

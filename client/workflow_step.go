@@ -35,8 +35,8 @@ func StepAttempts(n uint32) StepOption { return func(c *workflow.Call) { c.Attem
 // worker. Further ones keep their slots until they return.
 func StepTimeout(d time.Duration) StepOption { return func(c *workflow.Call) { c.Timeout = d } }
 
-// NotCancellable postpones a cancel until the step has ended. Every cleanup step needs it, or a
-// cancel could skip that step.
+// NotCancellable postpones a cancel until the step has ended. Every cleanup step needs it; see
+// [ErrCancelled].
 func NotCancellable() StepOption { return func(c *workflow.Call) { c.NotCancellable = true } }
 
 // RunStep runs f at least once, and stores its value, which may have 255 KiB as JSON. A replay
@@ -138,18 +138,14 @@ func (s flowStep) IdempotencyKey() string { return s.key }
 func evaluateInFlow[T any](
 	ctx context.Context, flow *Flow, name, key string, f func(context.Context) (T, error),
 ) ([]byte, error) {
-	ctx = withOrigin(ctx, key)
-	value, err := f(context.WithValue(ctx, stepKey{}, flowStep{key}))
-	if err != nil {
-		return nil, err
-	}
-	return encodeStepValue(flow.job.sub.c, name, value, workflow.MaxValueBytes)
+	ctx = context.WithValue(withOrigin(ctx, key), stepKey{}, flowStep{key})
+	return computeStepValue(flow.attempt.Decoding(), name, workflow.MaxValueBytes, func() (T, error) { return f(ctx) })
 }
 
 // storedValue decodes the value of a step. If a deploy has changed its type, the function must not
 // see an error, because it would compensate for a step that has succeeded.
 func storedValue[T any](flow *Flow, call *workflow.Call) (T, error) {
-	value, err := decodeValue[T](stepValueName(call.Name), call.Value)
+	value, err := decodeValue[T](flow.attempt.Decoding(), stepValueName(call.Name), call.Value)
 	if err != nil {
 		return value, flow.attempt.Halt(workflow.ValueMismatch(err))
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/client/internal/workflow"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
@@ -45,8 +46,11 @@ func Receive[T any](flow *Flow, timeout time.Duration, names ...string) (signal 
 	if err := flow.await(call); err != nil || call.Outcome.Signal == nil {
 		return signal, false, err
 	}
-	flow.job.sub.c.warnIfLossy(&signal.Value)
 	signal.Name = call.Outcome.Name
-	signal.Value, err = decodeValue[T](fmt.Sprintf("the value of signal %q", signal.Name), call.Value)
+	decoding := flow.attempt.Decoding()
+	if string(call.Value) == "null" { // A signal without a value yields the zero value, even of a number.
+		decoding = values.Lenient
+	}
+	signal.Value, err = decodeValue[T](decoding, fmt.Sprintf("the value of signal %q", signal.Name), call.Value)
 	return signal, true, err
 }

@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
@@ -63,16 +64,16 @@ type Attempt struct {
 	replay   *replay
 	record   recordView
 	run      history.Restart // zero in the first run
+	decoding values.Decoding
 	// restartEntry is the first entry of the next run, once the function has called Restart.
 	restartEntry []byte
 	// retrying counts the failures of open steps in earlier attempts. It also lists the steps that
 	// have first failed in this one, with 0.
 	retrying map[string]uint32
 	// afterCrash means that a worker may have died in the steps that follow the last entry.
-	afterCrash     bool
-	warnedOfCancel bool
-	historyBytes   int
-	ticks          <-chan time.Time // shared by all steps, so that a quick step needs no timer
+	afterCrash   bool
+	historyBytes int
+	ticks        <-chan time.Time // shared by all steps, so that a quick step needs no timer
 
 	// Any goroutine may use the remaining fields.
 	owner     string                // the ID of the function's goroutine
@@ -93,6 +94,8 @@ func Run(ctx context.Context, job Job, attempts uint32, function func(*Attempt) 
 	a.replaying.Store(a.replay.inPast())
 	err := isolate("the workflow", func() error {
 		a.owner = goroutineID()
+		a.register()
+		defer a.unregister()
 		return function(a)
 	})
 	if reason := a.haltReason(); reason != nil {
@@ -123,7 +126,7 @@ func (a *Attempt) end(err error) error {
 		return nil
 	}
 	if errors.Is(err, ErrCancelled) && a.replay.cancelled && !a.replay.reportsFailedCleanup(err) {
-		return &Cancellation{err}
+		return a.endCancelled(err)
 	}
 	return a.die(err)
 }
@@ -214,7 +217,9 @@ func (a *Attempt) resolve(calls []*Call) error {
 		if err := a.replay.begin(c, a.record.now()); err != nil {
 			return err
 		}
-		a.warnIfCancelIgnored(c)
+		if err := a.checkAfterCancel(c); err != nil {
+			return err
+		}
 	}
 	if err := a.replay.deliver(); err != nil {
 		return err
@@ -289,24 +294,4 @@ func (a *Attempt) fill(c *Call) (err error) {
 		err = fmt.Errorf("the job's record lacks the signal of the call %q", c.id())
 	}
 	return err
-}
-
-func (a *Attempt) cancelPending() bool { return a.record.cancelling && a.replay.acceptsCancel() }
-
-func (a *Attempt) storeCancel() error {
-	clear(a.retrying)
-	return a.storeOutcome(history.Outcome{Cancel: true, End: a.record.now().UnixMilli()})
-}
-
-// warnIfCancelIgnored warns of the attempt's first new call after a cancel that is not a cleanup.
-func (a *Attempt) warnIfCancelIgnored(c *Call) {
-	if !a.replay.cancelled || c.NotCancellable || a.warnedOfCancel {
-		return
-	}
-	if _, replayed := a.replay.stored[c.id()]; replayed {
-		return
-	}
-	a.warnedOfCancel = true
-	a.job.Warn(fmt.Sprintf("continues with %q after its cancel; "+
-		"return ErrCancelled, or mark a cleanup step as NotCancellable", c.id()))
 }

@@ -51,6 +51,8 @@ type CommitFunc func(
 // id identifies the call in the history.
 func (c *Call) id() string { return c.began.Call }
 
+func (c *Call) isWait() bool { return c.Kind != history.KindStep && c.Kind != history.KindTransaction }
+
 // subject names the call's function in an error.
 func (c *Call) subject() string {
 	if c.Kind == history.KindStep {

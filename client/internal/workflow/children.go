@@ -59,7 +59,7 @@ func (a *Attempt) runChildren(c *Call) error {
 		return a.storeCancel()
 	case allEnded:
 		return a.collect(c, children)
-	case slices.ContainsFunc(children, a.mayExpire):
+	case !a.cancelPending() && slices.ContainsFunc(children, a.mayExpire):
 		if err := a.collect(c, children); err != nil {
 			return err
 		}
@@ -132,9 +132,8 @@ func (a *Attempt) collect(c *Call, children []ChildState) error {
 			endMS = max(endMS, child.EndMS)
 		}
 	}
-	if slices.ContainsFunc(results, isLost) {
-		a.job.Warn(fmt.Sprintf("finds no result for a child of %q; "+
-			"the retention of the child's queue may be too short", c.Name))
+	if i := slices.IndexFunc(results, isLost); i >= 0 {
+		return errLostResult(a.replay.published[c.id()], results[i].Index)
 	}
 	allEnded := len(results) == len(children)
 	for {
@@ -152,6 +151,17 @@ func (a *Attempt) collect(c *Call, children []ChildState) error {
 
 func isLost(r history.Result) bool {
 	return r.Status == history.StatusFinished || r.Status == history.StatusUnknown
+}
+
+// errLostResult makes the job dead. If the function saw a failure, it could compensate for a child
+// that has succeeded.
+func errLostResult(p *history.Published, index int) error {
+	return steps.Unstorable(&Stuck{
+		fmt.Errorf("the result of child %d of %q is missing, so the workflow cannot tell whether that child "+
+			"has succeeded", index, p.Call),
+		fmt.Sprintf("; raise the retention of the queue %q; to run all these children again, rewind: %s",
+			p.Queue, rewindCommand(p.Call)),
+	})
 }
 
 // pair returns the index of each of a call's children among the published ones.

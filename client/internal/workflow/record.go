@@ -5,6 +5,7 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
@@ -79,6 +80,9 @@ func (a *Attempt) load() error {
 	if a.HasHistory() && a.replay.entries[0].Restart != nil {
 		a.run = *a.replay.entries[0].Restart
 		a.record.key = fmt.Sprintf("%s-%d", record.Key, a.run.Run)
+	}
+	if first := a.replay.firstWithCalls(); first != nil && !first.Strict {
+		a.decoding = values.Lenient
 	}
 	for call, failures := range last.Retrying {
 		a.retrying[call] = failures + record.Failures

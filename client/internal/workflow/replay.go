@@ -35,6 +35,7 @@ type replay struct {
 
 	readSignals map[uint32]bool
 	cancelled   bool
+	cleanups    cleanups
 	failed      []*Call // the calls whose failures were delivered
 	permanent   int     // how many of those were followed by a call or a cancel
 }
@@ -81,6 +82,16 @@ func (r *replay) add(e *history.Entry) {
 			r.collected[childRef{c.Call, result.Index}] = result
 		}
 	}
+}
+
+// firstWithCalls returns the entry that has the run's first calls, or nil.
+func (r *replay) firstWithCalls() *history.Entry {
+	for _, e := range r.entries {
+		if len(e.Began) > 0 {
+			return e
+		}
+	}
+	return nil
 }
 
 func isGuard(call string) bool {
@@ -132,6 +143,7 @@ func (r *replay) begin(c *Call, now time.Time) error {
 	c.began = began
 	r.made[c.id()] = true
 	r.open[c.id()] = c
+	r.cleanups.noteCall(c)
 	r.permanent = len(r.failed)
 	return nil
 }
@@ -212,6 +224,7 @@ func (r *replay) pass() error {
 
 func (r *replay) apply(o *history.Outcome) {
 	if o.Cancel {
+		r.cleanups.noteCancel()
 		for _, c := range r.open {
 			c.Outcome = o
 		}
@@ -227,6 +240,7 @@ func (r *replay) apply(o *history.Outcome) {
 	}
 	c.Outcome = o
 	delete(r.open, o.Call)
+	r.cleanups.noteOutcome(c)
 	if o.Error != nil {
 		c.failure = &StepError{Step: c.Name, Type: o.Error.Type, Message: o.Error.Message}
 		r.failed = append(r.failed, c)

@@ -6,6 +6,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
+	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
@@ -16,6 +17,10 @@ func (a *Attempt) Payload(first []byte) []byte {
 	}
 	return a.run.Args
 }
+
+// Decoding returns the rules for the values of the current run. They stay the same for the whole
+// run, because a replay must see the values that the first attempt has seen.
+func (a *Attempt) Decoding() values.Decoding { return a.decoding }
 
 // HasHistory reports whether the job has stored any entry.
 func (a *Attempt) HasHistory() bool { return len(a.replay.entries) > 0 }
@@ -51,7 +56,7 @@ func (a *Attempt) Restarting() bool { return a.restartEntry != nil }
 // restart returns the error that ends the attempt of a function that has returned its restart.
 func (a *Attempt) restart() error {
 	if a.replay.cancelled { // The next run would see the cancel again, and could ignore it forever.
-		return &Cancellation{ErrCancelled}
+		return a.endCancelled(ErrCancelled)
 	}
 	return &steps.Suspension{Write: &almanacv1.RecordWrite{
 		Action: almanacv1.RecordAction_RECORD_ACTION_RESTART,

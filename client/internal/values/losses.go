@@ -1,53 +1,51 @@
-package client
+package values
 
 import (
 	"cmp"
 	"encoding"
-	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"reflect"
 	"runtime"
 	"slices"
-	"strings"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 )
 
-// maxInspectedValues bounds the search for the types inside a value's interfaces, which may be
-// large or cyclic.
-const maxInspectedValues = 1000
-
-// warnIfLossy warns once about each type within a value of which JSON omits a field. The
-// caller must pass a pointer if it passes one to the encoder.
-func (c *Client) warnIfLossy(value any) {
-	budget := maxInspectedValues
-	c.inspect(reflect.ValueOf(value), &budget)
-}
-
-// inspect looks into a value only if its type does not tell the types of all its parts.
-func (c *Client) inspect(v reflect.Value, budget *int) {
-	*budget--
-	if !v.IsValid() || *budget < 0 || !c.checkType(encodedType{v.Type(), v.CanAddr()}) {
-		return
+// checkValue returns an error if JSON omits a field within a value. It looks into the value only if
+// its type does not tell the types of all its parts.
+func checkValue(v reflect.Value) (err error) {
+	switch v.Kind() {
+	case reflect.Interface:
+		return checkValue(v.Elem())
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map, reflect.Struct:
+	default:
+		return nil
+	}
+	loss := lossOf(encodedType{v.Type(), v.CanAddr()})
+	if loss.err != nil || !loss.hasInterface {
+		return loss.err
 	}
 	switch v.Kind() {
-	case reflect.Interface, reflect.Pointer:
-		c.inspect(v.Elem(), budget)
+	case reflect.Pointer:
+		err = checkValue(v.Elem())
 	case reflect.Slice, reflect.Array:
-		for i := 0; i < v.Len() && *budget > 0; i++ {
-			c.inspect(v.Index(i), budget)
+		for i := 0; err == nil && i < v.Len(); i++ {
+			err = checkValue(v.Index(i))
 		}
 	case reflect.Map:
-		for entries := v.MapRange(); entries.Next() && *budget > 0; {
-			c.inspect(entries.Value(), budget)
+		for entries := v.MapRange(); err == nil && entries.Next(); {
+			err = checkValue(entries.Value())
 		}
 	case reflect.Struct:
-		for i := range v.NumField() {
+		for i := 0; err == nil && i < v.NumField(); i++ {
 			if holdsData(v.Type().Field(i)) {
-				c.inspect(v.Field(i), budget)
+				err = checkValue(v.Field(i))
 			}
 		}
 	}
+	return err
 }
 
 // encodedType is a type at some place in a value. JSON calls a method with a pointer receiver only
@@ -57,17 +55,26 @@ type encodedType struct {
 	addressable bool
 }
 
-// checkType warns about a type's first loss, and reports whether the type contains an interface.
-func (c *Client) checkType(t encodedType) (hasInterface bool) {
-	if known, ok := c.checkedTypes.Load(t); ok {
-		return known.(bool)
+// typeLoss is what a type tells about the losses of its values.
+type typeLoss struct {
+	err          error // about the first field that JSON omits
+	hasInterface bool
+}
+
+var typeLosses sync.Map // by encodedType
+
+func lossOf(t encodedType) typeLoss {
+	if known, ok := typeLosses.Load(t); ok {
+		return known.(typeLoss)
 	}
 	s := lossSearch{visited: map[encodedType]bool{}}
-	if loss := s.inType(t); loss != "" {
-		c.warnOnce("in the values of jobs, JSON loses " + loss + `, or tag it with json:"-" if the loss is intended`)
+	var loss typeLoss
+	if lost := s.inType(t); lost != "" {
+		loss.err = fmt.Errorf(`JSON loses %s, or tag it with json:"-" if the loss is intended`, lost)
 	}
-	c.checkedTypes.Store(t, s.hasInterface)
-	return s.hasInterface
+	loss.hasInterface = s.hasInterface
+	typeLosses.Store(t, loss)
+	return loss
 }
 
 // lossSearch walks a type as encoding/json does. Its methods describe the first field whose data is
@@ -115,15 +122,13 @@ func (s *lossSearch) inParts(t encodedType) string {
 func (s *lossSearch) inFields(chain []reflect.Type, addressable bool, names map[string]bool) (loss string) {
 	t := chain[len(chain)-1]
 	for f := range t.Fields() {
-		tag, _, _ := strings.Cut(f.Tag.Get("json"), ",")
-		name := cmp.Or(tag, f.Name)
+		name := jsonName(f)
 		inner := withoutPointer(f.Type)
-		embedded := f.Anonymous && inner.Kind() == reflect.Struct
 		switch {
 		case !holdsData(f):
-		case embedded && tag == "" && !slices.Contains(chain, inner):
+		case isFlattened(f) && inner.Kind() == reflect.Struct && !slices.Contains(chain, inner):
 			loss = s.inFields(append(chain, inner), addressable || f.Type.Kind() == reflect.Pointer, names)
-		case !embedded && !f.IsExported():
+		case isUnexported(f):
 			loss = fmt.Sprintf("the unexported field %v.%s; export it", t, f.Name)
 		case names[name]:
 			loss = fmt.Sprintf("a field %q of %v, which has several with that name; rename one", name, chain[0])
@@ -161,11 +166,16 @@ func lossByPromotion(t reflect.Type) string {
 // because reflection does not say which type declares a method.
 func hasPromotedMarshaler(t reflect.Type) bool {
 	// With names that are not constant, the linker would keep all methods of the program.
+	valueTo, _ := t.MethodByName("MarshalJSONTo")
+	pointerTo, _ := reflect.PointerTo(t).MethodByName("MarshalJSONTo")
 	valueJSON, _ := t.MethodByName("MarshalJSON")
 	pointerJSON, _ := reflect.PointerTo(t).MethodByName("MarshalJSON")
+	valueAppend, _ := t.MethodByName("AppendText")
+	pointerAppend, _ := reflect.PointerTo(t).MethodByName("AppendText")
 	valueText, _ := t.MethodByName("MarshalText")
 	pointerText, _ := reflect.PointerTo(t).MethodByName("MarshalText")
-	m := cmp.Or(valueJSON, pointerJSON, valueText, pointerText)
+	// The encoder prefers the methods in this order.
+	m := cmp.Or(valueTo, pointerTo, valueJSON, pointerJSON, valueAppend, pointerAppend, valueText, pointerText)
 	if m.Name == "" {
 		return false
 	}
@@ -173,21 +183,18 @@ func hasPromotedMarshaler(t reflect.Type) bool {
 	return file == "<autogenerated>"
 }
 
-func withoutPointer(t reflect.Type) reflect.Type {
-	if t.Kind() == reflect.Pointer {
-		return t.Elem()
-	}
-	return t
-}
+func hasOwnEncoding(t reflect.Type) bool { return isMarshaler(reflect.PointerTo(t)) || isProto(t) }
 
-// hasOwnEncoding includes protobuf messages, whose unexported fields are only bookkeeping.
-func hasOwnEncoding(t reflect.Type) bool {
-	pointer := reflect.PointerTo(t)
-	return isMarshaler(pointer) || pointer.Implements(reflect.TypeFor[proto.Message]())
+// isProto recognizes a protobuf message, whose unexported fields are only bookkeeping.
+func isProto(t reflect.Type) bool {
+	return reflect.PointerTo(t).Implements(reflect.TypeFor[proto.Message]())
 }
 
 func isMarshaler(t reflect.Type) bool {
-	return t.Implements(reflect.TypeFor[json.Marshaler]()) || t.Implements(reflect.TypeFor[encoding.TextMarshaler]())
+	return t.Implements(reflect.TypeFor[jsonv2.MarshalerTo]()) ||
+		t.Implements(reflect.TypeFor[jsonv2.Marshaler]()) ||
+		t.Implements(reflect.TypeFor[encoding.TextAppender]()) ||
+		t.Implements(reflect.TypeFor[encoding.TextMarshaler]())
 }
 
 func holdsData(f reflect.StructField) bool {
