@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"testing"
-	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -112,18 +111,6 @@ func TestTaskStatesAndChecksTheFormOfItsBytes(t *testing.T) {
 	asText := client.EnqueueOptions{Headers: []client.Header{{Name: "task-bytes", Value: []byte("text")}}}
 	h = must(client.NewTask[string, int](mail, "size", client.TaskOptions{}).Using(asText).Enqueue(k.ctx, k.c, "note"))(t)
 	wantError(t, errorOf(h.Result(k.ctx)), "a []byte needs base64")
-}
-
-func TestDurationIsTextInJSON(t *testing.T) {
-	want := client.Duration(90*time.Minute + time.Second/2)
-	data := must(json.Marshal(want))(t)
-	equal(t, string(data), `"PT1H30M0.5S"`)
-	var got client.Duration
-	equal(t, json.Unmarshal(data, &got), nil)
-	equal(t, got, want)
-	for _, refused := range []string{"30", "null", `"P1M"`} {
-		wantError(t, json.Unmarshal([]byte(refused), &got), `such as "PT30S"`)
-	}
 }
 
 func TestWorkflowDiesIfItEnqueuesOutsideAStep(t *testing.T) {

@@ -117,8 +117,8 @@ type Options struct {
 	// has been unable to connect to any node for half a second, at most once per outage. It
 	// receives the addresses that the client is dialing, and must not block.
 	Trying func(addresses []string)
-	// Warn receives each warning once, such as that a topic exists with other settings than those
-	// requested. By default, the client writes them to Logger.
+	// Warn receives each warning once, such as that a keyspace exists with other settings than
+	// those requested. By default, the client writes them to Logger.
 	// A step that a suspension has skipped is reported once per attempt.
 	Warn func(message string)
 	// Logger receives each failed attempt of a job, with its task, ID and step. If it is nil, the

@@ -290,7 +290,7 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 // once. If the call fails with ReasonUnknownOutcome, some of the events may have been cancelled.
 //
 // A workflow that has started is only asked to cancel, and can clean up; see [ErrCancelled]. Its
-// answer is AnswerHandedOut.
+// answer is AnswerHandedOut. A dead one stays dead, so that a retry can still clean up.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
 	return e.cancel(ctx, topic, refs, false)
 }

@@ -26,9 +26,9 @@ type ChildResult[R any] struct {
 // until all have ended, and returns their outcomes in order. It assigns their IDs, and notices the
 // last end within a minute. The outcomes count against the workflow's limit of 4 MiB.
 //
-// The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits until
-// their workflows have cleaned up, and their running handlers have returned. If a child's result
-// has expired, the job becomes dead.
+// The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits
+// until their workflows have cleaned up, and their running handlers have returned. If a child's
+// result has expired, the job becomes dead.
 //
 // A replay must pass the same arguments, but may do so in another order.
 func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {

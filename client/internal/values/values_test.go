@@ -153,12 +153,14 @@ func FuzzDecode(f *testing.F) {
 		f.Add([]byte(broken))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
+		for _, d := range []Decoding{Strict, Lenient} {
+			if _, err := d.Decode[order](data); err == nil && !json.Valid(data) {
+				t.Fatalf("%q was accepted", data)
+			}
+		}
 		want, err := Strict.Decode[order](data)
 		if err != nil {
 			return
-		}
-		if !json.Valid(data) {
-			t.Fatalf("%q was accepted", data)
 		}
 		var plain bytes.Buffer
 		encoder := json.NewEncoder(&plain)

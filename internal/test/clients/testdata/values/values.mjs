@@ -28,8 +28,8 @@ const samples = {
   },
 };
 
-function check({ value, read }, received) {
-  deepStrictEqual(String(read(received)), String(value));
+function check(sample, received) {
+  deepStrictEqual(String(received), String(sample.value));
 }
 
 const almanac = new Almanac({ endpoints: [process.argv[2]] });
@@ -38,9 +38,9 @@ const tasks = {};
 for (const [name, sample] of Object.entries(samples)) {
   const echo = (_job, received) => {
     check(sample, received);
-    return sample.write(sample.value);
+    return sample.write(received);
   };
-  tasks[name] = own.task(name, echo, { attempts: 1 });
+  tasks[name] = own.task(name, echo, { attempts: 1, parse: ([json]) => [sample.read(json)] });
 }
 almanac.serve([own]);
 
@@ -49,7 +49,7 @@ for (const language of ["go", "python", "typescript"]) {
   for (const [name, sample] of Object.entries(samples)) {
     const task = queue?.task(name) ?? tasks[name];
     const handle = await task.enqueue(sample.write(sample.value));
-    check(sample, await handle.result());
+    check(sample, sample.read(await handle.result()));
   }
   console.log("checked", language);
 }

@@ -1,0 +1,20 @@
+package workflow
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/client/internal/steps"
+)
+
+func TestCheckEnqueueSparesARunThatAnOlderWorkerHasStarted(t *testing.T) {
+	function := func(a *Attempt) error {
+		_ = CheckEnqueue("mail")
+		return a.Await(step(0, empty))
+	}
+	j := new(memoryJob)
+	if err := Run(t.Context(), j, 1, function); !steps.IsUnstorable(err) {
+		t.Errorf("a new run has ended with %v", err)
+	}
+	j.put("#0", []byte(`{"version":1,"began":[{"call":"step 0","at":1}]}`))
+	j.want(t, function, nil, "load #1")
+}
