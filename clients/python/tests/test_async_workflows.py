@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from unittest.mock import create_autospec
 
 import pytest
 from test_readme import MIDDLE
@@ -15,6 +16,8 @@ from workflows import TIMEOUT, error_of, fail, history_of, retry
 from almanac import AsyncAlmanac, AsyncFlow, Cancelled, Snooze, StepError
 from almanac._blocking import bridge
 
+# Python reports the calls that some tests forget whenever it frees them.
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine 'Async(Flow|Job).* was never awaited")
 needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 
 
@@ -124,7 +127,7 @@ def test_sleep_and_signal_arrive_while_a_step_runs(start, until):
 
 
 @needs_task_group
-def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_warns(start, until, logged):
+def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_makes_the_job_dead(start, until):
     cleaned = []
 
     @start
@@ -134,6 +137,7 @@ def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_warns(start, unt
                 await flow.receive(item)
             finally:
                 await flow.step(f"release {item}", cleaned.append, item, cancellable=False)
+                await flow.step(f"refund {item}", cleaned.append, "refund", cancellable=False)
 
         async with asyncio.TaskGroup() as group:
             group.create_task(flow.receive("without cleanup"))
@@ -143,9 +147,8 @@ def test_cancel_in_a_task_group_runs_the_open_cleanup_steps_and_warns(start, unt
     until(lambda: trip.info().status == "snoozed")
     assert not cleaned
     trip.cancel()
-    error_of(trip, "cancelled")
+    assert 'skipped the rest of the branch at "step release car"' in error_of(trip)
     assert cleaned == ["car", "hotel"]
-    assert 'cancels an asyncio task during "step release hotel"' in logged()
 
 
 def test_cleanup_outlasts_the_function_whose_failure_is_then_permanent(node, start):
@@ -181,8 +184,7 @@ async def run_in_group(*branches):
 each_join = pytest.mark.parametrize("join", [asyncio.gather, pytest.param(run_in_group, marks=needs_task_group)])
 
 
-@each_join
-def test_failed_cleanup_of_a_branch_makes_a_cancelled_job_dead_until_a_retry(node, start, until, join):
+def test_failed_cleanup_of_a_branch_makes_a_cancelled_job_dead_until_a_retry(node, start, until):
     funds = []
 
     @start
@@ -193,7 +195,7 @@ def test_failed_cleanup_of_a_branch_makes_a_cancelled_job_dead_until_a_retry(nod
             finally:
                 await flow.step("refund", funds.pop, attempts=2, cancellable=False)
 
-        await join(flow.receive("without cleanup"), book())
+        await asyncio.gather(flow.receive("without cleanup"), book())
 
     until(lambda: trip.info().status == "snoozed")
     trip.cancel()
@@ -220,7 +222,7 @@ def test_retry_repeats_every_failed_step_of_a_parallel_cleanup(node, start, join
 
 
 @each_join
-def test_skipped_cleanup_of_a_branch_is_reported(start, until, logged, join):
+def test_unmarked_cleanup_of_a_branch_makes_the_job_dead(start, until, join):
     @start
     async def trip(flow):
         async def book():
@@ -233,9 +235,85 @@ def test_skipped_cleanup_of_a_branch_is_reported(start, until, logged, join):
 
     until(lambda: trip.info().status == "snoozed")
     trip.cancel()
+    assert 'continues with "step look up"' in error_of(trip)
+
+
+async def settle(*branches):
+    raise (await asyncio.gather(*branches, return_exceptions=True))[-1]
+
+
+@pytest.mark.parametrize("join", [asyncio.gather, settle, pytest.param(run_in_group, marks=needs_task_group)])
+def test_branch_that_waits_for_a_semaphore_gets_the_cancel_at_its_next_call(start, until, join):
+    effects = []
+
+    @start
+    async def trip(flow):
+        one_at_a_time = asyncio.Semaphore(1)
+
+        async def book(item):
+            async with one_at_a_time:
+                await flow.step(item, effects.append, item)
+                await flow.receive(item)
+
+        try:
+            await join(*map(book, ["car", "hotel", "flight"]))
+        finally:
+            await flow.step("undo", effects.append, "undone", cancellable=False)
+
+    until(lambda: trip.info().status == "snoozed")
+    trip.cancel()
     error_of(trip, "cancelled")
-    assert logged().count('does not wait for "step look up"') == 1
-    assert "continues with" not in logged()
+    assert effects == ["car", "undone"]
+
+
+FORGOTTEN = {
+    "step": (lambda flow: flow.step("mail", int), "write `await flow.step('mail', ...)`"),
+    "sleep": (lambda flow: flow.sleep("pause", 60), "write `await flow.sleep('pause', ...)`"),
+    "task": (lambda flow: asyncio.ensure_future(flow.step("mail", int)), 'without waiting for "step mail"'),
+    "gather": (lambda flow: asyncio.gather(flow.step("mail", int)), 'without waiting for "step mail"'),
+    "children": (lambda flow: asyncio.ensure_future(flow.run_all("all", [])), 'without waiting for "children all"'),
+}
+
+
+@pytest.mark.parametrize("case", FORGOTTEN)
+def test_call_that_is_not_awaited_makes_the_job_dead(start, case):
+    call, message = FORGOTTEN[case]
+
+    @start
+    async def order(flow):
+        await flow.step("charge", int)
+        call(flow)
+
+    assert message in error_of(order)
+
+
+def test_calls_that_a_failure_or_the_function_has_dropped_are_not_forgotten(start):
+    @start
+    async def order(flow):
+        background = asyncio.create_task(flow.step("background", int))
+        with suppress(StepError):
+            for call in [flow.step("ship", fail, attempts=1), flow.step("mail", int)]:
+                await call
+        flow.step("closed", int).close()
+        asyncio.create_task(flow.step("cancelled", int)).cancel()
+        return bool(background)
+
+    assert order.result(TIMEOUT)
+
+
+@pytest.mark.parametrize("in_task", [False, True])
+def test_task_that_does_not_await_its_step_fails(node, queue, name, in_task):
+    @queue.task(name=name, attempts=1)
+    async def careless():
+        call = queue._spec.client.current_job().step("mail", int)
+        if in_task:
+            asyncio.create_task(call)  # noqa: RUF006
+
+    assert "await job.step('mail', ...)" in error_of(node.client.handle(str(bridge.run(careless.enqueue()))))
+
+
+def test_mock_of_a_flow_can_be_awaited():
+    asyncio.run(create_autospec(AsyncFlow, instance=True).sleep("pause", 1))
 
 
 @pytest.mark.parametrize("rival", ["sleep", "children"])
@@ -293,7 +371,7 @@ def test_forms_of_the_readme_finish_every_cleanup(start, until, logged, form):
     assert logged() == ""
 
 
-def test_cancel_that_only_wait_has_seen_is_reported(start, until, logged):
+def test_cancel_that_only_wait_has_seen_makes_the_job_dead(start, until, logged):
     @start
     async def approval(flow):
         await asyncio.wait([asyncio.create_task(flow.receive("approved"))])
@@ -301,8 +379,7 @@ def test_cancel_that_only_wait_has_seen_is_reported(start, until, logged):
 
     until(lambda: approval.info().status == "snoozed")
     approval.cancel()
-    approval.result(TIMEOUT)
-    assert 'continues with "step pay" after its cancel' in logged()
+    assert 'continues with "step pay"' in error_of(approval)
     assert "has not awaited" not in logged()
 
 

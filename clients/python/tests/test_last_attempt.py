@@ -1,4 +1,5 @@
 import asyncio
+from contextlib import suppress
 
 import pytest
 from workflows import TIMEOUT, error_of, fail
@@ -35,13 +36,14 @@ def test_only_the_attempt_that_makes_the_job_dead_is_the_last(almanac, queue, ca
     assert seen == caught == [False, False, True]
 
 
-def test_stored_step_gives_the_job_its_attempts_again(almanac, queue):
+@pytest.mark.parametrize("asks", [False, True])
+def test_stored_step_gives_the_job_its_attempts_again_unless_it_was_told_otherwise(almanac, queue, asks):
     seen = []
 
     @queue.task(attempts=2)
     def task():
         job = almanac.current_job()
-        seen.append(job.last_attempt)
+        seen.append(asks and job.last_attempt)
         if job.attempt > 1:
             job.step("a", int)
             seen.append(job.last_attempt)
@@ -49,7 +51,19 @@ def test_stored_step_gives_the_job_its_attempts_again(almanac, queue):
 
     with almanac.start_serving([queue]):
         error_of(task.enqueue())
-    assert seen == [False, True, False, True, True]
+    assert seen == ([False, True, True] if asks else [False, False, False, False, True])
+
+
+def test_middleware_sees_a_late_return_and_a_result_that_cannot_be_stored(almanac, queue, caught, until):
+    @queue.task(timeout=0.05, attempts=1)
+    def late():
+        until(lambda: almanac.current_job().lost)
+
+    unstorable = queue.task(name="unstorable")(lambda: {"a", "b"})
+    with almanac.start_serving([queue]):
+        assert "time limit" in error_of(late.enqueue())
+        assert "result is unusable" in error_of(unstorable.enqueue())
+    assert caught == [True, True]
 
 
 @pytest.mark.parametrize("origin", ["GiveUp", "misuse", "workflow", "middleware"])
@@ -103,8 +117,9 @@ def test_asyncio_middleware_knows_whether_a_time_limit_is_final(node, name):
     async def record(job, call_next):
         try:
             return await call_next()
-        finally:
+        except BaseException:
             seen.append(job.last_attempt)
+            raise
 
     @queue.task(attempts=2, timeout=0.05)
     async def hang():
@@ -114,14 +129,23 @@ def test_asyncio_middleware_knows_whether_a_time_limit_is_final(node, name):
     async def hopeless():
         raise GiveUp("no")
 
+    @queue.task()
+    async def unstorable():
+        return {17: 1}
+
+    @queue.task(attempts=1, timeout=0.05)
+    async def late():
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
     async def main():
         async with client, client.start_serving([queue]):
-            for task in hang, hopeless:
+            for task in hang, hopeless, unstorable, late:
                 with pytest.raises(JobError):
                     await (await task.enqueue()).result(TIMEOUT)
 
     asyncio.run(main())
-    assert seen == [False, True, True]
+    assert seen == [False, True, True, True, True]
 
 
 def test_worker_without_tasks_does_not_know_the_groups_limit(almanac, topic, until):

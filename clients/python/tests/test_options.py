@@ -1,30 +1,27 @@
 import uuid
 from datetime import timedelta
-from functools import partial
 
 import pytest
 
 from almanac import AlmanacError, Snooze, api
 
 
-def test_other_settings_cause_a_warning_or_an_update(almanac, topic, logged, until):
-    create_topic, create_group = partial(almanac.create_topic, topic), partial(almanac.create_group, topic, "g")
-    create_group(max_attempts=3)
-    for _ in range(2):
-        create_topic(retention=60)
-    create_group(max_in_flight=1)
-    until(lambda: "max_in_flight 0 instead of 1" in logged())
-    assert logged().count("retention 0 ms instead of 60000 ms") == 1
+def test_existing_topic_and_group_get_only_the_stated_settings(almanac, topic):
+    def policy_after(**settings):
+        almanac.create_group(topic, "g", **settings)
+        return almanac.call(api.Groups.Describe, api.GroupsDescribeRequest(topic=topic, group="g")).group.policy
 
-    create_topic(retention=60, update=True)
-    create_group(max_in_flight=1, update=True)
-    topics = almanac.call(api.Events.ListTopics, api.ListTopicsRequest()).topics
-    assert [each.retention_ms for each in topics if each.name == topic] == [60_000]
-    policy = almanac.call(api.Groups.Describe, api.GroupsDescribeRequest(topic=topic, group="g")).group.policy
-    assert (policy.max_in_flight, policy.max_attempts) == (1, 3)
-    for create in partial(create_topic, partitions=2), partial(create_group, ordered=True):
-        with pytest.raises(AlmanacError, match="cannot change"):
-            create(update=True)
+    policy_after(max_attempts=3, key_in_flight=5)
+    policy = policy_after(max_in_flight=1)
+    assert (policy.max_in_flight, policy.max_attempts, policy.mode) == (1, 3, api.GROUP_MODE_SHARED)
+    assert policy_after(ordered=True).mode == policy_after().mode == api.GROUP_MODE_ORDERED
+    assert policy_after(ordered=False).mode == api.GROUP_MODE_SHARED
+
+    almanac.create_topic(topic, retention=60)
+    almanac.create_topic(topic)
+    with pytest.raises(AlmanacError, match="has 1 partitions, which cannot change to 2"):
+        almanac.create_topic(topic, partitions=2, retention=1)
+    assert almanac.call(api.Events.DescribeTopic, api.DescribeTopicRequest(name=topic)).topic.retention_ms == 60_000
 
 
 @pytest.mark.parametrize("id", [0, 17, uuid.UUID(int=5)])
@@ -46,8 +43,11 @@ def test_transaction_cancels_a_due_event(almanac, topic):
     assert almanac.cancel(topic, id="due") == "already_cancelled"
 
 
-def test_other_start_of_an_existing_group_is_reported(almanac, topic, logged):
-    for group, first in ("same", "latest"), ("other", "earliest"):
-        almanac.create_group(topic, group, start=first)
-        almanac.create_group(topic, group, start="latest")
-        assert ("another start" in logged()) == (group == "other")
+def test_start_applies_only_to_a_new_group(almanac, topic, logged, until):
+    almanac.create_group(topic, "g")
+    almanac.publish(topic, "early")
+    almanac.create_group(topic, "g", start="latest")
+    seen = []
+    with almanac.start_worker(topic, "g", lambda job: seen.append(job.text())):
+        assert until(lambda: seen) == ["early"]
+    assert not logged()

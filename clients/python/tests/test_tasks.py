@@ -333,7 +333,7 @@ def test_command_waits_for_the_cluster_and_a_restart_keeps_later_settings(proxy,
             proxy.faults.clear()
             _, child = [int(supervisor.stdout.readline()) for _ in range(2)]
             task.enqueue().result(TIMEOUT)
-            almanac.create_group(name, "workers", ack_deadline=3, update=True)
+            almanac.create_group(name, "workers", ack_deadline=3)
             os.kill(child, signal.SIGKILL)
             supervisor.stdout.readline()
             task.enqueue().result(TIMEOUT)
@@ -409,9 +409,11 @@ def test_calls_that_bypass_the_outbox_name_it(almanac, name, logged):
     assert not logged()
     missing = almanac.handle(f"{name}/missing")
     for _ in range(2):
-        task.using(database=None).enqueue()
         assert missing.cancel() == "not_found"
-    assert logged().count("survives a rollback") == logged().count("still in the outbox") == 1
+    assert logged().count("still in the outbox") == 1
+    for call in task.using, missing.cancel, lambda **options: missing.send_signal("go", **options):
+        with pytest.raises(TypeError, match="survive a rollback"):
+            call(database=None)
     with pytest.raises(AlmanacError, match=r"^not_found.*outbox.*database="):
         missing.send_signal("go")
 

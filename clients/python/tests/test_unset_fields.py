@@ -106,26 +106,23 @@ def test_header_that_does_not_fit_is_ignored(almanac, queue, update):
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "header_count", "reason"),
-    [
-        (list[Change], [RENAME] * 1000, 0, "no room"),
-        (Change, RENAME, 1023, "no room"),
-        (set[Address], {Address()}, 0, "members of a set"),
-    ],
+    ("annotation", "value"), [(list[Change], [RENAME] * 1000), (set[Address], {Address(city="Oslo")})]
 )
-def test_sender_warns_once_if_it_loses_unset_fields(name, queue, logged, annotation, value, header_count, reason):
-    @queue.task(name=name)
-    def task(value: annotation):
-        pass
+@pytest.mark.parametrize("by_reference", [False, True])
+def test_unset_fields_survive_in_collections_and_references(almanac, queue, annotation, value, by_reference):
+    @queue.task()
+    def task(models: annotation):
+        return [sorted(model.model_fields_set) for model in models]
 
-    for _ in range(2):
-        task.using(headers={str(n): "" for n in range(header_count)}).enqueue(value)
-    assert logged().count(reason) == 1
+    handle = (queue.reference("task") if by_reference else task).enqueue(value)
+    almanac.start_serving([queue])
+    assert handle.result(TIMEOUT) == task(value)
 
 
-def test_reference_warns_once_about_unset_fields(name, queue, logged):
-    queue.reference(name).enqueue(Address(city="Oslo", postalCode="0150"))
-    assert not logged()
-    for _ in range(2):
-        queue.reference(name).enqueue([RENAME])
-    assert logged().count("marks unset fields") == 1
+def test_unset_fields_survive_in_the_value_of_a_step(almanac, queue):
+    def read() -> Change:
+        return RENAME
+
+    handle = queue.workflow(name="w")(lambda flow: flow.step("read", read).model_dump(exclude_unset=True)).enqueue()
+    almanac.start_serving([queue])
+    assert handle.result(TIMEOUT) == {"name": "Anna"}

@@ -2,17 +2,18 @@
 
 import asyncio
 import enum
-import functools
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
+from functools import wraps
 from typing import Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, PrivateAttr, SecretStr
+from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_serializer
+from workflows import error_of
 
 from almanac import Almanac, AsyncAlmanac, JobError
 
@@ -25,33 +26,6 @@ class Plan(str, enum.Enum):
 
 class Point(NamedTuple):
     x: int
-
-
-@pytest.mark.parametrize(
-    ("value", "loss"),
-    [
-        ({"a": [{17: 1}]}, "int keys"),
-        ({Plan.FREE: 1}, "Plan keys"),
-        (Plan.FREE, "member of Plan"),
-        (Point(1), "a Point"),
-        ({"a": (1, 2.5, None, True, "b")}, None),
-    ],
-)
-def test_type_that_json_changes_gets_one_warning_in_each_place(almanac, name, logged, value, loss):
-    queue = almanac.queue(name)
-
-    @queue.task(name=name)
-    def task(_):
-        for step in "ab":
-            almanac.current_job().step(step, lambda: value)
-        return value
-
-    almanac.start_serving([queue], concurrency=1)
-    for _ in range(2):
-        handle = task.enqueue(value)
-        handle.send_signal("s", value)
-        handle.result(TIMEOUT)
-    assert logged().count(loss or "JSON") == (4 if loss else 0)
 
 
 @dataclass
@@ -108,7 +82,7 @@ def test_pydantic_converts_for_asyncio(node, name):
     assert asyncio.run(main()) == ORDER
 
 
-def test_pydantic_reports_what_it_cannot_convert(almanac, name, logged):
+def test_pydantic_reports_what_it_cannot_convert(almanac, name):
     queue = almanac.queue(name, pydantic=True)
 
     @queue.task()
@@ -121,8 +95,10 @@ def test_pydantic_reports_what_it_cannot_convert(almanac, name, logged):
     with pytest.raises(JobError, match="arguments of wrong are invalid"):
         queue.reference("wrong").enqueue("x").result(TIMEOUT)
     with pytest.raises(JobError, match="result is unusable"):
-        wrong.enqueue(ORDER.id, SecretStr("x")).result(TIMEOUT)
-    assert "asterisks" in logged()
+        wrong.enqueue(ORDER.id).result(TIMEOUT)
+    for task in wrong, queue.reference("wrong"):
+        with pytest.raises(TypeError, match="asterisks"):
+            task.enqueue(ORDER.id, SecretStr("x"))
 
 
 class Charge(BaseModel):
@@ -132,6 +108,38 @@ class Charge(BaseModel):
 
 class Traced(Charge):
     _trace: UUID = PrivateAttr(default_factory=uuid4)
+
+
+class Signed(Charge):
+    _signer: str = ""
+
+
+def signed():
+    charge = Signed()
+    charge._signer = "Ann"
+    return charge
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+    @field_serializer("password", when_used="json")
+    def reveal(self, password):
+        return password.get_secret_value()
+
+
+@dataclass
+class Created:
+    id: int
+
+
+@dataclass
+class Deleted:
+    id: int
+
+
+class Color(enum.Enum):
+    RED = "red"
 
 
 class Mail(BaseModel):
@@ -163,23 +171,38 @@ def echo(queue, annotation):
     [
         (dict, {17: 1}, "other keys"),
         (dict[str, Any], {"a": [Decimal(1)]}, "Decimal becomes str"),
-        (list, [Plan.FREE], "Plan becomes str"),
-        (Traced, Traced(), "private attributes"),
+        (list, [Plan.FREE, Point(1), {Plan.FREE: 1}], None),
+        (list, [Color.RED], "Color becomes str"),
+        (Traced, Traced(), None),
+        (Signed, signed(), "private attributes"),
+        (Login, Login(password="x"), None),
+        (Created | Deleted, Created(1), None),
+        (Created | Deleted, Deleted(1), "Deleted becomes Created"),
         (Swapped, Swapped(pk=1, id=2), None),
         (Mail | Refund, Refund(), None),
         (dict[str, Mail], {"__all__": Mail(), "b": Mail(subject="s")}, None),
         (Charge, Tip(), "Tip becomes Charge"),
         (Charge | Refund, Refund(amount=1), "Refund becomes Charge"),
         (Charge, Charge(token="t"), "excluded field"),
-        (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), "fixed offset"),
+        (datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), None),
         (dict, {"a": (1, 2.0, (), None)}, None),
     ],
 )
-def test_pydantic_warns_once_about_a_value_that_it_changes(almanac, name, logged, annotation, value, change):
-    task = echo(almanac.queue(name, pydantic=True), annotation)
-    for _ in range(2):
-        task.prepare(value)
-    assert logged().count(change or "Pydantic") == (1 if change else 0)
+def test_pydantic_refuses_a_value_that_it_would_change(almanac, name, annotation, value, change):
+    queue = almanac.queue(name, pydantic=True)
+
+    @queue.task()
+    def result() -> annotation:
+        return value
+
+    task = echo(queue, annotation)
+    almanac.start_serving([queue])
+    if change:
+        with pytest.raises(TypeError, match=change):
+            task.enqueue(value)
+        assert change in error_of(result.enqueue())
+    else:
+        task.enqueue(value).result(TIMEOUT)
 
 
 def test_pydantic_refuses_infinity(almanac, name):
@@ -213,7 +236,7 @@ def test_pydantic_omits_only_unset_fields_that_are_none(almanac, name, logged):
         "removed": [],
     }
     [warning] = logged().splitlines()
-    assert "marks unset fields in the result" in warning
+    assert "they arrive as set" in warning
 
 
 def test_unresolved_annotation_fails_the_producer_and_the_start_of_a_worker(almanac, name):
@@ -230,7 +253,7 @@ def test_decorator_that_supplies_an_argument_needs_keywords(almanac, name):
         return 2 * amount
 
     queue = almanac.queue(name, pydantic=True)
-    task = queue.task()(functools.wraps(pay)(lambda *args, **kwargs: pay(almanac, *args, **kwargs)))
+    task = queue.task()(wraps(pay)(lambda *args, **kwargs: pay(almanac, *args, **kwargs)))
     almanac.start_serving([queue])
     with pytest.raises(TypeError, match="by keyword"):
         task.enqueue(Decimal(5))

@@ -1,5 +1,7 @@
 """Pydantic's conversion of the arguments of workflows, and of the values of their steps."""
 
+import sys
+from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, timezone
 from enum import IntEnum
 from functools import partial
@@ -7,7 +9,7 @@ from typing import TypeVar
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field, FutureDatetime, field_validator
+from pydantic import BaseModel, Field, FutureDatetime, SecretStr, field_validator
 from workflows import TIMEOUT, error_of, history_of
 
 from almanac import AsyncAlmanac, Flow
@@ -149,13 +151,57 @@ class Stay(BaseModel):
     nights: list[FutureDatetime]
 
 
-@pytest.mark.parametrize("unstable", [False, True])
-def test_generated_default_is_reported(start, logged, unstable):
-    def ship(flow: Flow, order: Order): ...
+@dataclass
+class Parcel:
+    id: UUID = field(default_factory=uuid4)
 
-    start(ship, {} if unstable else Order()).result(TIMEOUT)
-    assert ("differ each time" in logged()) == unstable
-    assert "FutureDatetime" not in logged()
+
+@pytest.mark.parametrize("annotation", [Order, Parcel])
+@pytest.mark.parametrize("sent", [{}, {"id": str(UUID(int=7))}])
+def test_generated_default_is_the_same_in_every_replay(almanac, start, until, annotation, sent):
+    seen = []
+
+    def ship(flow: Flow, order: annotation):
+        seen.append((order.id, getattr(order, "model_fields_set", None)))
+        flow.receive("packed")
+
+    handle = start(ship, sent)
+    until(lambda: handle.info().status == "snoozed")
+    handle.send_signal("packed")
+    handle.result(TIMEOUT)
+    assert seen[1:] == [seen[0]]
+    assert ("arguments" in history_of(almanac, handle)[0]) == (not sent)
+
+
+@pytest.mark.parametrize("order", [{}, Order()])
+def test_generated_default_that_cannot_be_stored_is_refused_before_the_first_step(almanac, start, order):
+    def ship(flow: Flow, order: Order, password: SecretStr):
+        return flow.step("ship", password.get_secret_value)
+
+    handle = start(ship, order, "hunter2")
+    if order:
+        assert handle.result(TIMEOUT) == "hunter2"
+    else:
+        assert "would differ in each replay" in error_of(handle)
+        assert history_of(almanac, handle) == []
+
+
+def test_step_with_integer_keys_is_converted_by_its_annotation(start):
+    def prices() -> dict[int, int]:
+        return {17: 100}
+
+    assert start(lambda flow: flow.step("load", prices)[17]).result(TIMEOUT) == 100
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14")
+def test_annotations_that_pydantic_does_not_need_may_exist_only_for_the_type_checker(start):
+    def pay(prices: Missing[int]) -> Receipt:  # noqa: F821
+        return Receipt(cents=sum(prices))
+
+    def order(flow: Missing, first: Receipt) -> int:  # noqa: F821
+        return flow.step("pay", pay, [first.cents, 250]).cents
+
+    assert start(order, {"cents": 100}).result(TIMEOUT) == 350
 
 
 def test_future_type_is_reported(start, logged):
@@ -163,4 +209,3 @@ def test_future_type_is_reported(start, logged):
 
     start(book, {"nights": [datetime.now(timezone.utc) + timedelta(days=1)]}).result(TIMEOUT)
     assert "validates the argument 'stay'" in logged()
-    assert "differ each time" not in logged()

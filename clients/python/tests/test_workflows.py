@@ -68,14 +68,14 @@ def test_failed_step_is_retried_in_one_entry_and_then_compensated(client, start)
 @pytest.mark.parametrize("force", [False, True])
 def test_step_in_finally_runs_at_a_cancel_but_not_at_a_suspension(start, asleep, until, force):
     effects = []
+    done = threading.Event()
 
     @start
     def subscription(flow):
         try:
             flow.sleep("long", timedelta(days=900))
         finally:
-            flow.step("clean up", effects.append, "cleaned", cancellable=False)
-            flow.receive("done")
+            flow.step("clean up", lambda: effects.append("cleaned") or done.wait(TIMEOUT), cancellable=False)
 
     asleep(subscription)
     assert not effects
@@ -83,7 +83,7 @@ def test_step_in_finally_runs_at_a_cancel_but_not_at_a_suspension(start, asleep,
     if not force:
         until(lambda: effects)
         assert subscription.info().cancelling
-        subscription.send_signal("done")
+        done.set()
     error_of(subscription, "cancelled")
     assert effects == ([] if force else ["cleaned"])
 
@@ -125,38 +125,73 @@ def test_steps_of_a_dead_worker_run_again_before_a_cancel(almanac, node, name):
     assert effects == {"car", "hotel", "refund"}
 
 
-def test_swallowed_cancel_is_reported_once_and_not_by_a_replay(start, asleep, until, logged):
-    charges = []
+def test_call_after_a_swallowed_cancel_makes_the_job_dead_until_it_is_marked(client, start, asleep):
+    effects = []
+    options = {}
 
     @start
     def billing(flow):
         with suppress(Exception):
             flow.receive("never")
-        flow.step("clean up", int, cancellable=False)
-        flow.step("charge", charges.append, 1)
-        flow.receive("end")
+        flow.step("clean up", effects.append, "cleaned", cancellable=False)
+        with suppress(Exception):
+            flow.step("charge", effects.append, "charged", **options)
 
     asleep(billing)
     billing.cancel()
-    until(lambda: charges)
-    asleep(billing)
-    billing.send_signal("end")
+    assert 'continues with "step charge"' in error_of(billing)
+    assert "cancellable=False" in error_of(billing)
+    assert effects == ["cleaned"]
+    options["cancellable"] = False
+    retry(client, billing)
     billing.result(TIMEOUT)
-    assert logged().count("after its cancel") == 1
-    assert 'continues with "step charge"' in logged()
+    assert effects == ["cleaned", "charged"]
 
 
-def test_only_an_enqueue_outside_a_step_is_reported(queue, start, logged):
-    idle = queue.reference("idle")
+@pytest.mark.parametrize("between", ["nothing", "marked", "wait"])
+def test_cancel_that_skips_a_step_after_a_failure_makes_the_job_dead(client, start, between):
+    refunds = []
+
+    def cancel():
+        client.cancel("workflows", id=client.current_job().id)
+
+    @start
+    def order(flow):
+        try:
+            flow.step("ship", lambda: (between == "wait" or cancel(), fail()), attempts=1)
+        except StepError:
+            if between == "wait":
+                flow.sleep("pause", 0)
+                flow.step("cancel", cancel)
+            flow.step("refund", refunds.append, 1, cancellable=between != "marked")
+        flow.receive("never")
+
+    if between == "nothing":
+        assert 'the cancel has skipped "step refund"' in error_of(order)
+        retry(client, order)
+        assert "forced cancel" in error_of(order)
+        order.cancel(force=True)
+    error_of(order, "cancelled")
+    assert refunds == ([1] if between == "marked" else [])
+
+
+@pytest.mark.parametrize("way", ["enqueue", "enqueue_many", "signal_or_start"])
+def test_enqueue_outside_a_step_makes_the_job_dead_before_it_is_sent(client, queue, start, name, way):
+    def enqueue(id):
+        task = queue.reference("idle", workflow=way == "signal_or_start").using(id=id, delay=3600)
+        if way == "enqueue_many":
+            queue.enqueue_many([task.prepare()])
+        else:
+            getattr(task, way)("signal", None)
 
     @start
     def careless(flow):
-        idle.enqueue()
-        queue.enqueue_many([idle.prepare()])
-        return flow.step("next", lambda: idle.enqueue().id)
+        flow.step("inside", enqueue, f"{name}-inside")
+        with suppress(Exception):
+            enqueue(f"{name}-outside")
 
-    assert careless.result(TIMEOUT)
-    assert logged().count("enqueues outside a step") == 2
+    assert "enqueues outside a step" in error_of(careless)
+    assert [event.id for event in client.list_events(queue.name, id_prefix=f"{name}-")] == [f"{name}-inside"]
 
 
 @pytest.mark.parametrize("cleans_up", [False, True])
@@ -375,9 +410,11 @@ def test_result_of_a_child_is_copied_after_a_day(almanac_node, until, logged, re
     almanac_node.advance(timedelta(days=6))
     children["slow"].send_signal("end")
     children["slow"].result(TIMEOUT)
-    until(lambda: almanac_node.advance(60) and handle.info().status == "succeeded")
-    assert handle.result(TIMEOUT) == ["slow", "quick" if retention_days == 7 else None]
-    assert ("finds no result for 1" in logged()) == (retention_days == 1)
+    until(lambda: almanac_node.advance(60) and handle.info().status in ("succeeded", "dead"))
+    if retention_days == 7:
+        assert handle.result(TIMEOUT) == ["slow", "quick"]
+    else:
+        assert 'the result of child 1 of "children all" is missing' in error_of(handle)
 
 
 def test_long_history_is_replayed_without_io_until_it_is_full(start, asleep, monkeypatch, logged):
@@ -492,7 +529,7 @@ def test_large_outcomes_take_several_entries(queue, start):
     assert large.result(TIMEOUT) == [200_000] * 4 + ["succeeded", "dead", 200_000]
 
 
-def test_cancel_waits_for_the_cleanup_of_children(queue, start, until, logged):
+def test_cancel_waits_for_the_cleanup_of_children(queue, start, until):
     effects = []
 
     @queue.workflow()
@@ -512,27 +549,35 @@ def test_cancel_waits_for_the_cleanup_of_children(queue, start, until, logged):
     until(lambda: effects)
     parent.cancel()
     assert parent.result(TIMEOUT) == ["started", "child"]
-    assert "may still run" not in logged()
 
 
-def test_cancel_warns_of_a_running_child_task(queue, start, logged):
-    started = threading.Event()
+def test_cleanup_waits_for_the_attempt_of_a_cancelled_child_task(proxy, proxied, name, until):
+    queue = proxied.queue(name, partitions=1)
+    effects = []
     released = threading.Event()
 
     @queue.task()
-    def book_slowly():
-        started.set()
+    def ship():
+        effects.append("started")
         released.wait(TIMEOUT)
+        effects.append("shipped")
 
-    @start
-    def parent(flow):
-        flow.run_all("bookings", [book_slowly.prepare()])
+    @queue.workflow()
+    def order(flow):
+        try:
+            flow.run_all("parcels", [ship.prepare()])
+        finally:
+            flow.step("recall", effects.append, "recalled", cancellable=False)
 
-    assert started.wait(TIMEOUT)
-    parent.cancel()
-    error_of(parent, "cancelled")
+    proxied.start_serving([queue])
+    handle = order.enqueue()
+    until(lambda: effects)
+    handle.cancel()
+    # The parent cancels its child again each time that it finds it running.
+    until(lambda: len(proxy.bodies("Cancel")) >= 3 or "recalled" in effects)
     released.set()
-    assert 'tasks of "children bookings" that may still run' in logged()
+    error_of(handle, "cancelled")
+    assert effects == ["started", "shipped", "recalled"]
 
 
 def test_stopping_worker_stores_its_step_although_middleware_drops_the_error(almanac, name):
@@ -677,11 +722,15 @@ def test_cancel_that_holds_a_failed_cleanup_makes_the_job_dead(start, asleep, jo
 
     @start
     def order(flow):
+        with pytest.raises(StepError) as earlier:
+            flow.step("mail", fail, attempts=1)
         try:
             flow.receive("shipped")
         except Cancelled as cancel:
             try:
-                flow.step("refund", fail, attempts=1, cancellable=not cleanup)
+                if not cleanup:
+                    raise earlier.value
+                flow.step("refund", fail, attempts=1, cancellable=False)
             except StepError as failure:
                 if join == "group":
                     raise groups.BaseExceptionGroup("both", [cancel, failure]) from None

@@ -336,18 +336,17 @@ class AsyncAlmanac:
         partitions: int | None = None,
         retention: Duration | None = None,
         dedup_window: Duration | None = None,
-        update: bool = False,
     ) -> None:
-        """Create a topic. If it exists with other settings, warn or `update` them."""
+        """Create a topic, or apply the stated settings to it. Its `partitions` cannot change."""
         settings = {"retention_ms": optional_ms(retention), "dedup_window_ms": optional_ms(dedup_window)}
-        await topics.create_topic(self._session, name, partitions, settings, update=update)
+        await topics.create_topic(self._session, name, partitions, settings)
 
     async def create_group(
         self,
         topic: str,
         group: str,
         *,
-        ordered: bool = False,
+        ordered: bool | None = None,
         ack_deadline: Duration | None = None,
         max_attempts: int | None = None,
         max_deliveries: int | None = None,
@@ -357,9 +356,8 @@ class AsyncAlmanac:
         rate_events: float | None = None,
         key_in_flight: int | None = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
-        update: bool = False,
     ) -> None:
-        """Create a consumer group. If it exists with other settings, warn or `update` them.
+        """Create a consumer group, or apply the stated settings to it, apart from `start`.
 
         `max_in_flight` and `rate_events` (per second) limit all workers together, and
         `key_in_flight` limits the jobs of each ordering key.
@@ -368,7 +366,6 @@ class AsyncAlmanac:
             if count is not None and (not isinstance(count, int) or count < 0):
                 raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
         policy = api.GroupPolicy(
-            mode=api.GROUP_MODE_ORDERED if ordered else api.GROUP_MODE_SHARED,
             ack_deadline_ms=optional_ms(ack_deadline),
             max_attempts=max_attempts,
             max_deliveries=max_deliveries,
@@ -378,12 +375,14 @@ class AsyncAlmanac:
             rate_events=rate_events,
             key_in_flight=key_in_flight,
         )
+        if ordered is not None:
+            policy.mode = api.GROUP_MODE_ORDERED if ordered else api.GROUP_MODE_SHARED
         if isinstance(start, datetime):
             position = api.GroupStart(at_ms=time_ms(start))
         else:
             position = api.GroupStart(rule=_choose("start", start, _START_RULES))
         request = api.GroupsCreateRequest(topic=topic, group=group, start=position, policy=policy, if_not_exists=True)
-        await topics.create_group(self._session, request, update=update)
+        await topics.create_group(self._session, request)
 
     # Events
 

@@ -22,7 +22,7 @@ from almanac._events.events import NewEvent
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
 from almanac._tasks import serve
-from almanac._tasks.settings import QueueOptions
+from almanac._tasks.settings import QueueOptions, QueueSpec
 from almanac._transport.http import TLS
 from almanac._worker import signals
 from almanac._worker.answer import HandlerFailure
@@ -261,10 +261,14 @@ def start_serving(
     serve.check_queues(client, specs)
 
     def start(on_threads: _OnThreads) -> AsyncWorker:
-        sources = [serve.source(spec, on_threads(partial(serve.run_blocking, spec))) for spec in specs]
+        sources = [serve.source(spec, on_threads(partial(_run_task, spec))) for spec in specs]
         return client._start_worker(sources, concurrency, name, stop_timeout)
 
     return run(_start(start, ThreadPool(concurrency, "almanac-tasks", finish_at_exit=False)))
+
+
+def _run_task(queue: QueueSpec, job: BlockingJob) -> object:
+    return serve.run_blocking(queue, job, job._async)
 
 
 async def _start(start: Callable[[_OnThreads], AsyncWorker], threads: ThreadPool) -> Worker:

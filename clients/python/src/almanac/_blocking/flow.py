@@ -2,7 +2,6 @@
 
 import asyncio
 import contextvars
-import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -17,7 +16,6 @@ from almanac._core.values import Duration
 from almanac._core.verdicts import Suspended
 from almanac._events.records import JobError
 from almanac._tasks.serve import current_job
-from almanac._worker.failures import calling_frame
 from almanac._worker.frameworks import Frameworks
 from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Child, Runner, Signal, StepCall, WorkflowCodec
@@ -32,10 +30,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-logger = logging.getLogger("almanac")
-
 # Unlike the current job, this is not set in middleware, which has no steps.
-_current_workflow: contextvars.ContextVar[BlockingJob | None] = contextvars.ContextVar("almanac_workflow", default=None)
+_current_flow: contextvars.ContextVar["Flow | None"] = contextvars.ContextVar("almanac_flow", default=None)
 
 
 class Flow(BaseFlow):
@@ -209,15 +205,19 @@ class Flow(BaseFlow):
 
     def _run_step(self, call: StepCall, argument: object) -> Outcome:
         with self._inside(call):
-            return self._codec.dump_step(self._job, call, call_blocking(call.function, argument))
+            return self._codec.dump_step(call, call_blocking(call.function, argument))
 
 
-def warn_if_enqueue_repeats() -> None:
-    job = _current_workflow.get()
-    if job and not job._current_step_key():
-        logger.warning(
-            "%r enqueues outside a step, so every replay does it again; use flow.step%s", job, calling_frame()
-        )
+def refuse_enqueue_outside_step() -> None:
+    flow = _current_flow.get()
+    # Other threads, such as that of the logging handlers, only have a copy of the context.
+    if flow is None or flow._thread != threading.get_ident() or flow._job._current_step_key():
+        return
+    flow._note_misuse(
+        "the workflow enqueues outside a step, which every replay would repeat; "
+        'write flow.step("name", lambda: task.enqueue(...).id), or use flow.run_all'
+    )
+    raise Suspended
 
 
 def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> object:
@@ -229,13 +229,13 @@ def run_workflow(function: Callable[..., object], codec: WorkflowCodec) -> objec
     bound = flow._bind(function)
     value = None
     failure: BaseException | None
-    token = _current_workflow.set(job)
+    token = _current_flow.set(flow)
     try:
         value = call_blocking(bound, flow)
         failure = flow._check_return(value)
     except BaseException as error:
         failure = error
-    _current_workflow.reset(token)
+    _current_flow.reset(token)
     run(attempt.finish(failure))
     attempt.raise_verdict()
     return value

@@ -7,7 +7,6 @@ from typing import Any, ParamSpec, TypeVar
 from almanac._blocking.bridge import Wrapper, blocking, direct, iterating, run_with_callback
 from almanac._core.callbacks import call_blocking
 from almanac._core.misuse import bind_step, invoke_step
-from almanac._core.verdicts import Suspended
 from almanac._events import records
 from almanac._events.job import Job
 from almanac._steps.async_job import AsyncJob
@@ -60,15 +59,6 @@ class BlockingJob(Job, Wrapper[AsyncJob]):
         value: T = run_with_callback(partial(self._async._transaction, name), body)
         return value
 
-    def _raise_if_halted(self) -> None:
-        """Raise what has ended the attempt, although the handler has caught it and returned."""
-        self._raise_if_timed_out()
-        attempt = self._async._attempt
-        if attempt and attempt.suspension:
-            raise Suspended
-        if attempt and attempt.refusal is not None:
-            raise attempt.refusal
-
     def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
         with self._inside_step(self._async._key_of(name)):
-            return records.encode_step(self, name, call_blocking(function, argument, is_step=True))
+            return records.encode_step(name, call_blocking(function, argument, is_step=True))

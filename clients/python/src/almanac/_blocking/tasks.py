@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._blocking.bridge import Wrapper, blocking, run
-from almanac._blocking.flow import Flow, run_workflow, warn_if_enqueue_repeats
+from almanac._blocking.flow import Flow, refuse_enqueue_outside_step, run_workflow
 from almanac._blocking.job import Transaction
 from almanac._blocking.jobs import Jobs
 from almanac._core.callbacks import check_handler
@@ -19,11 +19,11 @@ from almanac._events.records import SignalOutcome
 from almanac._events.results import within
 from almanac._tasks import outbox
 from almanac._tasks.codec import Codec
-from almanac._tasks.database import DatabaseOption, database_of, execute
+from almanac._tasks.database import DatabaseOption, Statement, database_of, execute
 from almanac._tasks.handle import AsyncHandle, check_force
 from almanac._tasks.queue import AsyncQueue
 from almanac._tasks.settings import TaskOptions
-from almanac._tasks.task import BaseTask, Call, assign_id, check_decorated, publish
+from almanac._tasks.task import BaseTask, Call, Send, assign_id, check_decorated, publish
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -105,27 +105,34 @@ class Task(BaseTask[P, R, Transaction]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Create a job with these arguments, which are stored as JSON."""
-        warn_if_enqueue_repeats()
+        refuse_enqueue_outside_step()
         event = self._event(args, kwargs)
         job = assign_id(self._queue, event)
         duplicate = None
         if self._database:
-            execute(self._database, outbox.publish(job.queue, event))
+            self._execute(outbox.publish(job.queue, event))
         else:
             transaction = self._transaction._async if self._transaction else None
-            duplicate = run(publish(self._queue, event, transaction))
+            duplicate = self._send(partial(publish, self._queue, event, transaction))
         return Handle(self._handle(job, duplicate))
 
     def signal_or_start(self, name: str, value: object, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Send a signal to the workflow with the `id` of `using`. Start it first if necessary.
 
-        Only a new job gets the arguments, and its handle has `duplicate` false. A workflow that is
-        dead or cancelling gets no signal, and the call fails with `workflow_dead` or
-        `workflow_cancelling`. A signal that arrives after the function's last `receive`, but before
-        the job's end, stays unread.
+        A new job gets the arguments, and its handle has `duplicate` false. If the function returns
+        before it has received the signal, the job restarts with them. A workflow that is dead or
+        cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
-        warn_if_enqueue_repeats()
-        return Handle(run(self._prepare_signal_or_start(name, value, args, kwargs)))
+        refuse_enqueue_outside_step()
+        job, send = self._prepare_signal_or_start(name, value, args, kwargs)
+        return Handle(self._handle(job, self._send(send)))
+
+    def _send(self, send: Send) -> bool | None:
+        """A framework can delay this, and `_execute`, until its transaction commits."""
+        return run(send())
+
+    def _execute(self, statement: Statement) -> None:
+        execute(self._database, statement)
 
 
 class Queue(Wrapper[AsyncQueue]):
@@ -202,5 +209,5 @@ class Queue(Wrapper[AsyncQueue]):
 
     def enqueue_many(self, calls: Iterable[Call[R]]) -> list[Handle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
-        warn_if_enqueue_repeats()
+        refuse_enqueue_outside_step()
         return [Handle(handle) for handle in run(self._async.enqueue_many(list(calls)))]

@@ -1,34 +1,29 @@
-"""Warns about values that JSON accepts, but returns as something that behaves differently."""
+"""Finds the values that JSON accepts, but returns as others.
 
-from collections.abc import Hashable
-from enum import Enum
+A tuple becomes a list, and an enum's member becomes its value. Neither counts, because the data is
+the same.
+"""
 
-from almanac._core.warnings import warn_once
+import builtins
+from typing import Any
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 
-
-def warn_about_losses(what: str, value: object, origin: Hashable) -> None:
-    """Warn once for each origin and type. The value must have been encoded, to rule out a cycle."""
-    for loss in _losses(value):
-        warn_once(f"JSON changes {what}: {loss}", cause=(origin, loss))
+DICTS: tuple[Any, ...] = dict, getattr(builtins, "frozendict", dict)  # The second is new in Python 3.15.
 
 
-def _losses(root: object) -> set[str]:
-    losses = set()
-    values = [root]
+def find_loss(what: str, root: object) -> str:
+    """Describe how JSON would change a value. It must have been encoded, to rule out a cycle."""
+    values: list[Any] = [root]
     for value in values:
         if type(value) in _SCALARS:
             continue
-        if isinstance(value, Enum):
-            losses.add(f"a member of {type(value).__name__} becomes its value; pass `.value`")
-        elif isinstance(value, dict):
+        if isinstance(value, DICTS):
             values.extend(value.values())
-            for key_type in set(map(type, value)) - {str}:
-                if issubclass(key_type, Enum) or not issubclass(key_type, str):
-                    losses.add(f"{key_type.__name__} keys become str; use str keys, or a list of pairs")
+            for key in value:
+                if not isinstance(key, str):
+                    problem = f"{type(key).__name__} keys would become str"
+                    return f"{what} cannot be stored as JSON: {problem}; use str keys, or `list(mapping.items())`"
         elif isinstance(value, list | tuple):
             values.extend(value)
-            if hasattr(value, "_fields"):
-                losses.add(f"a {type(value).__name__} becomes a list without its names; pass `._asdict()`")
-    return losses
+    return ""

@@ -4,15 +4,32 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
-from types import MethodType
+from types import MethodType, SimpleNamespace
+from typing import Any, get_type_hints
 
 if sys.version_info >= (3, 14):
-    from annotationlib import Format
+    from annotationlib import Format, get_annotations
 
-    # By default, it evaluates the annotations, whose names may exist only for the type checker.
-    _signature = partial(inspect.signature, annotation_format=Format.STRING)
+    # By default, they evaluate all annotations, whose names may exist only for the type checker.
+    signature = partial(inspect.signature, annotation_format=Format.STRING)
+    _annotations = partial(get_annotations, format=Format.FORWARDREF)
 else:
-    _signature = inspect.signature
+    signature = inspect.signature
+
+    def _annotations(function: object) -> dict[str, Any]:
+        return getattr(function, "__annotations__", {})
+
+
+def annotation_of(function: Callable[..., object], name: str) -> Any:
+    """Resolve one annotation of a function, whatever the others are. It is Any if it is missing."""
+    annotations = _annotations(function)
+    if name not in annotations:
+        return Any
+    # These are the other attributes that `get_type_hints` reads.
+    names = "__code__", "__defaults__", "__kwdefaults__", "__type_params__"
+    view = SimpleNamespace(**{each: getattr(function, each) for each in names if hasattr(function, each)})
+    view.__annotations__ = {name: annotations[name]}
+    return get_type_hints(view, getattr(inspect.unwrap(function), "__globals__", {}), include_extras=True)[name]
 
 
 def check_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> None:
@@ -23,7 +40,7 @@ def check_arguments(function: Callable[..., object], args: Sequence[object], kwa
 def rejects_arguments(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
     """Report whether the arguments certainly do not fit. No cache keeps the function alive."""
     try:
-        _signature(function, follow_wrapped=False).bind(*args, **kwargs)
+        signature(function, follow_wrapped=False).bind(*args, **kwargs)
     except TypeError:
         return True
     except ValueError:  # Some built-in functions have no signature.
@@ -34,7 +51,7 @@ def rejects_arguments(function: Callable[..., object], args: Sequence[object], k
 def accepts_keyword(function: Callable[..., object], name: str) -> bool:
     """Report whether a function with a signature has this parameter, or takes any keyword."""
     try:
-        _signature(function, follow_wrapped=False).bind_partial(**{name: None})
+        signature(function, follow_wrapped=False).bind_partial(**{name: None})
     except TypeError:
         return False
     return True
@@ -43,7 +60,7 @@ def accepts_keyword(function: Callable[..., object], name: str) -> bool:
 def without_flow(workflow: Callable[..., object]) -> Callable[..., object]:
     """Return a view of a workflow's function with only the parameters that its jobs supply."""
     try:
-        _signature(workflow, follow_wrapped=False).bind_partial("flow")
+        signature(workflow, follow_wrapped=False).bind_partial("flow")
     except TypeError:
         raise TypeError("a workflow's function must take the flow as its first parameter") from None
     return MethodType(workflow, "flow")  # Unlike `partial`, it keeps the annotations.
@@ -52,4 +69,4 @@ def without_flow(workflow: Callable[..., object]) -> Callable[..., object]:
 @lru_cache(maxsize=4096)
 def _check_shape(function: Callable[..., object], count: int, names: tuple[str, ...]) -> None:
     # A decorator may supply some of the arguments of the function that it wraps.
-    _signature(function, follow_wrapped=False).bind(*range(count), **dict.fromkeys(names))
+    signature(function, follow_wrapped=False).bind(*range(count), **dict.fromkeys(names))

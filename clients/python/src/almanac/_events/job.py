@@ -80,6 +80,7 @@ class Job(HasPayload):
         self._continues_after_timeout = False  # A workflow has stored the outcome of the step.
         self._step_timeouts: dict[str, str] = {}  # the errors of the steps that are over time, by key
         self._error_is_final: bool | None = None  # set once an error is on its way to the worker
+        self._is_last = False  # whether `last_attempt` has promised that a failure is final
         self._error_note = ""  # follows the first line of its stored error
 
     @property
@@ -103,13 +104,18 @@ class Job(HasPayload):
         then true after `GiveUp`, and false after `Snooze`. A job that dies of crashes reaches no
         handler. In a workflow, catch `StepError` instead. A worker without tasks does not know its
         group's limit, so the value is always false there.
+
+        Once it was true, a failure of a task is final, even after a further step.
         """
-        return self._is_out_of_attempts if self._error_is_final is None else self._error_is_final
+        is_last = self._is_out_of_attempts if self._error_is_final is None else self._error_is_final
+        if is_last and not self.is_workflow:  # The failure of a workflow's step must reach its function.
+            self._is_last = True
+        return is_last
 
     @property
     def _is_out_of_attempts(self) -> bool:
         """Whether one more failure exhausts the job's attempts."""
-        return self._limits.exhausted(self.failures + 1)
+        return self._is_last or self._limits.exhausted(self.failures + 1)
 
     @property
     def due(self) -> datetime:

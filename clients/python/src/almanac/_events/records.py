@@ -9,11 +9,10 @@ from typing import Any, Literal, TypeVar
 
 from almanac import api
 from almanac._core.errors import AlmanacError
-from almanac._core.json import warn_about_losses
+from almanac._core.json import find_loss
 from almanac._core.values import decode_time, encode_json
 from almanac._core.verdicts import GiveUp
 from almanac._events.events import enum_names
-from almanac._events.job import Job
 
 E = TypeVar("E", bound=Exception)
 
@@ -107,19 +106,17 @@ def encode(what: str, value: object, limit: int = MAX_VALUE_BYTES) -> bytes:
     encoded = encode_json(what, value)
     if len(encoded) > limit:
         raise over_limit(ValueError(f"{what} has {len(encoded)} bytes, but the limit is {limit}"))
+    if loss := find_loss(what, value):
+        raise TypeError(loss)
     return encoded
 
 
-def encode_step(job: Job, name: str, value: object) -> bytes:
+def encode_step(name: str, value: object) -> bytes:
     """Give up on an error, because a retry would repeat the step's effects only to fail again."""
-    what = f"the value of the step {name!r}"
     try:
-        encoded = encode(what, value)
+        return encode(f"the value of the step {name!r}", value)
     except Exception as error:
         raise over_limit(GiveUp(str(error))) from error
-    # The names of steps often contain an index or an ID, so they do not count as origins.
-    warn_about_losses(f"{what} of {job.task or job.topic}", value, origin=("step", job.topic, job.task))
-    return encoded
 
 
 def encode_progress(value: object) -> bytes:
@@ -140,9 +137,7 @@ def decode_signal_outcome(response: api.RecordsSignalResponse) -> SignalOutcome:
 
 def encode_signal(topic: str, event: api.EventRef, name: str, value: object) -> api.RecordsSignalRequest:
     check_name(name)
-    what = f"the signal {name!r}"
-    encoded = encode(what, value)
-    warn_about_losses(what, value, origin=("signal", topic))
+    encoded = encode(f"the signal {name!r}", value)
     return api.RecordsSignalRequest(topic=topic, event=event, name=name, value=encoded)
 
 

@@ -8,9 +8,10 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from almanac import api
 from almanac._core.callbacks import call_async
+from almanac._core.coroutines import Coroutines, find_unawaited, tracked
 from almanac._core.errors import AlmanacError
 from almanac._core.misuse import bind_step, invoke_step, marking_misuse
-from almanac._core.verdicts import GiveUp, JobLost
+from almanac._core.verdicts import GiveUp, JobLost, Suspended
 from almanac._events import records
 from almanac._events.job import Job
 from almanac._steps.held_job import HeldJob
@@ -57,16 +58,19 @@ class AsyncJob(Job):
         self._on_stuck: Callable[[BaseException], object] = lambda verdict: None
         """Ends a blocking handler with a verdict, although its thread is still in a step."""
         self._abandoned: list[asyncio.Future[Any]] = []
+        self._coroutines: Coroutines = []
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @tracked
     async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function at least once, and store its value. Later attempts get that value."""
         bound = bind_step(function, *args, **kwargs)
         return await self._step(name, partial(self._call_in_step, name, lambda _: bound()))
 
+    @tracked
     async def transaction(self, name: str, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         """Run a transaction as a step. Its writes and its value commit together, exactly once.
 
@@ -136,7 +140,7 @@ class AsyncJob(Job):
 
     async def _call_in_step(self, name: str, function: Callable[[T], Awaitable[object]], argument: T) -> bytes:
         with self._inside_step(self._key_of(name)):
-            return records.encode_step(self, name, await call_async(function, argument, is_step=True))
+            return records.encode_step(name, await call_async(function, argument, is_step=True))
 
     def _key_of(self, name: str) -> str:
         assert self._attempt
@@ -147,6 +151,8 @@ class AsyncJob(Job):
             raise records.over_limit(GiveUp(f"a workflow must make the call {name!r} through its flow, not its job"))
         if self._closed:
             report_skip(self, name, self._attempt)
+            # The worker may not have answered yet.
+            self._refuse_success(f"the handler has returned before its step {name!r}; await every step")
         return self._open()
 
     def _open(self) -> Attempt:
@@ -182,8 +188,28 @@ class AsyncJob(Job):
         if isinstance(work, asyncio.Task):
             asyncio._unregister_task(work)  # `asyncio.run` would wait for it forever.
 
+    def _raise_if_halted(self) -> None:
+        """Raise what ends the attempt, although the handler has returned."""
+        self._raise_if_timed_out()
+        self._check_awaited()
+        if self._attempt and self._attempt.suspension:
+            raise Suspended
+        if self._attempt and self._attempt.refusal is not None:
+            raise self._attempt.refusal
+
+    def _check_awaited(self) -> None:
+        # A failure can keep the handler from the calls that it has prepared.
+        if not self._failed_steps and (problem := find_unawaited("job", self._coroutines)):
+            self._refuse_success(problem)
+
+    def _refuse_success(self, problem: str) -> None:
+        attempt = self._ensure_attempt()
+        if attempt.refusal is None:
+            attempt.refusal = RuntimeError(problem)
+
     async def _close(self) -> None:
         self._closed = True
+        self._check_awaited()
         if self._attempt:
             await self._attempt.close()
 

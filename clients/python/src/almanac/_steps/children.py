@@ -91,11 +91,11 @@ def ref_of(prefix: str, index: int, key: bytes) -> api.EventRef:
 async def read_ended(
     session: Session, topic: str, group: str, refs: dict[int, api.EventRef]
 ) -> dict[int, api.JobRecord]:
-    """Return the records of the children that have ended, by their indexes."""
+    """Return the records of the children that have ended and no longer run, by their indexes."""
     ended: dict[int, api.JobRecord] = {}
     while indexes := [index for index in refs if index not in ended]:
         events = [refs[index] for index in indexes]
-        request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0)
+        request = api.RecordsAwaitRequest(topic=topic, group=group, events=events, wait_ms=0, await_attempts=True)
         response = await session.call(api.Records.Await, request, patient=True)
         ended.update((indexes[record.index], record) for record in response.records)
         if not (response.incomplete and response.records):  # A slow range can wait for the next check.

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from almanac._core.signatures import check_arguments
@@ -10,11 +10,13 @@ from almanac._core.values import encode_json
 from almanac._core.verdicts import GiveUp
 from almanac._events import records
 from almanac._events.job import Job
-from almanac._tasks.conversion import Arguments, Converter
-from almanac._tasks.format import decode_arguments, encode_arguments
+from almanac._tasks.conversion import Arguments, Converter, JsonArguments
+from almanac._tasks.format import BYTES_HEADER, decode_arguments
 from almanac._tasks.unset import Unset, read_unset
 from almanac._workflows.calls import StepCall
-from almanac._workflows.history import Outcome, Restart
+from almanac._workflows.history import Outcome, Restart, StoredArguments
+
+_MAX_PINNED_BYTES = records.MAX_VALUE_BYTES - 16 * 1024  # The entry also has the first call.
 
 
 @dataclass(frozen=True)
@@ -24,45 +26,80 @@ class Codec:
     """It has the parameters that the arguments must fit."""
     converter: Converter
 
+    def lenient(self) -> "Codec":
+        return replace(self, converter=self.converter.lenient())
+
     def load_job(self, job: Job) -> Arguments:
         """Return the arguments of the job's event, or raise `GiveUp`."""
+        if job.headers.get(BYTES_HEADER) == b"base64":
+            with reading_arguments(self.name):
+                self.converter.check_base64()
         return self._load(job.payload, read_unset(job.headers, job.payload))
 
-    def load_restart(self, restart: Restart) -> Arguments:
-        """Return the arguments of a later run, or raise `GiveUp`."""
-        return self._load(encode_json("the arguments", restart.get("args", {})), restart.get("unset", {}))
+    def load_run(self, job: Job, stored: StoredArguments | None) -> Arguments:
+        """Return the arguments that a history has, or else the job's, or raise `GiveUp`."""
+        if not stored:
+            return self.load_job(job)
+        return self._load(encode_json("the arguments", stored.get("args", {})), stored.get("unset", {}))
 
-    def warn_about_replays(self, job: Job, first: Arguments) -> None:
-        self.converter.warn_about_replays(first, lambda: self.load_job(job))
+    def pin(self, job: Job, restart: Restart | None, loaded: Arguments) -> StoredArguments | None:
+        """Return what a history must store for each replay to get the `loaded` arguments.
+
+        For example, Pydantic generates a default each time that it loads the arguments.
+        """
+        try:
+            dumped = self.converter.dump_loaded(loaded)
+            if not (dumped and (dumped.args or dumped.kwargs)):
+                return None
+            stored = self._stored(dumped)
+            sent = restart.get("args") if restart else records.decode(job.payload)
+            if stored["args"] == sent:
+                return None
+            records.encode("the completed form", stored, _MAX_PINNED_BYTES)
+        except Exception as error:  # A serializer can raise anything.
+            if not self.converter.differ(loaded, self.load_run(job, restart)):
+                return None
+            raise GiveUp(
+                f"the arguments of {self.name} would differ in each replay; let the caller send generated defaults "
+                f"such as IDs and times, or create them in a step, because they cannot be stored: {error}"
+            ) from error
+        return stored
 
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart:
         try:
             check_arguments(self.function, args, kwargs)
         except TypeError as error:
             raise TypeError(f"the arguments of restart do not fit the workflow {self.name}: {error}") from None
-        dumped = self.converter.dump_arguments(args, kwargs)
-        restart = Restart(run=run, args=records.decode(encode_arguments(self.name, dumped.args, dumped.kwargs)))
-        if dumped.unset:
-            restart["unset"] = dumped.unset
-        return restart
+        return {"run": run, **self._stored(self.converter.dump_arguments(args, kwargs))}
 
-    def dump_step(self, job: Job, call: StepCall, value: object) -> Outcome:
+    def dump_step(self, call: StepCall, value: object) -> Outcome:
         """Return the fields for a step's value. Only one that JSON refuses is converted."""
         try:
-            return _fields_of(records.encode_step(job, call.name, value))
+            return _fields_of(records.encode_step(call.name, value))
         except GiveUp as error:
             if not isinstance(error.__cause__, TypeError):  # For example, the value is too large.
                 raise
             refusal = error
         try:
-            # The names of steps often contain an index or an ID, so the warnings omit them.
-            form = self.converter.dump_step(f"the value of a step of {self.name}", call.annotated, value)
+            # The names of steps often contain an index or an ID, so a warning omits them.
+            form, unset = self.converter.dump_step(f"the value of a step of {self.name}", call.annotated, value)
         except Exception as error:
             raise records.over_limit(GiveUp(f"{refusal}; {error}")) from error
-        return _fields_of(records.encode_step(job, call.name, form)) | Outcome(converted=True)
+        fields = _fields_of(records.encode_step(call.name, form)) | Outcome(converted=True)
+        return fields | Outcome(unset=unset) if unset else fields
 
     def load_step(self, call: StepCall, value: object) -> Any:
-        return self.converter.load_step(call.annotated, value)
+        assert call.outcome
+        return self.converter.load_step(call.annotated, value, call.outcome.get("unset", {}))
+
+    def _stored(self, dumped: JsonArguments) -> StoredArguments:
+        payload, loss = dumped.encode(self.name)
+        if loss:
+            raise TypeError(loss)
+        stored = StoredArguments(args=records.decode(payload))
+        if dumped.unset:
+            stored["unset"] = dumped.unset
+        return stored
 
     def _load(self, payload: bytes, unset: Unset) -> Arguments:
         with reading_arguments(self.name):

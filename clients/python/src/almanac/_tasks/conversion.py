@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from almanac._core.json import find_loss
+from almanac._tasks.format import encode_arguments
 from almanac._tasks.unset import Unset
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
@@ -12,6 +14,15 @@ class JsonArguments(NamedTuple):
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     unset: Unset
+    loss: str = ""
+    """Describes how the arguments would change, if they would."""
+    has_text_bytes: bool = False
+    """Whether bytes have become their UTF-8 text."""
+
+    def encode(self, task: str) -> tuple[bytes, str]:
+        """Return the payload, and the reason to refuse it, if there is one."""
+        payload = encode_arguments(task, self.args, self.kwargs)
+        return payload, self.loss or find_loss(f"the arguments of {task}", [*self.args, *self.kwargs.values()])
 
 
 class Converter:
@@ -23,14 +34,26 @@ class Converter:
     def check(self) -> None:
         """Raise an error if no job of the task could be converted."""
 
+    def lenient(self) -> "Converter":
+        """Return a converter that reads as 0.5.0 did, for a workflow that has started under it."""
+        return self
+
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
         return JsonArguments(args, kwargs, unset={})
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
         return args, kwargs
 
-    def warn_about_replays(self, first: Arguments, load: Callable[[], Arguments]) -> None:
-        """Warn if the loaded arguments of a workflow may be others, or invalid, in a replay."""
+    def check_base64(self) -> None:
+        """Raise TypeError if the task would misread a caller whose bytes are base64."""
+
+    def dump_loaded(self, loaded: Arguments) -> JsonArguments | None:
+        """Write a workflow's arguments with what `load_arguments` has added, if it can add any."""
+        return None
+
+    def differ(self, first: Arguments, second: Arguments) -> bool:
+        """Compare two results of `load_arguments`."""
+        return False
 
     def dump_result(self, value: object) -> object:
         return value
@@ -38,11 +61,11 @@ class Converter:
     def load_result(self, value: object) -> Any:
         return value
 
-    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> object:
+    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> tuple[object, Unset]:
         """Convert a value of a workflow's step that JSON refuses, or else return it unchanged."""
-        return value
+        return value, {}
 
-    def load_step(self, function: Callable[..., Any], value: object) -> Any:
+    def load_step(self, function: Callable[..., Any], value: object, unset: Unset) -> Any:
         """Convert back what `dump_step` has converted."""
         return value
 

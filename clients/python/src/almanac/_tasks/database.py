@@ -12,7 +12,6 @@ from typing import Any, Literal, Protocol, TypedDict
 
 from almanac._core.errors import causes_of
 from almanac._core.options import check_options
-from almanac._core.warnings import warn_once
 
 
 class _HasCursor(Protocol):
@@ -114,8 +113,8 @@ def database_of(transaction: object, options: DatabaseOption) -> Connection | No
     database = options.get("database")
     check_destination(transaction, database)
     if "database" in options and not (database or transaction):
-        warn_once(
-            "`database` is None, so the call takes effect at once, and survives a rollback; "
+        raise TypeError(
+            "`database` is None, so the call would take effect at once, and survive a rollback; "
             "pass the connection or session of your transaction, or omit the option"
         )
     return database

@@ -6,11 +6,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from almanac._core.json import warn_about_losses
 from almanac._core.values import encode_json
 
 GROUP = "workers"
 CRON_HEADER = "task-cron"
+BYTES_HEADER = "task-bytes"
+"""How the caller has written bytes: as `text` or as `base64`. No reader could tell them apart."""
 
 
 def new_id() -> str:
@@ -19,10 +20,7 @@ def new_id() -> str:
 
 
 def encode_arguments(task: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    what = f"the arguments of {task}"
-    payload = encode_json(what, {"args": args, "kwargs": kwargs} if kwargs else {"args": args})
-    warn_about_losses(what, [*args, *kwargs.values()], origin=what)
-    return payload
+    return encode_json(f"the arguments of {task}", {"args": args, "kwargs": kwargs} if kwargs else {"args": args})
 
 
 def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:

@@ -1,29 +1,23 @@
 """Converts a task's values by its annotations. Only a queue with `pydantic=True` imports it."""
 
+import copy
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
-from types import SimpleNamespace
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, TypeVar
 
 import pydantic
 from pydantic.fields import FieldInfo
 from typing_extensions import Self  # Pydantic depends on it.
 
+from almanac._core.signatures import annotation_of, signature
 from almanac._core.warnings import warn_once
 from almanac._tasks.conversion import Arguments, Converter, JsonArguments
-from almanac._tasks.pydantic_values import (
-    Adapter,
-    Dumped,
-    differ,
-    dump,
-    dump_untyped,
-    load,
-    mark_unset,
-    unset_tree,
-    warn_about_future,
-)
-from almanac._tasks.unset import Unset, warn_about_unset
+from almanac._tasks.pydantic_reading import Reader, respell
+from almanac._tasks.pydantic_schemas import has_text_bytes, warn_about_future
+from almanac._tasks.pydantic_values import Adapter, Dumped, differ, dump, dump_untyped, load, mark_unset, unset_tree
+from almanac._tasks.unset import Unset
 
 if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
     raise ImportError(f"pydantic=True needs Pydantic 2.11 or later, but found {pydantic.VERSION}")
@@ -40,8 +34,8 @@ class _ByValue(Converter):
         self._task = task
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
-        what = f"the arguments of {self._task}"
-        return JsonArguments(dump_untyped(what, args), dump_untyped(what, kwargs), unset={})
+        dump_one = partial(dump_untyped, f"the arguments of {self._task}")
+        return _join(list(map(dump_one, args)), {keyword: dump_one(value) for keyword, value in kwargs.items()})
 
 
 class _ByAnnotation(Converter):
@@ -51,78 +45,97 @@ class _ByAnnotation(Converter):
         self._task = task
         self._function = function
         self._decorated = hasattr(function, "__wrapped__")
-        self._adapters: dict[str, Adapter] = {}
+        self._adapters: dict[str, Adapter | None] = {}
+        self._readers: dict[str, Reader] = {}
         self._checked_for_future: set[str] = set()
+        self._is_strict = True
 
     def check(self) -> None:
         # A decorator may supply arguments, such as a session, whose types Pydantic cannot handle.
-        for name in ["return"] if self._decorated else self._annotations:
-            if name == "return" or name in self._signature.parameters:  # A workflow's flow is neither.
-                self._adapter(name)
+        for name in ["return"] if self._decorated else [*self._signature.parameters, "return"]:
+            self._adapter(name)
         for name, parameter in self._signature.parameters.items():
             if isinstance(parameter.default, FieldInfo) and not self._decorated:
                 raise TypeError(f"the parameter {name!r} of {self._task} must have its Field in Annotated[...]")
 
+    def lenient(self) -> Converter:
+        lenient = copy.copy(self)
+        lenient._is_strict = False
+        return lenient
+
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> JsonArguments:
         self._check_positions(args, kwargs, allow_defaults=False)
-        by_position, by_keyword = self._convert_arguments(self._dump, args, kwargs)
-        unset = {
-            "args": unset_tree({position: dumped.unset for position, dumped in enumerate(by_position)}),
-            "kwargs": unset_tree({keyword: dumped.unset for keyword, dumped in by_keyword.items()}),
-        }
-        return JsonArguments(
-            [dumped.form for dumped in by_position],
-            {keyword: dumped.form for keyword, dumped in by_keyword.items()},
-            unset_tree(unset),
-        )
+        return _join(*self._convert_arguments(self._validate_and_dump, args, kwargs))
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], unset: Unset) -> Arguments:
+        if kwargs and self._is_strict:
+            kwargs = respell(kwargs, self._keywords(len(args)))
         # A deploy may have added a parameter with a default since the job was enqueued.
         self._check_positions(args, kwargs, allow_defaults=True)
         args, kwargs = self._convert_arguments(self._load, args, kwargs)
         mark_unset({"args": args, "kwargs": kwargs}, unset)
         return args, kwargs
 
-    def warn_about_replays(self, first: Arguments, load: Callable[[], Arguments]) -> None:
+    def check_base64(self) -> None:
+        if self._is_strict and self._has_text_bytes:
+            raise TypeError("the caller sends bytes as base64; annotate pydantic.Base64Bytes instead of bytes")
+
+    def dump_loaded(self, loaded: Arguments) -> JsonArguments:
         for name, adapter in self._adapters.copy().items():  # Another thread may add one.
-            if name != "return" and name not in self._checked_for_future:
+            if adapter and name != "return" and name not in self._checked_for_future:
                 self._checked_for_future.add(name)
-                warn_about_future(f"the argument {name!r} of {self._task}", adapter)
-        try:
-            is_stable = not differ(first, load())
-        except Exception:  # A validator can raise anything, and the first load was valid.
-            is_stable = False
-        if not is_stable:
-            warn_once(
-                f"The arguments of {self._task} differ each time that Pydantic loads them, and so in each replay; "
-                "let the caller send generated defaults such as IDs and times, or create them in a step"
-            )
+                warn_about_future(self._describe(name), adapter)
+        return _join(*self._convert_arguments(self._dump, *loaded))
+
+    def differ(self, first: Arguments, second: Arguments) -> bool:
+        return differ(first, second)
 
     def dump_result(self, value: object) -> object:
-        dumped = self._dump("return", value)
+        dumped = _unchanged(self._validate_and_dump("return", value))
         if dumped.unset:
-            warn_about_unset(f"the result of {self._task}", "a result stores only their values")
+            warn_once(
+                f"The result of {self._task} stores the defaults of its unset fields, so they arrive as set; "
+                "for a partial update, annotate `dict`, and return `model_dump(exclude_unset=True)`"
+            )
         return dumped.form
 
     def load_result(self, value: object) -> Any:
         return self._load("return", value)
 
-    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> object:
+    def dump_step(self, what: str, function: Callable[..., Any], value: object) -> tuple[object, Unset]:
         adapter = _result_adapter(function)
         warn_about_future(what, adapter)
-        dumped = dump(what, adapter, adapter.validate_python(value))
-        if dumped.unset:
-            warn_about_unset(what, "a step stores only their values")
-        return dumped.form
+        dumped = _unchanged(dump(what, adapter, adapter.validate_python(value)))
+        return dumped.form, dumped.unset
 
-    def load_step(self, function: Callable[..., Any], value: object) -> Any:
-        return load(_result_adapter(function), value)
+    def load_step(self, function: Callable[..., Any], value: object, unset: Unset) -> Any:
+        adapter = _result_adapter(function)
+        loaded = load(adapter, Reader(adapter.core_schema).prepare(value) if self._is_strict else value)
+        mark_unset(loaded, unset)
+        return loaded
 
     @cached_property
-    def _annotations(self) -> dict[str, Any]:
-        """The first use resolves them, because they may name classes that follow the task."""
+    def _has_text_bytes(self) -> bool:
+        for name in [*self._signature.parameters, "return"]:
+            # Only a decorator can supply an argument whose type is unusable.
+            with suppress(TypeError, pydantic.PydanticUserError):
+                adapter = self._adapter(name)
+                if adapter and has_text_bytes(adapter):
+                    return True
+        return False
+
+    def _keywords(self, positions: int) -> dict[str, str]:
+        """Return the parameters that keywords can fill. `**kwargs` keeps every spelling."""
+        parameters = self._signature.parameters.values()
+        if any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
+            return {}
+        filled = self._signature.bind_partial(*range(positions)).arguments
+        return {name: name for name in self._signature.parameters if name not in filled}
+
+    def _annotation(self, name: str) -> Any:
+        """The first use resolves it, because it may name a class that follows the task."""
         try:
-            return get_type_hints(self._function, include_extras=True)
+            return annotation_of(_routine_of(self._function), name)
         except NameError as error:
             raise TypeError(
                 f"Pydantic needs the annotations of {self._task} at run time, but {error}; "
@@ -131,13 +144,13 @@ class _ByAnnotation(Converter):
 
     @cached_property
     def _signature(self) -> inspect.Signature:
-        return inspect.signature(self._function)
+        return signature(self._function)
 
     def _adapter(self, name: str) -> Adapter | None:
-        annotation = self._annotations.get(name, Any)
-        if name not in self._adapters and annotation not in (Any, object):
-            self._adapters[name] = pydantic.TypeAdapter(annotation)
-        return self._adapters.get(name)
+        if name not in self._adapters:
+            annotation = self._annotation(name)
+            self._adapters[name] = None if annotation in (Any, object) else pydantic.TypeAdapter(annotation)
+        return self._adapters[name]
 
     def _convert_arguments(
         self, convert: Callable[[str, object], object], args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -165,16 +178,47 @@ class _ByAnnotation(Converter):
             if has_position and name not in bound and not may_be_unbound:
                 raise TypeError(f"{self._task} has a decorator and gets no {name!r}, so pass its arguments by keyword")
 
+    def _validate_and_dump(self, name: str, value: object) -> Dumped:
+        adapter = self._adapter(name)
+        return self._dump(name, adapter.validate_python(value) if adapter else value)
+
     def _dump(self, name: str, value: object) -> Dumped:
         adapter = self._adapter(name)
-        if not adapter:
-            return Dumped(value, {})
-        what = f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"
-        return dump(what, adapter, adapter.validate_python(value))
+        return dump(self._describe(name), adapter, value) if adapter else Dumped(value, {})
 
     def _load(self, name: str, value: object) -> object:
         adapter = self._adapter(name)
-        return load(adapter, value) if adapter else value
+        if not adapter:
+            return value
+        if not self._is_strict:
+            return load(adapter, value)
+        if name not in self._readers:
+            self._readers[name] = Reader(adapter.core_schema)
+        return load(adapter, self._readers[name].prepare(value))
+
+    def _describe(self, name: str) -> str:
+        return f"the result of {self._task}" if name == "return" else f"the argument {name!r} of {self._task}"
+
+
+def _join(by_position: Sequence[Dumped], by_keyword: Mapping[str, Dumped]) -> JsonArguments:
+    every = [*by_position, *by_keyword.values()]
+    unset = {
+        "args": unset_tree({position: dumped.unset for position, dumped in enumerate(by_position)}),
+        "kwargs": unset_tree({keyword: dumped.unset for keyword, dumped in by_keyword.items()}),
+    }
+    return JsonArguments(
+        [dumped.form for dumped in by_position],
+        {keyword: dumped.form for keyword, dumped in by_keyword.items()},
+        unset_tree(unset),
+        loss=next((dumped.loss for dumped in every if dumped.loss), ""),
+        has_text_bytes=any(dumped.has_text_bytes for dumped in every),
+    )
+
+
+def _unchanged(dumped: Dumped) -> Dumped:
+    if dumped.loss:
+        raise TypeError(dumped.loss)
+    return dumped
 
 
 def _result_adapter(function: Callable[..., Any]) -> Adapter:
@@ -188,17 +232,23 @@ def _result_adapter(function: Callable[..., Any]) -> Adapter:
     return pydantic.TypeAdapter(annotation)
 
 
+def _routine_of(function: Any) -> Any:
+    """Return the function, method or class that has the annotations of a callable."""
+    inner = inspect.unwrap(function)
+    if isinstance(inner, partial):
+        return _routine_of(inner.func)
+    if isinstance(inner, type):
+        return inner
+    if not inspect.isroutine(inner):
+        return inner.__call__
+    return function if inspect.isroutine(function) else inner
+
+
 def _result_annotation(function: Any) -> Any:
-    function = inspect.unwrap(function)
-    if isinstance(function, partial):
-        return _result_annotation(function.func)
+    function = inspect.unwrap(_routine_of(function))
     if isinstance(function, type):
         return function
-    if not inspect.isroutine(function):
-        function = inspect.unwrap(function.__call__)
-    # The annotations of the parameters may exist only for the type checker.
-    result = SimpleNamespace(__annotations__={"return": getattr(function, "__annotations__", {}).get("return", Any)})
-    annotation = get_type_hints(result, getattr(function, "__globals__", {}), include_extras=True)["return"]
+    annotation = annotation_of(function, "return")
     if annotation is Self and inspect.ismethod(function):
         owner = function.__self__
         return owner if isinstance(owner, type) else type(owner)

@@ -13,25 +13,34 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, TypeAdapter
 
-from almanac._core.warnings import warn_once
-from almanac._tasks.unset import NAMES, Unset, warn_about_unset
+from almanac._core.json import DICTS
+from almanac._tasks.unset import NAMES, Unset
 
 Adapter = TypeAdapter[Any]
 
 _ANY: Adapter = TypeAdapter(Any)
 # Plain JSON does not distinguish these types either.
-_FAMILIES = (list, tuple), (int, float), dict, str
+_FAMILIES = (list, tuple), (int, float), DICTS, str
+_HARMLESS = ""  # a difference after which the data is still the same
+_MASK = "**********"
+_SECRET = "a secret would become asterisks; let the task look it up, or pass `.get_secret_value()` as a str"
 
 
 class Dumped(NamedTuple):
     form: object
     unset: Unset
     """The unset fields that the form includes, and that would therefore arrive as set."""
+    loss: str = ""
+    """Describes how the value would change, if it would."""
+    has_text_bytes: bool = False
 
 
 def dump(what: str, adapter: Adapter, value: object) -> Dumped:
-    """Return the first form that reads back unchanged, or else warn and return the closest."""
-    _check(what, value)
+    """Return the first form that reads back unchanged, or else the closest.
+
+    A workflow's history has the hashes of such forms, so the choice between them must not change.
+    """
+    leaves = _checked_leaves(what, value)
     readable: list[tuple[list[str], object, object]] = []
     errors = []
     # A model's aliases for writing may differ from those for reading.
@@ -44,22 +53,22 @@ def dump(what: str, adapter: Adapter, value: object) -> Dumped:
             errors.append(error)
             continue
         readable.append((found, form, received))
-        if not found:
+        if set(found) <= {_SECRET}:
             break
     if not readable:
         raise errors[0]
-    found, form, received = min(readable, key=lambda candidate: len(candidate[0]))
-    for change in found:
-        warn_once(f"Pydantic changes {what}: {change}")
-    return Dumped(form, _find_unset(what, value, received))
+    found, form, received = min(readable, key=lambda candidate: len(candidate[0]) - candidate[0].count(_SECRET))
+    loss = _describe(what, next(filter(None, found), ""))
+    return Dumped(form, _find_unset(value, received), loss, _has_text_bytes(leaves, form))
 
 
-def dump_untyped(what: str, value: object) -> Any:
+def dump_untyped(what: str, value: object) -> Dumped:
     """Write all fields by name, because nothing can be read back without an annotation."""
-    _check(what, value)
-    if _count_unset(value):
-        warn_about_unset(what, "a reference does not know the task's annotations")
-    return _write(_ANY, value, by_alias=False)
+    leaves = _checked_leaves(what, value)
+    form = _write(_ANY, value, by_alias=False)
+    is_masked = any(map(_is_secret, leaves)) and _MASK in json.dumps(form)  # A serializer may reveal a secret.
+    loss = _describe(what, _SECRET if is_masked else "")
+    return Dumped(form, _find_unset(value, value), loss, _has_text_bytes(leaves, form))
 
 
 def load(adapter: Adapter, value: object) -> object:
@@ -68,24 +77,7 @@ def load(adapter: Adapter, value: object) -> object:
 
 
 def differ(first: object, second: object) -> bool:
-    return any(_changes(first, second))
-
-
-def warn_about_future(what: str, adapter: Adapter) -> None:
-    """Warn of a type whose values become invalid while a workflow waits."""
-    parts: list[object] = [adapter.core_schema]
-    seen = set()
-    for part in parts:
-        if id(part) in seen or not isinstance(part, dict | list | tuple):
-            continue
-        seen.add(id(part))
-        if isinstance(part, dict) and part.get("type") in ("date", "datetime") and part.get("now_op") == "future":
-            warn_once(
-                f"Each replay validates {what} again, and fails once its FutureDatetime or FutureDate has passed; "
-                "annotate a plain datetime or date, and check it before the enqueue or in a step"
-            )
-            return
-        parts.extend(part.values() if isinstance(part, dict) else part)
+    return any(change != _HARMLESS for change in _changes(first, second))
 
 
 def unset_tree(branches: Mapping[Any, object]) -> Unset:
@@ -99,26 +91,31 @@ def mark_unset(value: object, unset: object) -> None:
     names = unset.get(NAMES)
     if isinstance(value, BaseModel) and isinstance(names, list):
         value.model_fields_set.difference_update(map(str, names))
-    for key, part in _parts(value).items():
+    for key, part in _branches(value).items():
         mark_unset(part, unset.get(_branch_name(key)))
 
 
-def _find_unset(what: str, sent: object, received: object) -> Unset:
-    if isinstance(sent, set | frozenset) and _count_unset(sent) > _count_unset(received):
-        warn_about_unset(what, "the members of a set have no positions")
-    others = _parts(received)
+def _describe(what: str, change: str) -> str:
+    return change and f"Pydantic cannot store {what} unchanged: {change}"
+
+
+def _find_unset(sent: object, received: object) -> Unset:
+    """If nothing was read back, `received` is `sent`, and all fields count as written."""
+    others = _branches(received)
     branches: dict[Any, object] = {
-        key: _find_unset(what, part, others[key]) for key, part in _parts(sent).items() if key in others
+        key: _find_unset(part, others[key]) for key, part in _branches(sent).items() if key in others
     }
     if isinstance(sent, BaseModel) and isinstance(received, BaseModel):
-        branches[NAMES] = sorted(_unset_fields(sent) & received.model_fields_set)
+        written = _unset_fields(sent) if received is sent else received.model_fields_set
+        branches[NAMES] = sorted(_unset_fields(sent) & written)
     return unset_tree(branches)
 
 
-def _count_unset(value: object) -> int:
-    own = len(_unset_fields(value)) if isinstance(value, BaseModel) else 0
-    parts = value if isinstance(value, set | frozenset) else _parts(value).values()
-    return own + sum(map(_count_unset, parts))
+def _branches(value: object) -> Mapping[Any, object]:
+    """The members of a set have no positions, so their contents name them."""
+    if not isinstance(value, set | frozenset):
+        return _parts(value)
+    return {_ANY.dump_json(member, fallback=repr).decode(): member for member in value if _parts(member)}
 
 
 def _unset_fields(model: BaseModel) -> set[str]:
@@ -131,22 +128,40 @@ def _branch_name(key: object) -> str:
 
 
 def _changes(sent: Any, received: Any) -> Iterator[str]:
-    """Describe the differences by their types, so that each is reported only once."""
+    """Describe each difference, or yield `_HARMLESS` for it."""
     name = type(sent).__name__
     if _family(sent) != _family(received):
-        yield f"{name} becomes {type(received).__name__}; annotate its exact type, and give a union a discriminator"
+        remedy = "annotate its exact type, and give each type of a union a Literal field that tells it apart"
+        yield _HARMLESS if _is_plain_form(sent, received) else f"{name} becomes {type(received).__name__}; {remedy}"
     elif isinstance(sent, datetime) and sent.tzinfo and sent.tzinfo.utcoffset(None) is None:
-        yield "a time zone becomes a fixed offset; pass the time in UTC, and the zone separately"
+        yield _HARMLESS  # The zone becomes its offset at that time.
     elif parts := _parts(sent):
         others = _parts(received)
         if {(_family(key), key) for key in parts} != {(_family(key), key) for key in others}:
-            yield f"{name} gets other keys; annotate their type"
+            yield _HARMLESS if parts.keys() == others.keys() else f"{name} gets other keys; annotate their type"
         for key in parts.keys() & others.keys():
             yield from _changes(parts[key], others[key])
-        if isinstance(sent, BaseModel) and any(_changes(sent.__pydantic_private__, received.__pydantic_private__)):
-            yield f"{name} loses its private attributes; make them fields"
+        if isinstance(sent, BaseModel):
+            yield from _private_changes(sent, received)
     elif _is_comparable(sent) and (sent != received) is True:  # An array compares its elements.
-        yield f"{name} gets another value; look for an excluded field, or a validator that is not idempotent"
+        remedy = "look for an excluded field, or a validator that is not idempotent"
+        yield _SECRET if _is_secret(sent) else f"{name} gets another value; {remedy}"
+
+
+def _private_changes(sent: BaseModel, received: BaseModel) -> Iterator[str]:
+    """An attribute with a factory belongs to one instance, as a lock or a cache does."""
+    if not list(_changes(sent.__pydantic_private__, received.__pydantic_private__)):
+        return
+    names = [name for name, attribute in sent.__private_attributes__.items() if not attribute.default_factory]
+    is_lost = any(differ(getattr(sent, name, None), getattr(received, name, None)) for name in names)
+    yield f"{type(sent).__name__} loses its private attributes; make them fields" if is_lost else _HARMLESS
+
+
+def _is_plain_form(sent: Any, received: Any) -> bool:
+    """Report whether an enum's member or a named tuple arrives as plain JSON would deliver it."""
+    if isinstance(sent, Enum):
+        return type(received) in (str, int, float) and sent == received
+    return isinstance(sent, tuple) and type(received) in (list, tuple) and not differ(tuple(sent), received)
 
 
 def _write(adapter: Adapter, value: object, **options: Any) -> object:
@@ -164,15 +179,22 @@ def _sort_sets(typed: object, form: object) -> None:
         form.sort(key=json.dumps)
 
 
-def _check(what: str, value: object) -> None:
-    if isinstance(value, float) and not math.isfinite(value):  # Pydantic would write null.
-        raise TypeError(f"{what} cannot be stored as JSON, which has no {value}")
-    if isinstance(value, Iterator):
+def _checked_leaves(what: str, root: object) -> list[object]:
+    """Return the values that have no parts. Refuse those that Pydantic cannot write at all."""
+    parts = root if isinstance(root, set | frozenset) else _parts(root).values()
+    if parts:
+        return [leaf for part in parts for leaf in _checked_leaves(what, part)]
+    if isinstance(root, float) and not math.isfinite(root):  # Pydantic would write null.
+        raise TypeError(f"{what} cannot be stored as JSON, which has no {root}")
+    if isinstance(root, Iterator):
         raise TypeError(f"{what} has an iterator, which can be read only once; use a list, also in the annotation")
-    if _is_secret(value):
-        warn_once(f"Pydantic replaces a secret in {what} with asterisks; let the task look it up")
-    for part in _parts(value).values():
-        _check(what, part)
+    return [root]
+
+
+def _has_text_bytes(leaves: list[object], form: object) -> bool:
+    """A type such as Base64Bytes writes its bytes in another way."""
+    texts = {leaf.decode(errors="replace") for leaf in leaves if isinstance(leaf, bytes | bytearray) and leaf}
+    return bool(texts) and not texts.isdisjoint(leaf for leaf in _checked_leaves("", form) if isinstance(leaf, str))
 
 
 def _omissions(value: object) -> dict[Any, Any]:
@@ -195,7 +217,7 @@ def _parts(value: Any) -> Mapping[Any, object]:
         return dict(enumerate(value))
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-    return value if isinstance(value, dict) else {}
+    return value if isinstance(value, DICTS) else {}
 
 
 def _family(value: object) -> object:
@@ -209,5 +231,5 @@ def _is_secret(value: object) -> bool:
 
 
 def _is_comparable(value: object) -> bool:
-    """An empty tuple may become a list, and a secret has its own warning."""
-    return type(value).__eq__ is not object.__eq__ and not isinstance(value, tuple) and not _is_secret(value)
+    """An empty tuple may become a list."""
+    return type(value).__eq__ is not object.__eq__ and not isinstance(value, tuple)

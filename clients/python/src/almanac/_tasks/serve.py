@@ -17,7 +17,7 @@ from almanac._tasks.codec import Codec
 from almanac._tasks.conversion import Converter
 from almanac._tasks.format import GROUP
 from almanac._tasks.settings import QueueSpec
-from almanac._worker.answer import is_final, storing_result
+from almanac._worker.answer import encode_result, is_final, storing_result
 from almanac._worker.source import Source
 
 J = TypeVar("J", bound=Job)
@@ -84,8 +84,9 @@ async def run_async(queue: QueueSpec, job: AsyncJob) -> object:
         return await call()
 
 
-def run_blocking(queue: QueueSpec, job: Job) -> object:
-    with _prepared(queue, job, partial(_call_blocking_task, queue, job), _call_blocking_middleware) as call:
+def run_blocking(queue: QueueSpec, job: Job, shared: AsyncJob) -> object:
+    """`job` is the blocking form of `shared`."""
+    with _prepared(queue, job, partial(_call_blocking_task, queue, job, shared), _call_blocking_middleware) as call:
         return call()
 
 
@@ -134,18 +135,24 @@ def _classifying_error(job: Job) -> Iterator[None]:
     job._error_is_final = None  # An inner middleware may have handled an error.
 
 
-async def _call_async_task(queue: QueueSpec, job: Job) -> object:
+async def _call_async_task(queue: QueueSpec, job: AsyncJob) -> object:
     call, converter = _bind_task(queue, job)
-    value = await call_async(call, None)
-    with storing_result():
-        return converter.dump_result(value)
+    return _result_of(queue, job, converter, await call_async(call, None))
 
 
-def _call_blocking_task(queue: QueueSpec, job: Job) -> object:
+def _call_blocking_task(queue: QueueSpec, job: Job, shared: AsyncJob) -> object:
     call, converter = _bind_task(queue, job)
-    value = call_blocking(call, None)
+    return _result_of(queue, shared, converter, call_blocking(call, None))
+
+
+def _result_of(queue: QueueSpec, job: AsyncJob, converter: Converter, value: object) -> object:
+    """Raise the error with which the worker would fail the job, so that middleware sees it."""
+    job._raise_if_halted()
     with storing_result():
-        return converter.dump_result(value)
+        result = converter.dump_result(value)
+    if queue.client._middleware:  # The worker encodes it again, because middleware may change it.
+        encode_result(result)
+    return result
 
 
 def _bind_task(queue: QueueSpec, job: Job) -> tuple[Callable[[None], Any], Converter]:

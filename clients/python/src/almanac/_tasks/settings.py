@@ -61,11 +61,11 @@ class QueueOptions(_RetryOptions, total=False):
     a worker, an invalid argument or result makes the job dead. Behind another decorator, pass all
     arguments, or pass them by keyword.
 
-    Fields are stored by alias, or by name if only that reads back. The sender warns once about a
-    value that reads back differently. The unset fields of an argument have the sender's defaults,
-    and are marked as unset after the worker's validators have run. Values without an annotation
-    stay JSON. So does a result in `info()`, in middleware, and from a `reference` or a rebuilt
-    handle.
+    Fields are stored by alias, or by name if only that reads back. A value that would read back as
+    another is refused. Readers match names regardless of case and underscores. The unset fields of
+    an argument have the sender's defaults, and are marked as unset after the worker's validators
+    have run. Values without an annotation stay JSON. So does a result in `info()`, in middleware,
+    and from a `reference` or a rebuilt handle.
     """
 
     rate: str
@@ -107,6 +107,8 @@ class QueueSpec:
         """The tasks and workflows, by their header `task`."""
         self.discover: Callable[[str], Callable[..., Any] | None] | None = None
         """Finds the tasks of a framework that has no list of them."""
+        self.site_time_zone = ""
+        """A framework's zone for new cron rules that state none. Stored rules keep their own."""
         self._policy = _stated_policy(options)
         self._retention_ms = duration_ms(options.get("retention", _RETENTION_MS / 1000))
         self._partitions = options.get("partitions")
@@ -303,8 +305,11 @@ class QueueSpec:
 
     async def sync_rules(self, *, prune: bool = False) -> None:
         stated = self._rules()
-        for name, definition in stated.items():
-            if _normalize(await self._stored_schedule(name)) != _normalize(definition):
+        for name, rule in stated.items():
+            stored = await self._stored_schedule(name)
+            definition = copy.copy(rule)
+            definition.time_zone = rule.time_zone or self._unstated_time_zone(stored)
+            if _normalize(stored) != _normalize(definition):
                 await schedules.put(self.client._session, self.name, name, definition)
         async for schedule in self.client.list_schedules(self.name):
             if schedule.name in stated or not schedule.name.startswith("task."):
@@ -318,6 +323,11 @@ class QueueSpec:
             else:
                 message = "The queue %r has the cron rule %r, which this code lacks; prune it if it is obsolete"
                 logger.warning(message, self.name, schedule.name)
+
+    def _unstated_time_zone(self, stored: api.ScheduleDefinition) -> str:
+        if not self.site_time_zone:
+            return "UTC"
+        return stored.time_zone if stored.cron else self.site_time_zone
 
     def _rules(self) -> dict[str, api.ScheduleDefinition]:
         return {_rule_name(header): task.schedule for header, task in self.tasks.items() if task.schedule}
@@ -386,7 +396,7 @@ def _schedule(task: str, options: TaskOptions) -> api.ScheduleDefinition | None:
     headers = encode_headers({"task": task, CRON_HEADER: "1"})
     return api.ScheduleDefinition(
         cron=options["cron"],
-        time_zone=options.get("time_zone", "UTC"),
+        time_zone=options.get("time_zone"),
         no_overlap=not options.get("overlap", True),
         headers=headers,
     )

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
 from almanac import api
@@ -19,7 +20,7 @@ from almanac._events.records import JobError
 from almanac._tasks import outbox
 from almanac._tasks.conversion import PLAIN, Converter
 from almanac._tasks.database import Connection, DatabaseOption, check_destination, database_of, execute_async
-from almanac._tasks.format import encode_arguments, new_id
+from almanac._tasks.format import BYTES_HEADER, new_id
 from almanac._tasks.handle import AsyncHandle
 from almanac._tasks.settings import QueueSpec, TaskOptions
 from almanac._tasks.signal_or_start import deliver, encode_start
@@ -33,6 +34,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Tx = TypeVar("Tx")
 F = TypeVar("F")
+
+Send = Callable[[], Coroutine[Any, Any, bool | None]]
+"""Sends a job that is already encoded. It reports whether that is a duplicate, if it knows."""
 
 _SEED_HEADER = "almanac-seed"
 _ORIGIN_HEADER = "almanac-origin"
@@ -63,9 +67,17 @@ class Call(Generic[R]):
     _queue: QueueSpec
     _event: NewEvent
     _converter: Converter = PLAIN
+    _loss: str = ""
+    """Why the arguments are refused. `prepare` cannot raise that, because replays call it too."""
 
-    def _load(self, outcome: object) -> R | JobError:
-        return outcome if isinstance(outcome, JobError) else self._converter.load_result(outcome)
+    def _checked_event(self) -> NewEvent:
+        if self._loss:
+            raise TypeError(self._loss)
+        return self._event
+
+    def _load(self, outcome: object, *, strict: bool) -> R | JobError:
+        converter = self._converter if strict else self._converter.lenient()
+        return outcome if isinstance(outcome, JobError) else converter.load_result(outcome)
 
 
 class BaseTask(Generic[P, R, Tx]):
@@ -116,7 +128,7 @@ class BaseTask(Generic[P, R, Tx]):
         """Return a call for the queue's `enqueue_many`, or for a flow's `run_all`."""
         if self._transaction or self._database:
             raise ValueError("a prepared call cannot have a transaction or a database; use `enqueue` for each job")
-        return Call(self._queue, self._event(args, kwargs), self._converter)
+        return self._call(args, kwargs)
 
     def _register(self, run: Callable[..., object], options: TaskOptions) -> "Self":
         assert self._function
@@ -133,17 +145,22 @@ class BaseTask(Generic[P, R, Tx]):
         return self._function
 
     def _event(self, args: tuple[object, ...], kwargs: dict[str, object]) -> NewEvent:
+        return self._call(args, kwargs)._checked_event()
+
+    def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Call[R]:
         if self._function:
             check_arguments(self._function, args, kwargs)
         dumped = self._converter.dump_arguments(args, kwargs)
-        payload = encode_arguments(self.name, dumped.args, dumped.kwargs)
+        payload, loss = dumped.encode(self.name)
         event = NewEvent(payload, **self._options)
         if event.id == "" or (event.replace and event.id is None):
             raise ValueError("`id` must not be empty, and `replace` needs one")
         check_unique(event)  # Later, a generated ID would hide that the caller has given none.
         headers = {**(event.headers or {}), "task": self._header}
-        event.headers = add_unset(headers, self.name, payload, dumped.unset)
-        return event
+        if dumped.has_text_bytes:
+            headers[BYTES_HEADER] = "text"
+        event.headers = add_unset(headers, payload, dumped.unset)
+        return Call(self._queue, event, self._converter, loss)
 
     def _handle(self, job: Address, duplicate: bool | None) -> AsyncHandle[R]:
         may_lag = bool(self._database) and self._options.get("id") is not None
@@ -151,7 +168,7 @@ class BaseTask(Generic[P, R, Tx]):
 
     def _prepare_signal_or_start(
         self, name: str, value: object, args: tuple[object, ...], kwargs: dict[str, object]
-    ) -> Coroutine[Any, Any, AsyncHandle[R]]:
+    ) -> tuple[Address, Send]:
         """Check and encode everything on the caller's thread, so that a mistake starts no job."""
         if self._header == self.name:
             raise TypeError(f"`signal_or_start` needs a workflow, but {self.name} is a task; use `enqueue`")
@@ -168,12 +185,7 @@ class BaseTask(Generic[P, R, Tx]):
         job = assign_id(self._queue, event, seeded=False)
         signal = records.encode_signal(job.queue, api.EventRef(), name, value)
         signal.start = encode_start(event)
-
-        async def send() -> AsyncHandle[R]:
-            duplicate = await deliver(self._queue, job, event, signal)
-            return self._handle(job, duplicate)
-
-        return send()
+        return job, partial(deliver, self._queue, job, event, signal)
 
     def __repr__(self) -> str:
         return f"<Task {self.name} of {self._queue.name}>"
@@ -215,7 +227,7 @@ def events_of(queue: QueueSpec, calls: Iterable[Call[Any]]) -> list[NewEvent]:
     for call in calls:
         if not isinstance(call, Call) or call._queue.name != queue.name:
             raise mark_misuse(ValueError(f"each call must come from `prepare` of a task of the queue {queue.name!r}"))
-        events.append(copy.copy(call._event))
+        events.append(copy.copy(call._checked_event()))
     return events
 
 
@@ -244,7 +256,8 @@ class AsyncTask(BaseTask[P, R, AsyncTransaction]):
         before it has received the signal, the job restarts with them. A workflow that is dead or
         cancelling gets no signal, and the call fails with `workflow_dead` or `workflow_cancelling`.
         """
-        return await self._prepare_signal_or_start(name, value, args, kwargs)
+        job, send = self._prepare_signal_or_start(name, value, args, kwargs)
+        return self._handle(job, await send())
 
 
 async def publish(queue: QueueSpec, event: NewEvent, transaction: AsyncTransaction | None) -> bool | None:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import Any
 
 from almanac._core.values import Headers, encode_json
-from almanac._core.warnings import warn_once
 
 Unset = Mapping[str, Any]
 """A tree in the shape of the payload, in which each model lists its unset fields under `NAMES`."""
@@ -19,18 +18,12 @@ Unset = Mapping[str, Any]
 NAMES = "."
 
 _HEADER = "task-unset"
-_MAX_BYTES = 16 * 1024
-_MAX_OTHER_HEADERS = 1000  # An event can have 1,024 headers, and a child gets some more later.
 
 
-def add_unset(headers: Headers, task: str, payload: bytes, unset: Unset) -> Headers:
+def add_unset(headers: Headers, payload: bytes, unset: Unset) -> Headers:
     if not unset:
         return headers
-    value = encode_json("the unset fields", {"crc32": zlib.crc32(payload), **unset})
-    if len(value) > _MAX_BYTES or len(headers) > _MAX_OTHER_HEADERS:
-        warn_about_unset(f"the arguments of {task}", "the job's headers have no room for their names")
-        return headers
-    return {**headers, _HEADER: value}
+    return {**headers, _HEADER: encode_json("the unset fields", {"crc32": zlib.crc32(payload), **unset})}
 
 
 def read_unset(headers: Mapping[str, bytes], payload: bytes) -> Unset:
@@ -42,11 +35,3 @@ def read_unset(headers: Mapping[str, bytes], payload: bytes) -> Unset:
         if isinstance(unset, dict) and unset.get("crc32") == zlib.crc32(payload):
             return unset
     return {}
-
-
-def warn_about_unset(what: str, reason: str) -> None:
-    warn_once(
-        f"Pydantic marks unset fields in {what} as set, because {reason}; "
-        "that matters only for a partial update, for which you should "
-        "annotate the value as `dict`, and send `model_dump(exclude_unset=True)`"
-    )

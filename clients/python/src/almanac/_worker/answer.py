@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 from almanac import api
-from almanac._core.json import warn_about_losses
 from almanac._core.verdicts import GiveUp, JobLost, Snooze, Suspended, is_snooze
 from almanac._events import records
 from almanac._events.job import Job
@@ -100,12 +99,9 @@ def _reports_loss(job: Job, error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) and _is_interrupted(job)
 
 
-def encode_result(job: Job, value: object) -> bytes:
+def encode_result(value: object) -> bytes:
     with storing_result():
-        encoded = records.encode("the job's result", value)
-    what = f"the result of {job.task or job.topic}"
-    warn_about_losses(what, value, origin=what)
-    return encoded
+        return records.encode("the job's result", value)
 
 
 @contextmanager

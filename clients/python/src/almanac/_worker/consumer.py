@@ -126,7 +126,7 @@ class Consumer:
         job._lost_by_blocking = lease.lost_by_blocking
         try:
             value = await handler(job)
-            return encode_result(job, value) if self._source.results else None
+            return encode_result(value) if self._source.results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
         finally:

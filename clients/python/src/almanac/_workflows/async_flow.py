@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
@@ -9,8 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from almanac._core.callbacks import call_async, check_handler
+from almanac._core.coroutines import Coroutines, find_unawaited, tracked
 from almanac._core.values import Duration
-from almanac._core.verdicts import Suspended
+from almanac._core.verdicts import GiveUp, Suspended
 from almanac._events.records import JobError
 from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
@@ -19,7 +21,7 @@ from almanac._workflows.attempt import Attempt
 from almanac._workflows.calls import Call, Cancelled, Child, Signal, StepCall, StepError, WorkflowCodec
 from almanac._workflows.flow import BaseFlow
 from almanac._workflows.history import Outcome
-from almanac._workflows.loop import PrivateLoop, note_task
+from almanac._workflows.loop import PrivateLoop, current_task, note_task
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -44,6 +46,7 @@ class AsyncFlow(BaseFlow):
         super().__init__(attempt)
         self._loop = PrivateLoop(self._note_misuse)  # type: ignore[abstract]
         self._contexts: dict[Call, contextvars.Context] = {}
+        self._coroutines: Coroutines = []
         self._end: tuple[object, BaseException | None] | None = None  # the function's value and error
         self._closed = False  # The function has ended, and so has the cleanup of its branches.
         self._cleanup_failure: StepError | None = None
@@ -72,7 +75,8 @@ class AsyncFlow(BaseFlow):
         attempts: int | None = None,
         cancellable: bool = True,
     ) -> T: ...
-    async def step(  # type: ignore[misc]
+    @tracked  # type: ignore[misc]
+    async def step(
         self,
         name: str,
         function: Callable[..., Any],
@@ -95,6 +99,7 @@ class AsyncFlow(BaseFlow):
 
         return self._result_of(await self._wait(new_call))
 
+    @tracked
     async def transaction(
         self,
         name: str,
@@ -109,26 +114,24 @@ class AsyncFlow(BaseFlow):
         value: T = self._result_of(call)
         return value
 
+    @tracked
     async def sleep(self, name: str, duration: Duration) -> None:
         """Wait for a duration, without occupying a worker."""
         call = await self._wait(partial(self._new_sleep, name, duration))
         call.check_cancel()
 
+    @tracked
     async def sleep_until(self, name: str, time: datetime) -> None:
         """Wait until a time, which must have a time zone."""
         call = await self._wait(partial(self._new_sleep_until, name, time))
         call.check_cancel()
 
+    @tracked
     async def receive(self, names: str | Iterable[str], *, timeout: Duration | None = None) -> Signal | None:
         """Return the oldest unread signal with one of the names, or None after `timeout`."""
+        return self._signal_of(await self._wait(partial(self._new_receive, names, timeout)))
 
-        def new_call() -> Call:
-            call = self._new_receive(names, timeout)
-            note_task(call, AsyncFlow.receive.__code__)
-            return call
-
-        return self._signal_of(await self._wait(new_call))
-
+    @tracked
     async def run_all(self, name: str, calls: Iterable[Child[T]]) -> list[T | JobError]:
         """Run up to 1,000 prepared calls of one queue, and return each result or `JobError`."""
         calls = list(calls)
@@ -154,6 +157,9 @@ class AsyncFlow(BaseFlow):
             await self._loop.create_future()
         with self._calling():
             call = new_call()
+            if self._delivers_missed_cancel(call):
+                return call
+            note_task(call, _RECEIVE)
             self._replay.begin(call)
         self._contexts[call] = contextvars.copy_context()
         waiter = _Waiter(partial(self._withdraw, call), self._loop)
@@ -162,10 +168,23 @@ class AsyncFlow(BaseFlow):
             await waiter
         except asyncio.CancelledError:
             self._note_unseen_outcome(call)
+            self._coroutines.clear()
             raise
+        assert call.outcome
+        if "error" in call.outcome or "cancel" in call.outcome:
+            self._coroutines.clear()  # The exception can keep the function from the calls that it has prepared.
         if self._end is not None:
             self._note_unseen_outcome(call)
         return call
+
+    def _delivers_missed_cancel(self, call: Call) -> bool:
+        """A branch that was queued at the cancel has not ignored it, and sees it now."""
+        task = current_task()
+        if not (task and task.has_missed_cancel and self._replay.ignores_cancel(call)):
+            return False
+        task.has_missed_cancel = False
+        self._replay.cancel_at_once(call)
+        return True
 
     def _note_unseen_outcome(self, call: Call) -> None:
         """Keep the first failure of a cleanup step that can no longer reach the function."""
@@ -174,7 +193,9 @@ class AsyncFlow(BaseFlow):
 
     def _withdraw(self, call: Call) -> bool:
         if not call.cancellable and not self._ended:
-            if self._replay.caught_up:
+            if self._replay.cancelled:
+                self._replay.abandon_branch(call)
+            elif self._replay.caught_up:
                 logger.warning(
                     '%r cancels an asyncio task during "%s", which skips any cleanup after that step; '
                     "clean up outside the TaskGroup, or use gather",
@@ -182,15 +203,13 @@ class AsyncFlow(BaseFlow):
                     call.id,
                 )
             return False
-        if self._replay.cancelled and self._replay.is_new(call) and not self._ended:
-            self._attempt.warn_of_skipped_cleanup(call)
         self._replay.withdraw(call)
         return True
 
     def _run_step(self, call: StepCall, argument: object) -> Awaitable[Outcome]:
         async def run() -> Outcome:
             with self._inside(call):
-                return self._codec.dump_step(self._job, call, await call_async(call.function, argument))
+                return self._codec.dump_step(call, await call_async(call.function, argument))
 
         return self._contexts[call].run(asyncio.create_task, run())
 
@@ -217,15 +236,28 @@ class AsyncFlow(BaseFlow):
             error = self._check_return(value)
         if self._cleanup_failure and any(isinstance(leaf, Cancelled) for leaf in leaves(error)):
             error = self._cleanup_failure
+        if error is None or self._replay.cancelled:
+            self._check_awaited()
         self._log_background_errors()
         await self._attempt.finish(error)
         return value
 
     async def _advance(self) -> None:
         if self._replay.has_more:
-            await self._loop.settle(self._replay.deliver_next)
+            await self._loop.settle(self._deliver_next)
         else:
             await self._attempt.advance(self._run_step)
+
+    def _deliver_next(self) -> None:
+        was_cancelled = self._replay.cancelled
+        self._replay.deliver_next()
+        if self._replay.cancelled and not was_cancelled:
+            self._loop.mark_queued_tasks()
+
+    def _check_awaited(self) -> None:
+        # An unfinished task, such as the loser of a race, may hold calls that it has not reached.
+        if not self._loop.has_unfinished_tasks and (problem := find_unawaited("flow", self._coroutines)):
+            self._replay.decide(GiveUp(problem))
 
     def _is_cleaning_up(self) -> bool:
         return any(not call.cancellable for call in self._replay.open.values())
@@ -235,6 +267,9 @@ class AsyncFlow(BaseFlow):
             # The worker has already logged the failure of a step, and the others are not failures.
             if not all(isinstance(leaf, StepError | Cancelled | Suspended) for leaf in leaves(error)):
                 logger.error("%r has not awaited an asyncio task that has failed", self._job, exc_info=error)
+
+
+_RECEIVE = inspect.unwrap(AsyncFlow.receive).__code__
 
 
 class _Waiter(asyncio.Future[None]):

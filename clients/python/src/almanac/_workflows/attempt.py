@@ -51,7 +51,6 @@ class Attempt:
         self._children = Children(self.record, self.replay)
         self._open_after_replay: set[str] | None = None
         self._waits_go_first = False
-        self._has_warned_of_cancel = False
 
     @classmethod
     async def load(cls, job: AsyncJob, codec: WorkflowCodec, *, on_threads: bool) -> "Attempt":
@@ -61,19 +60,10 @@ class Attempt:
         attempt._waits_go_first = attempt.record.length > 0
         return attempt
 
-    def warn_of_skipped_cleanup(self, call: Call) -> None:
-        logger.warning(
-            '%r does not wait for "%s" after its cancel, and skips the rest of that branch; '
-            "await all branches with gather(..., return_exceptions=True), and then raise their errors",
-            self.job,
-            call.id,
-        )
-
     async def advance(self, run: Runner, concurrency: float = math.inf) -> None:
         """Take one action, which may give the replay new outcomes."""
         if self._open_after_replay is None:
             self._open_after_replay = set(self.replay.open)
-        self._warn_of_ignored_cancel()
         with self._deciding():
             if self.record.now_ms >= self._next_read_ms():
                 await self.record.refresh()
@@ -90,13 +80,15 @@ class Attempt:
             if self.replay.verdict is not None:
                 return
             self.job.raise_if_lost()
-            if self.replay.cancelled and error is not None:
-                for call in self.replay.open.values():
-                    self.warn_of_skipped_cleanup(call)
+            open_calls = list(self.replay.open.values())
+            if self.replay.cancelled and open_calls:
+                self.replay.abandon_branch(open_calls[0])
             forget = self.replay.end(error)
             self.steps.finished = [outcome for outcome in self.steps.finished if "error" not in outcome]
             while self.steps.finished:
                 await self.steps.store_finished()
+            if error is None:
+                error = self._find_forgotten(open_calls)
             if error is not None:
                 await self._fail(error, forget)
             if self.replay.next_run:
@@ -128,23 +120,14 @@ class Attempt:
         except (Exception, Suspended) as error:
             self.replay.decide(error)
 
-    def _warn_of_ignored_cancel(self) -> None:
-        if not self.replay.cancelled or self._has_warned_of_cancel:
-            return
-        if calls := [call for call in self.replay.open.values() if call.cancellable and self.replay.is_new(call)]:
-            self._has_warned_of_cancel = True
-            logger.warning(
-                '%r continues with "%s" after its cancel; raise Cancelled again, also from the results of '
-                "gather or wait, and give cleanup steps cancellable=False",
-                self.job,
-                calls[0].id,
-            )
-
     async def _act(self, run: Runner, concurrency: float) -> None:
         self.job.raise_if_lost()
         if not self.replay.open:
             raise GiveUp(_STUCK_AFTER_CANCEL if self.replay.cancelled else _STUCK)
-        if not self.record.length:  # From this entry on, a cancel lets the workflow clean up.
+        # From the first entry on, a cancel lets the workflow clean up. Generated arguments must be
+        # stored before a step can use them.
+        has_unstored_arguments = self.record.arguments and not self.record.has_calls
+        if not self.record.length or has_unstored_arguments:
             await self.record.store_calls()
             return
         # A retried step must not overtake a deadline or a signal that came during its backoff.
@@ -307,6 +290,17 @@ class Attempt:
             self.job._continues_after_timeout = True
         await self.record.store_calls()
 
+    def _find_forgotten(self, open_calls: list[Call]) -> GiveUp | None:
+        """Return an error if the function has returned without work that it has asked for."""
+        for call in open_calls:
+            if not (call.interest and call.interest.forgotten):
+                continue
+            lacks_value = isinstance(call, StepCall) and not self.replay.has_succeeded(call)
+            lacks_children = isinstance(call, ChildrenCall) and call.id not in self.replay.published
+            if lacks_value or lacks_children:
+                return GiveUp(f'the workflow has returned without waiting for "{call.id}"; await or cancel its task')
+        return None
+
     async def _fail(self, error: BaseException, forget: list[str]) -> NoReturn:
         if self.replay.cancelled and self._passes_on_cancel(error):
             cancels = [isinstance(leaf, Cancelled) for leaf in leaves(error)]
@@ -314,12 +308,25 @@ class Attempt:
                 logger.error("%r is cancelled, but its cleanup has failed", self.job, exc_info=error)
             failed_cleanups = [failure for failure in _step_errors(error) if failure._is_cleanup]
             if not failed_cleanups:
-                self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+                await self._end_after_cancel(forget)
             error = failed_cleanups[0]
+        await self._die(as_failure(unwrap(error)), self._remedy_for(error), forget)
+
+    async def _end_after_cancel(self, forget: list[str]) -> NoReturn:
+        """The job ends as cancelled only if the cancel cannot have skipped a cleanup."""
+        if step := self.replay.skipped_step:
+            problem = f'the cancel has skipped "{step}", which may be the cleanup after a failed step'
+            await self._die(RuntimeError(problem), remedies.skipped_step(), forget)
+        if branch := self.replay.abandoned_branch:
+            problem = f'the cancel has skipped the rest of the branch at "{branch}"'
+            await self._die(RuntimeError(problem), remedies.abandoned_branch(), forget)
+        self.record.answer(api.RecordWrite(action=api.RECORD_ACTION_CANCEL))
+
+    async def _die(self, error: Exception, remedy: str, forget: list[str]) -> NoReturn:
         await self.record.forget(forget)
         # A replay would only fail again. Unlike GiveUp, this keeps the error intact for middleware.
         self.job._limits = dataclasses.replace(self.job._limits, attempts=1)
-        self.replay.halt(as_failure(unwrap(error)), self._remedy_for(error))
+        self.replay.halt(error, remedy)
 
     def _passes_on_cancel(self, error: BaseException) -> bool:
         """Another error that is raised from the cancel may report a failed cleanup."""

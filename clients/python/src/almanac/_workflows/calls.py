@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 from almanac._events.events import NewEvent
 from almanac._events.job import Job
 from almanac._events.records import JobError
-from almanac._workflows.history import Outcome, Restart
+from almanac._workflows.history import Outcome, Restart, StoredArguments
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -62,11 +62,11 @@ class NextRun:
 class WorkflowCodec(Protocol):
     """Converts a workflow's values. It may run validators, so the I/O thread must not call it."""
 
-    def load_job(self, job: Job) -> _Arguments: ...
-    def load_restart(self, restart: Restart) -> _Arguments: ...
-    def warn_about_replays(self, job: Job, first: _Arguments) -> None: ...
+    def lenient(self) -> "WorkflowCodec": ...
+    def load_run(self, job: Job, stored: StoredArguments | None) -> _Arguments: ...
+    def pin(self, job: Job, restart: Restart | None, loaded: _Arguments) -> StoredArguments | None: ...
     def dump_restart(self, run: int, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Restart: ...
-    def dump_step(self, job: Job, call: "StepCall", value: object) -> Outcome: ...
+    def dump_step(self, call: "StepCall", value: object) -> Outcome: ...
     def load_step(self, call: "StepCall", value: object) -> Any: ...
 
 
@@ -88,7 +88,9 @@ class Child(Protocol[R_co]):
     def _queue(self) -> ChildQueue: ...
     @property
     def _event(self) -> NewEvent: ...
-    def _load(self, outcome: object) -> R_co | JobError: ...
+    @property
+    def _loss(self) -> str: ...
+    def _load(self, outcome: object, *, strict: bool) -> R_co | JobError: ...
 
 
 @dataclass(slots=True)
@@ -98,6 +100,8 @@ class Interest:
     uses: int = 0
     dropped: bool = False
     """Whether the function has cancelled the task, or has ever stopped waiting for it."""
+    is_new: bool = False
+    """Whether the function's own task has started it since the last outcome."""
 
     @property
     def used(self) -> bool:
@@ -106,6 +110,14 @@ class Interest:
     @property
     def abandoned(self) -> bool:
         return self.dropped and not self.used
+
+    @property
+    def forgotten(self) -> bool:
+        """Whether a function that returns now has never waited for the task.
+
+        A new task can have a use, if the function has not awaited its `gather`.
+        """
+        return not self.dropped and (self.is_new or not self.used)
 
 
 @dataclass(eq=False)
@@ -118,9 +130,11 @@ class Call:
     names: list[str] = field(default_factory=list)
     cancellable: bool = True
     interest: Interest | None = None
-    """An asynchronous receive has that of its task, whose result the function may ignore."""
+    """An asynchronous call has that of its task, whose result the function may ignore."""
     is_wrapped: bool = False
     """Whether the receive's task runs other code around it, which sees the signal in any case."""
+    follows_failure: bool = False
+    """Whether a step had failed when the function made this one, and no wait had ended since."""
     outcome: Outcome | None = None
     on_outcome: Callable[[], object] | None = None
 

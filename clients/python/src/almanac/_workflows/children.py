@@ -1,28 +1,25 @@
 """Publishes, checks and cancels a workflow's children, and copies their results to its history."""
 
 import base64
-import logging
 from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 from almanac import api
 from almanac._core.values import encode_key
+from almanac._core.verdicts import GiveUp
 from almanac._events import records
-from almanac._events.job import WORKFLOW_PREFIX
 from almanac._events.records import JobError, JobStatus
 from almanac._steps import children
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._transport.retry import Effect
-from almanac._workflows import history
+from almanac._workflows import history, remedies
 from almanac._workflows.calls import ChildrenCall
 from almanac._workflows.history import ChildResult, Collected, Entry, Outcome, Published
 from almanac._workflows.record import Record
 from almanac._workflows.replay import Replay
 from almanac._workflows.waits import Finished
-
-logger = logging.getLogger("almanac")
 
 _MAX_UNCOPIED_MS = 24 * 60 * 60 * 1000
 
@@ -85,23 +82,13 @@ class Children:
         return Finished(end, outcome=Outcome(call=call.id, end=max(end, call.at)))
 
     async def cancel(self, call: ChildrenCall) -> None:
-        """Cancel the unfinished children. Those that are workflows may clean up before they end."""
+        """Cancel the unfinished children. They end after their attempts and cleanups."""
         await self.check(call)  # A dead child stays dead.
         if self.finished(call):
             return
-        unfinished = self._unfinished(call)
-        request = api.EventsCancelRequest(topic=self._topics[call.id], events=unfinished.values())
+        request = api.EventsCancelRequest(topic=self._topics[call.id], events=self._unfinished(call).values())
         send = partial(self._job._session.call, api.Events.Cancel, request, Effect.IDEMPOTENT_WRITE)
-        response = await self._record.io.persist(send)
-        results = zip(unfinished, response.results, strict=True)
-        handed_out = [index for index, result in results if result.answer == api.EVENT_ANSWER_HANDED_OUT]
-        if any(self._is_task(call, index) for index in handed_out):
-            logger.warning(
-                '%r has cancelled tasks of "%s" that may still run during its cleanup; '
-                "make the children workflows, so that it waits for them",
-                self._job,
-                call.id,
-            )
+        await self._record.io.persist(send)
         await self.check(call)
 
     async def collect(self, outcome: Outcome) -> None:
@@ -121,13 +108,9 @@ class Children:
     async def _copy_results(self, call: str, outcomes: list[Outcome]) -> None:
         ended = self._ended.pop(call)
         results = [_with_index(_encode_result(ended[index]), index) for index in sorted(ended)]
-        if missing := sum(result["status"] in ("finished", "unknown") for result in results):
-            logger.warning(
-                '%r finds no result for %d of "%s"; the retention of their queue may be too short',
-                self._job,
-                missing,
-                call,
-            )
+        for result in results:
+            if result["status"] in ("finished", "unknown"):
+                self._reject_missing(call, result.get("index", 0))
         while results:
             entry = self._record.new_entry() | Entry(collected=Collected(call=call), outcomes=outcomes)
             chunk = history.fitting(entry, results)
@@ -141,11 +124,11 @@ class Children:
                 del entry["outcomes"]
             await self._record.append(entry)
 
-    def _is_task(self, call: ChildrenCall, index: int) -> bool:
-        """The index refers to the published list, whose order may differ from this attempt's."""
-        child_hash = self._replay.published[call.id]["hashes"][index]
-        headers = call.events[call.hashes.index(child_hash)].headers or {}
-        return not str(headers["task"]).startswith(WORKFLOW_PREFIX)
+    def _reject_missing(self, call: str, index: int) -> NoReturn:
+        """As a failure, it could make the function undo or repeat a successful child's work."""
+        problem = f'the result of child {index} of "{call}" is missing'
+        error = GiveUp(f"{problem}, so the workflow cannot tell whether that child has succeeded")
+        self._replay.halt(error, remedies.missing_result(self._topics[call], call))
 
     def _topic_of(self, call: ChildrenCall) -> str:
         return call.queue.name if call.queue else self._job.topic

@@ -32,7 +32,7 @@ class BaseFlow:
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
-        self._codec = attempt.codec
+        self._codec = attempt.codec if attempt.record.is_strict else attempt.codec.lenient()
         self._job = attempt.job
         self._record = attempt.record
         self._replay = attempt.replay
@@ -86,7 +86,7 @@ class BaseFlow:
         """Return the function with the arguments of this run. It still needs the flow."""
         restart = self._record.restart
         try:
-            args, kwargs = self._codec.load_restart(restart) if restart else self._codec.load_job(self._job)
+            args, kwargs = self._codec.load_run(self._job, self._record.arguments or restart)
         except GiveUp as error:
             if not self._record.length:
                 raise
@@ -94,8 +94,8 @@ class BaseFlow:
             raise RuntimeError(
                 f"the workflow has started, so deploy code that accepts its arguments; {error}"
             ) from None
-        if not self._record.length:
-            self._codec.warn_about_replays(self._job, (args, kwargs))
+        if not (self._record.has_calls or self._record.arguments):
+            self._record.arguments = self._codec.pin(self._job, restart, (args, kwargs))
         return lambda flow: function(flow, *args, **kwargs)
 
     def _check_return(self, value: object) -> Cancelled | None:
@@ -225,15 +225,20 @@ class BaseFlow:
         if blocks_key and any(event.key and encode_key(event.key) == self._job.key for event in events):
             raise ValueError("a child with its parent's queue and ordering key could never start; use another key")
         hashes = [children.hash_of(event) for event in events]
-        return ChildrenCall(f"children {name}", self._record.now_ms, queue=queue, events=events, hashes=hashes)
+        call = ChildrenCall(f"children {name}", self._record.now_ms, queue=queue, events=events, hashes=hashes)
+        losses = [child._loss for child in calls if child._loss]
+        if losses and call.id not in self._replay.published:  # A replay must list the children that it has.
+            raise TypeError(losses[0])
+        return call
 
     def _results_of(self, call: ChildrenCall, calls: Sequence[Child[R]]) -> list[R | JobError]:
         call.check_cancel()
-        return [child._load(outcome) for child, outcome in zip(calls, outcomes_of(call, self._replay), strict=True)]
+        pairs = zip(calls, outcomes_of(call, self._replay), strict=True)
+        return [child._load(outcome, strict=self._record.is_strict) for child, outcome in pairs]
 
     def _set_progress(self, value: object) -> None:
-        encoded = records.encode_progress(value)
         is_current = self._replay.caught_up or self._job._current_step_key()  # A replay must not set it back.
         if is_current and not self._ended:
+            encoded = records.encode_progress(value)
             context = contextvars.Context()  # In that of a step, the writer would end at the step's limit.
             self._attempt.loop.call_soon_threadsafe(self._record.io.set_progress, encoded, context=context)

@@ -36,6 +36,7 @@ class Outcome(TypedDict, total=False):
     attempts: int
     value: Any
     converted: bool
+    unset: Mapping[str, Any]
     error: Error
     signal: int
     name: str
@@ -62,14 +63,19 @@ class Collected(TypedDict, total=False):
     results: list[ChildResult]
 
 
-class Restart(TypedDict, total=False):
-    run: int
+class StoredArguments(TypedDict, total=False):
     args: Any
     unset: Mapping[str, Any]
 
 
+class Restart(StoredArguments, total=False):
+    run: int
+
+
 class Entry(TypedDict, total=False):
     version: int
+    strict: bool
+    arguments: StoredArguments
     began: list[Began]
     outcomes: list[Outcome]
     retrying: dict[str, int]

@@ -44,16 +44,33 @@ class PrivateLoop(_WithoutIO):
         super().__init__(on_misuse)
         self._ready: deque[asyncio.Handle] = deque()
         self._tasks: list[_Task] = []
+        self._new_tasks: list[_Task] = []  # since the last outcome
         self._numbers = itertools.count()
         self._yields = 0
         self._closed = False
 
     async def settle(self, action: Callable[[], object]) -> None:
         """Call `action` on this loop, and run its tasks until all of them are waiting."""
+        while self._new_tasks:
+            self._new_tasks.pop().interest.is_new = False
         self._ready.append(asyncio.Handle(action, (), self))
         # A callback runs them, because asyncio does not allow one task to run inside another.
         asyncio.get_running_loop().call_soon(self._run_ready)
         await asyncio.sleep(0)
+
+    @property
+    def has_unfinished_tasks(self) -> bool:
+        return not all(task.has_ended for task in self._tasks)
+
+    def mark_queued_tasks(self) -> None:
+        """Mark the tasks that a cancel cannot reach, such as those that wait for a semaphore.
+
+        They wait for a plain future. So do `wait` and `TaskGroup`, but those have tasks below them.
+        """
+        parents = {task.parent for task in self._tasks if not task.has_ended}
+        for task in self._tasks:
+            awaited = task._fut_waiter  # type: ignore[attr-defined]
+            task.has_missed_cancel = type(awaited) is asyncio.Future and task not in parents
 
     def unretrieved_errors(self) -> list[BaseException | None]:
         """Return what asyncio would report only when it frees the tasks."""
@@ -85,6 +102,11 @@ class PrivateLoop(_WithoutIO):
         task = _Task(next(self._numbers), _Watched(coro, self._check_wait), loop=self, **options)
         task.code = getattr(coro, "cr_code", None)
         self._tasks.append(task)
+        task.parent = current_task() if self.is_running() else None
+        task.has_missed_cancel = task.parent is not None and task.parent.has_missed_cancel
+        if task.parent is self._tasks[0]:
+            task.interest.is_new = True
+            self._new_tasks.append(task)
         return task
 
     def create_future(self) -> "asyncio.Future[Any]":
@@ -137,24 +159,35 @@ class PrivateLoop(_WithoutIO):
         return next(self.create_future().__await__())
 
 
-def note_task(call: Call, method: CodeType) -> None:
-    """Describe the current task in a call that the given method of a flow has made."""
+def current_task() -> "_Task | None":
     task = asyncio.current_task()
-    if isinstance(task, _Task):
+    return task if isinstance(task, _Task) else None
+
+
+def note_task(call: Call, receive: CodeType) -> None:
+    """Describe the current task in a call. `receive` is the code of the flow's method."""
+    if task := current_task():
         call.interest = task.interest
-        call.is_wrapped = task.code is not method
+        call.is_wrapped = task.code is not receive
 
 
 class _Task(asyncio.Task[Any]):
     """A task that observes whether anybody waits for it, or looks at it after its end."""
 
     code: CodeType | None = None
+    parent: "_Task | None" = None
+    has_missed_cancel = False
 
     def __init__(self, number: int, coroutine: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._number = number
         self.interest = Interest()
         super().__init__(coroutine, **options)
         asyncio._unregister_task(self)  # In the set of all tasks, the workflows' hashes would collide.
+
+    @property
+    def has_ended(self) -> bool:
+        """Unlike `done`, it does not count as a use."""
+        return super().done()
 
     def __hash__(self) -> int:
         """`TaskGroup` and `wait` keep tasks in sets, whose order must not depend on addresses."""

@@ -15,7 +15,7 @@ from almanac._steps.async_job import AsyncJob
 from almanac._transactions.transaction import AsyncTransaction
 from almanac._workflows import history, remedies
 from almanac._workflows.calls import NextRun
-from almanac._workflows.history import Entry, Outcome, Restart
+from almanac._workflows.history import Entry, Outcome, Restart, StoredArguments
 from almanac._workflows.replay import Replay
 
 logger = logging.getLogger("almanac")
@@ -35,6 +35,12 @@ class Record:
         self.length = 0
         self.restart: Restart | None = None
         """How this run began, unless it is the first."""
+        self.has_calls = False
+        """Whether the history has a call of this run."""
+        self.is_strict = True
+        """It is false if 0.5.0 has begun the run, which must keep the values that it had."""
+        self.arguments: StoredArguments | None = None
+        """They replace the run's own, and are stored with its first calls."""
         self.signals: Sequence[api.JobStep] = ()
         self.signal_count = 0
         """It can exceed the number of signals that have been loaded."""
@@ -105,7 +111,10 @@ class Record:
     def new_entry(self) -> Entry:
         """Return what the next entry must have."""
         retrying = {call: count for call, count in self.failures.items() if call in self._replay.open}
-        return Entry(began=self._replay.began, retrying=retrying)
+        entry = Entry(began=self._replay.began, retrying=retrying)
+        if self.has_calls:
+            return entry
+        return Entry(strict=True, arguments=self.arguments or {}) | entry
 
     async def store_calls(self) -> None:
         """Store the calls and the failed steps that the history lacks, if there are any."""
@@ -227,6 +236,10 @@ class Record:
         self.length += 1
         self._bytes += size
         self._last_entry = entry
+        if entry.get("began") and not self.has_calls:
+            self.has_calls = True
+            self.is_strict = entry.get("strict", False)
+        self.arguments = self.arguments or entry.get("arguments")  # A rewind can leave them without calls.
         self._replay.add(entry)
         self.not_before.update(entry.get("notBefore", {}))
         for outcome in entry.get("outcomes", ()):

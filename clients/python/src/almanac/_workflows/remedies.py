@@ -41,6 +41,32 @@ def dead_child(call: str) -> str:
     )
 
 
+def missing_result(queue: str, call: str) -> str:
+    return f' (raise the retention of the queue "{queue}"; to run all these children again, rewind: `{_rewind(call)}`)'
+
+
+def ignored_cancel(*, is_step: bool) -> str:
+    if is_step:
+        cleanup = "if this step cleans up, give it cancellable=False, and retry the job"
+    else:
+        cleanup = "a cleanup can only run steps with cancellable=False, so let one enqueue a job that waits"
+    return f" (raise Cancelled again after catching it, also from the results of gather or wait; {cleanup})"
+
+
+def skipped_step() -> str:
+    return (
+        " (if it is, do its work and the rest of the cleanup by hand, and give such steps cancellable=False;"
+        " then end the job with a forced cancel)"
+    )
+
+
+def abandoned_branch() -> str:
+    return (
+        " (do the rest of its cleanup by hand, and clean up outside the TaskGroup, or wait for all branches with"
+        " gather(..., return_exceptions=True); then end the job with a forced cancel)"
+    )
+
+
 def full_history() -> str:
     return (
         " (let a long loop return flow.restart(...); to repair this job, guard that with flow.changed,"

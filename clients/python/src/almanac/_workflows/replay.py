@@ -6,7 +6,7 @@ from typing import NoReturn
 
 from almanac._core.verdicts import GiveUp, Suspended
 from almanac._workflows import remedies
-from almanac._workflows.calls import Call, ChildrenCall, Interest, NextRun
+from almanac._workflows.calls import Call, ChildrenCall, Interest, NextRun, StepCall
 from almanac._workflows.history import Began, ChildResult, Entry, Outcome, Published
 
 
@@ -49,12 +49,17 @@ class Replay:
         self.collected: defaultdict[str, dict[int, ChildResult]] = defaultdict(dict)
         self.cancelled = False
         self.cleanup_failed = False
+        self.skipped_step = ""
+        """The first step that the cancel has skipped, although it may clean up after a failure."""
+        self.abandoned_branch = ""
+        """The first call after the cancel whose branch cannot continue."""
         self.permanent_failures: list[str] = []
         self.next_run: NextRun | None = None
         self.verdict: BaseException | None = None
         """Once it is set, the attempt ends with it, whatever the function does."""
         self.remedy = ""
         """It follows the verdict in the job's error."""
+        self._after_failure = False  # whether a step has failed since the end of the last wait
         self._entries: list[Entry] = []
         self._entered = 0  # the number of entries whose calls have been checked
         self._past = 0  # the number of entries up to the last one with a call
@@ -140,11 +145,32 @@ class Replay:
             handled = sys.exc_info()[1]  # A new exception may have led the function into its cleanup.
             stored, _ = self._next_stored()
             self._mismatch(f'calls "{call.id}", which its history lacks before "{stored}"', handled)
+        if self.ignores_cancel(call):
+            problem = f'the workflow was cancelled, but continues with "{call.id}"'
+            self.halt(GiveUp(problem), remedies.ignored_cancel(is_step=isinstance(call, StepCall)))
         if isinstance(call, ChildrenCall):
             self._check_children(call)
+        call.follows_failure = self._after_failure
         self._record(call)
         self.keep_failures()
         self.open[call.id] = call
+
+    def ignores_cancel(self, call: Call) -> bool:
+        """A stored call passes, because older workers have allowed it."""
+        return self.cancelled and call.cancellable and self.is_new(call)
+
+    def cancel_at_once(self, call: Call) -> None:
+        """Show the cancel to a branch that has not seen it. The call is never stored."""
+        call.follows_failure = self._after_failure
+        self._note_skipped(call)
+        call.outcome = Outcome(cancel=True)
+
+    def _note_skipped(self, call: Call) -> None:
+        if isinstance(call, StepCall) and call.follows_failure:
+            self.skipped_step = self.skipped_step or call.id
+
+    def abandon_branch(self, call: Call) -> None:
+        self.abandoned_branch = self.abandoned_branch or call.id
 
     def _reject_after_stranded(self, call: Call) -> None:
         """The function has seen a stranded signal, so it can be neither repeated nor skipped."""
@@ -194,6 +220,11 @@ class Replay:
         """The function may have acted on the failures so far, so a retry must see them too."""
         self.permanent_failures += self._unhandled
         self._unhandled = []
+
+    def has_succeeded(self, call: Call) -> bool:
+        """Report whether a step's value is stored, even if the function has not seen it."""
+        outcomes = (outcome for entry in self._entries for outcome in entry.get("outcomes", ()))
+        return any(outcome.get("call") == call.id and "error" not in outcome for outcome in outcomes)
 
     def is_new(self, call: Call) -> bool:
         return call.id not in self._stored
@@ -254,6 +285,7 @@ class Replay:
             self.cancelled = True
             self.keep_failures()
             for cancelled in list(self.open.values()):
+                self._note_skipped(cancelled)
                 self._close(cancelled, outcome)
             return
         call = self.open.get(outcome["call"])
@@ -263,8 +295,13 @@ class Replay:
         if "signal" in outcome:
             self._last_receipt = _Receipt(outcome["signal"], call)
             self._receipts.append(self._last_receipt)
-        if call:
-            self._close(call, outcome)
+        if not call:
+            return
+        if "error" in outcome:
+            self._after_failure = True
+        elif not isinstance(call, StepCall):
+            self._after_failure = False
+        self._close(call, outcome)
 
     def _close(self, call: Call, outcome: Outcome) -> None:
         del self.open[call.id]

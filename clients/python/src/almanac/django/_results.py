@@ -137,10 +137,8 @@ def encode_outcome(result: TaskResult, value: object) -> dict[str, Any]:
         "worker": result.worker_ids[-1],
     }
     with_call = outcome | {"args": result.args, "kwargs": result.kwargs}
-    if len(encode_json("the task's result", with_call)) <= records.MAX_VALUE_BYTES:
-        return with_call
     records.encode("the task's result", outcome)  # It must fail before success is signalled.
-    return outcome
+    return with_call if len(encode_json("the task's result", with_call)) <= records.MAX_VALUE_BYTES else outcome
 
 
 def return_value(stored: Any) -> Any:

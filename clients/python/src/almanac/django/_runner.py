@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from django import db
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.signals import task_finished, task_started
@@ -83,6 +84,7 @@ def _declare_tasks(backend: AlmanacBackend, queue: Queue) -> None:
             queue._spec.add(header_of(task), run, run, PLAIN, options)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"TASKS[{backend.alias!r}]['OPTIONS']['TASKS'][{path!r}]: {error}") from error
+    queue._spec.site_time_zone = settings.TIME_ZONE or ""
     queue._spec.discover = discover
 
 
@@ -131,7 +133,7 @@ def _run(backend: AlmanacBackend, task: Task, /, *args: object, **kwargs: object
     interruption = None
     try:
         value = _call(result, args, kwargs)
-        job._raise_if_halted()
+        job._async._raise_if_halted()
         with storing_result():
             value = normalize_json(value)
             outcome = _results.encode_outcome(result, value)

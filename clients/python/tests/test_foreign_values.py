@@ -1,0 +1,246 @@
+"""How Pydantic's queues read the values that other languages, and older releases, have written."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Annotated, Any, Literal
+
+import pytest
+from pydantic import Base64Bytes, BaseModel, Field, model_validator
+from typing_extensions import TypedDict
+from workflows import TIMEOUT, error_of, history_of
+
+from almanac import Almanac, api
+from almanac._steps.children import hash_of
+
+
+class Refund(BaseModel):
+    user_id: int = 0
+    amount_cents: int = 0
+
+
+@dataclass
+class Batch:
+    refunds: Sequence[Refund]
+    next_batch: "Batch | None" = None
+
+
+class Row(TypedDict):
+    user_id: int
+
+
+class Aliased(BaseModel):
+    id: int = Field(0, validation_alias="order_id", serialization_alias="pk")
+
+
+class Open(BaseModel, extra="allow"):
+    user_id: int = 0
+
+
+class Legacy(Refund):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"user_id": data["uid"]}
+
+
+class Pause(BaseModel):
+    kind: Literal["pause"] = "pause"
+    max_wait: timedelta = timedelta()
+
+
+class Stop(BaseModel):
+    kind: Literal["stop"]
+
+
+class Seconds(BaseModel, ser_json_timedelta="float"):
+    wait: timedelta
+
+
+Command = Annotated[Stop | Pause, Field(discriminator="kind")]
+REFUND = Refund(user_id=17, amount_cents=4200)
+FROM_GO = {"UserID": 17, "AmountCents": 4200}
+HALF_MINUTE = timedelta(seconds=30)
+
+
+@pytest.fixture
+def queue(almanac, name):
+    return almanac.queue(name, pydantic=True, attempts=1, partitions=1)
+
+
+@pytest.fixture
+def send(almanac, queue):
+    """Returns the handle of a job with a raw argument, and the values that its task has got."""
+
+    def send(annotation, value, **options):
+        received = []
+
+        @queue.task()
+        def task(value: annotation):
+            received.append(value)
+
+        almanac.start_serving([queue])
+        return queue.reference("task").using(**options).enqueue(value), received
+
+    return send
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "expected"),
+    [
+        (Refund, FROM_GO, REFUND),
+        (Refund, {"UserID": 1, "user_id": 17, "amount-cents": 4200, "note": ""}, REFUND),
+        (Refund, {}, Refund()),
+        (Batch, {"Refunds": [], "nextBatch": {"refunds": [FROM_GO]}}, Batch([], Batch([REFUND]))),
+        (dict[str, tuple[Row, Refund]], {"A_b": [{"userId": 1}, FROM_GO]}, {"A_b": ({"user_id": 1}, REFUND)}),
+        (Aliased, {"OrderID": 7}, Aliased(order_id=7)),
+        (Aliased, {"pk": 0}, Aliased()),
+        (Open, {"UserID": 7}, Open(UserID=7)),
+        (Legacy, {"uid": 7}, Legacy(uid=7)),
+        (str | list[int] | Refund, FROM_GO, REFUND),
+        (dict[str, int] | Refund, FROM_GO, FROM_GO),
+        (Command, {"Kind": "pause", "MaxWait": "PT30S"}, Pause(max_wait=HALF_MINUTE)),
+        (timedelta, "P1Y35D", timedelta(days=400)),
+        (timedelta | int, 30, 30),
+        (Seconds, {"wait": 30.0}, Seconds(wait=HALF_MINUTE)),
+        (float, 1234567890123456800, 1.2345678901234568e18),
+        (int, "9007199254740993", 2**53 + 1),
+    ],
+)
+def test_reader_converts_an_unambiguous_form(send, annotation, sent, expected):
+    handle, received = send(annotation, sent)
+    handle.result(TIMEOUT)
+    assert received == [expected]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "problem"),
+    [
+        (Refund, {"user": 17, "cents": 4200}, "no member of 'user', 'cents' fits Refund"),
+        (Batch, {"refunds": [{"user": 17}]}, "fits Refund"),
+        (timedelta, 30_000_000_000, "has no unit"),
+        (Command, {"kind": "pause", "max_wait": 30}, "has no unit"),
+        (Sequence[timedelta | None], ["P1M"], "has months"),
+        (float, 2**53 + 1, "would round"),
+        (Refund, {"user_id": None}, "valid integer"),
+    ],
+)
+def test_reader_refuses_an_ambiguous_form(send, annotation, sent, problem):
+    handle, received = send(annotation, sent)
+    assert problem in error_of(handle)
+    assert not received
+
+
+def test_keywords_and_results_are_matched_like_members(node, almanac, queue):
+    @queue.task()
+    def refund(user_id: int, *, amount_cents: int = 0):
+        return {"UserID": user_id, "AmountCents": amount_cents}
+
+    def declaration(**_) -> Refund: ...
+
+    almanac.start_serving([queue])
+    with Almanac(node.endpoint) as caller:
+        task = caller.queue(queue.name, pydantic=True).task(name="refund")(declaration)
+        assert task.enqueue(**FROM_GO).result(TIMEOUT) == REFUND
+
+
+@pytest.mark.parametrize("annotation", [list[bytes], list[Base64Bytes]])
+def test_worker_refuses_base64_for_plain_bytes(send, annotation):
+    handle, received = send(annotation, ["bm90ZQ=="], headers={"task-bytes": "base64"})
+    if annotation == list[bytes]:
+        assert "annotate pydantic.Base64Bytes" in error_of(handle)
+    else:
+        handle.result(TIMEOUT)
+        assert received == [[b"note"]]
+
+
+@pytest.mark.parametrize(("annotation", "header"), [(bytes, b"text"), (Base64Bytes, None), (Any, b"text")])
+def test_caller_states_that_its_bytes_are_text(almanac, queue, annotation, header):
+    def function(data: annotation): ...
+
+    task = queue.reference("t") if annotation is Any else queue.task(function)
+    assert almanac.get_event(queue.name, id=task.enqueue(b"bm90ZQ==").id).headers.get("task-bytes") == header
+
+
+@pytest.fixture
+def resume(almanac, queue):
+    """Returns a function that starts a workflow with a history, as an older worker has left it."""
+
+    def resume(workflow, argument, *entries):
+        handle = queue.reference(workflow.name, workflow=True).enqueue(argument)
+
+        @almanac.middleware
+        def write_history(job, call_next):
+            for number, entry in enumerate(entries):
+                value = json.dumps({"version": 1, **entry}).encode()
+                write = api.RecordWrite(
+                    delivery_id=job._delivery.id, action=api.RECORD_ACTION_STEP, name=f"#{number}", value=value
+                )
+                request = api.RecordsWriteRequest(topic=queue.name, group="workers", writes=[write])
+                almanac.call(api.Records.Write, request)
+            return call_next()
+
+        almanac.start_serving([queue])
+        return handle
+
+    return resume
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_workflow_that_an_older_worker_has_started_keeps_its_values(queue, resume, strict):
+    @queue.task()
+    def child(prices) -> Refund: ...
+
+    @queue.workflow()
+    def order(flow, refund: Refund):
+        [result] = flow.run_all("all", [child.prepare({17: 100})])
+        return refund.user_id, result.user_id
+
+    call = "children all"
+    published = {
+        "call": call,
+        "queue": queue.name,
+        "idPrefix": "x",
+        "hashes": [hash_of(child.prepare({"17": 100})._event)],
+    }
+    collected = {"call": call, "results": [{"status": "succeeded", "value": FROM_GO}]}
+    handle = resume(
+        order,
+        FROM_GO,
+        {"began": [{"call": call, "at": 1}], "published": published} | ({"strict": True} if strict else {}),
+        {"collected": collected, "outcomes": [{"call": call, "end": 2}]},
+    )
+    assert handle.result(TIMEOUT) == ([17, 17] if strict else [0, 0])
+
+
+def test_call_that_an_older_worker_has_stored_after_a_cancel_still_runs(almanac, queue, resume):
+    @queue.workflow()
+    def order(flow, _):
+        try:
+            flow.sleep("long", 3600)
+        except Exception:
+            return flow.step("refund", str, "refunded")
+
+    handle = resume(
+        order,
+        None,
+        {"began": [{"call": "sleep long", "at": 1, "until": 2}], "outcomes": [{"cancel": True, "end": 1}]},
+        {"began": [{"call": "step refund", "at": 1}]},
+    )
+    assert handle.result(TIMEOUT) == "refunded"
+    assert not any("strict" in entry for entry in history_of(almanac, handle))
+
+
+def test_only_the_first_calls_of_a_run_are_marked_as_strict(almanac, queue):
+    @queue.workflow()
+    def order(flow, again: bool):
+        flow.step("a", int)
+        flow.step("b", int)
+        return flow.restart(False) if again else None
+
+    almanac.start_serving([queue])
+    for again, marks in (False, [True, None, None]), (True, [None, True, None]):
+        handle = order.enqueue(again)
+        handle.result(TIMEOUT)
+        assert [entry.get("strict") for entry in history_of(almanac, handle)] == marks
