@@ -1,10 +1,12 @@
 import asyncio
 import importlib
+import itertools
 import re
 import subprocess
 import sys
 import threading
 import time
+import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from datetime import timedelta
@@ -17,16 +19,16 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
-from django.tasks import default_task_backend
+from django.tasks import default_task_backend, task_backends
 from django.tasks import task as declare
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from django.utils import timezone
 
 from almanac import AsyncAlmanac, GiveUp, JobError, api
 from almanac.django import AlmanacBackend, get_queues
 from almanac.django._discovery import find_task
-from almanac.testing import _program
+from almanac.testing import DevNode, _program
 
 TIMEOUT = 60
 
@@ -190,6 +192,92 @@ def test_task_commits_or_rolls_back_with_atomic(tasks):
     assert finished(kept).return_value == "%s\0é"
     with pytest.raises(TaskResultDoesNotExist):
         discarded.refresh()
+
+
+def test_calls_without_an_outbox_wait_for_the_commit(node, tasks):
+    def is_sent(result):
+        return default_task_backend.handle(result.id).info().status != "unknown"
+
+    waiting = tasks.approve.enqueue()
+    handle = default_task_backend.handle(waiting.id)
+    with transaction.atomic():
+        with transaction.atomic():
+            discarded = tasks.add.enqueue(1, 1)
+            referenced = default_task_backend.reference(tasks.add).enqueue(1, 1)
+            started = default_task_backend.reference(tasks.approve).using(id="undone").signal_or_start("approved", 0)
+            handle.send_signal("approved", "discarded")
+            handle.cancel()
+            transaction.set_rollback(True)
+        value = ["kept"]
+        kept = tasks.add.enqueue(value, [])
+        assert handle.send_signal("approved", value) is None
+        value.clear()
+        with pytest.raises(TypeError, match="int keys"):
+            tasks.add.enqueue({1: 1}, 1)
+        assert not is_sent(kept)
+        assert kept.id not in tasks.signals
+    assert finished(kept).return_value == finished(waiting).return_value == ["kept"]
+    assert kept.id in tasks.signals
+    assert discarded.id not in tasks.signals
+    assert not is_sent(discarded)
+    assert referenced.info().status == started.info().status == "unknown"
+
+
+@pytest.mark.parametrize("backend", ["default", "outbox"])
+def test_enqueue_follows_the_transaction_of_any_database(tasks, backend):
+    add = tasks.add.using(backend=backend)
+    with transaction.atomic("other"):
+        discarded = add.enqueue(1, 1)
+        transaction.set_rollback(True, "other")
+    with transaction.atomic("other"), transaction.atomic():
+        kept = add.enqueue(1, 2)
+    assert finished(kept).return_value == 3
+    with pytest.raises(TaskResultDoesNotExist):
+        discarded.refresh()
+
+
+def test_enqueue_does_not_wait_for_the_transaction_of_a_test_case(tasks):
+    class Case(TestCase):
+        def runTest(self):
+            assert finished(tasks.add.enqueue(1, 2)).return_value == 3
+
+    outcome = unittest.TestResult()
+    unittest.TestSuite([Case()]).run(outcome)
+    assert (outcome.testsRun, outcome.errors, outcome.failures) == (1, [], [])
+
+
+def test_handles_and_references_use_the_outbox(node, tasks):
+    backend = task_backends["outbox"]
+    later = tasks.add.using(backend="outbox", run_after=node.now() + timedelta(days=1))
+    with transaction.atomic():
+        cancelled = backend.handle(later.enqueue(1, 2).id)
+        cancelled.cancel()
+        approved = backend.reference(tasks.approve).enqueue()
+        approved.send_signal("approved", 7)
+        with connection.cursor() as cursor:
+            assert cursor.execute(
+                "SELECT count(*) FROM almanac.outbox WHERE id = ANY(%s)", [[cancelled.id, approved.id]]
+            ).fetchone() == (4,)
+    assert approved.result(TIMEOUT) == 7
+    until(lambda: cancelled.info().status == "cancelled")
+
+
+def test_only_new_cron_rules_follow_the_time_zone_of_the_site():
+    def zone_after_sync(site, **options):
+        rules = {"shop.tasks.tick": {"cron": "0 9 1 1 *", **options}}
+        backend = {
+            "BACKEND": "almanac.django.AlmanacBackend",
+            "OPTIONS": {"CLIENT": {"endpoints": other.endpoint, "timeout": next(timeouts)}, "TASKS": rules},
+        }
+        with override_settings(TASKS={"default": backend}, TIME_ZONE=site):
+            call_command("almanac_sync")
+        return other.client.get_schedule("default", "task.shop.tasks.tick").time_zone or "UTC"
+
+    timeouts = itertools.count(TIMEOUT)  # Other settings give a new client, as a deploy does.
+    with DevNode() as other:
+        assert zone_after_sync("America/New_York") == "America/New_York"
+        assert zone_after_sync("Asia/Tokyo", time_zone="UTC") == "UTC"
+        assert zone_after_sync("Asia/Tokyo", cron="0 10 1 1 *") == "UTC"
 
 
 def test_signal_follows_its_job_through_the_outbox(tasks):

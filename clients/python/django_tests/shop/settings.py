@@ -12,6 +12,7 @@ DATABASES = {
         "CONN_HEALTH_CHECKS": True,
     }
 }
+DATABASES["other"] = dict(DATABASES["default"])
 CLIENT = {"endpoints": os.environ["SHOP_ALMANAC"]}
 TASKS = {
     "default": {

@@ -1,6 +1,7 @@
 """Enqueues Django's tasks, and reads their results."""
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
@@ -12,12 +13,13 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from almanac import Almanac, AlmanacError, Handle
+from almanac import Almanac, AlmanacError, AsyncHandle, Handle
 from almanac import Task as AlmanacTask
 from almanac._events.address import Address
 from almanac._tasks.conversion import Converter, JsonArguments
 from almanac._tasks.format import GROUP
 from almanac.django import _results
+from almanac.django._atomic import AtomicHandle, AtomicTask, when_committed
 from almanac.django._discovery import check_findable
 from almanac.django._withdrawn import withdrawn_task
 from almanac.django._workflows import workflow_of
@@ -59,16 +61,13 @@ class AlmanacBackend(BaseTaskBackend):
             )
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        reference = self.reference(task)
-        if self.outbox:
-            reference = reference.using(database=connections[self.outbox])
-        handle = reference.enqueue(*args, **kwargs)
+        handle = self.reference(task).enqueue(*args, **kwargs)
         result = _results.new(task, handle.id, args, kwargs)
-        task_enqueued.send(type(self), task_result=result)
+        when_committed(partial(task_enqueued.send, type(self), task_result=result), self.outbox)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Return a job's result, unless the job was rolled back or has expired.
+        """Return a job's result, unless the job is not sent yet, was rolled back or has expired.
 
         `errors` has only the last error, cut to 1,024 bytes, and is empty after a success. Only a
         success has `started_at`, `last_attempted_at` and a worker's name. `task` has no
@@ -89,26 +88,27 @@ class AlmanacBackend(BaseTaskBackend):
     def handle(self, result_id: str) -> Handle[Any]:
         """Return Almanac's handle of a job, to cancel it, send it a signal or read its progress.
 
-        The run of a cron rule has no handle.
+        A cancel or a signal commits with `atomic()`, as an enqueue does. Its outcome is None there,
+        and whenever it goes through the outbox. The run of a cron rule has no handle.
         """
         job = self._address(result_id)
         if _results.parse_position(job.id):
             raise ValueError(f"{result_id!r} has no handle, because it identifies its job by position")
-        handle = self.client.handle(str(job))
-        handle._async._converter = _DjangoValues()
-        return handle
+        return AtomicHandle(AsyncHandle(self.client._async, job, converter=_DjangoValues()), self.outbox)
 
     def reference(self, task: Task) -> AlmanacTask[..., Any]:
         """Return Almanac's form of a task or workflow, to prepare a child or to choose a job's ID.
 
-        It sends no `task_enqueued`, and uses the outbox only with `using(database=...)`.
+        Its jobs commit with `atomic()`, like those of `enqueue`, but it sends no `task_enqueued`.
         """
         self.validate_task(task)
         check_findable(task)  # Django also validates a task while its module is still being imported.
         at = task.run_after
         if at and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())
-        reference = self.client.queue(task.queue_name).reference(task.module_path, workflow=bool(workflow_of(task)))
+        queue = self.client.queue(task.queue_name)._spec
+        reference = AtomicTask(queue, task.module_path, None, workflow=bool(workflow_of(task)))
+        reference._outbox = self.outbox
         reference._converter = _DjangoValues()
         return reference.using(at=at)
 
