@@ -131,6 +131,10 @@ const wrappedRaces = {
   callbacks: (flow) =>
     Promise.race([flow.receive("m").then(() => "signal"), flow.sleep("patience", 1).then(() => "timeout")]),
   function: (flow) => Promise.race([(async () => (await flow.receive("m")).value)(), flow.sleep("patience", 1)]),
+  "two functions": (flow) =>
+    Promise.race([(async () => flow.receive("m"))(), (async () => void (await flow.sleep("patience", 1)))()]),
+  "two receives": (flow) =>
+    Promise.race([flow.receive("m").then(String), flow.receive("n", { timeout: 1 }).then(String)]),
 };
 
 for (const [name, lose] of Object.entries(wrappedRaces)) {

@@ -6,7 +6,7 @@ import { markHandled } from "../steps/rejections.js";
 import { type Call, hasName, isCancellable, type Open, unwrap } from "./calls.js";
 import { Cancelled, callMismatch, cancelIgnored, isCancelled, mismatch } from "./errors.js";
 import { type Began, type Entry, guardName, type Outcome, requiredCalls } from "./history.js";
-import { Interest, onRace } from "./interest.js";
+import { Interest } from "./interest.js";
 
 type Result = { value: unknown } | { error: unknown };
 
@@ -58,8 +58,7 @@ export class Execution {
   readonly #counts = new Map<string, number>();
   /** The signals that receives have taken. An index repeats if the loser of a race has taken it first. */
   readonly #receipts: Receipt[] = [];
-  readonly #racedSleeps = new Set<string>();
-  /** The receives whose callback or calling function was still waiting when a sleep won a race. */
+  /** The receives whose callback or calling function was still waiting when the function continued. */
   readonly #overtaken = new Set<string>();
   #turn = 0;
   #fault: Error | undefined;
@@ -130,7 +129,6 @@ export class Execution {
     });
     promise.catch(() => {}); // The function may await it later, or never.
     this.notify();
-    if (call.kind === "sleep") return onRace(promise, () => this.#racedSleeps.add(id));
     return interest?.watch(promise) ?? promise;
   }
 
@@ -225,12 +223,14 @@ export class Execution {
       if (outcome.call && outcome.error) this.forgettable.add(outcome.call);
       if (this.end) continue;
       this.#turn++;
+      const call = this.open.get(outcome.call ?? "");
       if (outcome.cancel) this.#cancel();
       else this.#deliver(outcome, signals);
       const callsBefore = this.#made.size;
       await this.settle();
       const reacted = this.#made.size > callsBefore || this.result !== undefined;
-      if (!reacted) this.#noteIgnored(outcome);
+      if (call && reacted) this.#noteOvertaken(call);
+      if (call && !reacted) this.#noteIgnored(call);
     }
     // None of these calls has started. If they were stored, they would put the rest of this entry
     // into the past, where a retry of the dead job could make no new call.
@@ -252,7 +252,6 @@ export class Execution {
     if (!call) return;
     this.open.delete(call.id);
     if (outcome.signal !== undefined) this.#receipts.push({ signal: outcome.signal, call, stranded: false });
-    if (this.#racedSleeps.has(call.id)) this.#noteOvertaken(call);
     const hasDeadChild = call.kind === "children" && call.results.some(({ status }) => status === "dead");
     if (hasDeadChild) this.callWithDeadChild = call.id;
     try {
@@ -265,15 +264,17 @@ export class Execution {
     }
   }
 
-  #noteOvertaken(sleep: Open): void {
+  /** No race is visible between two functions, so any wait that began with a receive may have beaten it. */
+  #noteOvertaken(winner: Open): void {
+    if (winner.kind !== "sleep" && winner.kind !== "receive") return;
     for (const { id, turn, interest } of this.calls("receive")) {
-      if (turn === sleep.turn && interest?.used) this.#overtaken.add(id);
+      if (turn === winner.turn && interest?.wrapped) this.#overtaken.add(id);
     }
   }
 
-  #noteIgnored(outcome: Outcome): void {
+  #noteIgnored(call: Open): void {
     const receipt = this.#receipts.at(-1);
-    if (receipt && receipt.call.id === outcome.call) receipt.stranded = this.#overtaken.has(receipt.call.id);
+    if (receipt?.call === call) receipt.stranded = this.#overtaken.has(call.id);
   }
 
   /** The function's own code has seen a stranded signal, so it can be neither repeated nor skipped. */
@@ -281,7 +282,7 @@ export class Execution {
     const loser = this.#receipts.find(({ call, stranded }) => stranded && hasName(call, names))?.call;
     if (!loser) return;
     const remedy = "instead of a race, use one receive with all names and a timeout";
-    throw invalid(`"${loser.id}" has lost a race against a sleep, and has then taken a signal`, remedy);
+    throw invalid(`"${loser.id}" has lost a race, and has then taken a signal`, remedy);
   }
 
   get #threwCancelled(): boolean {

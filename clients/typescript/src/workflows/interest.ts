@@ -3,16 +3,19 @@ import { captureCaller } from "../core/frames.js";
 type Callback = ((value: unknown) => unknown) | null | undefined;
 
 /** V8 prints the receiver of a static method either by its name or by its type. */
-const raceFrame = /^.*\n\s*at (Promise|Function)\.(race|any) /;
+const combinatorFrame = /^.*\n\s*at (?:Promise|Function)\.(race|any|all|allSettled) /;
 
-function isCalledByRace(then: (...args: never[]) => unknown): boolean {
-  return raceFrame.test(`${(captureCaller(then) as Error).stack}`);
+/** Returns the kind of the combinator that has called a running method `then`, if one has. */
+function callerOf(then: (...args: never[]) => unknown): "race" | "join" | undefined {
+  const name = combinatorFrame.exec(`${(captureCaller(then) as Error).stack}`)?.[1];
+  if (name === undefined) return undefined;
+  return name.startsWith("all") ? "join" : "race";
 }
 
 /** Calls `note` when a promise, or one that derives from it, enters a race. */
-export function onRace(promise: Promise<unknown>, note: () => void): Promise<unknown> {
+function onRace(promise: Promise<unknown>, note: () => void): Promise<unknown> {
   const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
-    if (isCalledByRace(then)) note();
+    if (callerOf(then) === "race") note();
     return onRace(Promise.prototype.then.call(promise, onValue, onError), note);
   };
   // biome-ignore lint/suspicious/noThenProperty: this is a promise
@@ -25,6 +28,8 @@ export function onRace(promise: Promise<unknown>, note: () => void): Promise<unk
  */
 export class Interest {
   #uses = 0;
+  /** The uses by a join, or by a callback whose own promise is in no race. */
+  #plainUses = 0;
   #raced = false;
 
   /** Whether the function has the promise's value, or will have it once there is one. */
@@ -37,17 +42,28 @@ export class Interest {
     return this.#raced && !this.used;
   }
 
+  /** Whether a function or callback waits for the promise, and may itself be in a race. */
+  get wrapped(): boolean {
+    return this.#uses > this.#plainUses;
+  }
+
   /** Changes a native promise in place. A subclass would add microtasks, and so reorder a replay. */
   watch(promise: Promise<unknown>): Promise<unknown> {
     const then = (onValue: Callback, onError: Callback): Promise<unknown> => {
-      const isRace = isCalledByRace(then);
+      const caller = callerOf(then);
+      const isRace = caller === "race";
       const uses = this.#uses;
       const next = Promise.prototype.then.call(promise, isRace ? this.#enter(onValue) : onValue, onError);
       // These reads of `constructor` are no uses: that of the native method, and a race's before it.
       this.#uses = isRace ? uses - 1 : uses;
       if (!onValue) return this.watch(next); // A `catch` passes the value on.
-      if (!isRace) this.#uses++;
-      return next;
+      if (isRace) return next;
+      this.#uses++;
+      if (caller === "join") this.#plainUses += 2; // A join has read `constructor` too.
+      // A function that returns the promise also passes two callbacks.
+      if (caller === "join" || onError) return next;
+      this.#plainUses++;
+      return onRace(next, () => this.#plainUses--);
     };
     // An `await` does not call `then`, but it reads `constructor`.
     const get = (): PromiseConstructor => {
