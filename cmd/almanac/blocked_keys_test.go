@@ -100,13 +100,13 @@ func (m *mirror) wantOnlyOtherKeys() {
 
 func TestDeadLetterBlocksItsKeyUntilAnOperatorActs(t *testing.T) {
 	for line, want := range map[string][]string{
-		"event retry users --group mirror --id active --key 17":     {"active", "banned"},
-		"event replay users --group mirror --id-prefix active":      {"active", "banned"},
-		"event cancel users --id active --key 17":                   {"banned"},
-		"event cancel users --group mirror --state dead --blocking": {"banned"},
-		"dlq purge users --group mirror --blocking":                 {"banned"},
-		"event publish users new --key 17 --id active --replace":    {"banned", "new"},
-		"group alter users --group mirror --shared":                 {"banned"},
+		"event retry users --group mirror --id active --key 17":  {"active", "banned"},
+		"event replay users --group mirror --id-prefix active":   {"active", "banned"},
+		"event cancel users --id active --key 17":                {"banned"},
+		"event cancel users --group mirror --blocking":           {"banned"},
+		"dlq purge users --group mirror --blocking":              {"banned"},
+		"event publish users new --key 17 --id active --replace": {"banned", "new"},
+		"group alter users --group mirror --shared":              {"banned"},
 	} {
 		t.Run(line, func(t *testing.T) {
 			t.Parallel()

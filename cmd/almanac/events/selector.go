@@ -184,6 +184,9 @@ func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState,
 		return nil, cli.Usagef("selecting jobs by their state or their failure requires --group")
 	}
 	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed && f.state == flag.DefValue {
+		if f.blocking {
+			return []almanacv1.JobState{almanacv1.JobState_JOB_STATE_DEAD}, nil
+		}
 		return nil, cli.Usagef("selecting the jobs of a group requires --state, which is %s", jobStatesText)
 	}
 	if err := rejectRepeated(cmd, "state"); err != nil {
