@@ -3,54 +3,43 @@ package almanactest_test
 import (
 	"context"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/client"
 )
 
-func TestCancelledJobHidesNoOtherFromABareID(t *testing.T) {
+// The call may repeat the cancel of the first job, and then must not reach the second.
+func TestBareIDIsAmbiguousBesideACancelledJob(t *testing.T) {
 	w := startWorkflows(t)
 	for _, key := range []string{"", "ann"} {
 		id := "after " + key
 		must(w.enqueueLater(id, key).Cancel(w.ctx))(t)
 		live := w.enqueueLater(id, "bob")
-		calls := w.callsByID(bareID(id))
-		for i, call := range calls[:len(calls)-1] { // The last call is a second cancel.
-			if err := call(); err != nil {
-				t.Errorf("call %d for %q: %v", i, id, err)
-			}
+		for _, call := range w.callsByID(bareID(id)) {
+			wantError(t, call(), "names several jobs")
 		}
-		w.wantStatus(live, statusCancelled)
+		w.wantStatus(live, statusPending)
 	}
 }
 
-func TestRepeatedStepCancelsNoOtherJob(t *testing.T) {
+func TestStepEnqueuesAgainAfterUndoingItsEnqueue(t *testing.T) {
 	w := startWorkflows(t)
-	for _, key := range []string{"", "bob"} {
-		id := "before " + key
-		first := w.enqueueLater(id, "ann")
-		var second client.Handle[int]
-		var alone, inTx error
-		w.runStepTwice(func(ctx context.Context) error {
-			alone = errorOf(w.c.Events.Cancel(ctx, "mail", bareID(id)))
-			inTx = errorOf(w.c.Update(ctx, func(tx *client.Tx) error {
-				return tx.CancelIfUnfinished("mail", bareID(id))
-			}))
-			return nil
-		}, func() { second = w.enqueueLater(id, key) })
-		wantError(t, alone, "names several jobs")
-		wantError(t, inTx, "names several jobs")
-		w.wantStatus(first, statusCancelled)
-		w.wantStatus(second, statusPending)
+	cancels := map[string]func(context.Context, client.Handle[int]) error{
+		"alone": func(ctx context.Context, h client.Handle[int]) error { return errorOf(h.Cancel(ctx)) },
+		"in a transaction": func(ctx context.Context, h client.Handle[int]) error {
+			return errorOf(w.c.Update(ctx, func(tx *client.Tx) error { return tx.Cancel("mail", h.Event()) }))
+		},
 	}
-}
-
-func TestHandleFromTheOutboxReturnsNoEarlierResult(t *testing.T) {
-	w := startWorkflows(t)
-	w.serve(doubler)
-	w.wantResult(w.enqueue(double.Using(client.EnqueueOptions{ID: "a"}), 1), 2)
-	outbox := func(context.Context, string, ...any) error { return nil }
-	for _, replace := range []bool{false, true} {
-		h := w.enqueue(double.Using(client.EnqueueOptions{ID: "a", Replace: replace, Database: outbox}), 2)
-		wantError(t, errorOf(h.Result(w.ctx)), "may name an earlier job")
+	for id, cancel := range cancels {
+		var job client.Handle[int]
+		isRetry := false
+		w.runStepTwice(func(ctx context.Context) (err error) {
+			job, err = double.Using(client.EnqueueOptions{ID: id, Delay: time.Hour}).Enqueue(ctx, w.c, 1)
+			if err != nil || isRetry {
+				return err
+			}
+			return cancel(ctx, job)
+		}, func() { isRetry = true })
+		w.wantStatus(job, statusPending)
 	}
 }

@@ -58,8 +58,7 @@ func (p Position) proto() *almanacv1.Position {
 //   - By Partition and Handle.
 //
 // A MessageID alone names the event without a key. If there is none, it names the event that has
-// this ID under any key. The call fails with ReasonInvalid if several keys have it.
-// Cancelled events count only if there is no other.
+// this ID under any key. The call fails with ReasonInvalid if several keys have had it.
 type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
@@ -67,9 +66,6 @@ type EventRef struct {
 	Handle      Position // the event's current position, or the one it was published at
 	// Exact keeps a MessageID without an OrderingKey from naming an event that has a key.
 	Exact bool
-	// Repeatable says that the call may repeat an earlier one. A MessageID alone then fails if
-	// several events have it, even if all but one are cancelled. A step's cancels imply it.
-	Repeatable bool
 }
 
 func (r *EventRef) proto() *almanacv1.EventRef {
@@ -79,7 +75,6 @@ func (r *EventRef) proto() *almanacv1.EventRef {
 	}
 	if r.MessageID != "" && len(r.OrderingKey) == 0 {
 		to.Search = new(!r.Exact)
-		to.Repeatable = r.Repeatable
 	}
 	return to
 }

@@ -13,6 +13,7 @@ type originKey struct{}
 // cluster recognizes a later run, and so does not revive a job that was cancelled in between.
 type stepOrigin struct {
 	key       string   // the step's idempotency key
+	enqueued  sync.Map // the message IDs that this run has enqueued
 	cancelled sync.Map // the message IDs that this run has cancelled
 }
 
@@ -20,8 +21,8 @@ func withOrigin(ctx context.Context, stepKey string) context.Context {
 	return context.WithValue(ctx, originKey{}, &stepOrigin{key: stepKey})
 }
 
-// noteCancels records the cancels of the step that ctx belongs to, if any. It marks them as
-// repeatable, so that a later run cannot move on to the job of another key.
+// noteCancels records the cancels of the step that ctx belongs to, if any. It marks those that take
+// back an enqueue of this run, which the step's retry must be able to repeat.
 func noteCancels(ctx context.Context, refs ...*almanacv1.EventRef) {
 	origin, ok := ctx.Value(originKey{}).(*stepOrigin)
 	if !ok {
@@ -29,7 +30,7 @@ func noteCancels(ctx context.Context, refs ...*almanacv1.EventRef) {
 	}
 	for _, ref := range refs {
 		origin.cancelled.Store(ref.MessageId, true)
-		ref.Repeatable = ref.GetSearch()
+		_, ref.UndoesEnqueue = origin.enqueued.Load(ref.MessageId)
 	}
 }
 
@@ -40,6 +41,7 @@ func seedFromStep(ctx context.Context, e *NewEvent) {
 	if !ok {
 		return
 	}
+	origin.enqueued.Store(e.MessageID, true)
 	if _, cancelled := origin.cancelled.Load(e.MessageID); !cancelled {
 		addSeed(e, origin.key)
 	}

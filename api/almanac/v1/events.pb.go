@@ -4308,14 +4308,14 @@ type EventRef struct {
 	// The event's ordering key, if it has one. Events with different keys can share a message ID.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// If `ordering_key` is empty, and no event without a key has the message ID, look for the ID
-	// under all keys. The call fails with "invalid_argument" if several keys have it. Cancelled
-	// events count only if there is no other. Do not set this for an event that is known to have no
-	// key, because the search could find an unrelated one.
+	// under all keys. The call fails with "invalid_argument" if several keys have had it. Do not
+	// set this for an event that is known to have no key, because the search could find an unrelated
+	// one.
 	// In a JSON request it defaults to true. It has no effect below feature level 10.
 	Search *bool `protobuf:"varint,5,opt,name=search,proto3,oneof" json:"search,omitempty"`
-	// The call may repeat one that had another request ID, as a step's retry does. A search then
-	// fails instead of passing over a cancelled event, which may be the one that the call means.
-	Repeatable    bool `protobuf:"varint,6,opt,name=repeatable,proto3" json:"repeatable,omitempty"`
+	// For a cancel by message ID: the step that has enqueued the job takes that back, so its retry
+	// may enqueue the job again. It has no effect below feature level 10.
+	UndoesEnqueue bool `protobuf:"varint,6,opt,name=undoes_enqueue,json=undoesEnqueue,proto3" json:"undoes_enqueue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4385,9 +4385,9 @@ func (x *EventRef) GetSearch() bool {
 	return false
 }
 
-func (x *EventRef) GetRepeatable() bool {
+func (x *EventRef) GetUndoesEnqueue() bool {
 	if x != nil {
-		return x.Repeatable
+		return x.UndoesEnqueue
 	}
 	return false
 }
@@ -6252,17 +6252,15 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05error\x18\x02 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"=\n" +
 	"\n" +
 	"AckResults\x12/\n" +
-	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\xf0\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x15.almanac.v1.AckResultR\aresults\"\xf7\x01\n" +
 	"\bEventRef\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06handle\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06handle\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x03 \x01(\tR\tmessageId\x12!\n" +
 	"\fordering_key\x18\x04 \x01(\fR\vorderingKey\x12#\n" +
-	"\x06search\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x06search\x88\x01\x01\x12&\n" +
-	"\n" +
-	"repeatable\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\n" +
-	"repeatableB\t\n" +
+	"\x06search\x18\x05 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x06search\x88\x01\x01\x12-\n" +
+	"\x0eundoes_enqueue\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\rundoesEnqueueB\t\n" +
 	"\a_search\"\x9d\x03\n" +
 	"\vStoredEvent\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +

@@ -10,21 +10,27 @@ from almanac import AlmanacError
 DAY = 86_400
 
 
-def test_bare_id_passes_over_a_cancelled_job_except_in_a_step(almanac, name):
-    queue = almanac.queue(name, attempts=1)
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_step_enqueues_again_after_it_has_undone_its_enqueue(almanac, name, in_transaction):
+    queue = almanac.queue(name, backoff=0.01)
     pay = queue.reference("pay").using(id="pay", delay=DAY)
-    pay.using(key="ann").enqueue().cancel()
-    pay.using(key="bob").enqueue()
+    duplicates = []
 
-    def cancel():
-        with pytest.raises(AlmanacError, match="names several jobs"):
-            almanac.cancel(name, id="pay")
-        with pytest.raises(AlmanacError, match="names several jobs"):
+    def book():
+        handle = pay.enqueue()
+        duplicates.append(handle.duplicate)
+        if len(duplicates) > 1:
+            return
+        if in_transaction:
             almanac.transaction(lambda tx: tx.cancel(name, id="pay"))
+        else:
+            handle.cancel()
+        raise RuntimeError("the rest of the step has failed")
 
-    parent = queue.task(name="parent")(lambda: almanac.current_job().step("cancel", cancel))
+    parent = queue.task(name="parent")(lambda: almanac.current_job().step("book", book))
     with almanac.start_serving([queue]):
         parent.enqueue().result(TIMEOUT)
+    assert duplicates == [False, False]
     assert almanac.cancel(name, id="pay") == "cancelled"
 
 

@@ -25,7 +25,6 @@ import type {
   StoredEvent,
 } from "./events/events.js";
 import * as events from "./events/events.js";
-import { noteCancel } from "./events/origin.js";
 import { Publisher } from "./events/publisher.js";
 import type { JobState, SignalOutcome } from "./events/records.js";
 import * as records from "./events/records.js";
@@ -278,7 +277,6 @@ export class Almanac implements AsyncDisposable {
   async cancel(topic: string, event: EventRef, options?: CancelOptions & CallOptions): Promise<CancelOutcome> {
     checkOptions("cancel", options);
     const request = { topic, events: [events.encodeCancelRef(event)], force: options?.force ?? false };
-    noteCancel(event);
     const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
     return enumName(EventAnswer, results[0]?.answer ?? 0);
   }

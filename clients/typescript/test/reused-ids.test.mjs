@@ -5,23 +5,26 @@ import { fixture } from "./workflow-support.mjs";
 
 const node = sharedNode();
 
-test("a bare ID passes over a cancelled job, except in a step", async (t) => {
-  const { client } = node;
-  const { queue, serve } = fixture(t, client);
-  const pay = queue.task("pay").using({ id: "pay", delay: "1d" });
-  await (await pay.using({ key: "ann" }).enqueue()).cancel();
-  await pay.using({ key: "bob" }).enqueue();
-  const ref = { id: "pay" };
-  const parent = queue.task("parent", (job) =>
-    job.step("cancel", async () => {
-      const inTx = client.transaction((tx) => tx.cancel(queue.name, ref));
-      return await Promise.all([inTx, client.cancel(queue.name, ref)].map((call) => call.catch(String)));
-    }),
-  );
-  serve();
-  for (const outcome of await (await parent.enqueue()).result()) assert.match(outcome, /names several jobs/);
-  assert.equal(await client.cancel(queue.name, ref), "cancelled");
-});
+for (const inTransaction of [false, true]) {
+  test(`a step enqueues again after it has undone its enqueue, in a transaction: ${inTransaction}`, async (t) => {
+    const { client } = node;
+    const { queue, serve } = fixture(t, client);
+    const pay = queue.task("pay").using({ id: "pay", delay: "1d" });
+    const duplicates = [];
+    const book = async () => {
+      const handle = await pay.enqueue();
+      duplicates.push(handle.duplicate);
+      if (duplicates.length > 1) return;
+      await (inTransaction ? client.transaction((tx) => tx.cancel(queue.name, handle)) : handle.cancel());
+      throw new Error("the rest of the step has failed");
+    };
+    const parent = queue.task("parent", (job) => job.step("book", book), { backoff: 10 });
+    serve();
+    await (await parent.enqueue()).result();
+    assert.deepEqual(duplicates, [false, false]);
+    assert.equal(await client.cancel(queue.name, { id: "pay" }), "cancelled");
+  });
+}
 
 test("a handle from the outbox returns no earlier result", async (t) => {
   const { queue, serve } = fixture(t, node.client);

@@ -62,10 +62,7 @@ func (r *row) overwrites(earlier *row) bool {
 
 // call makes exactly one call in the transaction, so that a refusal's number identifies the row.
 func (r *row) call(tx *client.Tx, topic string) error {
-	ref := client.EventRef{
-		MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey,
-		Exact: !r.searches(), Repeatable: r.header("repeated") != nil,
-	}
+	ref := client.EventRef{MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey, Exact: !r.searches()}
 	switch r.operation {
 	case opPublish, opReplace:
 		return tx.Publish(topic, r.seededEvent())

@@ -91,19 +91,12 @@ func TestSchemaAddsTheSearchAndKeepsGrants(t *testing.T) {
 	f.wantFunctions("public", "outbox_version")
 }
 
-func TestCancelPassesOverACancelledJobExceptInAReplay(t *testing.T) {
+func TestRepeatedCancelReachesNoOtherKey(t *testing.T) {
 	f := newFixture(t)
-	f.keepApplied()
-	backup := f.backUp()
 	f.exec(`SELECT almanac.publish('jobs', 'ann', 'pay', 'ann', delay => '1 hour');
 		SELECT almanac.cancel('jobs', 'pay');
 		SELECT almanac.publish('jobs', 'bob', 'pay', 'bob', delay => '1 hour');
 		SELECT almanac.cancel('jobs', 'pay')`)
-	f.drain("jobs")
-	f.wantPayloads("jobs")
-
-	f.restore(backup)
-	f.wantReplay(4)
 	f.drain("jobs")
 	f.wantPayloads("jobs", "bob")
 	f.await(failures, "cancel pay")

@@ -146,9 +146,6 @@ func (r *Relay) Adopt(ctx context.Context, discard bool) ([]Adoption, error) {
 				return nil, err
 			}
 		}
-		if err := r.db.markRepeated(ctx, d.topic); err != nil {
-			return nil, err
-		}
 		if err := r.db.reposition(ctx, d.topic, d.settled, d.head); err != nil {
 			return nil, err
 		}
@@ -156,12 +153,6 @@ func (r *Relay) Adopt(ctx context.Context, discard bool) ([]Adoption, error) {
 	}
 	byTopic := func(a, b Adoption) int { return cmp.Compare(a.Topic, b.Topic) }
 	return slices.SortedFunc(maps.Values(adopted), byTopic), nil
-}
-
-// markRepeated notes that Almanac may already have applied the waiting rows of a topic.
-func (db *Database) markRepeated(ctx context.Context, topic string) error {
-	return db.exec(ctx,
-		"UPDATE almanac.outbox SET headers = "+repeatedHeadersSQL+" WHERE topic = $1 AND "+searchesSQL, topic)
 }
 
 // discardIfCloned discards the rows of all topics if Almanac has never seen this outbox, and

@@ -280,9 +280,7 @@ func (db *Database) unsettle(ctx context.Context, topic string, p part) (int, er
 		), returned AS (
 			INSERT INTO almanac.outbox
 				(topic, seq, row_id, called_at, due_at, bytes, operation, id, key, headers, payload)
-			OVERRIDING SYSTEM VALUE
-			SELECT $1, seq, row_id, called_at, due_at, bytes, operation, id, key, `+repeatedHeadersSQL+`, payload
-			FROM removed, unnest(calls)
+			OVERRIDING SYSTEM VALUE SELECT $1, c.* FROM removed, unnest(calls) c
 			RETURNING 1
 		)
 		SELECT (SELECT count(*) FROM returned) FROM moved`,

@@ -59,8 +59,7 @@ func (f *fixture) applyWithoutSettling(payload string) {
 	f.exec("GRANT DELETE ON almanac.outbox TO relay")
 }
 
-// wholeRows omits the header that a replay adds to a row that searches.
-const wholeRows = `SELECT replace(o::text, ', ""repeated"": ""true""', '') FROM almanac.outbox o ORDER BY seq`
+const wholeRows = "SELECT o::text FROM almanac.outbox o ORDER BY seq"
 
 func TestReplayReturnsRowsUnchangedAndListsChanges(t *testing.T) {
 	f := newFixture(t, "bytea_output=escape", "DateStyle=German")

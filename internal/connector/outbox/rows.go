@@ -63,12 +63,6 @@ func (r *row) searches() bool {
 	return changesEvent && string(r.header("search")) == "true"
 }
 
-// repeatedHeadersSQL yields the headers of a row that may be applied for a second time. A search
-// must then not pass over a job that the row has already cancelled.
-const repeatedHeadersSQL = `CASE WHEN ` + searchesSQL + ` THEN headers || '{"repeated": "true"}' ELSE headers END`
-
-const searchesSQL = `operation NOT IN ('publish', 'replace') AND headers ->> 'search' = 'true'`
-
 // maxBatchBytes ends a batch. The row that crosses the limit is still part of the batch.
 const maxBatchBytes = 1 << 20
 

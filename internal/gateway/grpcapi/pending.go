@@ -81,7 +81,7 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 	return events.Ref{
 		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: apimsg.Position(r.GetHandle())},
 		OrderingKey: r.GetOrderingKey(), Partition: base.Partition(r.GetPartition()), Search: r.GetSearch(),
-		Repeatable: r.GetRepeatable(),
+		UndoesEnqueue: r.GetUndoesEnqueue(),
 	}, nil
 }
 

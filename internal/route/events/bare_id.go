@@ -19,17 +19,14 @@ import (
 // maxSearchedIDs is the number of IDs in one read.
 const maxSearchedIDs = 100
 
-// maxMatches is the number of jobs with one ID at which a search gives up.
-const maxMatches = 32
+// maxMatches is enough to tell that an ID is ambiguous.
+const maxMatches = 2
 
 // isBare reports whether the reference has yet to be resolved.
 func (r *Ref) isBare() bool {
 	couldExist := r.MessageID != "" && len(r.MessageID) <= timeline.MaxMessageID
 	return r.Search && len(r.OrderingKey) == 0 && couldExist
 }
-
-// mayRepeat reports whether an earlier attempt or call may have acted on one of the matches.
-func (r *Ref) mayRepeat() bool { return r.Resent || r.Repeatable }
 
 // hasKeyedIDs reports whether the cluster identifies a job by its ID and its key.
 func (g *Gateway) hasKeyedIDs(ctx context.Context) (bool, error) {
@@ -73,10 +70,9 @@ func (g *Gateway) resolve(ctx context.Context, t *catalogue.Topic, refs ...*Ref)
 			return searchFailed(t, err)
 		}
 		for i, ref := range some {
-			candidates := ref.candidates(matches[i])
 			switch {
-			case len(candidates) <= 1:
-				ref.settleOn(candidates)
+			case len(matches[i]) <= 1:
+				ref.settleOn(matches[i])
 			case refusal == nil:
 				refusal = severalMatches(t, ref)
 			}
@@ -85,28 +81,12 @@ func (g *Gateway) resolve(ctx context.Context, t *catalogue.Topic, refs ...*Ref)
 	return refusal
 }
 
-// candidates returns the matches that the reference can mean. A cancelled job has freed its ID, so
-// it yields to the others, unless this very call may have cancelled it.
-func (r *Ref) candidates(matches []timeline.IDMatch) []timeline.IDMatch {
-	if r.mayRepeat() || len(matches) >= maxMatches {
-		return matches
-	}
-	live := slices.DeleteFunc(slices.Clone(matches), func(m timeline.IDMatch) bool { return m.Cancelled })
-	if len(live) > 0 {
-		return live
-	}
-	if i := slices.IndexFunc(matches, func(m timeline.IDMatch) bool { return m.KeyDigest == 0 }); i >= 0 {
-		return matches[i : i+1]
-	}
-	return matches
-}
-
 // resolveKeyless resolves the bare IDs that have a job without a key, unless that is cancelled. It
 // reads only the partitions of those jobs, so that an outage of another one does not matter.
 func (g *Gateway) resolveKeyless(ctx context.Context, t *catalogue.Topic, refs []*Ref) error {
 	byPartition := make(map[base.Partition][]*Ref)
 	for _, ref := range bareRefs(refs) {
-		if ref.mayRepeat() {
+		if ref.Resent {
 			continue // The job without a key may be newer than an attempt that has found another.
 		}
 		p := hashed([]byte(ref.MessageID), t.Partitions)
@@ -179,10 +159,6 @@ func severalMatches(t *catalogue.Topic, ref *Ref) error {
 	if ref.Resent {
 		return fault.Wrap(fault.UnknownOutcome, refusal, "an earlier attempt may have changed a job").
 			WithRemedy("check the job, and repeat the call with its ordering key")
-	}
-	if ref.Repeatable {
-		return refusal.WithRemedy("pass the job's ordering key too, or use its handle; " +
-			"cancelled jobs count in a step and in a replay, because an earlier run may have cancelled them")
 	}
 	return refusal.WithRemedy("pass the job's ordering key too, or use its handle")
 }

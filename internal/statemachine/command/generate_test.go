@@ -414,7 +414,9 @@ func drawAnswer(t *rapid.T) twophase.Response {
 
 func drawRef(t *rapid.T) timeline.Ref {
 	if id := rapid.String().Draw(t, "id"); id != "" {
-		return timeline.Ref{MessageID: id, KeyDigest: rapid.Uint64().Draw(t, "key")}
+		return timeline.Ref{
+			MessageID: id, KeyDigest: rapid.Uint64().Draw(t, "key"), Undoes: rapid.Bool().Draw(t, "undoes"),
+		}
 	}
 	return timeline.Ref{Position: drawPosition(t)}
 }

@@ -43,7 +43,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Item.Record",
 				"Assignment.Terms", "Assignment.Custody", "Assignment.NameHash",
 				"Cancel.Force", "RecordWrite.Suspension",
-				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Policy.HoldsIDs",
+				"NewEvent.UniqueWhileUnfinished", "Ref.KeyDigest", "Ref.AnyKey", "Ref.Undoes", "Policy.HoldsIDs",
 				"RecordWrite.Start", "RecordWrite.Finish")...)
 		}
 		if w, ok := body.(*twophase.Prewrite); ok { // Fill's values depend on the number of fields in an item.

@@ -107,7 +107,12 @@ func (e *editor) cancelAll(p base.PartitionID, events []Ref) ([]Changed, error) 
 
 // cancel cancels an event. An ID stands for all jobs that have it, and so also for those that the
 // event has replaced. A position, which is what a selector yields, stands for one event.
-func (e *editor) cancel(ref *Ref) (Changed, error) { return e.cancelEvent(ref, ref.MessageID != "") }
+func (e *editor) cancel(ref *Ref) (Changed, error) {
+	if err := e.forgetOrigin(ref); err != nil {
+		return Changed{}, err
+	}
+	return e.cancelEvent(ref, ref.MessageID != "")
+}
 
 func (e *editor) cancelEvent(ref *Ref, withPredecessors bool) (Changed, error) {
 	ev, size, c, err := e.changeable(ref)

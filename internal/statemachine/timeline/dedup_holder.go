@@ -64,20 +64,24 @@ func (a *publisher) checkUnfinishedHolder(e *NewEvent, j *evaluation, groups []G
 	dead := len(states) > 0 && !slices.ContainsFunc(states, GroupState.isOpen)
 	windowDecides := j.taken.freeMS != 0 && !e.UniqueWhileUnfinished
 	at := located{holder.Position, holder.Handle}
+	first := j.taken.enqueue
+	if !j.taken.described {
+		first = enqueueOf(holder.Headers)
+	}
 	switch {
 	case !SameTask(e.Headers, holder.Headers):
 		j.refuse(OtherTask(e.MessageID), at)
 	case e.Replace && (holder.mutable(a.clockMS) || !IsWorkflow(holder.Headers)):
 	case e.Replace:
 		j.refuse(dueWorkflow(e.MessageID), at)
-	case enqueueOf(e.Headers).isRetryOf(enqueueOf(holder.Headers)):
+	case dead && !windowDecides && !IsWorkflow(holder.Headers):
+		j.deadTask = holder.Position
+	case enqueueOf(e.Headers).isRetryOf(first):
 		j.result = duplicateOf(at)
 	case dead && IsWorkflow(holder.Headers) && (cancelling || !windowDecides):
 		j.refuse(deadWorkflow(e.MessageID), at)
 	case cancelling:
 		j.refuse(cancellingWorkflow(e.MessageID), at)
-	case dead && !windowDecides:
-		j.deadTask = holder.Position
 	default:
 		j.result = duplicateOf(at)
 	}
@@ -187,6 +191,23 @@ func (e *editor) releaseID(name jobName, pos base.Position, ev *Event) error {
 		entry.located = located{spared.Position, spared.Handle}
 	}
 	return e.writeID(name, &entry)
+}
+
+// forgetOrigin lets the retry of a step enqueue a job again, if the step itself cancels that job.
+// An earlier cancel from elsewhere still holds.
+func (e *editor) forgetOrigin(cancel *Ref) error {
+	if !cancel.Undoes || !e.rules.keyedIDs {
+		return nil
+	}
+	entry, taken, err := e.p.findID(e.v, e.meta.Buckets, e.clockMS, cancel.name())
+	if err != nil {
+		return err
+	}
+	if !taken || !entry.in.keyed() || entry.cancelled {
+		return nil
+	}
+	entry.origin = 0
+	return e.writeID(cancel.name(), &entry)
 }
 
 // sparedPredecessor returns the newest job that has outlived the cancel of its replacement, or nil.

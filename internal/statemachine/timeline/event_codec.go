@@ -210,11 +210,14 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent, previous []Header) {
 }
 
 // AppendRef appends the encoding of ref to b. A reference by ID has no position, so its KeyDigest
-// takes the place of the sequence number. Earlier releases ignore that.
+// takes the place of the sequence number. Earlier releases ignore that. Undoes is a time of 1.
 func AppendRef(b []byte, ref *Ref) []byte {
 	pos := ref.Position
 	if ref.KeyDigest != 0 {
 		pos = base.Position{Seq: ref.KeyDigest}
+	}
+	if ref.Undoes {
+		pos.DueMS = 1
 	}
 	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), pos)
 }
@@ -223,9 +226,10 @@ func AppendRef(b []byte, ref *Ref) []byte {
 func ReadRef(r *codec.Reader, ref *Ref) {
 	ref.MessageID = r.Text()
 	ref.Position = r.Position()
-	if ref.MessageID != "" && ref.Position.DueMS == 0 {
+	if ref.MessageID != "" && (ref.Position.DueMS == 0 || ref.Position.DueMS == 1) {
 		ref.KeyDigest = ref.Position.Seq
-		ref.Position.Seq = 0
+		ref.Undoes = ref.Position.DueMS == 1
+		ref.Position = base.Position{}
 	}
 }
 

@@ -12,6 +12,8 @@ type Ref struct {
 	MessageID string
 	KeyDigest uint64
 	Position  base.Position
+	// Undoes marks a cancel by ID from the step that has enqueued the job. It needs KeyedIDLevel.
+	Undoes bool
 	// AnyKey ignores the key, as a cluster does below KeyedIDLevel. The node that serves a read
 	// sets it, so it is not encoded.
 	AnyKey bool

@@ -22,6 +22,7 @@ type namedJob struct {
 	result     []byte
 	// origin is what a step sends in place of the seed if it enqueues with replace or unique.
 	origin string
+	undone bool // the step that has enqueued it has also cancelled it
 
 	started, cancelling, dead, finished, cancelled bool
 }
@@ -67,6 +68,7 @@ func (m *idsModel) outcome(holder, next *namedJob, e *NewEvent) PublishOutcome {
 	inWindow := holder.freeMS > m.nowMS
 	source := cmp.Or(next.origin, next.seed)
 	retry := source != "" && source == cmp.Or(holder.origin, holder.seed) && next.task == holder.task
+	retry = retry && !(holder.undone && inWindow)
 	waitsForEnd := e.UniqueWhileUnfinished || next.workflow()
 	switch {
 	case holder.cancelled && inWindow && retry:
@@ -87,6 +89,8 @@ func (m *idsModel) outcome(holder, next *namedJob, e *NewEvent) PublishOutcome {
 		return OutcomeRejected
 	case e.Replace:
 		return 0
+	case holder.dead && !holder.workflow() && e.UniqueWhileUnfinished:
+		return OutcomePublished
 	case retry:
 		return OutcomeDuplicate
 	case holder.cancelling:
@@ -220,6 +224,10 @@ func (m *idsModel) drawCancel(t *rapid.T, key string) Item {
 func (m *idsModel) cancelJob(t *rapid.T) {
 	key, j := m.drawHolder(t)
 	item := m.drawCancel(t, key)
+	item.Cancel.Undoes = item.Cancel.MessageID != "" && rapid.Bool().Draw(t, "by its own step")
+	if item.Cancel.Undoes && !j.cancelled && j.freeMS > m.nowMS {
+		j.undone = true
+	}
 	if rapid.Bool().Draw(t, "transaction") {
 		_, err := m.transact(item)
 		m.check(err)

@@ -187,6 +187,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 		if it.at == (base.Position{}) {
 			continue
 		}
+		if it.Cancel != nil {
+			if err := a.forgetOrigin(it.Cancel); err != nil {
+				return err
+			}
+		}
 		cancelsDeadTask := it.Publish != nil && it.Publish.UniqueWhileUnfinished
 		if it.IfUnfinished || cancelsDeadTask {
 			c, err := a.cancelLocked(it)

@@ -85,6 +85,7 @@ func validateItems(items []Item, rules rules) error {
 		} else {
 			ref, _ := it.ref()
 			one.Ref = *ref
+			one.Undoes = false
 			if it.Publish != nil && ref.MessageID == "" {
 				continue
 			}

@@ -45,7 +45,7 @@ from almanac._events.events import (
     encode_ref,
     encode_reschedule,
 )
-from almanac._events.job import Job, is_in_step, note_cancel
+from almanac._events.job import Job, note_cancel
 from almanac._events.records import JobInfo, SignalOutcome
 from almanac._events.results import ResultPoller, within
 from almanac._keys import keys
@@ -419,8 +419,7 @@ class AsyncAlmanac:
         A started workflow can clean up first, unless `force` is set.
         """
         request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)], force=force)
-        note_cancel(request.events[0].message_id)
-        request.events[0].repeatable = is_in_step()
+        request.events[0].undoes_enqueue = note_cancel(request.events[0].message_id)
         response = await self._write(api.Events.Cancel, request)
         outcome: CancelOutcome = CHANGE_OUTCOMES[response.results[0].answer]
         return outcome

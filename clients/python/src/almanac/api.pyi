@@ -791,8 +791,8 @@ class EventRef(Message):
     message_id: b.str
     ordering_key: b.bytes
     search: b.bool
-    repeatable: b.bool
-    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ..., repeatable: b.bool | None = ...) -> None: ...
+    undoes_enqueue: b.bool
+    def __init__(self, *, partition: b.int | None = ..., handle: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., search: b.bool | None = ..., undoes_enqueue: b.bool | None = ...) -> None: ...
 
 class StoredEvent(Message):
     partition: b.int

@@ -18,7 +18,7 @@ import {
 } from "../core/values.js";
 import * as api from "../gen/almanac/v1/events_pb.js";
 import { conditionText, type InKeyspace } from "../keys/keys.js";
-import { isInStep } from "./origin.js";
+import { noteCancel } from "./origin.js";
 
 /** When an event is due. Set at most one of the two; the default is now, as is a negative delay. */
 export type Timing = Optional<{ delay: Duration; at: Date }>;
@@ -221,10 +221,10 @@ export function encodeRef(ref: EventRef): MessageInitShape<typeof api.EventRefSc
   return { partition: ref.partition, handle: { dueMs: BigInt(dueMs), sequence: BigInt(sequence) } };
 }
 
-/** A step's cancel is repeatable, so that a later run cannot move on to the job of another key. */
+/** It also tells the current step of the cancel. */
 export function encodeCancelRef(ref: EventRef): MessageInitShape<typeof api.EventRefSchema> {
   const encoded = encodeRef(ref);
-  if (encoded.search && isInStep()) encoded.repeatable = true;
+  if (encoded.messageId) encoded.undoesEnqueue = noteCancel(encoded.messageId);
   return encoded;
 }
 

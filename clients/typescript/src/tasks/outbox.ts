@@ -50,7 +50,7 @@ interface JobAddress {
 }
 
 export async function cancelInDatabase(database: DatabaseTransaction, job: JobAddress): Promise<void> {
-  noteCancel(job);
+  noteCancel(job.id);
   const statement = "SELECT count(almanac.cancel($1::text, $2::text, nullif($3::text, '')))";
   await adapt(database).query(statement, [job.queue, job.id, job.key ?? ""]);
 }

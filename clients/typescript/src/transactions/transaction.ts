@@ -6,7 +6,6 @@ import { checkOptions } from "../core/options.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "../core/values.js";
 import type { PublishOutcome, RescheduleOptions } from "../events/events.js";
 import { type EventOptions, type EventRef, encodeCancelRef, encodeEvent, encodeReschedule } from "../events/events.js";
-import { noteCancel } from "../events/origin.js";
 import { encodeSignal } from "../events/records.js";
 import { PublishOutcome as Outcomes } from "../gen/almanac/v1/events_pb.js";
 import { KV, type ScanRequest, ScanRequestSchema, type TxnItemSchema } from "../gen/almanac/v1/kv_pb.js";
@@ -200,7 +199,6 @@ export class TransactionRun implements Transaction {
     const { ifPending = false, ifUnfinished = false } = options;
     const value = { topic, events: [encodeCancelRef(event)] };
     this.#add({ item: { case: "cancel", value }, ifPending, ifUnfinished });
-    noteCancel(event);
   }
 
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void {

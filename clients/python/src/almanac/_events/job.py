@@ -25,31 +25,36 @@ class _StepRun:
 
     delivery_id: str
     key: str  # the idempotency key
+    enqueued_ids: set[str] = field(default_factory=set)
     cancelled_ids: set[str] = field(default_factory=set)
 
 
 _current_step: ContextVar[_StepRun | None] = ContextVar("almanac_step", default=None)
 
 
-def note_cancel(id: str) -> None:
-    """Record a cancel of the step that is running, if any is."""
-    if step := _current_step.get():
-        step.cancelled_ids.add(id)
+def note_cancel(id: str) -> bool:
+    """Record a cancel of the step that is running, if any is.
 
-
-def is_in_step() -> bool:
-    """Whether a step is making the current call, and so may repeat it."""
-    return _current_step.get() is not None
+    Report whether it takes back an enqueue of this run, which a retry must be able to repeat.
+    """
+    step = _current_step.get()
+    if step is None:
+        return False
+    step.cancelled_ids.add(id)
+    return id in step.enqueued_ids
 
 
 def step_key_for(id: str) -> str:
-    """Return the idempotency key of the step that enqueues an ID, or else an empty string.
+    """Record an enqueue, and return the idempotency key of its step, or else an empty string.
 
     It is also empty if the step has cancelled that ID. A repeated run cancels the job of the
     earlier one, so its enqueue must not count as a repetition.
     """
     step = _current_step.get()
-    return step.key if step and id not in step.cancelled_ids else ""
+    if step is None:
+        return ""
+    step.enqueued_ids.add(id)
+    return "" if id in step.cancelled_ids else step.key
 
 
 class Job(HasPayload):

@@ -18,7 +18,7 @@ from almanac._core.values import Duration, Key, MessageId, encode_key, encode_va
 from almanac._core.verdicts import JobLost, Snooze
 from almanac._events import records
 from almanac._events.events import PUBLISH_OUTCOMES, EventOptions, NewEvent, encode_event, encode_ref, encode_reschedule
-from almanac._events.job import Job, is_in_step, note_cancel
+from almanac._events.job import Job, note_cancel
 from almanac._keys import keys
 from almanac._keys.keys import Entry
 from almanac._transport.retry import Effect, backoff, is_outage
@@ -140,8 +140,7 @@ class AsyncTransaction:
         in backoff. With `if_pending`, it skips both.
         """
         request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)])
-        note_cancel(request.events[0].message_id)
-        request.events[0].repeatable = is_in_step()
+        request.events[0].undoes_enqueue = note_cancel(request.events[0].message_id)
         self._add(api.TxnItem(cancel=request, if_pending=if_pending, if_unfinished=if_unfinished))
 
     def reschedule(
