@@ -23,6 +23,8 @@ type comparison struct {
 	keyOwners   map[string]string // the job and step of each idempotency key
 	counts      map[string]int    // how much of each kind was compared
 	erased      *erasedRuns
+
+	hasReleasedWorkers bool
 }
 
 // newComparison must be called before the first job restarts.
@@ -44,13 +46,6 @@ func (c *comparison) compare(job randomJob, id string) {
 	entries := c.entries(record)
 	if job.cancelAfter > 0 && record.Status == cancelled && len(entries)+len(c.log.below(job.Path)) == 0 {
 		return // The job was cancelled before it started.
-	}
-	if job.cancelAfter > 0 && record.Status == cancelled {
-		// A cancel that arrives just after the job's death replaces that status.
-		if letter := c.deadLetter(id); letter != nil {
-			record.Status = dead
-			record.Error = letter.Error
-		}
 	}
 	last, err := c.compareErasedRuns(job, id, record)
 	if err != nil {
@@ -79,10 +74,52 @@ func (c *comparison) compareLastRun(
 		return "failed", err
 	}
 	result = "failed"
-	if want.Err == nil && !want.EndsCancelled() {
-		result = string(want.Result)
+	stopped, err := c.compareStop(want, job, record)
+	if stopped {
+		c.counts["stopped by cancels"]++
+	} else {
+		err = errors.Join(err, compareEnd(want, record))
+		if want.Err == nil && !want.EndsCancelled() {
+			result = string(want.Result)
+		}
 	}
-	return result, errors.Join(compareEnd(want, record), c.compareCalls(want, job, revivals, everyCall))
+	return result, errors.Join(err, c.compareCalls(want, job, revivals, everyCall))
+}
+
+// compareStop reports whether a job is dead because its cancel has refused or skipped a call. It
+// returns an error if the job should be, or if a refused call has run.
+func (c *comparison) compareStop(
+	want *program.Reference, job randomJob, record *almanacv1.JobRecord,
+) (stopped bool, err error) {
+	diesOf := func(cause string, calls []string) bool {
+		isNamed := func(call string) bool { return strings.Contains(record.Error, naming(cause, call)) }
+		return record.Status == dead && slices.ContainsFunc(calls, isNamed)
+	}
+	refused := diesOf(continuesWith, want.Refused)
+	endsCancelled := want.Done() && want.EndsCancelled()
+	skipped := endsCancelled && diesOf(hasSkipped, want.Skipped)
+	switch {
+	case c.hasReleasedWorkers:
+		// A worker of 0.5.0 may have stored or run any of these calls, or have ended the job.
+		return refused || skipped, nil
+	case len(want.Refused) > 0 && !refused:
+		return false, fmt.Errorf("the reference refuses %q", want.Refused)
+	case len(want.Refused) > 0:
+		return true, c.checkNotRun(job, want.Refused)
+	case endsCancelled && len(want.Skipped) > 0 && !skipped:
+		return false, fmt.Errorf("the reference's cancel skips %q", want.Skipped)
+	}
+	return skipped, nil
+}
+
+func (c *comparison) checkNotRun(job randomJob, calls []string) error {
+	for _, call := range calls {
+		_, name := history.SplitCall(call)
+		if slices.ContainsFunc(c.log.of(job.Path), func(e effect) bool { return e.step == name }) {
+			return fmt.Errorf("%q has run after the cancel", call)
+		}
+	}
+	return nil
 }
 
 func everyCall(string) bool { return true }

@@ -48,6 +48,16 @@ var fixedScenarios = map[string]func(*fixture){
 	"SignalThatNoRunReadsIsDead": signalThatNoRunReadsIsDead,
 	"LosingBranchReadsItsSignal": losingBranchReadsItsSignal,
 	"CancelledLoserTakesNothing": cancelledLoserTakesNothing,
+	"SwallowedCancelIsDead":      swallowedCancelIsDead,
+	"SwallowedCancelEndsAtAWait": swallowedCancelEndsAtAWait,
+	"UnmarkedBranchIsDead":       unmarkedBranchIsDead,
+	"SkippedRefundIsDead":        skippedRefundIsDead,
+	"SkippedSecondRefundIsDead":  skippedSecondRefundIsDead,
+	"MarkedRefundOutlastsCancel": markedRefundOutlastsCancel,
+	"WaitAfterFailureIsNoSkip":   waitAfterFailureIsNoSkip,
+	"FailedRefundOutlivesCancel": failedRefundOutlivesCancel,
+	"CleanupAwaitsRunningChild":  cleanupAwaitsRunningChild,
+	"ResultThatHasExpiredIsDead": resultThatHasExpiredIsDead,
 	"ReceiveLoopBesideSleep":     receiveLoopBesideSleepIsNoMisuse,
 }
 
@@ -88,6 +98,8 @@ func cancelKeepsDeadLetter(f *fixture) {
 	f.begin(failingStep("refund", 2))
 	f.want(dead, "refund", "refund")
 	f.cancel()
+	f.want(dead)
+	f.forceCancel(f.job.Path)
 	f.want(cancelled)
 	if letter := f.deadLetter(f.job.Path); !strings.Contains(letter.GetError(), "refund failed") {
 		f.t.Errorf("the dead letter is %v", letter)
@@ -312,7 +324,7 @@ func joinedCleanupFailureIsDead(f *fixture) {
 }
 
 func joinedCancelStaysCancel(f *fixture) {
-	f.begin(block(program.Joined, sleep("ship", day), failingStep("notify", program.Always)))
+	f.begin(block(program.Joined, failingStep("notify", program.Always), sleep("ship", day)))
 	f.cancel()
 	f.want(cancelled, "notify", "notify")
 }

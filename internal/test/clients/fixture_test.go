@@ -82,6 +82,11 @@ func (f *fixture) cancel() {
 	f.must(err)
 }
 
+func (f *fixture) forceCancel(id string) {
+	_, err := f.client.Events.ForceCancel(f.context(), f.Name, client.EventRef{MessageID: id})
+	f.must(err)
+}
+
 func (f *fixture) retry() { f.must(f.client.Jobs.Retry(f.context(), f.Name, group, f.handle.Event())) }
 
 func (f *fixture) rewindTo(call string, discard ...string) {
@@ -103,6 +108,22 @@ func (f *fixture) duringStep(name string, action func(context.Context) error) {
 			t.Errorf("during the step %s: %v", name, err)
 		}
 	})
+}
+
+// holdStep submits a sequence of statements, and waits until one of its steps runs, in the job or
+// in a child. It returns the ID of that job, and the function that lets the step finish.
+func (f *fixture) holdStep(name string, body ...program.Statement) (id string, release func()) {
+	held, release := context.WithCancel(f.t.Context())
+	path := f.job.Path
+	isHeld := func(e effect) bool { return e.step == name && strings.HasPrefix(e.job, path) }
+	f.log.onEffect(func(e effect) {
+		if isHeld(e) {
+			<-held.Done()
+		}
+	})
+	f.submit(body...)
+	f.await("the step "+name, func() string { return unless(f.hasRun(name), "it has not run") })
+	return f.log.where(isHeld)[0].id, release
 }
 
 // pause stops or resumes the deliveries to the worker.
@@ -155,6 +176,17 @@ func (f *fixture) want(status almanacv1.JobStatus, effects ...string) []effect {
 	}
 	f.checked += len(got)
 	return got
+}
+
+// wantError checks that the job's error has each of the texts, in any case.
+func (f *fixture) wantError(texts ...string) {
+	f.t.Helper()
+	message := f.rest().Error
+	for _, text := range texts {
+		if !strings.Contains(strings.ToLower(message), strings.ToLower(text)) {
+			f.errorf("the error must say %q: %s", text, message)
+		}
+	}
 }
 
 func block(op program.Op, body ...program.Statement) program.Statement {

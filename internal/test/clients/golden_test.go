@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"testing"
 	"time"
 
@@ -38,7 +39,15 @@ type golden struct {
 	Result  json.RawMessage   `json:"result"` // it depends on every outcome in the entries
 }
 
-// TestRecordGoldenHistories records a history with every kind of call, outcome and entry.
+func (g *golden) hasCancel() bool {
+	return slices.ContainsFunc(g.Entries, func(data json.RawMessage) bool {
+		entry, err := history.Decode(data)
+		return err == nil && slices.ContainsFunc(entry.Outcomes, func(o history.Outcome) bool { return o.Cancel })
+	})
+}
+
+// TestRecordGoldenHistories records a history with every kind of call, outcome and entry. It has no
+// cancel, after which a job cannot wait.
 func TestRecordGoldenHistories(t *testing.T) {
 	if *recordRelease == "" {
 		t.Skip("set -record")
@@ -69,7 +78,6 @@ func (f *fixture) recordGolden() golden {
 		receive(time.Millisecond, "never"),
 		loop(2, receive(day, "ping", "say")),
 		step("ready"),
-		block(program.Catch, sleep("interrupted", day), cleanupStep("clean")),
 		receive(0, "finish"),
 		step("last"),
 	)
@@ -82,11 +90,9 @@ func (f *fixture) recordGolden() golden {
 	for _, signal := range later {
 		f.signal(signal.Name, signal.Value)
 	}
-	f.await("the step before the cancel", func() string { return unless(f.hasRun("ready"), "it has not run") })
+	f.await("the step before the wait", func() string { return unless(f.hasRun("ready"), "it has not run") })
 	f.rest()
 	f.checked = len(f.log.below(f.job.Path))
-	f.cancel()
-	f.want(snoozed, "clean")
 	for _, entry := range f.rest().Steps {
 		g.Entries = append(g.Entries, stackTrace.ReplaceAll(entry.Value, nil))
 	}
@@ -141,6 +147,11 @@ func goldenHistoriesFinish(f *fixture) {
 		data, err := os.ReadFile(path)
 		q.must(err)
 		q.must(json.Unmarshal(data, &goldens[i]))
+		if goldens[i].hasCancel() {
+			// The function has swallowed its cancel, so it needs the deploy that marks its last step.
+			body := goldens[i].Job.Main.Body
+			body[len(body)-1].Cleanup = true
+		}
 		(&fixture{queue: q, job: goldens[i].Job}).install(goldens[i])
 	}
 	f.advance(day)
@@ -158,7 +169,10 @@ func (f *fixture) install(g golden) {
 		f.signal(signal.Name, signal.Value)
 	}
 	f.storeEntries(g.Entries, func(ctx context.Context) error {
-		_, err := f.handle.Cancel(ctx) // The history has a cancel, so the record needs its flag.
+		if !g.hasCancel() {
+			return nil
+		}
+		_, err := f.handle.Cancel(ctx) // The record needs its flag.
 		return err
 	})
 }

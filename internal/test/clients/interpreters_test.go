@@ -36,6 +36,8 @@ type interpreter struct {
 	branches []program.Op
 }
 
+func (in interpreter) isReleased() bool { return strings.HasPrefix(in.name, releasedPrefix) }
+
 // featuresOf returns what all interpreters of a team have. Branches differ between languages.
 func featuresOf(team ...interpreter) program.Features {
 	features := program.Features{Restarts: true, TimeLimits: true, JoinedErrors: true}

@@ -99,6 +99,7 @@ func generateJobs(features program.Features, seeds int) (jobs []randomJob) {
 // jobs differ from their references.
 func runRandomPrograms(q *queue, team []interpreter, jobs []randomJob) (differences []string) {
 	compared := newComparison(q)
+	compared.hasReleasedWorkers = slices.ContainsFunc(team, interpreter.isReleased)
 	random := rand.New(rand.NewPCG(*firstSeed, 1))
 	ctx, stopSenders := context.WithCancel(q.t.Context())
 	defer stopSenders()

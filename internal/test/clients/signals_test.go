@@ -3,8 +3,6 @@
 package clients
 
 import (
-	"strings"
-
 	"github.com/almanacdb/almanac/internal/test/clients/program"
 )
 
@@ -48,12 +46,6 @@ func signalThatNoRunReadsIsDead(f *fixture) {
 	f.wantError("signalOrStart")
 	f.retry()
 	f.want(dead, "work")
-}
-
-func (f *fixture) wantError(part string) {
-	if message := f.rest().Error; !strings.Contains(message, part) {
-		f.errorf("the error lacks %q: %s", part, message)
-	}
 }
 
 // remindOnce lets a payment race against a sleep, and receives the payment again after a pause.

@@ -48,8 +48,28 @@ func Generate(seed uint64, features Features) Case {
 	}
 	if g.oneIn(3) {
 		c.CancelAfter = 1 + g.random.IntN(10)
+		if !g.oneIn(3) {
+			// Most cancels would otherwise end at the first step of a handler.
+			markHandlers(&c.Main, false)
+		}
 	}
 	return c
+}
+
+// markHandlers makes the steps of all catch and finally blocks cleanup steps.
+func markHandlers(s *Statement, inHandler bool) {
+	switch s.Op {
+	case Step, Transaction:
+		s.Cleanup = s.Cleanup || inHandler
+	case Catch, Saga, Joined, Finally:
+		markHandlers(&s.Body[0], inHandler)
+		markHandlers(&s.Body[1], true)
+	case Select: // A cleanup step cannot be abandoned.
+	default:
+		for i := range s.Body {
+			markHandlers(&s.Body[i], inHandler)
+		}
+	}
 }
 
 type generator struct {

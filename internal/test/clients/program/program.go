@@ -96,6 +96,8 @@ type Statement struct {
 	Times    int      `json:"times,omitempty"`   // the number of iterations or restarts
 }
 
+func (s Statement) isWait() bool { return s.Op == Sleep || s.Op == Receive || s.Op == Children }
+
 // Succeeds reports whether a step or a transaction succeeds within its attempts.
 func (s Statement) Succeeds() bool { return s.Hangs == "" && s.Fails < s.Attempts }
 

@@ -32,15 +32,22 @@ type Reference struct {
 	Err    error // ErrCancelled, a Failure, or several of those
 	// Mended has the names of the steps that succeed, whatever their statements say.
 	Mended map[string]bool
+	// Refused has the cancellable calls that have followed the cancel. The first makes the job dead.
+	// The reference continues nonetheless, as a worker of 0.5.0 does.
+	Refused []string
+	// Skipped has the steps and transactions that the cancel has ended, and that may have been
+	// cleaning up after a failure. They make a job dead that would otherwise end as cancelled.
+	Skipped []string
 
-	returned    bool
-	cancelled   bool
-	job         Job
-	unread      []Signal
-	childResult func(Job) string
-	open        map[string]openCall // by the call's text in a history
-	receives    map[string]int      // the number of receives for each list of names
-	ended       []string
+	returned     bool
+	cancelled    bool
+	afterFailure bool // the function has seen a step's failure, and no end of a wait since
+	job          Job
+	unread       []Signal
+	childResult  func(Job) string
+	open         map[string]openCall // by the call's text in a history
+	receives     map[string]int      // the number of receives for each list of names
+	ended        []string
 }
 
 // A continuation is the rest of a branch. It receives the error that the last statement has thrown.
@@ -48,7 +55,8 @@ type continuation func(error)
 
 type openCall struct {
 	Statement
-	resume func(result string, err error)
+	resume     func(result string, err error)
+	mayCleanUp bool // it is no wait, and was made after a failure
 }
 
 // Start runs a job until it waits. The function childResult returns what a parent sees of a child.
@@ -77,7 +85,8 @@ func (r *Reference) Done() bool {
 // Restarts reports whether another run follows this one, which must be done.
 func (r *Reference) Restarts() bool { return r.job.Restarts() && r.Err == nil && !r.cancelled }
 
-// EndsCancelled reports whether the job ends as cancelled. The run must be done.
+// EndsCancelled reports whether the job ends as cancelled, unless a call is refused or skipped. The
+// run must be done.
 func (r *Reference) EndsCancelled() bool {
 	if r.Err == nil {
 		return r.job.Restarts() && r.cancelled
@@ -110,6 +119,11 @@ func (r *Reference) End(text string) error {
 	if err != nil && call.Cleanup && errors.Is(r.Err, ErrCancelled) {
 		r.Err = errors.Join(r.Err, err) // A failed cleanup makes the job dead.
 	}
+	if err != nil {
+		r.afterFailure = true
+	} else if call.isWait() {
+		r.afterFailure = false
+	}
 	call.resume(result, err)
 	return nil
 }
@@ -122,6 +136,9 @@ func (r *Reference) Cancel() error {
 	for _, text := range texts {
 		if calls[text].Cleanup {
 			return fmt.Errorf("a cancel has ended %q, which is not cancellable", text)
+		}
+		if calls[text].mayCleanUp {
+			r.Skipped = append(r.Skipped, text)
 		}
 		calls[text].resume("", ErrCancelled)
 	}
@@ -190,7 +207,10 @@ func (r *Reference) call(s Statement, suffix string, resume func(string, error))
 		r.Calls[s.Name] = &Call{Statement: s, Input: r.Seen, After: slices.Clone(r.ended)}
 	}
 	text := history.Kind(s.Op).Call(s.Name)
-	r.open[text] = openCall{s, resume}
+	r.open[text] = openCall{Statement: s, resume: resume, mayCleanUp: r.afterFailure && !s.isWait()}
+	if r.cancelled && !s.Cleanup {
+		r.Refused = append(r.Refused, text)
+	}
 	return text
 }
 

@@ -1,0 +1,141 @@
+//go:build e2e
+
+package clients
+
+import (
+	"strconv"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/clients/program"
+)
+
+// Every client begins its errors about cancels with these words, which the call follows.
+const (
+	continuesWith = "the workflow was cancelled, but continues with"
+	hasSkipped    = "the cancel has skipped"
+)
+
+func naming(cause, call string) string { return cause + " " + strconv.Quote(call) }
+
+// failedShipment fails in its only attempt.
+func failedShipment() program.Statement {
+	s := failingStep("ship", program.Always)
+	s.Attempts = 1
+	return s
+}
+
+// cancelDuring submits a sequence of statements, and cancels the job while one of its steps runs.
+func (f *fixture) cancelDuring(name string, body ...program.Statement) {
+	_, release := f.holdStep(name, body...)
+	f.cancel()
+	release()
+}
+
+func swallowedCancelIsDead(f *fixture) {
+	f.begin(block(program.Catch, sleep("month", 30*day), cleanupStep("note")), step("charge"))
+	f.cancel()
+	f.want(dead, "note")
+	f.wantError(naming(continuesWith, "step charge"), "cancellable")
+	// The history must not have the call, or a retry would run it.
+	f.retry()
+	f.want(dead)
+	f.forceCancel(f.job.Path)
+	f.want(cancelled)
+}
+
+func swallowedCancelEndsAtAWait(f *fixture) {
+	f.begin(block(program.Catch, sleep("month", 30*day), sleep("next", 30*day)), step("charge"))
+	f.cancel()
+	f.want(dead)
+	f.wantError(naming(continuesWith, "sleep next"), "cancellable")
+}
+
+// The cancel ends the race, and with it the function, so nothing waits for the other branch.
+func unmarkedBranchIsDead(f *fixture) {
+	f.needBranches()
+	f.begin(block(program.Race, sleep("deadline", day), block(program.Saga, receive(0, "shipped"), step("refund"))))
+	f.cancel()
+	f.want(dead)
+	f.wantError(`"step refund"`, "cancellable")
+}
+
+func skippedRefundIsDead(f *fixture) {
+	order := block(program.Sequence, step("charge"), block(program.Saga, failedShipment(), step("refund")))
+	f.cancelDuring("ship", block(program.Finally, order, cleanupStep("close")))
+	f.want(dead, "charge", "ship", "close")
+	f.wantError(naming(hasSkipped, "step refund"), "cancellable", "force")
+	f.retry()
+	f.want(dead)
+	f.forceCancel(f.job.Path)
+	f.want(cancelled)
+}
+
+func skippedSecondRefundIsDead(f *fixture) {
+	cleanup := block(program.Sequence, step("release"), step("refund"))
+	f.cancelDuring("release", block(program.Saga, failedShipment(), cleanup))
+	f.want(dead, "ship", "release")
+	f.wantError(naming(hasSkipped, "step refund"))
+}
+
+func markedRefundOutlastsCancel(f *fixture) {
+	f.cancelDuring("ship", block(program.Catch, failedShipment(), cleanupStep("refund")), sleep("month", 30*day))
+	f.want(cancelled, "ship", "refund")
+}
+
+func waitAfterFailureIsNoSkip(f *fixture) {
+	handled := block(program.Catch, failedShipment(), step("apologize"))
+	f.cancelDuring("remind", handled, sleep("pause", time.Millisecond), step("remind"), step("charge"))
+	f.want(cancelled, "ship", "apologize", "remind")
+}
+
+func failedRefundOutlivesCancel(f *fixture) {
+	refund := failingStep("refund", 2)
+	refund.Cleanup = true
+	f.begin(block(program.Catch, failedShipment(), refund), sleep("month", 30*day))
+	f.want(dead, "ship", "refund", "refund")
+	f.cancel()
+	f.want(dead)
+	f.retry()
+	f.want(cancelled, "refund")
+}
+
+// A forced cancel ends the child while its step runs, as any cancel ends a task.
+func cleanupAwaitsRunningChild(f *fixture) {
+	children := named(program.Children, "parts", step("ship"))
+	child, release := f.holdStep("ship", block(program.Saga, children, cleanupStep("recall")))
+	f.forceCancel(child)
+	f.cancel()
+	f.want(snoozed, "ship")
+	release()
+	f.await("the parent's end", func() string {
+		f.advance(5 * time.Second)
+		return unless(hasEnded(f.rest()), "it waits")
+	})
+	f.want(cancelled, "recall")
+}
+
+// The queue is paused, so the parent cannot copy its child's result in time.
+func resultThatHasExpiredIsDead(f *fixture) {
+	f.almanac("topic", "alter", f.Name, "--retention", "168h")
+	child, release := f.holdStep("ship", named(program.Children, "parts", step("ship")), step("report"))
+	f.pause(true)
+	f.awaitRecord(f.job, f.job.Path, func(r *almanacv1.JobRecord) bool {
+		return r.Status != almanacv1.JobStatus_JOB_STATUS_RUNNING
+	})
+	release()
+	f.awaitRecord(f.job, child, hasEnded)
+	f.await("the result's expiry", func() string {
+		f.advance(2 * day)
+		return unless(f.record(child).Status != succeeded, "the result is stored")
+	})
+	f.pause(false)
+	f.want(dead, "ship")
+	f.wantError(`the result of child 0 of "children parts" is missing`, "retention", "--from-step")
+	f.rewindTo("parts", "parts")
+	f.await("the parent's end", func() string {
+		f.advance(time.Minute)
+		return unless(hasEnded(f.rest()), "it waits")
+	})
+	f.want(succeeded, "ship", "report")
+}
