@@ -177,13 +177,11 @@ export class TransactionRun implements Transaction {
   }
 
   put(key: Key, value: Value, options?: InKeyspace): void {
-    checkOptions("tx.put", options);
-    this.#write(key, encodeValue(value), options);
+    this.#write("tx.put", key, encodeValue(value), options);
   }
 
   delete(key: Key, options?: InKeyspace): void {
-    checkOptions("tx.delete", options);
-    this.#write(key, undefined, options);
+    this.#write("tx.delete", key, undefined, options);
   }
 
   publish(topic: string, payload: Value, options: EventOptions = {}): PendingPublish {
@@ -310,10 +308,11 @@ export class TransactionRun implements Transaction {
     return error;
   }
 
-  #write(key: Key, value: Uint8Array | undefined, options: InKeyspace | undefined): void {
+  #write(call: "tx.put" | "tx.delete", key: Key, value: Uint8Array | undefined, options: InKeyspace | undefined): void {
     if (options && isConditional(options)) {
       throw invalid("a write in a transaction takes no condition", "read the key with tx.get, and then decide");
     }
+    checkOptions(call, options);
     const write = { keyspace: this.#keyspaceOf(options), key: encodeKey(key), value };
     this.#writes.set(identify(write), write);
   }
