@@ -1,9 +1,10 @@
+import asyncio
 import uuid
 from datetime import timedelta
 
 import pytest
 
-from almanac import AlmanacError, Snooze, api
+from almanac import AlmanacError, AsyncAlmanac, NewEvent, Snooze, api
 
 
 def test_existing_topic_and_group_get_only_the_stated_settings(almanac, topic):
@@ -51,3 +52,20 @@ def test_start_applies_only_to_a_new_group(almanac, topic, logged, until):
     with almanac.start_worker(topic, "g", lambda job: seen.append(job.text())):
         assert until(lambda: seen) == ["early"]
     assert not logged()
+
+
+def test_batches_of_asyncio_take_asynchronous_iterables_and_refuse_awaitables(node, topic):
+    async def stream(item):
+        for _ in range(2):
+            yield item
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as client:
+            queue = client.queue(topic)
+            assert len(await client.publish_many(topic, stream(NewEvent()))) == 2
+            assert len(await queue.enqueue_many(stream(queue.reference("t").prepare()))) == 2
+            with pytest.raises(TypeError, match="not iterable"):
+                await queue.enqueue_many(coroutine := asyncio.sleep(0, []))
+            coroutine.close()
+
+    asyncio.run(main())

@@ -5,7 +5,17 @@ import copy
 import re
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -16,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from almanac import api
 from almanac._core.callbacks import check_handler, mark_transactional
 from almanac._core.errors import AlmanacError, UnknownOutcomeError
+from almanac._core.iterables import collect
 from almanac._core.published import EventRef, Published
 from almanac._core.values import (
     Duration,
@@ -390,12 +401,12 @@ class AsyncAlmanac:
         """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
         return await self._publish(topic, NewEvent(payload, **options))
 
-    async def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
+    async def publish_many(self, topic: str, events: Iterable[NewEvent] | AsyncIterable[NewEvent]) -> list[Published]:
         """Publish up to 10,000 events in one request.
 
         Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
         """
-        encoded = [encode_event(event, self._keyspace) for event in events]
+        encoded = [encode_event(event, self._keyspace) for event in await collect(events)]
         results = await publisher.publish(self._session, topic, encoded) if encoded else []
         if errors := [result for result in results if isinstance(result, AlmanacError)]:
             error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))

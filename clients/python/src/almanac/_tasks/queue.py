@@ -1,11 +1,12 @@
 """The queue of the asyncio client."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
 from almanac._core.errors import AlmanacError
+from almanac._core.iterables import collect
 from almanac._core.published import Published
 from almanac._core.signatures import without_flow
 from almanac._events.events import NewEvent
@@ -99,9 +100,9 @@ class AsyncQueue:
         """Return a task whose code is in another program. Annotate the variable with its types."""
         return AsyncTask(self._spec, name, None, workflow=workflow)
 
-    async def enqueue_many(self, calls: Iterable[Call[R]]) -> list[AsyncHandle[R]]:
+    async def enqueue_many(self, calls: Iterable[Call[R]] | AsyncIterable[Call[R]]) -> list[AsyncHandle[R]]:
         """Create up to 10,000 jobs in one request. It fails as `publish_many` does."""
-        calls = list(calls)
+        calls = await collect(calls)
         events = events_of(self._spec, calls)
         jobs = [assign_id(self._spec, event) for event in events]
         if len(set(jobs)) < len(jobs):
