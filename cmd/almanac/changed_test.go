@@ -89,3 +89,17 @@ func TestProtocolChangeIsConfirmedInOneLineOnTerminal(t *testing.T) {
 		t.Errorf("a terminal gets %q, want one line", out)
 	}
 }
+
+func TestCreateIfNotExistsAppliesItsFlags(t *testing.T) {
+	t.Parallel()
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "2", "--retention", "1h")
+	s.wantOutput("topic create t --if-not-exists --rate-events 7 -o json", `"retention_ms":3600000,.*"rate_events":7`)
+	r := s.run("topic", "create", "t", "--if-not-exists", "--partitions", "3")
+	if r.code == 0 || !strings.Contains(r.err, "2 partitions instead of 3") {
+		t.Errorf("another number of partitions has the result %+v", r)
+	}
+	s.ok("group", "create", "t", "--group", "g", "--max-attempts", "3")
+	s.wantOutput("group create t --group g --if-not-exists --max-deliveries 9 -o json",
+		`"max_attempts":3,.*"max_deliveries":9`)
+}

@@ -203,9 +203,6 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r := &almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push}
-				if !cmd.Flags().Changed("start") {
-					r.Start = nil // The default must not cause a warning about an existing group.
-				}
 				// The first request omits IfNotExists, because the client library does not report
 				// whether the group existed, and createGroup must warn only about a new group.
 				g, err := createGroup(cmd.Context(), c, a.Err, r)
@@ -226,7 +223,8 @@ almanac group create reports --group hook --push https://example.com/hook --push
 	cmd.Flags().StringVar(&start, "start", "earliest",
 		"where the group starts reading: \"earliest\", \"latest\", a time or an event position. A position with a "+
 			"sequence number above 0 works only if the topic has one partition")
-	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false, "succeed without changes if the group already exists")
+	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false,
+		"if the group already exists, apply the settings that you pass, apart from --start")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
 	target.add(cmd)

@@ -54,7 +54,7 @@ ranges. Each range is replicated on several nodes.`,
 				&l.window)
 			o.Retention, o.RetentionBytes, o.RetentionHard = l.retention, uint64(l.retained), l.hard
 			o.QuotaBytes, o.RateEvents, o.RateBytes = uint64(l.quota), l.events, uint64(l.bytes)
-			// The cluster has the same defaults, and only stated settings must match an existing
+			// The cluster has the same defaults, and only stated settings apply to an existing
 			// topic.
 			if o.IfNotExists && !cmd.Flags().Changed("partitions") {
 				o.Partitions = 0
@@ -88,7 +88,8 @@ ranges. Each range is replicated on several nodes.`,
 	flags.BoolVar(&o.KeyIndex, "key-index", false,
 		"keep an index of events by ordering key. The index is required for \"almanac event publish --expect\", and "+
 			"cannot be added later")
-	flags.BoolVar(&o.IfNotExists, "if-not-exists", false, "succeed without changes if the topic already exists")
+	flags.BoolVar(&o.IfNotExists, "if-not-exists", false,
+		"if the topic already exists, apply the settings that you pass, apart from those that are 0")
 	return cmd
 }
 

@@ -87,20 +87,6 @@ func (s shell) decode(printed string, args []string) (objects []object) {
 	return objects
 }
 
-// warns checks that a command succeeds with this warning, and returns the lines of stdout.
-func (s shell) warns(want string, args ...string) []object {
-	s.t.Helper()
-	a := s.cli(append([]string{"-o", "json"}, args...)...)
-	warned := slices.ContainsFunc(s.decode(a.err, args), func(o object) bool {
-		warning, _ := o["warning"].(string)
-		return strings.Contains(warning, want)
-	})
-	if a.code != 0 || !warned {
-		s.t.Fatalf("%v: exit %d, stderr %q; want the warning %q", args, a.code, a.err, want)
-	}
-	return s.decode(a.out, args)
-}
-
 // fails checks that a command fails with exit code 1 and this reason.
 func (s shell) fails(reason string, args ...string) {
 	s.t.Helper()
@@ -270,10 +256,9 @@ func shellTopics(s shell) {
 		s.t.Errorf("made %v", made)
 	}
 	s.fails("already_exists", "topic", "create", "orders")
-	repeated := s.warns("exists with partitions 4 instead of 9",
-		"topic", "create", "orders", "--partitions", "9", "--if-not-exists")
-	again := s.wants(repeated, 1, topicFields)[0]
-	if again.num("partitions") != 4 {
+	s.fails("already_exists", "topic", "create", "orders", "--partitions", "9", "--if-not-exists")
+	again := s.wants(s.do(0, "topic", "create", "orders", "--if-not-exists"), 1, topicFields)[0]
+	if again.num("partitions") != 4 || again.num("retention_ms") != 3_600_000 {
 		s.t.Errorf("--if-not-exists changed the topic: %v", again)
 	}
 	s.do(0, "topic", "create", "default")
