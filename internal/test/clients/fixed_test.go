@@ -46,7 +46,7 @@ var fixedScenarios = map[string]func(*fixture){
 	"RewindRepairsMismatch":      rewindRepairsMismatch,
 	"UnreadSignalsRestart":       unreadSignalsRestart,
 	"SignalThatNoRunReadsIsDead": signalThatNoRunReadsIsDead,
-	"LosingBranchReadsItsSignal": losingBranchReadsItsSignal,
+	"ReceiveAfterLoserIsMisuse":  receiveAfterLoserIsMisuse,
 	"CancelledLoserTakesNothing": cancelledLoserTakesNothing,
 	"ReceiveLoopBesideSleep":     receiveLoopBesideSleepIsNoMisuse,
 }

@@ -72,12 +72,13 @@ func (f *fixture) payAfterReminder() {
 }
 
 // The interpreters race whole branches, and a branch that has lost still runs its own code.
-func losingBranchReadsItsSignal(f *fixture) {
+// The later receive would otherwise wait in vain for the payment.
+func receiveAfterLoserIsMisuse(f *fixture) {
 	f.needBranches()
 	f.begin(remindOnce(program.Race)...)
 	f.payAfterReminder()
-	f.signal("paid", "18")
-	f.want(succeeded, "end after paid=18")
+	f.want(dead)
+	f.wantError("timeout")
 }
 
 func cancelledLoserTakesNothing(f *fixture) {
