@@ -36,7 +36,7 @@ const (
 	BlockedKeysLevel = 10
 	// ReplaceLevel is the feature level from which a replacement also reaches a due event.
 	ReplaceLevel = 10
-	// DeadWorkflowLevel is the feature level from which even the first cancel spares a dead workflow.
+	// DeadWorkflowLevel is the feature level from which every plain cancel spares a dead workflow.
 	DeadWorkflowLevel = 10
 )
 

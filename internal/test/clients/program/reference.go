@@ -32,8 +32,8 @@ type Reference struct {
 	Err    error // ErrCancelled, a Failure, or several of those
 	// Mended has the names of the steps that succeed, whatever their statements say.
 	Mended map[string]bool
-	// Refused has the cancellable calls that have followed the cancel. The first makes the job dead.
-	// The reference continues nonetheless, as a worker of 0.5.0 does.
+	// Refused has the cancellable calls that have followed the cancel. The first makes the job
+	// dead. The reference continues nonetheless, as a worker of 0.5.0 does.
 	Refused []string
 	// Skipped has the steps and transactions that the cancel has ended, and that may have been
 	// cleaning up after a failure. They make a job dead that would otherwise end as cancelled.
