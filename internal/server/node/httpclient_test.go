@@ -255,10 +255,11 @@ func TestGroupsCreateIfNotExists(t *testing.T) {
 	}
 	c.fails("already_exists", "Groups/Create", fmt.Sprintf(create, false, 3))
 
-	// The Go client must not mistake the existing group for a node that has ignored the push URL.
+	// Unlike the API, the Go client applies the stated settings, and keeps the others.
 	g, err := connect(t, c.node).Groups.Create(t.Context(), &almanacv1.GroupsCreateRequest{
-		Topic: "t", Group: "g", IfNotExists: true, Push: &almanacv1.PushSettings{Url: new("https://example.com/")},
+		Topic: "t", Group: "g", IfNotExists: true, Policy: &almanacv1.GroupPolicy{MaxDeliveries: new(uint32(9))},
 	})
+	first.Group.Policy.MaxDeliveries = new(uint32(9))
 	if err != nil || !proto.Equal(g, first.Group) {
 		t.Errorf("the Go client got %v, %v", g, err)
 	}
