@@ -72,7 +72,9 @@ func valueTask[A, R any](language, name string) client.Task[A, R] {
 
 func serveValues(t *testing.T, c *client.Client) {
 	refund := valueTask[sampleRefund, string]("go", "refund").Handler(
-		func(_ context.Context, r sampleRefund) (string, error) { return fmt.Sprint(r.UserID, r.AmountCents), nil })
+		func(_ context.Context, r sampleRefund) (string, error) {
+			return fmt.Sprint(r.UserID, r.AmountCents), nil
+		})
 	var worker sync.WaitGroup
 	worker.Go(func() {
 		err := c.Serve(t.Context(), client.ServeOptions{}, refund, echoHandler("time", sampleTime),
