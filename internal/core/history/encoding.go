@@ -7,8 +7,7 @@ import (
 	"fmt"
 )
 
-// ErrVersion matches the error for an entry that has neither [Version], nor [RestartVersion] and a
-// restart.
+// ErrVersion matches the error for an entry whose version is unknown, or does not fit its content.
 var ErrVersion = errors.New("the history has an unknown version")
 
 // Decode decodes an entry, and ignores unknown fields.
@@ -16,8 +15,11 @@ func Decode(data []byte) (*Entry, error) {
 	e := new(Entry)
 	err := json.Unmarshal(data, e)
 	// In another version, a field may have another type. Unmarshal still decodes the other fields.
-	restarts := e.Version == RestartVersion && e.Restart != nil
-	if e.Version != 0 && e.Version != Version && !restarts {
+	known := e.Version == Version || e.Version == ConvertedVersion
+	if e.Restart != nil {
+		known = e.Version == RestartVersion
+	}
+	if e.Version != 0 && !known {
 		return nil, fmt.Errorf("%w: %d", ErrVersion, e.Version)
 	}
 	if err != nil {

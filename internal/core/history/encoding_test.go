@@ -17,6 +17,7 @@ var examples = []string{
 	`{"version":1,"notBefore":{"step a":5}}`,
 	`{"version":1,"rewound":{"from":"step a","discarded":["step b"]}}`,
 	`{"version":2,"restart":{"run":1,"args":{"args":[17]}}}`,
+	`{"version":3,"strict":true,"began":[{"call":"step a","at":1}]}`,
 }
 
 func reencode(t *testing.T, data []byte) []byte {
@@ -43,6 +44,7 @@ func TestEncodeReversesDecode(t *testing.T) {
 func TestDecodeDistinguishesOtherVersionsFromCorruption(t *testing.T) {
 	for data, otherVersion := range map[string]bool{
 		`{"version":2}`:                       true,
+		`{"version":4}`:                       true,
 		`{"began":{},"version":2}`:            true,
 		`{"began":{},"version":1}`:            false,
 		`{"version":3,"restart":{"run":1}}`:   true,

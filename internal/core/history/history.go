@@ -10,11 +10,14 @@ import (
 )
 
 const (
-	// Version is the version of every entry but a restart.
+	// Version is the version of an ordinary entry.
 	Version = 1
 	// RestartVersion is the version of an entry with a [Restart]. A worker that does not know
 	// restarts must refuse that entry, because it would start again from the job's first arguments.
 	RestartVersion = 2
+	// ConvertedVersion means the same as [Version], but workers up to 0.5.0 refuse it. An entry has
+	// it once the function has seen a value that those would decode differently.
+	ConvertedVersion = 3
 )
 
 const (
@@ -56,8 +59,8 @@ func SplitCall(call string) (_ Kind, name string) {
 // Entry is one write to a history.
 type Entry struct {
 	Version int `json:"version"`
-	// Strict accompanies the first calls of a run, unless a worker of 0.5.0 or earlier has stored
-	// them. A run without it keeps the decoding with which its function has seen its values.
+	// Strict accompanies Began, unless a worker of 0.5.0 or earlier has stored the entry. It tells
+	// with which decoding the function has seen the values that precede these calls.
 	Strict    bool              `json:"strict,omitempty"`
 	Began     []Began           `json:"began,omitempty"`
 	Outcomes  []Outcome         `json:"outcomes,omitempty"`

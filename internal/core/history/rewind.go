@@ -137,7 +137,7 @@ func (c *cut) place() {
 			}
 		}
 		if entry.Collected != nil && entry.Collected.Call == c.target {
-			childFailed = childFailed || slices.ContainsFunc(entry.Collected.Results, Result.failed)
+			childFailed = childFailed || slices.ContainsFunc(entry.Collected.Results, Result.Failed)
 		}
 	}
 	first := c.at
@@ -168,7 +168,8 @@ func (c *cut) lastWithCalls(i int) int {
 	return i
 }
 
-func (r Result) failed() bool { return r.Status != StatusSucceeded && r.Status != StatusTooLarge }
+// Failed reports whether the child has ended without a known success.
+func (r Result) Failed() bool { return r.Status != StatusSucceeded && r.Status != StatusTooLarge }
 
 // hasEffect reports whether it matters that the call happens again. A timer would start from zero.
 func (b *Began) hasEffect() bool {

@@ -53,6 +53,9 @@ func (c *cut) edit(i int, data []byte) ([]byte, error) {
 	if err := cmp.Or(c.dropFailedResults(c.entries[i], fields), c.renumberSignals(fields)); err != nil {
 		return nil, err
 	}
+	if fields["began"] == nil {
+		delete(fields, "strict")
+	}
 	switch {
 	case i >= c.at && len(fields) == 1: // Only the version is left.
 		return nil, nil
@@ -90,7 +93,7 @@ func (c *cut) dropFailedResults(entry *Entry, fields object) error {
 	if err != nil {
 		return err
 	}
-	if err := deleteElements(collected, "results", Result.failed); err != nil {
+	if err := deleteElements(collected, "results", Result.Failed); err != nil {
 		return err
 	}
 	return fields.set("collected", collected)
