@@ -43,7 +43,10 @@ func TestCreateAppliesTheStatedSettingsToAnExistingGroup(t *testing.T) {
 	k := startTasks(t)
 	must(k.c.Events.CreateTopic(k.ctx, "mail", client.TopicOptions{}))(t)
 	ordered := almanacv1.GroupMode_GROUP_MODE_ORDERED
-	for _, policy := range []*almanacv1.GroupPolicy{{MaxInFlight: new(uint32(3))}, {Mode: ordered}, nil} {
+	for _, policy := range []*almanacv1.GroupPolicy{
+		{MaxInFlight: new(uint32(3)), KeyInFlight: new(uint32(3))}, {Mode: ordered}, nil,
+		{BackoffMs: new(int64(600_000))}, {BackoffMaxMs: new(int64(2000))},
+	} {
 		r := &almanacv1.GroupsCreateRequest{Topic: "mail", Group: "g", Policy: policy, IfNotExists: true}
 		must(k.c.Groups.Create(k.ctx, r))(t)
 	}

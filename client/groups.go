@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/retry"
+	"github.com/almanacdb/almanac/client/internal/wire"
 )
 
 // Groups creates, changes and describes consumer groups. Its methods use the protobuf messages of
@@ -14,8 +15,8 @@ import (
 type Groups struct{ c *Client }
 
 // Create creates a consumer group. If r.IfNotExists is set, it gives an existing group the policy
-// and the push settings that r states, and leaves the others as they are. The start applies only to
-// a new group.
+// and the push settings that r states, and changes others only if they contradict those. The start
+// applies only to a new group.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
 	response, err := g.create(ctx, r)
 	if err != nil {
@@ -25,7 +26,25 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	if !r.GetIfNotExists() || response.GetCreated() || hasSettings(group, r) {
 		return group, nil
 	}
-	return g.Alter(ctx, &almanacv1.GroupsAlterRequest{Topic: r.Topic, Group: r.Group, Policy: r.Policy, Push: r.Push})
+	policy := fitPolicy(r.Policy, group.GetPolicy())
+	return g.Alter(ctx, &almanacv1.GroupsAlterRequest{Topic: r.Topic, Group: r.Group, Policy: policy, Push: r.Push})
+}
+
+// fitPolicy returns the stated settings, and changes those current ones that would contradict them.
+func fitPolicy(stated, current *almanacv1.GroupPolicy) *almanacv1.GroupPolicy {
+	if stated == nil {
+		return nil
+	}
+	p := proto.CloneOf(stated)
+	if p.GetBackoffMs() != 0 || p.GetBackoffMaxMs() != 0 {
+		first, limit := backoffRange(wire.Duration(p.GetBackoffMs()), wire.Duration(p.GetBackoffMaxMs()),
+			wire.Duration(current.GetBackoffMs()), wire.Duration(current.GetBackoffMaxMs()))
+		p.BackoffMs, p.BackoffMaxMs = new(wire.Millis(first)), new(wire.Millis(limit))
+	}
+	if p.Mode == almanacv1.GroupMode_GROUP_MODE_ORDERED && p.KeyInFlight == nil && current.GetKeyInFlight() > 1 {
+		p.KeyInFlight = new(uint32) // An ordered group cannot keep that limit.
+	}
+	return p
 }
 
 // hasSettings reports whether a group certainly has the settings that a request states. No response

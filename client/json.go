@@ -46,7 +46,7 @@ func errUnencodable(what string, cause error) error {
 	return rpcerr.Invalid("cannot encode %s as JSON: %v", what, cause)
 }
 
-// compactJSON encodes a value that was decoded from JSON, and so needs no checks.
+// compactJSON encodes a value without any checks.
 func compactJSON(v any) ([]byte, error) {
 	return jsonv2.Marshal(v, json.DefaultOptionsV1(), jsontext.EscapeForHTML(false))
 }

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -106,7 +107,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 		request.Events[i] = events[i].proto()
 		results[i].Err = errPending
 	}
-	if e := checkEvents(request, events); e != nil {
+	if e := cmp.Or(rpcerr.FromStatus(checkPublish(ctx, topic, events...)), checkEvents(request, events)); e != nil {
 		return results, failRest(results, e)
 	}
 	deadline, _ := ctx.Deadline()

@@ -86,6 +86,11 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 // The optional callback done receives the outcome. The callback should return quickly, and may
 // publish other events.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
+	if ctx.Value(flowKey{}) != nil { // Identifying the goroutine would cost more than queuing the event.
+		if err := checkPublish(ctx, p.topic, event); err != nil {
+			return err
+		}
+	}
 	event.traceparent = wire.Traceparent(ctx)
 	proto := event.proto()
 	request := &almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}

@@ -30,6 +30,9 @@ var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
 func (e *Events) SendSignal(
 	ctx context.Context, topic string, event EventRef, name string, value any,
 ) (SignalOutcome, error) {
+	if err := checkSignal(ctx, name); err != nil {
+		return "", err
+	}
 	request, err := signalRequest(topic, &event, name, value)
 	if err != nil {
 		return "", err
@@ -54,6 +57,9 @@ func (tx *Tx) SendSignalBytes(topic string, event EventRef, name string, value [
 // ForwardSignal is like [Tx.SendSignalBytes] for a signal that has waited elsewhere since it was
 // sent. It beats a later timeout, unless a worker has already stored that.
 func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []byte, sent time.Time) error {
+	if err := checkSignal(context.Background(), name); err != nil {
+		return err
+	}
 	r := &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: value}
 	if !sent.IsZero() {
 		r.SentMs = max(sent.UnixMilli(), 1) // Almanac has no times before 1970.
@@ -66,6 +72,9 @@ func (tx *Tx) ForwardSignal(topic string, event EventRef, name string, value []b
 // not exist or its job has ended, Update fails with ReasonItemRefused. In the second case, the
 // refusal has the answer "late". A duplicate signal is no failure.
 func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
+	if err := checkSignal(context.Background(), name); err != nil {
+		return err
+	}
 	r, err := signalRequest(topic, &event, name, value)
 	return tx.addEventOp(1, cmp.Or(rpcerr.FromStatus(err), rpcerr.CheckText(r)),
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})

@@ -91,6 +91,15 @@ func (t Task[A, R]) Handler(f func(context.Context, A) (R, error)) TaskHandler {
 	return t.bind(func(ctx context.Context, j *job) (zero R, _ error) {
 		argument, err := argumentOf[A](values.Strict, j, j.event.Payload)
 		if err != nil {
+			record, loadErr := j.record.Load()
+			if loadErr != nil {
+				return zero, loadErr
+			}
+			if len(record.Steps) > 0 { // A worker of 0.5.0 may have started the job, which must finish.
+				argument, err = argumentOf[A](values.Lenient, j, j.event.Payload)
+			}
+		}
+		if err != nil {
 			return zero, GiveUp(err)
 		}
 		return f(ctx, argument)
@@ -173,11 +182,22 @@ func (d *declaration) afterFailure(n uint32, err error, group *almanacv1.GroupPo
 
 // encodeArgument returns the payload of a job, in the format of docs/reference/jobs.md.
 func encodeArgument[A any](argument A) ([]byte, error) {
-	if _, none := any(argument).(struct{}); none {
-		return []byte("{}"), nil
-	}
 	data, err := encodeValue("the task's argument", &argument, math.MaxInt)
-	return fmt.Appendf(nil, `{"args":[%s]}`, data), err
+	return payloadOf(argument, data), err
+}
+
+// reencodeArgument is encodeArgument for an argument that a history has. It refuses no loss,
+// because 0.5.0 did not.
+func reencodeArgument[A any](argument A) ([]byte, error) {
+	data, err := compactJSON(&argument)
+	return payloadOf(argument, data), err
+}
+
+func payloadOf(argument any, data []byte) []byte {
+	if _, none := argument.(struct{}); none {
+		return []byte("{}")
+	}
+	return fmt.Appendf(nil, `{"args":[%s]}`, data)
 }
 
 // decodeArgument reverses encodeArgument. Only a cron run may omit an argument that the task takes.

@@ -150,6 +150,9 @@ func (h Handle[R]) SendSignal(ctx context.Context, name string, value any) (Sign
 // SendSignalIn signals the job when a PostgreSQL transaction commits. Unlike SendSignal, it also
 // reaches a job that is still in the outbox.
 func (h Handle[R]) SendSignalIn(ctx context.Context, db Database, name string, value any) error {
+	if err := checkSignal(ctx, name); err != nil {
+		return err
+	}
 	r, err := signalRequest(h.queue, new(h.Event()), name, value)
 	if err != nil {
 		return err

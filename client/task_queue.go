@@ -180,19 +180,11 @@ func (q *Queue) apply(ctx context.Context, c *Client, attempts uint32) (*almanac
 	if err := q.applyRetention(ctx, c, &topic); err != nil {
 		return nil, err
 	}
-	wanted := q.statedPolicy()
-	if o := &q.options; o.Backoff != 0 || o.MaxBackoff != 0 {
-		first, limit := backoffRange(o.Backoff, o.MaxBackoff,
-			wire.Duration(current.GetBackoffMs()), wire.Duration(current.GetBackoffMaxMs()))
-		wanted.BackoffMs, wanted.BackoffMaxMs = new(wire.Millis(first)), new(wire.Millis(limit))
-	}
+	wanted := fitPolicy(q.statedPolicy(), current)
 	if wanted.DeadRetentionMs == nil && current.GetDeadRetentionMs() == wire.Millis(oldDeadRetention) {
 		wanted.DeadRetentionMs = statedRetention(Forever)
 	}
 	// Other workers may have tasks with more attempts, so these limits only rise.
-	if q.options.Ordered && wanted.KeyInFlight == nil && current.GetKeyInFlight() > 1 {
-		wanted.KeyInFlight = new(uint32) // An ordered group cannot keep that limit.
-	}
 	if current.GetMaxAttempts() < attempts {
 		wanted.MaxAttempts = &attempts
 	}

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -25,6 +26,9 @@ type txEventOp struct {
 // same error. The same applies to the other Tx methods that change events. Only a call after the
 // transaction has ended needs its own error check.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
+	if err := checkPublish(context.Background(), topic, events...); err != nil {
+		return err
+	}
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
 		r.Events[i] = events[i].proto()

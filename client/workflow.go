@@ -69,8 +69,8 @@ func (w Workflow[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]C
 // a call.
 //
 // Only the function's own goroutine may make calls, and not inside a step. Calls of one kind need
-// different names, of 1 to 256 bytes. An enqueue belongs in a step, because each replay would
-// repeat it. Any such misuse makes the job dead.
+// different names, of 1 to 256 bytes. An enqueue, a signal or a publish without an ID belongs in a
+// step, because each replay would repeat it. Any such misuse makes the job dead.
 type Flow struct {
 	ctx     context.Context
 	job     *job
@@ -83,8 +83,10 @@ type flowKey struct{}
 // once, so that [NotCancellable] steps can then clean up. Any other call makes the job dead.
 //
 // If the function returns an error that wraps it, the job ends as cancelled. It is dead instead if
-// that error also wraps the [*StepError] of a NotCancellable step. It is also dead if the cancel
-// has skipped a step that follows a failure with no wait between them, which may be a cleanup.
+// that error also wraps the [*StepError] of a NotCancellable step.
+//
+// The job is also dead, even if the function returns nil, if the cancel may have skipped a cleanup.
+// That is a step or a RunChildren that follows a failed step or child, with no wait between them.
 var ErrCancelled = workflow.ErrCancelled
 
 // Context returns the context of the current attempt, for logging and for [EventOf]. It has the

@@ -28,11 +28,16 @@ type ChildResult[R any] struct {
 //
 // The only error is [ErrCancelled], for which RunChildren first cancels the children. It waits
 // until their workflows have cleaned up, and their running handlers have returned. If a child's
-// result has expired, the job becomes dead.
+// result has expired, the job becomes dead. If it is not an R, the attempt fails until a deploy
+// accepts it.
 //
 // A replay must pass the same arguments, but may do so in another order.
 func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]ChildResult[R], error) {
-	events, err := t.childEvents(arguments)
+	encode := encodeArgument[A]
+	if flow.attempt.Replaying() {
+		encode = reencodeArgument
+	}
+	events, err := t.childEvents(arguments, encode)
 	if err == nil {
 		err = flow.checkChildren(t.queue, events)
 	}
@@ -46,7 +51,12 @@ func (t Task[A, R]) RunChildren(flow *Flow, name string, arguments []A) ([]Child
 	}
 	outcomes := make([]ChildResult[R], len(call.Results))
 	for i, result := range call.Results {
-		outcomes[i].Value, outcomes[i].Err = childValue[R](flow.attempt.Decoding(), result)
+		outcomes[i].Value, outcomes[i].Err = childValue[R](flow.attempt.DecodingOf[R](result.Value), result)
+		// The function would compensate for a child that has succeeded, and may have under 0.5.0.
+		refused := result.Status == history.StatusSucceeded && outcomes[i].Err != nil
+		if refused && !flow.attempt.PassedByOldWorker() {
+			return nil, flow.attempt.Halt(workflow.ValueMismatch(&stepError{outcomes[i].Err, name}))
+		}
 	}
 	return outcomes, nil
 }

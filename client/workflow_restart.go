@@ -37,7 +37,12 @@ func (w Workflow[A, R]) Restart(flow *Flow, argument A) (zero R, _ error) {
 // runFunction calls a workflow's function with the argument of the job's current run.
 func runFunction[A, R any](flow *Flow, f func(*Flow, A) (R, error)) (zero R, _ error) {
 	a := flow.attempt
-	argument, err := argumentOf[A](a.Decoding(), flow.job, a.Payload(flow.job.event.Payload))
+	type payloadShape struct {
+		Args   []A
+		Kwargs A
+	}
+	payload := a.Payload(flow.job.event.Payload)
+	argument, err := argumentOf[A](a.DecodingOf[payloadShape](payload), flow.job, payload)
 	if err != nil && a.HasHistory() {
 		return zero, a.Halt(workflow.ArgumentMismatch(err))
 	}

@@ -145,7 +145,7 @@ func evaluateInFlow[T any](
 // storedValue decodes the value of a step. If a deploy has changed its type, the function must not
 // see an error, because it would compensate for a step that has succeeded.
 func storedValue[T any](flow *Flow, call *workflow.Call) (T, error) {
-	value, err := decodeValue[T](flow.attempt.Decoding(), stepValueName(call.Name), call.Value)
+	value, err := decodeValue[T](flow.attempt.DecodingOf[T](call.Value), stepValueName(call.Name), call.Value)
 	if err != nil {
 		return value, flow.attempt.Halt(workflow.ValueMismatch(err))
 	}

@@ -37,7 +37,8 @@ type Signal[T any] struct {
 // already passed. For signals with different types, use [encoding/json.RawMessage].
 //
 // The error is [ErrCancelled], or has ReasonInvalid if the value is not a T. Such a signal counts
-// as received, so the workflow can skip it.
+// as received, so the workflow can skip it. If a T could hold the value only with a loss, as [Task]
+// describes, the attempt fails instead, until a deploy accepts that value.
 func Receive[T any](flow *Flow, timeout time.Duration, names ...string) (signal Signal[T], received bool, err error) {
 	call := &workflow.Call{Kind: history.KindReceive, Signals: names}
 	if timeout != 0 {
@@ -47,10 +48,18 @@ func Receive[T any](flow *Flow, timeout time.Duration, names ...string) (signal 
 		return signal, false, err
 	}
 	signal.Name = call.Outcome.Name
-	decoding := flow.attempt.Decoding()
+	what := fmt.Sprintf("the value of signal %q", signal.Name)
+	decoding := flow.attempt.DecodingOf[T](call.Value)
 	if string(call.Value) == "null" { // A signal without a value yields the zero value, even of a number.
 		decoding = values.Lenient
 	}
-	signal.Value, err = decodeValue[T](decoding, fmt.Sprintf("the value of signal %q", signal.Name), call.Value)
+	signal.Value, err = decodeValue[T](decoding, what, call.Value)
+	if err == nil {
+		return signal, true, nil
+	}
+	// A value that only fits with a loss may be meant for this workflow, which must not skip it.
+	if _, lenientErr := decodeValue[T](values.Lenient, what, call.Value); lenientErr == nil {
+		return signal, true, flow.attempt.Halt(workflow.ValueMismatch(err))
+	}
 	return signal, true, err
 }

@@ -70,7 +70,8 @@ func lossOf(t encodedType) typeLoss {
 	s := lossSearch{visited: map[encodedType]bool{}}
 	var loss typeLoss
 	if lost := s.inType(t); lost != "" {
-		loss.err = fmt.Errorf(`JSON loses %s, or tag it with json:"-" if the loss is intended`, lost)
+		loss.err = fmt.Errorf(`JSON loses %s, or tag it with json:"-" if the loss is intended; `+
+			"if the type is not yours, use only the data that you need from it, such as its text", lost)
 	}
 	loss.hasInterface = s.hasInterface
 	typeLosses.Store(t, loss)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/big"
 	"net/netip"
+	"net/url"
 	"strings"
 	"sync"
 	"testing"
@@ -82,6 +83,7 @@ func TestEncodeRefusesOnlyDataThatJSONLoses(t *testing.T) {
 		`"ID" of values.ambiguous`: {ambiguous{}},
 		"values.booking.Room":      {booking{}, []*booking{}},
 		"values.line.Item":         {line{}},
+		"if the type is not yours": {&url.URL{}},
 		"cycle":                    {cycle},
 		"invalid UTF-8":            {"caf\xe9", map[string]int{"\xe9": 1}},
 		"values.refund.cents": {

@@ -4,6 +4,7 @@
 package values
 
 import (
+	"bytes"
 	"encoding/json"
 	"encoding/json/jsontext"
 	jsonv2 "encoding/json/v2"
@@ -39,6 +40,13 @@ func CheckType[T any]() error { return lossOf(encodedType{reflect.TypeFor[T](), 
 
 // HasBytes reports whether a T can contain a []byte that JSON holds as base64.
 func HasBytes[T any]() bool { return shapeOf(reflect.TypeFor[T]()).hasBytes }
+
+// Converts reports whether Strict rewrites a part of the JSON for a T. Lenient would then yield
+// another value, or an error.
+func Converts[T any](data []byte) bool {
+	adapted, err := adapt(data, shapeOf(reflect.TypeFor[T]()), false)
+	return err == nil && !bytes.Equal(adapted, data)
+}
 
 // Decoding is a set of rules for reading JSON.
 type Decoding int

@@ -65,6 +65,8 @@ type Attempt struct {
 	record   recordView
 	run      history.Restart // zero in the first run
 	decoding values.Decoding
+	// converted means that the function has seen a value that 0.5.0 would decode differently.
+	converted bool
 	// restartEntry is the first entry of the next run, once the function has called Restart.
 	restartEntry []byte
 	// retrying counts the failures of open steps in earlier attempts. It also lists the steps that
@@ -79,6 +81,7 @@ type Attempt struct {
 	owner     string                // the ID of the function's goroutine
 	halted    atomic.Pointer[error] // the first reason why the function must not continue
 	replaying atomic.Bool
+	inSteps   atomic.Int32 // number of steps whose functions are running, even if they are abandoned
 }
 
 // Run runs a function until it ends or must wait. It returns nil if the job has succeeded. An error
@@ -122,6 +125,9 @@ func (a *Attempt) end(err error) error {
 		return a.restart()
 	}
 	if err == nil {
+		if err := a.checkSkipped(); err != nil {
+			return err
+		}
 		a.job.Returned(a.finish())
 		return nil
 	}
@@ -215,9 +221,6 @@ func (a *Attempt) resolve(calls []*Call) error {
 			return err
 		}
 		if err := a.replay.begin(c, a.record.now()); err != nil {
-			return err
-		}
-		if err := a.checkAfterCancel(c); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,7 @@
 package workflow
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -8,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
-// cleanups follows the steps that may be cleaning up after a failure. Those are the steps that the
-// function makes after it has seen a failure, and before it has seen the end of a wait.
+// cleanups follows the calls that may be cleaning up after a failure. Those are the steps and
+// children that the function starts after it has seen a failure, and before a wait has ended well.
 type cleanups struct {
 	afterFailure bool
 	possible     []*Call
@@ -17,16 +18,15 @@ type cleanups struct {
 }
 
 func (u *cleanups) noteCall(c *Call) {
-	if u.afterFailure && !c.isWait() {
+	hasEffect := !c.isWait() || c.Kind == history.KindChildren
+	if u.afterFailure && hasEffect {
 		u.possible = append(u.possible, c)
 	}
 }
 
-func (u *cleanups) noteOutcome(c *Call) {
-	if c.isWait() {
-		u.afterFailure = false
-	} else if c.Outcome.Error != nil {
-		u.afterFailure = true
+func (u *cleanups) noteOutcome(c *Call, failed bool) {
+	if failed || c.isWait() {
+		u.afterFailure = failed
 	}
 }
 
@@ -44,12 +44,8 @@ func (a *Attempt) storeCancel() error {
 	return a.storeOutcome(history.Outcome{Cancel: true, End: a.record.now().UnixMilli()})
 }
 
-// checkAfterCancel refuses a new call after the cancel, unless it is a cleanup.
-func (a *Attempt) checkAfterCancel(c *Call) error {
-	_, replayed := a.replay.stored[c.id()]
-	if !a.replay.cancelled || c.NotCancellable || replayed {
-		return nil
-	}
+// errAfterCancel refuses a new call after the cancel, which is no cleanup.
+func errAfterCancel(c *Call) error {
 	remedy := "if this step cleans up, give it client.NotCancellable(), and retry the job"
 	if c.isWait() {
 		remedy = "a cleanup can only run steps with client.NotCancellable(), so let one enqueue a job that waits"
@@ -60,16 +56,21 @@ func (a *Attempt) checkAfterCancel(c *Call) error {
 	})
 }
 
-// endCancelled returns the error that ends a function which has accepted its cancel. The job is
-// dead if the cancel may have skipped a cleanup, because only an operator can still do that.
+// endCancelled returns the error that ends a function which has accepted its cancel.
 func (a *Attempt) endCancelled(cause error) error {
+	return cmp.Or[error](a.checkSkipped(), &Cancellation{cause})
+}
+
+// checkSkipped makes the job dead if the cancel may have skipped a cleanup, because only an
+// operator can still do that.
+func (a *Attempt) checkSkipped() error {
 	skipped := a.replay.cleanups.skipped
 	if skipped == nil {
-		return &Cancellation{cause}
+		return nil
 	}
 	return a.die(&Stuck{
 		fmt.Errorf("the cancel has skipped %q, which may be the cleanup after a failed step", skipped.id()),
-		"; if it is, do its work and the rest of the cleanup by hand, and give such steps " +
+		"; if it is, do its work and the rest of the cleanup by hand, and clean up only in steps with " +
 			"client.NotCancellable(); then end the job with a forced cancel",
 	})
 }

@@ -81,7 +81,7 @@ func (a *Attempt) load() error {
 		a.run = *a.replay.entries[0].Restart
 		a.record.key = fmt.Sprintf("%s-%d", record.Key, a.run.Run)
 	}
-	if first := a.replay.firstWithCalls(); first != nil && !first.Strict {
+	if a.PassedByOldWorker() {
 		a.decoding = values.Lenient
 	}
 	for call, failures := range last.Retrying {

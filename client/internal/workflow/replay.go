@@ -84,9 +84,9 @@ func (r *replay) add(e *history.Entry) {
 	}
 }
 
-// firstWithCalls returns the entry that has the run's first calls, or nil.
-func (r *replay) firstWithCalls() *history.Entry {
-	for _, e := range r.entries {
+// nextWithCalls returns the first entry with calls that the replay has not passed, or nil.
+func (r *replay) nextWithCalls() *history.Entry {
+	for _, e := range r.entries[r.passed:] {
 		if len(e.Began) > 0 {
 			return e
 		}
@@ -131,16 +131,18 @@ func (r *replay) begin(c *Call, now time.Time) error {
 		return Misuse("the %s %q occurs twice; each needs its own name, so add the item's ID or number",
 			c.Kind, c.Name)
 	}
+	c.began = began
 	switch stored, ok := r.stored[began.Call]; {
 	case ok:
-		began = stored
+		c.began = stored
+	case r.cancelled && !c.NotCancellable:
+		return errAfterCancel(c)
 	case r.inPast():
 		next, _ := r.nextStored()
 		return r.callMismatch(fmt.Sprintf("the call %q is new before %q", began.Call, next))
 	default:
 		r.unstored = append(r.unstored, began)
 	}
-	c.began = began
 	r.made[c.id()] = true
 	r.open[c.id()] = c
 	r.cleanups.noteCall(c)
@@ -240,7 +242,7 @@ func (r *replay) apply(o *history.Outcome) {
 	}
 	c.Outcome = o
 	delete(r.open, o.Call)
-	r.cleanups.noteOutcome(c)
+	r.cleanups.noteOutcome(c, o.Error != nil || r.hasFailedChild(o.Call))
 	if o.Error != nil {
 		c.failure = &StepError{Step: c.Name, Type: o.Error.Type, Message: o.Error.Message}
 		r.failed = append(r.failed, c)
@@ -248,6 +250,17 @@ func (r *replay) apply(o *history.Outcome) {
 	if o.Signal != nil {
 		r.readSignals[*o.Signal] = true
 	}
+}
+
+func (r *replay) hasFailedChild(call string) bool {
+	if p := r.published[call]; p != nil {
+		for i := range p.Hashes {
+			if r.collected[childRef{call, i}].Failed() {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // end checks that a function that has ended has made all calls of the history.

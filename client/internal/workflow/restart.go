@@ -6,7 +6,6 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client/internal/steps"
-	"github.com/almanacdb/almanac/client/internal/values"
 	"github.com/almanacdb/almanac/internal/core/history"
 )
 
@@ -17,10 +16,6 @@ func (a *Attempt) Payload(first []byte) []byte {
 	}
 	return a.run.Args
 }
-
-// Decoding returns the rules for the values of the current run. They stay the same for the whole
-// run, because a replay must see the values that the first attempt has seen.
-func (a *Attempt) Decoding() values.Decoding { return a.decoding }
 
 // HasHistory reports whether the job has stored any entry.
 func (a *Attempt) HasHistory() bool { return len(a.replay.entries) > 0 }

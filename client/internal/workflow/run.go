@@ -83,6 +83,8 @@ func (a *Attempt) runOrAbandon(ctx context.Context, c *Call, f stepFunc, overdue
 	var failure error
 	returned := make(chan struct{})
 	body := func() (err error) {
+		a.inSteps.Add(1)
+		defer a.inSteps.Add(-1)
 		value, err = f(ctx)
 		return err
 	}

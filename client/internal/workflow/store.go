@@ -77,7 +77,10 @@ func (a *Attempt) encode(e *history.Entry) ([]byte, error) {
 		return nil, err
 	}
 	e.Version = history.Version
-	e.Strict = len(e.Began) > 0 && a.replay.firstWithCalls() == nil
+	if a.converted {
+		e.Version = history.ConvertedVersion
+	}
+	e.Strict = len(e.Began) > 0
 	e.Retrying = maps.Clone(a.retrying)
 	for _, o := range e.Outcomes {
 		delete(e.Retrying, o.Call)

@@ -24,17 +24,26 @@ func (a *Attempt) unregister() {
 	functions.count.Add(-1)
 }
 
-// CheckEnqueue halts a workflow's function that enqueues a task outside its steps, which have their
-// own goroutines. A run that a client without this check has started may still finish.
-func CheckEnqueue(task string) error {
+// OfGoroutine returns the attempt whose function is the caller, or nil. Steps have their own
+// goroutines.
+func OfGoroutine() *Attempt {
 	if functions.count.Load() == 0 {
 		return nil
 	}
 	found, _ := functions.attempts.Load(goroutineID())
-	a, inFunction := found.(*Attempt)
-	if !inFunction || a.decoding == values.Lenient {
+	a, _ := found.(*Attempt)
+	return a
+}
+
+// InStep reports whether the function of any step is running. Any goroutine may call it.
+func (a *Attempt) InStep() bool { return a.inSteps.Load() > 0 }
+
+// RefuseEffect halts a function that has an effect outside its steps. A run that a client without
+// this check has started may still finish.
+func (a *Attempt) RefuseEffect(verb, name string) error {
+	if a.decoding == values.Lenient {
 		return nil
 	}
-	return a.Halt(Misuse("the workflow enqueues %q outside a step, so every replay would do it again; "+
-		"move the call into client.RunStep, or use RunChildren", task))
+	return a.Halt(Misuse("the workflow %s %q outside a step, so every replay would do it again; "+
+		"move the call into client.RunStep", verb, name))
 }

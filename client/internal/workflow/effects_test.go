@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/client/internal/steps"
 )
 
-func TestCheckEnqueueSparesARunThatAnOlderWorkerHasStarted(t *testing.T) {
+func TestRefuseEffectSparesARunThatAnOlderWorkerHasStarted(t *testing.T) {
 	function := func(a *Attempt) error {
-		_ = CheckEnqueue("mail")
+		_ = OfGoroutine().RefuseEffect("enqueues", "mail")
 		return a.Await(step(0, empty))
 	}
 	j := new(memoryJob)
