@@ -78,6 +78,62 @@ func skippedSecondRefundIsDead(f *fixture) {
 	f.wantError(naming(hasSkipped, "step refund"))
 }
 
+func swallowedSkipIsDead(f *fixture) {
+	refund := block(program.Catch, step("refund"), cleanupStep("note"))
+	f.cancelDuring("ship", block(program.Catch, failedShipment(), refund))
+	f.want(dead, "ship", "note")
+	f.wantError(naming(hasSkipped, "step refund"))
+}
+
+func skippedChildIsDead(f *fixture) {
+	f.cancelDuring("ship", block(program.Saga, failedShipment(), named(program.Children, "refund", step("pay"))))
+	f.want(dead, "ship")
+	f.wantError(naming(hasSkipped, "children refund"))
+}
+
+// cancelAfterChild cancels the job during the step "next", which follows a child with one step.
+func (f *fixture) cancelAfterChild(child program.Statement) {
+	f.cancelDuring("next", named(program.Children, "parts", child), step("next"), step("last"))
+}
+
+func skipAfterFailedChildIsDead(f *fixture) {
+	f.cancelAfterChild(failedShipment())
+	f.want(dead, "ship", "next")
+	f.wantError(naming(hasSkipped, "step last"))
+}
+
+func stepAfterChildIsNoSkip(f *fixture) {
+	f.cancelAfterChild(step("ship"))
+	f.want(cancelled, "ship", "next")
+}
+
+// TypeScript cannot tell such a step from one that has waited in a limiter, and so cleans up first.
+func refusedStepIsDeadAfterCleanup(f *fixture) {
+	f.begin(block(program.Saga, block(program.Catch, sleep("month", 30*day), step("queued")), cleanupStep("refund")))
+	f.cancel()
+	if f.interpreter.language == "typescript" {
+		f.want(dead, "refund")
+	}
+	for range 2 {
+		f.want(dead)
+		f.wantError(naming(continuesWith, "step queued"))
+		f.retry()
+	}
+	f.want(dead)
+}
+
+// The history is that which TypeScript has stored for the previous scenario.
+func refusalPrecedesMismatch(f *fixture) {
+	f.job.Main = block(program.Saga, block(program.Catch, sleep("month", day), step("queued")), cleanupStep("refund"))
+	f.resume(
+		`{"version":1,"strict":true,"began":[{"call":"sleep month","at":1,"until":2}]}`,
+		`{"version":1,"outcomes":[{"cancel":true,"end":1}]}`,
+		`{"version":1,"strict":true,"began":[{"call":"step refund","at":1}],`+
+			`"outcomes":[{"call":"step refund","value":"refund","start":1,"end":1}]}`)
+	f.want(dead)
+	f.wantError(naming(continuesWith, "step queued"))
+}
+
 func markedRefundOutlastsCancel(f *fixture) {
 	f.cancelDuring("ship", block(program.Catch, failedShipment(), cleanupStep("refund")), sleep("month", 30*day))
 	f.want(cancelled, "ship", "refund")

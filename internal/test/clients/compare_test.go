@@ -42,7 +42,7 @@ func (c *comparison) compare(job randomJob, id string) {
 	}
 	record := c.awaitRecord(job.Job, id, hasEnded)
 	c.counts["jobs"]++
-	c.results[job.Path] = "failed"
+	c.results[job.Path] = program.FailedChild
 	entries := c.entries(record)
 	if job.cancelAfter > 0 && record.Status == cancelled && len(entries)+len(c.log.below(job.Path)) == 0 {
 		return // The job was cancelled before it started.
@@ -69,11 +69,11 @@ func (c *comparison) compareLastRun(
 	job randomJob, record *almanacv1.JobRecord, entries []*history.Entry,
 ) (result string, err error) {
 	revivals := dropForgotten(entries)
-	want, err := c.follow(job, entries)
+	want, err := c.follow(job, entries, strings.Contains(record.Error, continuesWith))
 	if err != nil {
-		return "failed", err
+		return program.FailedChild, err
 	}
-	result = "failed"
+	result = program.FailedChild
 	stopped, err := c.compareStop(want, job, record)
 	if stopped {
 		c.counts["stopped by cancels"]++
@@ -96,8 +96,8 @@ func (c *comparison) compareStop(
 		return record.Status == dead && slices.ContainsFunc(calls, isNamed)
 	}
 	refused := diesOf(continuesWith, want.Refused)
-	endsCancelled := want.Done() && want.EndsCancelled()
-	skipped := endsCancelled && diesOf(hasSkipped, want.Skipped)
+	endsQuietly := want.Done() && (want.Err == nil || want.EndsCancelled())
+	skipped := endsQuietly && diesOf(hasSkipped, want.Skipped)
 	switch {
 	case c.hasReleasedWorkers:
 		// A worker of 0.5.0 may have stored or run any of these calls, or have ended the job.
@@ -106,7 +106,7 @@ func (c *comparison) compareStop(
 		return false, fmt.Errorf("the reference refuses %q", want.Refused)
 	case len(want.Refused) > 0:
 		return true, c.checkNotRun(job, want.Refused)
-	case endsCancelled && len(want.Skipped) > 0 && !skipped:
+	case endsQuietly && len(want.Skipped) > 0 && !skipped:
 		return false, fmt.Errorf("the reference's cancel skips %q", want.Skipped)
 	}
 	return skipped, nil
@@ -154,8 +154,10 @@ func dropForgotten(entries []*history.Entry) (revivals int) {
 }
 
 // follow gives a reference the order of a history's outcomes, but none of their values or errors.
-func (c *comparison) follow(job randomJob, entries []*history.Entry) (*program.Reference, error) {
+// If the job has died of a refused call, its function may have continued without that call.
+func (c *comparison) follow(job randomJob, entries []*history.Entry, refused bool) (*program.Reference, error) {
 	want := program.Start(job.Job, job.signals, func(child program.Job) string { return c.results[child.Path] })
+	want.Rejects = func(call string) bool { return refused && !hasCall(entries, call) }
 	mayCancel := job.cancelAfter > 0
 	for _, entry := range entries {
 		if published := entry.Published; published != nil {
@@ -185,6 +187,12 @@ func (c *comparison) follow(job randomJob, entries []*history.Entry) (*program.R
 		}
 	}
 	return want, nil
+}
+
+func hasCall(entries []*history.Entry, call string) bool {
+	return slices.ContainsFunc(entries, func(e *history.Entry) bool {
+		return slices.ContainsFunc(e.Began, func(b history.Began) bool { return b.Call == call })
+	})
 }
 
 func compareEnd(want *program.Reference, record *almanacv1.JobRecord) error {

@@ -193,7 +193,7 @@ func (in *interpreter) children(body []program.Statement, name string) (string, 
 	for i, child := range children {
 		results[i] = child.Value
 		if child.Err != nil {
-			results[i] = "failed"
+			results[i] = program.FailedChild
 		}
 	}
 	return strings.Join(results, ","), err

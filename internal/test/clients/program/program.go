@@ -81,6 +81,9 @@ const IgnoringFor = 10 * time.Second
 // depends on the language.
 const TimeLimit = "time limit"
 
+// FailedChild is what a function sees of a child that has not succeeded.
+const FailedChild = "failed"
+
 // Statement is a node of a program's syntax tree.
 type Statement struct {
 	Op   Op          `json:"op"`

@@ -32,16 +32,18 @@ type Reference struct {
 	Err    error // ErrCancelled, a Failure, or several of those
 	// Mended has the names of the steps that succeed, whatever their statements say.
 	Mended map[string]bool
-	// Refused has the cancellable calls that have followed the cancel. The first makes the job
-	// dead. The reference continues nonetheless, as a worker of 0.5.0 does.
+	// Refused has the cancellable calls that have followed the cancel. The first makes the job dead.
 	Refused []string
-	// Skipped has the steps and transactions that the cancel has ended, and that may have been
-	// cleaning up after a failure. They make a job dead that would otherwise end as cancelled.
+	// Rejects selects the refused calls that throw ErrCancelled, as in TypeScript. The others stay
+	// open, as with a worker of 0.5.0. It may be nil.
+	Rejects func(call string) bool
+	// Skipped has the calls that the cancel has ended, and that may have been cleaning up after a
+	// failure. They make a job dead that would otherwise succeed, or end as cancelled.
 	Skipped []string
 
 	returned     bool
 	cancelled    bool
-	afterFailure bool // the function has seen a step's failure, and no end of a wait since
+	afterFailure bool // the function has seen a failure, and no wait has ended well since
 	job          Job
 	unread       []Signal
 	childResult  func(Job) string
@@ -56,7 +58,7 @@ type continuation func(error)
 type openCall struct {
 	Statement
 	resume     func(result string, err error)
-	mayCleanUp bool // it is no wait, and was made after a failure
+	mayCleanUp bool // it has an effect, and was made after a failure
 }
 
 // Start runs a job until it waits. The function childResult returns what a parent sees of a child.
@@ -119,7 +121,7 @@ func (r *Reference) End(text string) error {
 	if err != nil && call.Cleanup && errors.Is(r.Err, ErrCancelled) {
 		r.Err = errors.Join(r.Err, err) // A failed cleanup makes the job dead.
 	}
-	if err != nil {
+	if err != nil || (call.Op == Children && slices.Contains(r.childResults(call.Statement), FailedChild)) {
 		r.afterFailure = true
 	} else if call.isWait() {
 		r.afterFailure = false
@@ -163,13 +165,16 @@ func (r *Reference) outcome(s Statement) (string, error) {
 		r.unread = slices.Delete(r.unread, i, i+1)
 		return signal.Name + "=" + signal.Value, nil
 	case Children:
-		var results []string
-		for _, child := range r.job.Children(s.Name, s.Body) {
-			results = append(results, r.childResult(child))
-		}
-		return strings.Join(results, ","), nil
+		return strings.Join(r.childResults(s), ","), nil
 	}
 	return s.Name, nil
+}
+
+func (r *Reference) childResults(s Statement) (results []string) {
+	for _, child := range r.job.Children(s.Name, s.Body) {
+		results = append(results, r.childResult(child))
+	}
+	return results
 }
 
 func (r *Reference) run(s Statement, suffix string, next continuation) {
@@ -207,10 +212,15 @@ func (r *Reference) call(s Statement, suffix string, resume func(string, error))
 		r.Calls[s.Name] = &Call{Statement: s, Input: r.Seen, After: slices.Clone(r.ended)}
 	}
 	text := history.Kind(s.Op).Call(s.Name)
-	r.open[text] = openCall{Statement: s, resume: resume, mayCleanUp: r.afterFailure && !s.isWait()}
 	if r.cancelled && !s.Cleanup {
 		r.Refused = append(r.Refused, text)
+		if r.Rejects != nil && r.Rejects(text) {
+			resume("", ErrCancelled)
+			return text
+		}
 	}
+	hasEffect := s.Op != Sleep && s.Op != Receive
+	r.open[text] = openCall{Statement: s, resume: resume, mayCleanUp: r.afterFailure && hasEffect}
 	return text
 }
 
